@@ -1,6 +1,7 @@
 //! Microbenchmarks of the ring, the quorum state machines, the store and the WAL.
 //!
-//! Run with `cargo bench --bench cores`. `benches/ceiling` measures whole requests.
+//! Run with `cargo bench --bench cores`. For end-to-end measurements of requests, see
+//! `benches/ceiling`.
 
 #[path = "../tests/simulation/memory.rs"]
 mod memory;
@@ -84,6 +85,8 @@ fn three_reachable_primaries() -> Vec<PrimaryReplica> {
     (1..=3).map(|number| PrimaryReplica { node: NodeId(number), reachable: true }).collect()
 }
 
+/// Runs one write state machine to completion and returns the number of client responses that it
+/// produced.
 fn run_quorum_write() -> usize {
     let setup = WriteParams {
         next_owners: None,
@@ -110,6 +113,8 @@ fn run_quorum_write() -> usize {
     responses
 }
 
+/// Runs one read state machine to completion and returns the number of client responses that it
+/// produced.
 fn run_quorum_read() -> usize {
     let setup = ReadParams {
         primaries: three_reachable_primaries(),

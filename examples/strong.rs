@@ -1,7 +1,7 @@
-//! Uses a strong keyspace from Rust. Every read sees the latest write on any node, and a write that
-//! is retried after a lost response is applied only once.
+//! Uses a strong keyspace from Rust. Every read sees the latest write, whichever node it is sent
+//! to, and a write that is retried after a lost response is applied only once.
 //!
-//! To run it against a local cluster:
+//! To run the example against a local cluster:
 //!
 //! ```text
 //! coterie dev                          # in one terminal: starts three nodes
@@ -10,8 +10,8 @@
 //!
 //! The example creates the keyspace `example` if needed. It then writes and reads a key, appends to
 //! a value, transfers an amount between two keys in a transaction, and increments one counter from
-//! several tasks. The results stay correct even if you kill a node while it runs (`coterie dev`
-//! prints how).
+//! several tasks. The results stay correct even if you kill a node while the example runs (`coterie
+//! dev` prints instructions for killing one).
 
 use std::error::Error;
 use std::time::Duration;

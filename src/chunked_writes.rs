@@ -1,16 +1,18 @@
 //! Splits large writes into chunks so that no thread monopolizes a core in the kernel.
 //!
-//! Recent Linux kernels cache a write in folios as large as the write (up to 2 MiB on ext4), and a
-//! non-preemptive kernel yields the core only between folios. sled writes a whole log segment in
-//! one call when the segment fills up. On Linux 6.18 in a two-core virtual machine, a 16 MiB
-//! segment blocked one of the cores for eight intervals of 5.3 ms each.
+//! Recent Linux kernels copy written data into the page cache in units called folios, which can be
+//! as large as the write (up to 2 MiB on ext4). A non-preemptive kernel yields the core only
+//! between folios. The sled storage engine writes a whole log segment in one call when the segment
+//! fills up. On Linux 6.18 in a two-core virtual machine, writing a 16 MiB segment blocked one of
+//! the cores eight times, for 5.3 ms each time.
 //!
 //! This module therefore overrides libc's `pwrite64`, which the standard library uses for every
 //! positional write, and caps each call at 128 KiB. Callers such as `write_all_at` already handle
 //! short writes, and the kernel can reschedule between calls. The override affects the whole
 //! process, so it is part of the binary and not of the library that other programs link.
 //!
-//! Nothing is overridden on other platforms. The override affects only latency.
+//! The override exists only on 64-bit Linux with glibc. Other platforms work correctly without it,
+//! because it affects only latency.
 
 #[cfg(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64"))]
 #[allow(unsafe_code, reason = "overrides one C symbol and calls another")]

@@ -29,10 +29,11 @@ use crate::types::{
     ReplicaId, Revision, Term, Token, Version,
 };
 
-/// Maximum size of a value that is included in the details of an error.
+/// Maximum size of a key's current value that can be included in the details of a failed-condition
+/// error.
 ///
-/// The details travel base64-encoded in a trailer, and gRPC recommends that clients limit trailers
-/// to 8 KiB.
+/// The details are sent base64-encoded in a trailer, and gRPC recommends that clients limit
+/// trailers to 8 KiB.
 const MAX_DETAIL_VALUE_BYTES: usize = 4096;
 
 /// gRPC trailer that reports whether a failed request may have taken effect.
@@ -43,7 +44,8 @@ pub(crate) const CODE_TRAILER: &str = "coterie-code";
 pub(crate) const RETRY_AFTER_TRAILER: &str = "retry-after-ms";
 /// Name of the gRPC metadata entry and HTTP header that carry the leader's client address.
 pub(crate) const LEADER_HEADER: &str = "coterie-leader";
-/// Maximum number of calls in one `Kv/Pipeline` message, and in flight on one stream.
+/// Maximum number of calls in one `Kv/Pipeline` message. The same limit applies to the calls in
+/// flight on one stream.
 pub(crate) const MAX_PIPELINED_CALLS: usize = 1024;
 /// Error code for a key that has no value.
 pub(crate) const NOT_FOUND: &str = "not_found";
@@ -206,9 +208,9 @@ pub(crate) fn request_options(
 
 /// Parses a causal context that a client copied from an earlier receipt.
 ///
-/// The text is either a plain version or, in a keyspace that merges concurrent writes, an encoded
-/// dotted version vector context. The node later checks that the keyspace uses the form that was
-/// given.
+/// The text is either a plain version or, in a keyspace that merges concurrent writes, the encoded
+/// context of a dotted version vector. The node later checks that the form that was given is the
+/// one that the keyspace uses.
 pub(crate) fn parse_context(text: &str) -> Result<CausalToken> {
     match text.parse() {
         Ok(version) => Ok(CausalToken::Version(version)),
@@ -220,11 +222,11 @@ pub(crate) fn parse_context(text: &str) -> Result<CausalToken> {
     }
 }
 
-/// Builds the consistency options ([`Guarantee`]) of a request to a quorum keyspace from its
-/// protobuf fields.
+/// Converts the protobuf fields of a request to a quorum keyspace into consistency options
+/// ([`Guarantee`]).
 ///
-/// A nonzero `replica_count` (R or W) overrides `level`. A count of 0 means that the client did not
-/// set one.
+/// A nonzero `replica_count` (the read quorum R or the write quorum W) overrides `level`. A count
+/// of 0 means that the client did not set one.
 pub(crate) fn quorum_guarantee(
     level: i32,
     replica_count: u32,
@@ -244,8 +246,8 @@ pub(crate) fn quorum_guarantee(
     Ok(Guarantee::for_quorum(count.or(level.map(QuorumSize::Level)), sloppy))
 }
 
-/// Builds the consistency options ([`Guarantee`]) of a read from a strong keyspace from its
-/// protobuf fields. A `max_staleness_ms` of 0 means that the client did not set it.
+/// Converts the protobuf fields of a read from a strong keyspace into consistency options
+/// ([`Guarantee`]). A `max_staleness_ms` of 0 means that the client did not set it.
 pub(crate) fn read_guarantee(consistency: i32, max_staleness_ms: u64) -> Result<Guarantee> {
     let requested = v1::Consistency::try_from(consistency).map_err(|_| {
         let hint = "CONSISTENCY_LINEARIZABLE (1), CONSISTENCY_LEASE (2) or CONSISTENCY_STALE (3)";
@@ -344,8 +346,8 @@ pub(crate) fn version_precondition(version: Version) -> Precondition {
     Revision::from_version(version).map_or(ALWAYS_FAILS, Precondition::Revision)
 }
 
-/// A precondition that always fails. It requires revision 0, which no key can have: a Raft group
-/// assigns revisions to its writes, and even the first is above 0.
+/// A precondition that always fails. It expects the key to be at revision 0, which is impossible
+/// because every revision that a Raft group assigns to a write is greater than 0.
 pub(crate) const ALWAYS_FAILS: Precondition = Precondition::Revision(Revision(0));
 
 /// Builds a transaction request, which is routed by the key of its first operation.

@@ -42,8 +42,8 @@ pub fn threads_per_node(nodes: usize) -> usize {
     (cores / nodes.max(1)).max(1)
 }
 
-/// Settings that must have the same value on all nodes, because each node relies on the behavior of
-/// the others.
+/// Settings that must have the same value on all nodes, because each node assumes that its peers
+/// use the same value that it does.
 const CLUSTER_WIDE_SETTINGS: [&str; 2] = ["lease-reads", "max-clock-offset"];
 
 /// Declares structs with a default value next to each field, and implements `Default` for them.
@@ -67,7 +67,8 @@ macro_rules! with_defaults {
 with_defaults! {
     /// The configuration of a node.
     ///
-    /// A running node reads the current values of dynamic settings from `config::live`.
+    /// Dynamic settings, which can change at runtime, keep their startup values here. A running
+    /// node reads their current values from `config::live`.
     #[derive(Clone, Debug, PartialEq)]
     pub struct Config {
         /// The human-readable node name.
@@ -76,9 +77,10 @@ with_defaults! {
         pub data_dir: PathBuf = PathBuf::from("coterie-data"),
         /// The memory limit of the process in bytes. `None` disables memory management.
         pub memory: Option<u64> = None,
-        /// The key file for encrypting client data at rest. `None` stores it in plaintext.
+        /// The key file for encrypting client data at rest. If `None`, the data is stored in
+        /// plaintext.
         pub encryption_key_file: Option<PathBuf> = None,
-        /// The key file for encrypting backups. `None` stores them in plaintext.
+        /// The key file for encrypting backups. If `None`, backups are stored in plaintext.
         pub backup_key_file: Option<PathBuf> = None,
         /// The listen address for clients (gRPC, HTTP and RESP).
         pub listen: SocketAddr = SocketAddr::from((Ipv4Addr::LOCALHOST, 7400)),
@@ -88,8 +90,8 @@ with_defaults! {
         pub peer_listen: SocketAddr = SocketAddr::from((Ipv4Addr::LOCALHOST, 7401)),
         /// The advertised peer address. Defaults to `peer_listen`.
         pub peer_advertise: Option<SocketAddr> = None,
-        /// Peer addresses (`host:port`) through which to join. If empty, the node bootstraps a new
-        /// cluster or resumes its existing one.
+        /// Peer addresses (`host:port`) through which to join a cluster. If empty, a new node
+        /// bootstraps a cluster, and a restarted node remains in its existing cluster.
         pub seeds: Vec<String> = Vec::new(),
         /// The name of the node that bootstraps a new cluster if none of the seed nodes belongs to
         /// a cluster yet.
@@ -108,8 +110,8 @@ with_defaults! {
         /// The replication factor (N) and the read and write quorums (R and W). With `None`, a
         /// joining node adopts the cluster's values, and a bootstrap node uses the defaults.
         pub replication: Option<Replication> = None,
-        /// Whether a node that has joined the cluster is added to the ring automatically or by an
-        /// operator.
+        /// Whether a new node, once it is a member of the cluster, is added to the ring
+        /// automatically or by an operator.
         pub join: Trigger = Trigger::Auto,
         /// Whether an upgrade is finalized automatically or by an operator. Finalizing switches the
         /// cluster to a newer protocol version once all members support that version.
@@ -149,21 +151,23 @@ with_defaults! {
     /// The schedule and rate limits of anti-entropy in quorum keyspaces.
     #[derive(Clone, Copy, Debug, PartialEq)]
     pub struct AntiEntropyOptions {
-        /// How often each partition is compared with each of its other replicas. Zero disables
-        /// scheduled comparisons, so that they run only on demand.
+        /// How often this node's replica of each partition is compared with each of the partition's
+        /// other replicas. Zero disables scheduled comparisons, so that comparisons run only on
+        /// demand.
         pub interval: Duration = Duration::from_secs(600),
         /// How often all rows of a partition are read and verified. Zero disables scrubbing.
         pub scrub_interval: Duration = Duration::from_secs(7 * 24 * 3600),
         /// The rate limit for rows that this node sends or fetches during repair.
         pub bytes_per_second: u64 = 4 << 20,
-        /// The rate limit for reading local rows during anti-entropy comparisons that are not
-        /// urgent. Tombstone reaping has its own limiter, which uses the same rate.
+        /// The rate limit for reading local rows during scheduled anti-entropy comparisons. Urgent
+        /// comparisons, such as those that an operator requests, are not limited. Tombstone reaping
+        /// has its own limiter, which uses the same rate.
         pub read_bytes_per_second: u64 = 16 << 20,
         /// The minimum age of a tombstone or expired value before it can be reaped (purged from
         /// storage). Zero disables reaping.
         ///
-        /// Must exceed the hint window. Otherwise, a late hint could resurrect a value whose
-        /// tombstone is gone.
+        /// Must exceed the hint window (`HintLimits::window`). Otherwise, a hint that is delivered
+        /// after the tombstone has been reaped could resurrect the deleted value.
         pub reap_after: Duration = Duration::from_secs(6 * 3600),
     }
 
@@ -178,15 +182,16 @@ with_defaults! {
         pub retained_log_entries: u64 = 64,
         /// The target size of a snapshot chunk, in bytes of rows.
         pub snapshot_chunk_bytes: usize = 256 << 10,
-        /// The size at which a Raft group starts a new WAL record for its unwritten changes.
+        /// The target maximum size of a WAL record that holds the rows written by a Raft group.
         ///
-        /// A lagging replica can receive many entries at once. Splitting them across several WAL
-        /// records ensures that each record fits in one WAL segment.
+        /// A lagging replica can receive many entries at once. Splitting the resulting rows across
+        /// several WAL records ensures that each record fits in one WAL segment.
         pub max_record_bytes: usize = 1 << 20,
         /// Whether a Raft leader that holds a lease serves reads without contacting its followers.
         ///
-        /// Must match on all nodes. Otherwise, a node with leases disabled could restart and vote
-        /// for a new leader before the old leader's lease has expired.
+        /// Must match on all nodes, because a lease depends on the followers not voting for another
+        /// node until the lease expires. A node with leases disabled could restart and vote for a
+        /// new leader while the old leader's lease is still valid.
         pub lease_reads: bool = false,
         /// Limits on the recent changes that this node keeps in memory for watches.
         pub watch_history: HistoryLimits =
@@ -208,8 +213,8 @@ with_defaults! {
         pub max_requests_in_flight: usize = 4096,
         /// The maximum number of client connections.
         pub max_connections: usize = 10_000,
-        /// The maximum total size of partially received requests and unread responses. The
-        /// effective limit is at least twice `max_value_bytes`.
+        /// The maximum total size of partially received requests and of responses that clients have
+        /// not read yet. The effective limit is at least twice `max_value_bytes`.
         pub max_pending_bytes: usize = 256 << 20,
         /// The maximum number of open watches.
         pub max_watches: usize = 256,
@@ -238,8 +243,8 @@ with_defaults! {
     /// Limits on hinted handoff.
     #[derive(Clone, Copy, Debug, PartialEq)]
     pub struct HintLimits {
-        /// How long other nodes keep storing hints for an unreachable node after it was last seen.
-        /// This is also the maximum age of a hint.
+        /// How long after an unreachable node was last seen its peers continue to store new hints
+        /// for it. This is also the maximum age of a hint.
         pub window: Duration = Duration::from_secs(3 * 3600),
         /// The maximum size of the hints stored for one node.
         pub max_bytes_per_target: u64 = 1 << 30,
@@ -254,15 +259,15 @@ with_defaults! {
         pub wal_segment_bytes: u64 = 32 << 20,
         /// How long a group commit waits for more concurrent writers. A single writer never waits.
         pub group_commit_interval: Duration = Duration::from_millis(2),
-        /// The maximum total size of the WAL records that are waiting for a group commit. Further
-        /// writes are rejected.
+        /// The maximum total size of the WAL records that are waiting for a group commit. Writes
+        /// are rejected while this limit is reached.
         pub max_wal_queue_bytes: usize = 64 << 20,
         /// The size at which the memtable is flushed to the engine.
         pub max_memtable_bytes: usize = 32 << 20,
         /// The age at which the memtable is flushed to the engine.
         pub max_memtable_age: Duration = Duration::from_secs(30),
-        /// The storage engine. `None` uses the engine of the existing data directory, or sled for a
-        /// new one.
+        /// The storage engine. If `None`, the node uses the engine of its existing data directory,
+        /// or sled if the data directory is new.
         pub engine: Option<EngineKind> = None,
         /// The size of the engine's cache.
         pub engine_cache_bytes: u64 = 64 << 20,
@@ -297,8 +302,8 @@ impl Config {
 
 impl Limits {
     /// Returns the effective limit on the bytes buffered for partially received requests and unread
-    /// responses. It is `max_pending_bytes`, raised if necessary to fit two values of the maximum
-    /// size.
+    /// responses. The limit is `max_pending_bytes`, raised if necessary to fit two values of the
+    /// maximum size.
     pub(crate) fn effective_max_pending_bytes(&self) -> usize {
         self.max_pending_bytes.max(2 * self.max_value_bytes)
     }
@@ -346,14 +351,14 @@ pub struct AuditOptions {
 pub struct EnrollmentOptions {
     /// Whether to bootstrap a secure cluster, which authenticates its users.
     ///
-    /// This option is needed only if the operator provides certificates or the node listens only on
-    /// loopback addresses. In those two cases, a new cluster is not secure by default.
+    /// A new cluster is secure by default, except when the operator provides certificates or the
+    /// node listens only on loopback addresses. This option is needed only in those two cases.
     pub secure: bool,
     /// Whether the node may be reachable from other machines without TLS.
     pub insecure: bool,
     /// The token with which to join a secure cluster.
     pub join_token: Option<String>,
-    /// A file that contains the join token. The node waits for it to appear.
+    /// A file that contains the join token. If the file does not exist yet, the node waits for it.
     pub join_token_file: Option<PathBuf>,
     /// A file to which the node writes a new join token at startup.
     pub join_token_out: Option<PathBuf>,

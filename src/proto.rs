@@ -1,8 +1,8 @@
-//! Protobuf messages and gRPC services generated from `proto/`, and conversions between them and
-//! gRPC statuses.
+//! Protobuf messages and gRPC services generated from `proto/`, and conversions between some of
+//! these messages and gRPC statuses.
 //!
-//! Only the modules that exchange these messages use them. The protocol and storage layers have
-//! their own types.
+//! Only the modules that send or receive these messages use the generated types. The protocol and
+//! storage layers have their own types.
 #![allow(missing_docs, unreachable_pub, clippy::all, rustdoc::all)]
 
 /// The public API: `kv.proto` and `admin.proto`.

@@ -65,8 +65,9 @@ pub(crate) fn read_key_file(path: &Path) -> Result<Vec<[u8; KEY_BYTES]>, String>
     let mut text = String::new();
     let mut file = File::open(path).map_err(|error| error.to_string())?;
     let metadata = file.metadata().map_err(|error| error.to_string())?;
-    // A secret mounted into a container is typically owned by root and read through group
-    // membership. Allow the group to read the file if root owns it.
+    // Normally only the owner may access the file. If root owns it, the group may also read it,
+    // because a secret mounted into a container is typically owned by root and read through group
+    // membership.
     let forbidden_mode = if metadata.uid() == 0 { 0o027 } else { 0o077 };
     if metadata.mode() & forbidden_mode != 0 {
         return Err(String::from(

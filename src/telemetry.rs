@@ -205,8 +205,8 @@ metrics! {
 
 impl Metrics {
     /// Returns the request totals of each keyspace that has its own metric label. The remaining
-    /// keyspaces are summed under the name `other`, which is included only if it has counted a
-    /// request.
+    /// keyspaces are summed under the name `other`. That entry is omitted if those keyspaces have
+    /// received no requests.
     pub fn requests_by_keyspace(&self) -> Vec<(String, RequestTotals)> {
         self.requests.totals_by_keyspace()
     }
@@ -272,8 +272,8 @@ pub(crate) struct MetricDescription {
     pub(crate) help: String,
 }
 
-/// Converts OpenMetrics to the older Prometheus text format, in which a counter's declaration
-/// includes the `_total` suffix.
+/// Converts OpenMetrics text to the older Prometheus text format, in which the `# HELP` and `#
+/// TYPE` lines of a counter include the `_total` suffix.
 pub(crate) fn to_prometheus_text(open_metrics: &str) -> String {
     let lines = || open_metrics.lines().filter(|line| *line != "# EOF");
     let counters: BTreeSet<&str> =

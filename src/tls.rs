@@ -3,11 +3,12 @@
 //! * One certificate serves both ports. Nodes and Coterie's own clients verify a node by the DNS
 //!   name [`NODE_NAME`] in its certificate, not by its address. Client certificates do not contain
 //!   that name, so they cannot be used to impersonate a node even if they are from the same CA.
-//! * The certificate files are reloaded when they change. A certificate that does not match its
-//!   key, as happens while the two are being replaced, is ignored.
-//! * Early data and session resumption are disabled, so every connection presents its certificates.
+//! * The certificate files are reloaded when they change. A certificate that does not match its key
+//!   is ignored. Such a mismatch occurs briefly while the two files are being replaced.
+//! * Early data and session resumption are disabled, so certificates are presented and verified on
+//!   every connection.
 //!
-//! Limitation: while TLS is optional, a node falls back to plaintext with a peer that does not
+//! Limitation: when TLS is optional, a node falls back to plaintext with a peer that does not
 //! support TLS. An active network attacker can force this downgrade.
 
 pub(crate) mod ca;
@@ -49,10 +50,11 @@ use crate::config::file_watch::{FileVersion, file_version, wait_for_next_check};
 use crate::config::{TlsMode, TlsOptions};
 
 /// The DNS name that the certificates of all cluster members share. Any certificate with this name
-/// is accepted as a node's, so it must never be issued to a client.
+/// is accepted as a node certificate, so the name must never appear in a client's certificate.
 pub(crate) const NODE_NAME: &str = "coterie-node";
 
-/// The first byte of a TLS connection (RFC 8446, section 5.1). No plaintext request starts with it.
+/// The first byte of a TLS connection (RFC 8446, section 5.1). No plaintext request starts with
+/// this byte.
 const TLS_FIRST_BYTE: u8 = 0x16;
 
 /// Timeout of a TLS handshake.
@@ -65,15 +67,15 @@ const EXPIRY_WARNING_HOURS: u64 = 14 * 24;
 /// expiry is reported as this limit.
 const MAX_EXPIRY_SEARCH_HOURS: u64 = 10 * 365 * 24;
 
-/// Minimum number of seconds between log messages about failed handshakes, which any client can
-/// trigger.
+/// Minimum number of seconds between log messages about failed handshakes. The messages are
+/// rate-limited because any client can trigger them.
 const REJECTION_LOG_INTERVAL_SECONDS: u64 = 10;
 
 /// A plaintext or TLS connection.
 pub(crate) type MaybeTlsStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// A node's TLS certificates and configuration. It also exists, without certificates, when TLS is
-/// disabled.
+/// A node's TLS certificates and configuration. A node has this value even when TLS is disabled, in
+/// which case it holds no certificates.
 #[derive(Debug)]
 pub(crate) struct NodeTls {
     options: TlsOptions,
@@ -96,8 +98,11 @@ struct TlsConfigs {
     /// When the certificate chain expires, in Unix seconds, accurate to one hour.
     expires_at: u64,
     certificate: CertificateDer<'static>,
+    /// The configuration for accepting connections on the client port.
     for_clients: Arc<ServerConfig>,
+    /// The configuration for accepting connections on the peer port.
     for_peers: Arc<ServerConfig>,
+    /// The configuration for opening connections to peers.
     to_peers: Arc<ClientConfig>,
 }
 
@@ -166,8 +171,8 @@ impl NodeTls {
         Some(format!("certificate {file} expires in {left}; replace the file"))
     }
 
-    /// Returns a connector for connections to peers. While TLS is optional, the connector falls
-    /// back to plaintext if a peer does not support TLS. It never falls back if a peer presents an
+    /// Returns a connector for connections to peers. When TLS is optional, the connector falls back
+    /// to plaintext if a peer does not support TLS. It never falls back if a peer presents an
     /// invalid certificate.
     pub(crate) fn peer_connector(&self) -> Connector {
         let tls = self.current.read().as_ref().map(|configs| Arc::clone(&configs.to_peers));
@@ -183,9 +188,9 @@ impl NodeTls {
         }
     }
 
-    /// Accepts an incoming connection. Performs the TLS handshake if `first_byte`, which the caller
-    /// has peeked from the stream without consuming it, starts a handshake. Otherwise returns the
-    /// stream as plaintext.
+    /// Accepts an incoming connection. `first_byte` is the first byte that the other side sent,
+    /// which the caller has peeked without consuming it. If TLS is enabled and that byte starts a
+    /// TLS handshake, performs the handshake. Otherwise returns the stream as plaintext.
     ///
     /// # Errors
     /// Fails if the handshake times out or the certificate is not accepted. The error is logged.
@@ -296,8 +301,8 @@ fn load_configs(options: &TlsOptions) -> Result<Option<Arc<TlsConfigs>>, String>
     else {
         return Ok(None);
     };
-    // Read the certificate before the CA file. A renewal writes them in the opposite order, so a
-    // new certificate implies that the CA file is new too.
+    // Read the certificate before the CA file. A renewal writes the CA file first, so if the
+    // certificate that is read here is new, the CA file is new too.
     let local = load_certificate_and_key(cert, key)?;
     let roots = load_root_certificates(ca)?;
     verify_chain(&roots, &local.0, UnixTime::now()).map_err(|error| {
@@ -337,7 +342,7 @@ fn verify_chain(
 }
 
 /// Returns the Unix time at which a currently valid certificate chain expires, accurate to one
-/// hour. It is found by binary search for the latest time at which the chain still verifies.
+/// hour. Uses binary search to find the latest time at which the chain still verifies.
 fn find_chain_expiry_time(roots: &Arc<RootCertStore>, chain: &[CertificateDer<'static>]) -> u64 {
     let now = UnixTime::now().as_secs();
     let after = |hours: u64| now + hours * 3600;
@@ -354,8 +359,8 @@ fn find_chain_expiry_time(roots: &Arc<RootCertStore>, chain: &[CertificateDer<'s
     after(good)
 }
 
-/// Returns the rustls crypto provider, which is based on `ring`. It does not support post-quantum
-/// key exchange (see design decision 0019).
+/// Returns the rustls crypto provider, which is based on `ring`. The provider does not support
+/// post-quantum key exchange (see `docs/decisions/0019-tls-without-post-quantum-key-exchange.md`).
 pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
     #[expect(deprecated, reason = "the provider that replaces `ring` takes too long to build")]
     Arc::new(ring::default_provider())

@@ -73,7 +73,8 @@ impl BenchCluster {
         self.pids().map(resident_bytes).collect()
     }
 
-    /// Returns the number of WAL syncs on each node.
+    /// Returns the number of WAL syncs on each node, or `None` for a node that does not report the
+    /// metric.
     pub(crate) fn wal_syncs_per_node(&self) -> Result<Vec<Option<f64>>, AnyError> {
         self.nodes
             .iter()
@@ -124,7 +125,8 @@ fn fetch_metrics(node: SocketAddr) -> Result<String, AnyError> {
     Ok(ureq::get(format!("http://{node}/metrics")).call()?.body_mut().read_to_string()?)
 }
 
-/// Sums a counter over all its labels in the Prometheus text format.
+/// Sums all time series of the counter `name` in `metrics`, which is in the Prometheus text format.
+/// Returns `None` if the counter is absent.
 fn sum_counter(metrics: &str, name: &str) -> Option<f64> {
     let lines = metrics.lines().filter_map(|line| {
         let rest = line.strip_prefix(name)?;

@@ -1,12 +1,14 @@
-//! Measures how close a cluster comes to the limit of its transport. Compares a bare tonic server
-//! with three real nodes, using the same payload, callers and connections.
+//! Measures how close a cluster's throughput comes to the ceiling that gRPC itself imposes.
+//! Compares a bare tonic server, which does no work, with three real nodes, using the same payload,
+//! callers and connections.
 //!
 //! ```text
 //! cargo bench --bench ceiling -- --seconds 5 --rounds 3 --json
 //! ```
 //!
 //! Workloads are interleaved, and each is compared with the bare server in the same round, so that
-//! background noise affects both. The servers and the load generator share this machine's cores.
+//! background noise affects both sides of the comparison. The servers and the load generator share
+//! this machine's cores.
 
 mod cluster;
 mod echo;
@@ -71,7 +73,8 @@ struct Args {
     bench: bool,
 }
 
-/// A workload that is measured in each round.
+/// A workload that is measured in each round. The `Echo` workloads run against the bare gRPC
+/// server. The others run against the cluster, at the consistency level in their name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Workload {
     EchoGet,

@@ -39,6 +39,7 @@ impl CpuTime {
         CpuTime { ticks: self.ticks + other.ticks }
     }
 
+    /// Returns the CPU time that was used between the sample `earlier` and this sample.
     pub(crate) fn duration_since(self, earlier: CpuTime) -> Duration {
         let ticks = self.ticks.saturating_sub(earlier.ticks);
         Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND)

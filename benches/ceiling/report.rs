@@ -16,6 +16,8 @@ pub(crate) struct Measurement {
     p99_us: f64,
     server_us_per_operation: f64,
     client_us_per_operation: f64,
+    /// WAL syncs per acknowledged write on the node with the most syncs. `None` for reads and for
+    /// the bare server.
     syncs_per_operation: Option<f64>,
 }
 
@@ -65,6 +67,7 @@ pub(crate) struct IdleUsage {
 /// One row of the table, with the medians of one workload.
 #[derive(Debug, Serialize)]
 struct SummaryRow {
+    /// The name of the workload.
     load: &'static str,
     per_second: f64,
     /// This workload's throughput divided by that of the bare gRPC server in the same round. `None`

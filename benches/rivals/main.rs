@@ -8,10 +8,11 @@
 //! gRPC calls and for pipelined RESP commands. The second compares `coterie::Client` with etcd's
 //! API. `--json` also reports a bare gRPC server as a baseline.
 //!
-//! The binaries are looked up in `PATH` (Debian packages `etcd-server` and `redis-server`). Missing
-//! ones are skipped with a note. Workloads are interleaved and ratios are computed within a round,
-//! so that background noise affects both sides. All servers and the load generator share this
-//! machine's cores, and the servers that are not being measured are idle.
+//! The etcd and Redis binaries are looked up in `PATH` (Debian packages `etcd-server` and
+//! `redis-server`). A system whose binary is missing is skipped with a note. Workloads are
+//! interleaved and ratios are computed within a round, so that background noise affects both sides.
+//! All servers and the load generator share this machine's cores, and the servers that are not
+//! being measured are idle.
 
 mod client;
 #[allow(dead_code, reason = "shared with the ceiling benchmark, which uses more of it")]
@@ -250,7 +251,7 @@ async fn run_benchmark(args: &Args) -> Result<(), AnyError> {
     Ok(())
 }
 
-/// Returns the given path, or looks up the binary in `PATH`.
+/// Returns the `explicit` path if there is one. Otherwise, looks up the binary `name` in `PATH`.
 fn find_binary(name: &str, explicit: &Option<PathBuf>) -> Option<PathBuf> {
     let paths = env::var_os("PATH").unwrap_or_default();
     let found = || env::split_paths(&paths).map(|path| path.join(name)).find(|path| path.is_file());

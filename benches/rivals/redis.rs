@@ -141,7 +141,8 @@ fn write_command(commands: &mut Vec<u8>, arguments: &[&[u8]]) {
     }
 }
 
-/// Reads one reply and returns the length of its value, if it has one.
+/// Reads one RESP reply. Returns the length of a bulk string, or `None` for `+OK` and for a null
+/// reply.
 async fn read_reply(stream: &mut BufReader<TcpStream>) -> io::Result<Option<usize>> {
     let mut line = String::new();
     stream.read_line(&mut line).await?;

@@ -20,7 +20,9 @@ pub(crate) struct Measurement {
     per_second: f64,
     p50_us: f64,
     p99_us: f64,
+    /// Server CPU time per operation, in microseconds.
     server_us: f64,
+    /// CPU time of the load generator per operation, in microseconds.
     client_us: f64,
 }
 
@@ -52,6 +54,7 @@ type MetricAccessor = fn(&Measurement) -> f64;
 /// The medians of one workload in the JSON output.
 #[derive(Debug, Serialize)]
 struct SummaryRow {
+    /// The name of the workload.
     load: String,
     per_second: Option<f64>,
     /// Median latency in microseconds. In pipelined workloads, this and `p99_us` measure a whole

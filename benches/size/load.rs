@@ -24,11 +24,13 @@ const RETRY_AFTER: Duration = Duration::from_millis(20);
 /// The operation that a workload performs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum OperationKind {
-    /// Writes each row once.
+    /// Writes each row once, in order of row number.
     PutEach,
+    /// Overwrites randomly chosen rows.
     Put,
+    /// Reads randomly chosen rows.
     Get,
-    /// Deletes every other row.
+    /// Deletes each even-numbered row once, which removes half of the rows.
     DeleteEach,
 }
 
@@ -37,7 +39,8 @@ pub(crate) enum OperationKind {
 #[derive(Clone)]
 pub(crate) struct Workload {
     keyspace: Keyspace,
-    /// If set, each put and get is a separate gRPC call. Otherwise the client batches them.
+    /// If set, each put and get is a separate gRPC call on this client. Otherwise, operations go
+    /// through `keyspace`, whose `coterie::Client` batches them.
     pub(crate) unary: Option<KvClient<Channel>>,
     operation: OperationKind,
     next_sequence: Arc<AtomicU64>,

@@ -10,8 +10,10 @@
 //! The load comes from 64 callers of `coterie::Client` on the same machine. Data directories are
 //! created in `TMPDIR`.
 //!
-//! `--pairs 9` instead compares the largest data size with the smallest, alternating between two
-//! nodes. `--maintenance-rows 250000,1000000,4000000` times the operations that read all rows.
+//! Two flags select other benchmarks instead. `--pairs 9` starts one node with the largest data
+//! size and one with the smallest, and measures them alternately, nine times each.
+//! `--maintenance-rows 250000,1000000,4000000` times the operations that read all rows, such as a
+//! repair, once for each row count.
 #![allow(clippy::disallowed_methods, reason = "real processes need the real clock")]
 
 mod load;
@@ -41,8 +43,8 @@ const CALLERS: usize = 64;
 /// The exponent of the Zipfian key distribution. 0.99 is the default of the YCSB benchmark.
 const ZIPFIAN_SKEW: f64 = 0.99;
 
-/// Disk usage is not reported below this data size, where most rows are still in the memtable and
-/// the WAL.
+/// Disk usage is not reported for data sets smaller than this, because most of their rows are still
+/// in the memtable and the WAL.
 const MIN_BYTES_FOR_DISK_REPORT: u64 = 100_000_000;
 
 /// Disk usage counts as settled only once it has fallen to this multiple of the data size.

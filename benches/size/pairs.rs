@@ -36,7 +36,7 @@ pub(crate) async fn run_paired_benchmark(args: &Args, pairs: usize) -> Result<()
     Ok(())
 }
 
-/// Starts a node, loads all rows, and suspends it.
+/// Starts a node, loads all rows, and suspends the node with `SIGSTOP`.
 async fn start_loaded_case<'a>(
     args: &'a Args,
     engine: &'a str,

@@ -339,8 +339,8 @@ fn backup_progress_stream(
 
 /// Checks that the caller may alter or drop `keyspace`.
 ///
-/// An unknown keyspace requires the cluster-wide admin permission, so that unauthorized callers
-/// cannot learn which keyspaces exist.
+/// If the keyspace does not exist, the cluster-wide admin permission is required instead. An
+/// unauthorized caller is therefore denied in both cases, and cannot learn which keyspaces exist.
 fn check_keyspace_admin(node: &Node, keyspace: &str, origin: &RequestOrigin) -> Result<()> {
     let state = node.require_system_state()?;
     let found = state.keyspace_named(keyspace).map(|found| RequiredAccess::Keyspace(found.id));
@@ -388,7 +388,7 @@ fn to_replication_options(n: u32, r: u32, w: u32) -> ReplicationOptions {
     ReplicationOptions { factor: non_zero(n), read_quorum: non_zero(r), write_quorum: non_zero(w) }
 }
 
-/// Builds the requested rate limits. A value of 0 removes the limit.
+/// Builds the requested rate limits. `Some(0)` removes a limit, and `None` leaves it unchanged.
 fn to_limit_options(
     operations_per_second: Option<u64>,
     bytes_per_second: Option<u64>,

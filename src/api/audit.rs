@@ -85,8 +85,8 @@ fn first_grpc_message(bytes: &[u8]) -> Option<&[u8]> {
     rest.get(..u32::from_be_bytes(*length) as usize)
 }
 
-/// Returns the audit event name for a request path: the last segment of the matching path in
-/// `ACCESS_RULES`.
+/// Returns the audit event name for a request path. The name is the last segment of the path of the
+/// matching rule in `ACCESS_RULES`, such as `DropKeyspace` or `kv`.
 ///
 /// If no rule matches, returns `"unknown_path"`. The request's own path is never logged, because it
 /// could contain anything, including a secret.
@@ -109,7 +109,8 @@ pub(crate) fn log_denied_request(
     }
 }
 
-/// Middleware that runs an admin call and logs it if it may change the cluster.
+/// Middleware that runs an admin call, and writes the call to the audit log if it is one of
+/// `AUDITED_CALLS`.
 pub(crate) async fn audit_middleware(
     State(node): State<Arc<Node>>,
     request: Request,

@@ -1,8 +1,8 @@
-//! Identifies the caller of a request and checks the permission that its path requires.
+//! Identifies the caller of a request and checks the permission that the request's path requires.
 //!
-//! Every request is checked here before its body is read. Key requests only need an authenticated
-//! user at this point, because the node checks each key later. A path that is not listed in
-//! [`ACCESS_RULES`] requires the admin permission.
+//! Every request is checked here before its body is read. A request that accesses keys only needs
+//! an authenticated user at this point, because the node later checks the user's permission for
+//! each key. A path that is not listed in [`ACCESS_RULES`] requires the admin permission.
 
 use std::sync::Arc;
 

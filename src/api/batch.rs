@@ -40,13 +40,14 @@ const MESSAGE_OVERHEAD_BYTES: usize = 1024;
 /// larger.
 pub(crate) fn max_request_bytes(limits: &Limits) -> usize {
     let single_value_bytes = limits.max_key_bytes + limits.max_value_bytes + MESSAGE_OVERHEAD_BYTES;
-    // Leave headroom so that a slightly oversized value is still decoded, and the error can name
-    // the value limit.
+    // Allow twice the size of a single-value message. A slightly oversized value is then still
+    // decoded, so that the client gets an error that names the value size limit instead of a
+    // generic decoding error.
     MAX_BATCH_BYTES.max(single_value_bytes * 2)
 }
 
-/// Returns the error for an item that was unfinished at the batch deadline. `when` is "before" or
-/// "during".
+/// Returns the error for an item that was unfinished at the batch deadline. `when` is inserted into
+/// the message: it is `"before"` if the item never started, and `"during"` if the item was running.
 fn item_timeout_error(when: &str, outcome: Outcome) -> v1::Error {
     v1::Error {
         code: "timeout".to_owned(),
@@ -56,8 +57,8 @@ fn item_timeout_error(when: &str, outcome: Outcome) -> v1::Error {
     }
 }
 
-/// Runs one future per item and returns the outputs in item order. `keys[i]` is the key of
-/// `items[i]`.
+/// Runs the future `start(item)` for each item and returns the outputs in item order. `keys[i]` is
+/// the key of `items[i]`.
 ///
 /// An item that is unfinished after `timeout` yields a timeout error. The error includes an
 /// [`Outcome`], which states whether the item may have taken effect. For an item that had already
@@ -152,9 +153,10 @@ pub(crate) fn build_set_update(
     Ok(Operation::UpdateSet(codec::build_set_update(add, remove)))
 }
 
-/// Limits the size of a batch response. Shared by the concurrent reads of the batch.
+/// Limits the size of a batch response. Shared by all concurrently running items of the batch.
 #[derive(Debug)]
 pub(crate) struct ReplyBudget {
+    /// Bytes counted toward `max_bytes` so far.
     spent_bytes: AtomicUsize,
     max_bytes: usize,
     /// Limits the number of concurrent writes that return a value. Once such a write has been
@@ -163,6 +165,7 @@ pub(crate) struct ReplyBudget {
     permits: Semaphore,
     /// This response's share of the node-wide budget for unsent responses.
     unsent: Mutex<ByteReservation>,
+    /// Size of the node-wide budget for unsent responses. Used only in error messages.
     max_unsent_bytes: usize,
 }
 

@@ -11,7 +11,8 @@ use crate::config::Limits;
 
 /// Request header that carries the client's timeout.
 const TIMEOUT_HEADER: &str = "grpc-timeout";
-/// Maximum number of digits in a `grpc-timeout` (gRPC over HTTP/2, "Timeout").
+/// Maximum number of digits in a `grpc-timeout` header, as defined by the "gRPC over HTTP2"
+/// protocol specification.
 const MAX_TIMEOUT_DIGITS: usize = 8;
 /// Maximum part of the client's timeout that is reserved for delivering the response.
 const MAX_RESPONSE_MARGIN: Duration = Duration::from_millis(100);
@@ -48,8 +49,9 @@ pub(crate) fn split_into_message_and_origin<T>(
 /// Generates the implementation of a tonic service trait from a list of simplified handlers.
 ///
 /// Each handler body can use the node, the decoded request message, and the `RequestOrigin` (caller
-/// and timeout). It evaluates to a response message, or to a `Response` if it sets metadata.
-/// Methods that need the raw request follow the keyword `with` and are copied unchanged.
+/// and timeout). The body evaluates to a response message, or to a `Response` if it needs to set
+/// metadata. Methods that need the raw request are written after the keyword `with`, and are copied
+/// into the implementation unchanged.
 macro_rules! grpc_service {
     ($service:ident for $server:ident as ($node:ident, $origin:ident):
     $(async fn $call:ident($message:tt: $request:ty) -> $response:ty { $($body:tt)* })*

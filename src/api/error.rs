@@ -81,7 +81,8 @@ pub(crate) fn response_dropped_error(is_read_only: bool, max: usize) -> RequestE
     if is_read_only {
         return rejection;
     }
-    // The write has already run, so the client must not conclude that it was rejected.
+    // The request may be a write that has already run, so the error must not suggest that it was
+    // rejected.
     let reason =
         format!("the request may have been applied, but its response was dropped: {rejection}");
     RequestError::Unfinished { reason }
@@ -92,8 +93,8 @@ pub(crate) fn retry_delay_ms(delay: Duration) -> u64 {
     u64::try_from(delay.as_micros().div_ceil(1000)).unwrap_or(u64::MAX).max(1)
 }
 
-/// Returns the `NOT_FOUND` status for a key without a value, with the version that was read, if
-/// any.
+/// Returns the `NOT_FOUND` status for a key that has no value. If `receipt` has a causal context,
+/// such as the version of a tombstone, the context is attached as a trailer.
 pub(crate) fn key_not_found_status(key: &str, receipt: &Receipt) -> Status {
     let mut trailers = MetadataMap::new();
     trailers.insert(CODE_TRAILER, AsciiMetadataValue::from_static(NOT_FOUND));
@@ -357,8 +358,8 @@ mod tests {
             reported,
             Some(v1::ConditionFailed { operation_index: 1, found: true, value, version })
         );
-        // The status details must be an encoded `google.rpc.Status`. It must start with the same
-        // code and message as the call's status, because gRPC clients compare the two.
+        // The status details must be an encoded `google.rpc.Status` whose leading fields hold the
+        // same code and message as the call's own status, because gRPC clients compare the two.
         let head = [&[0x08, 9, 0x12, status.message().len() as u8], status.message().as_bytes()];
         assert!(status.details().starts_with(&head.concat()), "{:?}", status.details());
         assert!(Status::from(timeout_error(Outcome::Unknown)).details().is_empty());

@@ -39,8 +39,8 @@ pub(crate) struct KvService {
     pub(crate) node: Arc<Node>,
 }
 
-/// Returns the client address of `leader` if it is a cluster member. Clients use it to send the
-/// next request directly to the leader.
+/// Returns the client address of `leader`, or `None` if there is no leader or it is not a cluster
+/// member. Clients use the address to send their next request directly to the leader.
 pub(crate) fn leader_address(node: &Node, leader: Option<NodeId>) -> Option<SocketAddr> {
     // Fast path: most requests go to quorum keyspaces, which have no leader.
     let leader = leader?;
@@ -63,7 +63,7 @@ pub(crate) fn leader_for_error(node: &Node, key: &Key, error: &RequestError) -> 
     }
 }
 
-/// Adds the leader's address to the response metadata, if it is known.
+/// Adds the leader's address, if known, to the response metadata.
 fn insert_leader_address(metadata: &mut MetadataMap, address: Option<SocketAddr>) {
     let value = address.and_then(|addr| AsciiMetadataValue::try_from(addr.to_string()).ok());
     if let Some(value) = value {
@@ -200,8 +200,8 @@ grpc_service! { Kv for KvService as (node, origin):
             let outcome = execute_item(node, &key, operation, &options).await;
             budget.replace_with_error_if_over_budget(batch::to_batch_get_result(key, outcome))
         };
-        // A read changes nothing, so a read that times out is reported with the outcome `Failed`
-        // instead of `Unknown`.
+        // A read changes nothing, so a read that times out is known to have had no effect. Its
+        // outcome is therefore `Failed` instead of `Unknown`.
         let timeout = batch_timeout(node, &options);
         let timeout_outcome = |_| Outcome::Failed;
         let outputs = batch::run_batch(&keys, keys.clone(), timeout, timeout_outcome, start).await;
@@ -241,8 +241,8 @@ grpc_service! { Kv for KvService as (node, origin):
         // Do not apply the client's deadline to the individual pages. The deadline covers the whole
         // stream, and the gRPC transport enforces it.
         let options = RequestOptions { timeout: None, ..options };
-        // Fetch each page only when the client is ready for it, so that a slow client blocks
-        // nothing and needs no buffering.
+        // Fetch each page only when the client is ready for it, so that the node does not have to
+        // wait for a slow client or buffer pages for it.
         let node = Arc::clone(node);
         let next = move |remaining: Option<ListRequest>| {
             let node = Arc::clone(&node);
@@ -323,8 +323,8 @@ fn single_operation(key: &str, action: Action) -> Result<Operation> {
     Ok(Operation::Transact(vec![(codec::parse_key(key.to_owned())?, action)]))
 }
 
-/// Executes one item of a batch. If the item could not be parsed, `operation` holds the parse
-/// error, which is returned as the item's result.
+/// Executes one item of a batch. If the item was already rejected, for example because it could not
+/// be parsed, `operation` holds the error, which is returned as the item's result.
 async fn execute_item(
     node: &Node,
     key: &str,
@@ -403,8 +403,8 @@ fn page_to_proto(listing: KeyPage) -> v1::ListResponse {
     v1::ListResponse { rows, cursor: listing.cursor.unwrap_or_default() }
 }
 
-/// Returns the response stream of a watch. The first message is `created`, which carries the token
-/// for the position at which the watch starts.
+/// Returns the response stream of a watch. The first message is `created`, which carries the resume
+/// token for the position at which the watch starts.
 fn watch_stream(
     watch: Watch,
     created: v1::WatchResponse,

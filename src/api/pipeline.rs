@@ -1,16 +1,16 @@
 //! The `Kv/Pipeline` RPC, which multiplexes many calls over one gRPC stream.
 //!
-//! Each call is dispatched to the method that also serves it as a unary RPC. One task runs all
-//! calls of a stream, so they make progress even if the client is not reading results. Results that
-//! are ready at the same time are sent in one message. The task stops reading calls while too many
-//! are in flight or too many results are unsent.
+//! Each call is dispatched to the method that also serves it as a unary RPC. A separate task runs
+//! all calls of a stream, so the calls make progress even if the client is not reading results.
+//! Results that are ready at the same time are sent in one message. The task stops reading calls
+//! while too many calls are in flight or too many results are unsent.
 //!
 //! Per-key permissions are not checked here. `Node::call` checks each call against the permissions
-//! in effect when it runs.
+//! that are in effect when the call runs.
 //!
-//! A stream is closed gracefully, because after a reset the client could not know which calls had
-//! started. The node sets the `closing` flag in a response, and the client ends the stream once it
-//! has sent its pending calls. If the node has to end the stream itself, it first returns the
+//! A stream is closed gracefully, because if it were reset, the client could not know which calls
+//! had started. The node sets the `closing` flag in a response, and the client ends the stream once
+//! it has sent its pending calls. If the node has to end the stream itself, it first returns the
 //! results of all started calls and then reports that no other call was attempted.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -47,6 +47,7 @@ use crate::protocol::quorum::Outcome;
 use crate::protocol::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use crate::types::Moment;
 
+/// The gRPC method path of the `Kv/Pipeline` RPC.
 pub(crate) const PATH: &str = "/coterie.v1.Kv/Pipeline";
 
 /// Maximum number of calls per stream that are in flight or have an unsent result. Equal to the
@@ -113,13 +114,16 @@ struct Pipeline<K> {
     node: Arc<Node>,
     caller: Option<Arc<Caller>>,
     connection: Option<Arc<ConnectionState>>,
+    /// Resets the request body's size and time limits after each message, so that the limits apply
+    /// per message.
     message_consumed: MessageConsumedSignal,
     /// Calls from the client's most recent message that have not been started yet.
     queued: vec::IntoIter<v1::PipelinedCall>,
     /// When the client's most recent message arrived. The timeouts of its calls start at this
     /// moment.
     received_at: Moment,
-    /// Whether the calls of the last message may run in any order, even for the same key.
+    /// Whether the calls in the client's most recent message may run in any order, even if they
+    /// access the same key.
     unordered: bool,
     key_queues: KeyQueues,
     /// Calls in flight. Each resolves to its result and the size of its request.
@@ -147,8 +151,9 @@ impl<K: Kv + Clone> Pipeline<K> {
     async fn run(mut self, mut calls: CallStream, messages: ResponseSender) {
         let mut ending = self.node.watches.subscribe_closing();
         let mut interval = tokio::time::interval(IDLE_INTERVAL);
-        // Do not fire missed ticks in a burst after the process was paused. The client must still
-        // get a full interval before the node closes the stream as idle.
+        // If the process was paused, do not fire the missed ticks in a burst. Two ticks in quick
+        // succession would end the stream as idle without giving the client a full interval to
+        // close it.
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             // Start as many received calls as the limits allow.
@@ -222,10 +227,11 @@ impl<K: Kv + Clone> Pipeline<K> {
         calls < MAX_CALLS_PER_STREAM && self.buffered_bytes < MAX_BUFFERED_BYTES
     }
 
-    /// Rejects a caller that is no longer authenticated.
+    /// Returns an error if the client is no longer authenticated, in which case the stream is
+    /// ended.
     ///
-    /// Each of its calls would be rejected anyway. Ending the whole stream also prevents an
-    /// unauthenticated client from filling the node's memory with requests.
+    /// Each of the client's calls would be rejected anyway. Ending the whole stream also prevents
+    /// an unauthenticated client from filling the node's memory with requests.
     fn check_caller_is_authenticated(&self) -> Result<(), RequestError> {
         if !self.node.requires_auth() {
             return Ok(());
@@ -341,8 +347,8 @@ async fn wait_for_shutdown(ending: &mut watch::Receiver<bool>) {
     let _ignore_closed = ending.wait_for(|ending| *ending).await;
 }
 
-/// Adds the "not attempted" outcome trailer to the status that ends a stream. From it, the client
-/// knows that the calls without a result were never started, and can safely be retried.
+/// Adds the "not attempted" outcome trailer to the status that ends a stream. The trailer indicates
+/// to the client that the calls without a result were never started and can safely be retried.
 fn mark_not_attempted(mut status: Status) -> Status {
     let outcome = AsciiMetadataValue::from_static(Outcome::NotAttempted.name());
     status.metadata_mut().insert(OUTCOME_TRAILER, outcome);
@@ -443,8 +449,9 @@ impl KeyQueues {
 }
 
 impl QueueTicket {
-    /// Waits for the earlier calls to finish. Dropping the returned sender releases the calls
-    /// queued behind this one.
+    /// Waits for the earlier calls on the same keys to finish. The caller holds the returned sender
+    /// while its own call runs. Dropping the sender unblocks the calls that are queued behind that
+    /// call.
     async fn wait_for_earlier_calls(self) -> watch::Sender<()> {
         for mut finished in self.predecessors {
             let _closed = finished.changed().await;

@@ -1,11 +1,13 @@
 //! Serves gRPC, HTTP and the Redis protocol on one port.
 //!
 //! The `Kv` service is the hot path. Its requests go from hyper to the service after a single path
-//! comparison, bypassing all routers and layers. Everything else goes through the axum router.
+//! comparison, bypassing all routers and layers. All other gRPC and HTTP requests go through the
+//! axum router.
 //!
-//! Data requests share a byte budget and a connection limit. Admin requests and health checks have
-//! a small separate allowance of both. Requests that need no authentication use a third budget, so
-//! that they cannot starve authenticated users.
+//! Data requests (those that read or write keys) share a memory budget and a connection limit.
+//! Admin requests have a small separate memory budget. They and health checks may also use a few
+//! connections beyond the limit. Requests to endpoints that need no authentication use a third
+//! memory budget, so that they cannot starve authenticated users.
 
 use std::future::Future;
 use std::io;
@@ -85,8 +87,8 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time that an HTTP/1 client may take to send the request headers. Also limits the idle time
 /// between requests.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(75);
-/// Maximum size of an HTTP/1 request line and headers, not counting the key in the URL path. Equal
-/// to hyper's header limit for HTTP/2.
+/// Maximum size of an HTTP/1 request line and headers, not counting the key in the URL path. The
+/// value equals hyper's header limit for HTTP/2.
 const MAX_HEAD_BYTES: usize = 16 << 10;
 /// Maximum number of bytes that one byte of a key occupies in a URL path. Percent-encoding expands
 /// a byte to three, as in `%00`.
@@ -154,6 +156,7 @@ fn configure_http(limits: &Limits) -> HttpServerBuilder {
 struct RequestRouter {
     node: Arc<Node>,
     kv: KvServer<KvService>,
+    /// Handles all gRPC and HTTP requests that are not for the `Kv` service.
     fallback: Router,
     max_connections: usize,
     /// Memory, size and time limits on the bodies of requests that read or write keys.
@@ -234,10 +237,10 @@ impl ConnectionHandler for RequestRouter {
             request.extensions_mut().insert(MessageConsumedSignal::default());
             request.extensions_mut().insert(Arc::clone(connection));
         }
-        // Skip identifying the caller for plain key-value requests while authentication and
-        // auditing are disabled. Admin requests always need the caller's identity, because they
-        // manage users. So does a pipeline (a long-lived gRPC stream of many requests), because
-        // authentication may be enabled while the stream is open.
+        // Skip identifying the caller of a data request when both authentication and auditing are
+        // disabled. Admin requests always need the caller's identity, because some of them manage
+        // users. A pipeline (a long-lived gRPC stream of many requests) also always needs it,
+        // because authentication may be enabled while the stream is open.
         let needs_caller =
             !is_data || is_pipeline || self.node.requires_auth() || self.node.audit.is_some();
         let trace = self.node.local.tracer.as_ref().and_then(|_| parse_trace_parent(&request));
@@ -308,7 +311,8 @@ fn parse_trace_parent<B>(request: &Request<B>) -> Option<TraceParent> {
 /// Returns an error response in the protocol of the request.
 fn error_reply<B>(error: RequestError, request: &Request<B>) -> ServiceFuture {
     // If this node is not serving, close the HTTP/1 connection so that the client moves to another
-    // node. HTTP/2 has no `Connection` header, so its connections are closed once they are idle.
+    // node. HTTP/2 has no `Connection` header, so the node instead closes HTTP/2 connections once
+    // they are idle.
     let closes = matches!(error, RequestError::NotServing { .. });
     let mut response = match is_grpc(request.headers()) {
         true => Status::from(error).into_http(),
@@ -327,8 +331,9 @@ fn error_reply<B>(error: RequestError, request: &Request<B>) -> ServiceFuture {
 /// requests to a node. Most cross-site requests need a CORS preflight, which a node never approves.
 /// However, a browser skips the preflight for any request that an HTML form could send (Fetch
 /// standard, "CORS-preflight request"). The node therefore rejects every mutating request that has
-/// an `Origin` header, and every gRPC call without a gRPC content type. The web console is not
-/// affected, because it only reads.
+/// an `Origin` header, which browsers add automatically. It also rejects every gRPC call without a
+/// gRPC content type, which a form cannot set. The web console is not affected, because it only
+/// reads.
 ///
 /// A mutating request is rejected even if its `Origin` matches its `Host`, because DNS rebinding
 /// can point a malicious page's host name at the node.
@@ -378,8 +383,9 @@ fn status_for_exceeded_body_limit(excess: LimitExceeded) -> Status {
 /// The read-only methods of the `Kv` service.
 const READ_METHODS: [&str; 6] = ["BatchGet", "Exists", "Get", "List", "Scan", "Watch"];
 
-/// Returns an error builder for the gRPC method `path`. The error is sent when the method's
-/// response does not fit in the memory budget.
+/// Returns the function that creates the error for an oversized response of the gRPC method `path`.
+/// A response is oversized if it does not fit in the memory budget. The function's argument is the
+/// size of that budget in bytes.
 ///
 /// Returns `None` for the pipeline method, which carries many requests on one stream. Each result
 /// on that stream is checked against the budget separately, so that one oversized result does not
@@ -432,8 +438,8 @@ impl Peer for EnrollmentService {
     async fn enroll(&self, request: tonic::Request<EnrollRequest>) -> GrpcResult<EnrollReply> {
         let address =
             auth::caller_from_extensions(request.extensions()).and_then(|caller| caller.address);
-        // The caller is a new node that has no certificate yet, so pass an empty one. Nodes that
-        // are already members connect to the peer port instead.
+        // The caller is a new node that has no certificate yet, so use an empty `PeerCertificate`.
+        // Nodes that are already members connect to the peer port instead.
         let peer = (address, PeerCertificate::default());
         enrollment_result_to_response(
             self.node

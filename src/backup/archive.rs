@@ -10,8 +10,8 @@ use std::sync::Arc;
 use self::directory::DirectoryStore;
 use self::s3::S3Store;
 
-/// A store of named objects. All methods block on the disk or the network, and errors name the
-/// destination and the failed operation.
+/// A store of named objects. All methods block on the disk or the network. Each error message
+/// includes the backup destination and the operation that failed.
 ///
 /// An object name consists of `/`-separated segments of `a-z`, `0-9`, `_`, `-` and `.`.
 pub(crate) trait ObjectStore: Send + Sync {

@@ -48,9 +48,10 @@ impl BackupRepository {
     /// Lists all backups, including incomplete and unreadable ones.
     pub(crate) fn list_backups(&self) -> Result<BackupCatalog, String> {
         let mut backups = BackupCatalog::new();
-        // Read each backup's summary from both its start file and its manifest. The start file is
-        // written when the backup begins, and the manifest when the backup completes. If both
-        // exist, the manifest's summary wins, because the manifest's file name sorts later.
+        // Read each backup's summary from its start file, which is written when the backup begins,
+        // and from its manifest, which is written when the backup completes. If both exist, the
+        // manifest's summary overwrites the other, because the files are listed in name order and
+        // the manifest's name sorts later.
         for file in self.store.list("")? {
             if let Some((name, START_FILE | MANIFEST_FILE)) = file.split_once('/') {
                 let unreadable =
@@ -85,7 +86,8 @@ impl BackupRepository {
         part.chunks.iter().try_for_each(|chunk| self.read_chunk(backup, chunk).map(drop))
     }
 
-    /// Verifies a backup by reading every row file that a restore would read.
+    /// Verifies a backup by reading every chunk file that a restore would read, including those of
+    /// its base backups.
     pub(crate) fn verify(&self, name: &str) -> Result<BackupProgress, String> {
         let backups = self.list_backups()?;
         let (name, note) = resolve_backup_name(&backups, name)?;
@@ -145,9 +147,10 @@ pub(crate) fn latest_complete_backup_name<'b>(
     complete.max_by_key(|summary| summary.started_ms).map(|summary| &*summary.name)
 }
 
-/// Resolves a backup name. An empty name selects the most recent complete backup.
+/// Returns `name`, or the name of the most recent complete backup if `name` is empty.
 ///
-/// Also returns a note about the unreadable backups that were skipped, if any.
+/// The second return value is a note for the user that lists the unreadable backups that were
+/// skipped in that search. The note is empty if none were skipped.
 pub(crate) fn resolve_backup_name<'b>(
     backups: &'b BackupCatalog,
     name: &'b str,
@@ -206,8 +209,8 @@ pub(crate) fn resolve_part_chains<'b>(
 }
 
 /// Returns the names of this cluster's scheduled backups that the retention policy should delete.
-/// The newest `keep` complete backups are retained, and so is every backup that a retained backup
-/// is based on.
+/// The newest `keep` complete scheduled backups are retained, as are all manual backups and all
+/// backups of other clusters. Every backup that a retained backup is based on is also retained.
 ///
 /// The names are ordered newest first, so that a backup is deleted before its base.
 pub(crate) fn backups_to_prune(
@@ -236,8 +239,9 @@ pub(crate) fn backups_to_prune(
         }
         needed.extend(bases);
     }
-    // Delete nothing if a recent scheduled backup is unreadable. It may become readable again, and
-    // it could be based on any of the older backups.
+    // Delete nothing if a scheduled backup is unreadable and not older than the oldest retained
+    // one. The unreadable backup may become readable again, and its base could be any of the older
+    // backups.
     let oldest = needed.iter().copied().find(|name| name.starts_with(SCHEDULED_PREFIX));
     let may_need_bases = |backup: &Backup| {
         let is_recent = oldest.is_some_and(|oldest| &*backup.name >= oldest);
@@ -318,8 +322,8 @@ mod tests {
             ("e", "backup \"gone\" does not exist"),
             ("f", "has a cycle"),
             ("g", "it is corrupt"),
-            // An empty name must be reported as a missing backup. The case matters because a
-            // manifest could contain an empty name.
+            // An empty name must be reported as a missing backup, although an empty `base` means
+            // "no base backup". The case matters because a manifest could contain an empty name.
             ("", "backup \"\" does not exist"),
         ] {
             let error = backup_lineage(&all, name).unwrap_err();

@@ -1,14 +1,15 @@
-//! The format of a chunk file, which holds rows.
+//! The format of a chunk file, which holds some of the rows of one backed-up partition.
 //!
 //! ```text
 //! uncompressed length u32 | rows, compressed with zstd
 //! row: length u32 | key | length u32 | record, encoded by `storage::record_codec`
 //! ```
 //!
-//! Integers are little-endian. With a backup key, the whole file is encrypted. The manifest records
-//! the length and the SHA-256 of each stored file, so a substituted file is detected.
+//! Integers are little-endian. If a backup encryption key is configured, the whole file is
+//! encrypted. The manifest records the length and the SHA-256 of each stored file, so a substituted
+//! file is detected.
 //!
-//! A key may appear twice in the chunks of a part. The later row wins.
+//! Two rows with the same key may appear in the chunks of one partition. The later row wins.
 
 use bytes::{Buf, BufMut, Bytes};
 
@@ -17,15 +18,16 @@ use crate::backup::manifest::BackupChunk;
 use crate::storage::record_codec;
 use crate::types::{Key, Record, Sha256};
 
-/// Uncompressed size at which a chunk file is considered full. The node scales this size down while
-/// it throttles backups.
+/// Uncompressed size at which a chunk file is considered full. A node uses a smaller size when it
+/// is throttling backups.
 pub(crate) const TARGET_CHUNK_BYTES: u32 = 16 << 20;
 
 /// Upper bound on the uncompressed size of a chunk: an almost full chunk plus the largest possible
 /// row.
 const MAX_CHUNK_BYTES: usize = 80 << 20;
 
-/// The fastest standard zstd level, to limit the impact of a backup on clients.
+/// The zstd compression level. Level 1 is the fastest standard level, and is used so that a backup
+/// takes little CPU time away from client requests.
 const COMPRESSION_LEVEL: i32 = 1;
 
 /// Buffers the rows of one chunk.
@@ -53,8 +55,9 @@ impl ChunkWriter {
         self.count == 0
     }
 
-    /// Compresses and encrypts the chunk, and returns its manifest entry and its contents. `file`
-    /// is relative to the backup's directory. CPU-intensive.
+    /// Compresses the chunk, and encrypts it if a backup key is configured. Returns the chunk's
+    /// manifest entry and the contents of its file. `file` is the file name, relative to the
+    /// directory of the backup named `backup`. This function is CPU-intensive.
     pub(crate) fn finish(
         self,
         backup: &str,
@@ -80,7 +83,7 @@ pub(crate) fn object_name(backup: &str, file: &str) -> String {
 }
 
 /// Verifies a chunk file against its manifest entry and returns its rows in order. `name` is the
-/// full object name. CPU-intensive.
+/// file's full object name, including the backup's directory. This function is CPU-intensive.
 pub(crate) fn decode_chunk(
     file: Vec<u8>,
     name: &str,

@@ -1,8 +1,9 @@
-//! Encryption of backup files, and the errors from reading them.
+//! Encryption of backup files, and the errors that can occur when a backup file is read.
 //!
-//! With a backup key, each file is encrypted as a whole (`crate::sealing`) and authenticated
-//! together with its name. An attacker with write access to the destination can delete files or
-//! restore an earlier file of the same name, but cannot forge or rename one.
+//! If a backup key is configured, each file is encrypted as a whole (`crate::sealing`) and
+//! authenticated together with its name. An attacker with write access to the destination can
+//! delete a file or replace it with an earlier file of the same name, but cannot forge or rename a
+//! file.
 //!
 //! ```text
 //! magic [8] | format u32 | nonce [24] | encrypted bytes | tag [16]
@@ -23,8 +24,8 @@ const HEADER_BYTES: usize = 8 + 4;
 #[derive(Clone, Default)]
 pub(crate) struct BackupKeys(pub(crate) Vec<[u8; KEY_BYTES]>);
 
-/// Why a backup file cannot be used. Each message omits its subject, because `message_for_file`
-/// puts the file name in front of it.
+/// Why a backup file cannot be used. Each message is a sentence without a subject, such as "is
+/// encrypted". `message_for_file` adds the file name as the subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum BackupFileError {
     #[error("has {found} bytes, but the manifest expects {expected}; it was truncated or replaced")]
@@ -70,7 +71,8 @@ impl BackupKeys {
     }
 
     /// Checks that the fingerprint of these keys equals `expected`, which is the key fingerprint of
-    /// the backup's coordinator node. Nodes with different keys could not read each other's files.
+    /// the backup's coordinator node. The check is needed because nodes with different keys would
+    /// be unable to read each other's files.
     pub(crate) fn check_fingerprint(&self, expected: &str) -> Result<(), String> {
         let local = self.fingerprint();
         if local == expected {

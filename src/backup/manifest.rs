@@ -47,7 +47,7 @@ pub(crate) struct Manifest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BackupKeyspace {
     pub(crate) keyspace: Keyspace,
-    /// Identifies the most recent restore into this keyspace by its Raft log index, or `None` if
+    /// The Raft log index that identifies the most recent restore into this keyspace, or `None` if
     /// there has been no restore.
     ///
     /// Restored rows keep their original timestamps, so an incremental backup would not see them as
@@ -66,9 +66,11 @@ pub(crate) struct BackupKeyspace {
 pub(crate) struct BackupPart {
     pub(crate) keyspace: String,
     pub(crate) partition: u16,
-    /// For an incremental part, the point in time after which it contains the changed rows. This is
-    /// a timestamp in a quorum keyspace, and a revision (the position in the partition's Raft
-    /// history) in a strong keyspace. `None` if the part is a full copy of the partition.
+    /// For an incremental part, the starting point: the part contains only the rows that changed
+    /// after this point. `None` if the part is a full copy of the partition.
+    ///
+    /// The value is a timestamp in a quorum keyspace, and a revision (the position in the
+    /// partition's Raft history) in a strong keyspace.
     pub(crate) since: Option<u64>,
     /// The point in time up to which this part contains the partition's writes.
     ///
@@ -76,12 +78,13 @@ pub(crate) struct BackupPart {
     /// in this part or in its base backups. In a strong keyspace, this is the revision (the
     /// position in the partition's Raft history) at which the part is consistent.
     pub(crate) through: u64,
-    /// The replica that started the most recent forced recovery of the partition's Raft group, as
-    /// of the time this part was copied. Each forced recovery starts a new history (a generation)
-    /// of the group, and this ID distinguishes those histories.
+    /// Identifies the generation of the partition's Raft group when this part was copied. A forced
+    /// recovery, which restarts a group that has lost its majority, begins a new Raft history
+    /// called a generation. The value is the ID of the replica that started the most recent forced
+    /// recovery.
     ///
-    /// `None` if the group has never had a forced recovery, in quorum keyspaces, and in parts
-    /// written by older versions.
+    /// `None` if the group has never had a forced recovery, if the keyspace is a quorum keyspace,
+    /// or if an older version of Coterie wrote the part.
     #[serde(rename = "life")]
     pub(crate) generation: Option<ReplicaId>,
     pub(crate) rows: u64,
@@ -94,6 +97,7 @@ pub(crate) struct BackupPart {
 pub(crate) struct BackupChunk {
     /// The file name, relative to the backup's directory.
     pub(crate) file: String,
+    /// The size of the file as stored, after compression and encryption.
     pub(crate) bytes: u64,
     /// The hash of the file as stored, after compression and encryption.
     pub(crate) sha256: Sha256,

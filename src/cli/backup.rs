@@ -237,7 +237,8 @@ async fn run_job_to_completion(
     verb: &str,
     out: OutputFormat,
 ) -> Result<()> {
-    // Add all live members to the node list, so that the client can fail over to them.
+    // Add all live members to the client's list of endpoints, so that the client can fail over to
+    // them.
     let members =
         cluster.fetch_status().await?.members.into_iter().filter(|member| member.state == "up");
     let others = members.map(|member| member.client_address);

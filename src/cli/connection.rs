@@ -75,8 +75,10 @@ impl SecurityArgs {
 
     /// Checks that the `--as-node` directory contains a readable node certificate.
     ///
-    /// The check is skipped if the directory came from the `COTERIE_DATA_DIR` environment variable.
-    /// Containers set that variable even in insecure clusters, whose nodes have no certificate.
+    /// The check is skipped if `--ca` is set, because the directory's certificate is then not used.
+    /// It is also skipped if the directory came from the `COTERIE_DATA_DIR` environment variable,
+    /// because containers set that variable even in insecure clusters, whose nodes have no
+    /// certificate.
     pub(crate) fn check_node_certificate(&self) -> Result<()> {
         let from_env = std::env::var_os("COTERIE_DATA_DIR");
         let is_explicit = |dir: &&PathBuf| from_env.as_deref() != Some(dir.as_os_str());
@@ -220,7 +222,8 @@ pub(crate) fn configured_connector() -> Connector {
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often the CLI downloads the cluster's CA certificates again for a saved login. Once a day is
-/// enough, because a CA rotation publishes the new CA a week before it retires the old one.
+/// enough, because a CA rotation publishes the new CA a week before the nodes stop using the old
+/// one.
 const CA_REFRESH_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 /// The addresses of the nodes that a command sends its requests to, in order of preference, and the
@@ -314,7 +317,7 @@ impl ClusterEndpoints {
 
     /// Refreshes the CA certificates and member list of the saved login, at most once a day.
     ///
-    /// This keeps logins working across a CA rotation.
+    /// Without this refresh, a saved login would stop working when the cluster rotates its CA.
     pub(crate) async fn refresh_ca_certs(&self) {
         let ClientSecurity { ca: Some(file), tls, .. } = client_security() else { return };
         // Refresh the CA file only if `coterie login` created it, which its name

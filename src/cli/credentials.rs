@@ -37,8 +37,8 @@ struct CredentialsFile {
 pub(crate) struct CredentialStore(PathBuf);
 
 impl CredentialStore {
-    /// Returns the current user's credentials directory, or `None` if neither `XDG_CONFIG_HOME` nor
-    /// `HOME` is set to an absolute path.
+    /// Returns the store in the current user's configuration directory, or `None` if neither
+    /// `XDG_CONFIG_HOME` nor `HOME` is set to an absolute path.
     pub(crate) fn for_current_user() -> Option<CredentialStore> {
         let env_path = |variable| std::env::var_os(variable).map(PathBuf::from);
         let absolute_dir = |variable| env_path(variable).filter(|dir| dir.is_absolute());

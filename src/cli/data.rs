@@ -18,9 +18,8 @@ use crate::client::{
 };
 use crate::proto::v1;
 
-/// Timeout for the status request that looks up node names for a [`Receipt`]. A receipt is response
-/// metadata that identifies the nodes involved in an operation. If the timeout expires, node IDs
-/// are printed instead of names.
+/// Timeout for the status request that translates the node IDs in a [`Receipt`] (the metadata of a
+/// response) to node names. If the timeout expires, the IDs are printed instead.
 const NODE_NAMES_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Subcommand)]
@@ -522,7 +521,8 @@ fn print_bytes(value: &[u8], raw: bool) -> Result<()> {
     if !raw && std::io::stdout().is_terminal() { output::write_stdout(b"\n") } else { Ok(()) }
 }
 
-/// Prints one sibling per line, and explains on stderr how to resolve them.
+/// Prints each sibling (one of a key's concurrently written values) on its own line, and explains
+/// on stderr how to resolve the conflict.
 fn print_siblings(args: &GetArgs, out: OutputFormat, found: &Found) -> Result<()> {
     if args.out.is_some() {
         let count = found.siblings.len();

@@ -39,8 +39,8 @@ pub(crate) fn run(command: EngineCommand, out: OutputFormat) -> Result<()> {
         EngineCommand::Migrate { to, node } => (Some(to), node),
         EngineCommand::Compact(node) => (None, node),
     };
-    // `disk_usage` does not follow symlinks. Append "." to the path, so that the data directory is
-    // measured even if it is a symlink.
+    // `disk_usage` does not follow symlinks. Append "." to the path, so that if `data_dir` is a
+    // symlink, its target is measured instead of the link itself.
     let disk_bytes = || disk_usage(&data_dir.join("."));
     let before = disk_bytes();
     let progress = output::new_progress_bar("{elapsed} copied {bytes}, {bytes_per_sec}");

@@ -43,8 +43,8 @@ impl Failure {
         Failure { exit, message: lines.join("; "), hint: "" }
     }
 
-    /// Wraps an error that occurred while waiting for the partition transfers of a membership
-    /// change. The change was already committed, at ring epoch `epoch`.
+    /// Wraps an error that occurred while the command was waiting for the partition transfers of a
+    /// membership change. The change itself was already committed, at ring epoch `epoch`.
     ///
     /// The exit code becomes "outcome unknown". The original exit code might mean "nothing was
     /// changed", which would be wrong because the cluster continues to apply the change.
@@ -88,7 +88,7 @@ impl Failure {
         };
         let message = error.to_string();
         // The node's message may already end in "; safe to retry". Remove that suffix if `hint` is
-        // appended, so that the retry advice is not printed twice.
+        // not empty, so that the retry advice is not printed twice.
         let without_hint = message.strip_suffix("; safe to retry").filter(|_| !hint.is_empty());
         Failure { hint, ..Failure::new(exit, without_hint.unwrap_or(&message)) }
     }
@@ -108,7 +108,7 @@ pub(crate) enum RequestKind {
 
 /// Maps a client error to an exit code, using the first of these rules that applies:
 ///
-/// 1. The exit code that is defined for the Coterie error code, such as `condition_failed_reply`.
+/// 1. The exit code that is defined for the Coterie error code, such as `condition_failed`.
 /// 2. The exit code that corresponds to the gRPC status code.
 /// 3. An exit code based on whether the request may have taken effect.
 fn exit_code_for_error(error: &ClientError, request_kind: RequestKind) -> CliExitCode {

@@ -30,8 +30,8 @@ struct ExportedRow {
     /// The hex-encoded value, if it is not valid UTF-8.
     value_hex: Option<String>,
     expires_at_ms: Option<u64>,
-    /// Whether the value is a set. Used for strong keyspaces, in which sets and plain values can be
-    /// mixed.
+    /// Whether the value is a set. Only strong keyspaces need this flag, because they can contain
+    /// both sets and plain values.
     #[serde(default)]
     is_set: bool,
     /// The `version` and `siblings` fields of an export are only informational. Import accepts and
@@ -138,8 +138,8 @@ async fn import_row(
 impl ExportedRow {
     /// Parses a line and decodes its value.
     fn parse_exported_row(text: &str) -> Result<(ExportedRow, Bytes), String> {
-        // `serde_json` sees one input line at a time, so its errors always say "line 1". Remove
-        // that, because the caller adds the real line number.
+        // `serde_json` parses one input line at a time, so its errors always refer to "line 1".
+        // Remove that text, because the caller adds the real line number.
         let describe = |error: serde_json::Error| error.to_string().replace(" at line 1 ", " at ");
         let line: ExportedRow = serde_json::from_str(text).map_err(describe)?;
         let value: Bytes = match (&line.value, &line.value_hex) {

@@ -226,8 +226,8 @@ fn format_keyspaces_table(keyspaces: &[v1::Keyspace]) -> String {
         ">R" read_quorum, ">W" write_quorum, "NOTES" (notes(keyspace)))
 }
 
-/// Formats the NOTES column of `coterie keyspace list`: the keyspace's `weak` flag, non-default
-/// merge strategy and rate limits, where present.
+/// Formats the NOTES column of `coterie keyspace list`. It shows `weak` if R + W <= N, the merge
+/// strategy if that is not the default, and any rate limits.
 fn notes(keyspace: &v1::Keyspace) -> String {
     let weak = keyspace.weak.then(|| String::from("weak"));
     weak.into_iter().chain(merge_and_limit_notes(keyspace)).collect::<Vec<_>>().join(", ")

@@ -15,8 +15,8 @@ use crate::cli::{output, positive_duration};
 use crate::client::LockGuard;
 use crate::config::units::parse_duration;
 
-/// How long the command has to exit after SIGTERM before it is killed, for example after the lock
-/// is lost. Service managers use a similar grace period.
+/// How long the child command may take to exit after SIGTERM before it is killed. It receives
+/// SIGTERM when the lock is lost, for example. Service managers use a similar grace period.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
@@ -49,8 +49,9 @@ pub(crate) async fn run(cluster: &ClusterEndpoints, args: LockArgs) -> Result<()
     let lock = acquired.map_err(|error| Failure::from_client_error(error, RequestKind::Write))?;
     let result = run_command_under_lock(&command, &lock).await;
     let released = lock.release().await;
-    // `Ok(false)` means that the lock was no longer held at release, so it may have been lost
-    // before the command finished.
+    // Report the lock as lost if the command was stopped for that reason, or if the release
+    // returned `Ok(false)`. That result means that the lock was no longer held, so it may have been
+    // lost before the command finished.
     let Some(code) = result?.filter(|_| released != Ok(false)) else {
         let message = format!("lock {name:?} was lost while the command was running");
         return Err(Failure::new(CliExitCode::LockLost, message));
@@ -97,8 +98,8 @@ async fn run_command_under_lock(argv: &[OsString], lock: &LockGuard) -> Result<O
         tokio::select! { biased;
             _status = child.wait() => break false,
             () = lock.lost() => break true,
-            // A terminal sends SIGINT and SIGQUIT to the command as well, so let the command decide
-            // whether to exit.
+            // A terminal sends SIGINT and SIGQUIT to the child command as well, so in a terminal,
+            // ignore those two signals and let the command decide whether to exit.
             name = signals.recv() => {
                 if !(in_terminal && matches!(name, "SIGINT" | "SIGQUIT")) {
                     break false;

@@ -15,10 +15,12 @@ use crate::node::context::audit::escape_control_chars;
 /// Log filter directives that limit third-party crates to warnings and errors.
 ///
 /// Three crates are restricted further:
-/// - chitchat would warn about every datagram from another cluster, five times per second.
+///
+/// - chitchat, the gossip library, would warn about every datagram from another cluster, five times
+///   per second.
 /// - rustls would warn about any invalid input from unauthenticated clients.
-/// - lsm-tree logs an error when shutdown cancels a compaction. Coterie's LSM engine reports real
-///   errors itself.
+/// - lsm-tree would log an error when shutdown cancels a compaction. Turning its log off is safe,
+///   because Coterie's LSM engine reports real errors itself.
 const DEPENDENCY_DIRECTIVES: &str =
     "warn,chitchat=error,chitchat::server=warn,rustls=error,lsm_tree=off";
 
@@ -46,8 +48,9 @@ pub(crate) fn init_logging(options: &LogOptions) -> Result<LogLevelSetter> {
     Ok(set_level)
 }
 
-/// Copies `RUST_LOG` into `loaded` as the value of the `log-level` setting, with the environment as
-/// its source. Does nothing if `log-level` is already set or `RUST_LOG` is empty.
+/// Copies `RUST_LOG` into the configuration as the value of the `log-level` setting, and records
+/// that the value came from the environment. Does nothing if `log-level` is already set or
+/// `RUST_LOG` is empty.
 pub(crate) fn copy_rust_log_into_config(loaded: &mut LoadedConfig) {
     let value = std::env::var(RUST_LOG).ok().filter(|value| !value.trim().is_empty());
     let setting = settings::all().find(|setting| setting.name == LOG_LEVEL_NAME);

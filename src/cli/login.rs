@@ -42,10 +42,11 @@ pub(crate) struct LoginArgs {
 
 /// Returns the saved login for `nodes`, or an empty login if there is none.
 ///
-/// A saved login does not list nodes that joined the cluster after the user logged in. So if no
+/// A saved login may not list nodes that joined the cluster after the user logged in. So if no
 /// login lists any of `nodes`, this function connects to `nodes[0]` and checks the node's
 /// certificate against the CA of each saved login. It returns the first login whose CA verifies the
-/// certificate, and adds the node to that login.
+/// certificate, and adds the node to that login. This search is skipped if `--ca` or `--as-node` is
+/// given.
 pub(crate) fn find_saved_login(nodes: &[String], security: &SecurityArgs) -> Result<SavedLogin> {
     let Some(credentials) = CredentialStore::for_current_user() else {
         return Ok(SavedLogin::default());
@@ -68,7 +69,8 @@ pub(crate) fn find_saved_login(nodes: &[String], security: &SecurityArgs) -> Res
     Ok(SavedLogin::default())
 }
 
-/// Exchanges a login code for a token, and saves the token for all members of the cluster.
+/// Exchanges a login code for a token, and saves the token locally for use with any member of the
+/// cluster.
 pub(crate) async fn log_in(
     cluster: &ClusterEndpoints,
     args: LoginArgs,
@@ -127,9 +129,10 @@ pub(crate) async fn log_in(
     out.print_result(|| json!({ "user": user, "credentials": file }), || text)
 }
 
-/// Formats a `coterie login` command for a machine that has never connected to the cluster. The
-/// command includes the `--ca` or `--ca-fingerprint` option, if one is given. The machine uses that
-/// option to verify the node's certificate.
+/// Formats a `coterie login` command for a machine that has never connected to the cluster.
+///
+/// `trust_flag` is the option, such as `--ca` or `--ca-fingerprint`, with which that machine
+/// verifies the node's certificate.
 pub(crate) fn format_login_command(node: &str, trust_flag: Option<String>, code: &str) -> String {
     let trust_flag = trust_flag.map(|option| format!(" {option}"));
     format!("coterie login {node}{} --code {code}", trust_flag.unwrap_or_default())
@@ -201,8 +204,8 @@ pub(crate) async fn write_join_token_and_print_next_steps(node: &Node) {
     }
 }
 
-/// Creates a join token and writes it to the `--join-token-out` file. Does nothing if that is not
-/// set or the cluster is insecure.
+/// Creates a join token and writes it to the `--join-token-out` file. Does nothing if that option
+/// is not set or the cluster is insecure.
 async fn write_join_token(node: &Node) -> Result<(), String> {
     use RequestError::{NoLeader, OutcomeUnknown};
     let EnrollmentOptions { join_token_out, insecure, .. } = &node.config.enrollment;
@@ -221,8 +224,8 @@ async fn write_join_token(node: &Node) -> Result<(), String> {
     written.await.map_err(io::Error::from).flatten().map_err(|error| error.to_string())
 }
 
-/// Returns the getting-started message on the bootstrap node of a secure cluster that has never
-/// been logged in to. Returns an empty string otherwise.
+/// Returns the getting-started message if `node` is the bootstrap node of a secure cluster that no
+/// user has logged in to yet. Returns an empty string otherwise.
 async fn getting_started_message(node: &Node) -> Result<String, RequestError> {
     let state = node.system_state().filter(|_| node.local.identity.get().is_bootstrap_node);
     // The cluster counts as new only if it has no tokens and no user besides the initial one.
@@ -235,8 +238,8 @@ async fn getting_started_message(node: &Node) -> Result<String, RequestError> {
     if !state.is_some_and(|state| is_new(state.access())) {
         return Ok(String::new());
     }
-    // If stdout is not a terminal, it may be written to a log. Print instructions instead of the
-    // secret login code and join token.
+    // If stdout is not a terminal, the output may end up in a log. In that case, return
+    // instructions that do not contain the secret login code and join token.
     if !io::stdout().is_terminal() {
         return Ok(setup_instructions(node));
     }

@@ -3,9 +3,9 @@
 //! With `--wait` or `--watch`, a command polls until all partition transfers complete. It shows a
 //! progress bar on a terminal, and finally lists the members on the ring.
 //!
-//! A node that has just started may not be a member yet, so it has no transfers to wait for, and
-//! `--watch` would return immediately. The operator can name such a node with `--for`, to wait
-//! until it is on the ring.
+//! If a node has just started and is not a member yet, no transfers to it exist, so `--watch` would
+//! return immediately. The operator can name such a node with `--for`, to wait until it is on the
+//! ring.
 
 use std::time::Duration;
 
@@ -165,7 +165,8 @@ pub(crate) async fn run(
 
 /// Returns the nodes to poll for the progress of `change`.
 ///
-/// If the contacted node is leaving, the remaining members are tried first.
+/// If `change` takes the node that this command is connected to out of the cluster, the members
+/// that stay are tried first.
 async fn nodes_to_poll(
     cluster: &ClusterEndpoints,
     change: &v1::RingChange,
@@ -238,8 +239,8 @@ struct RingSnapshot {
     transfers: v1::TransfersResponse,
 }
 
-/// Waits until all partitions and Raft groups have moved, no member is leaving, and `conditions`
-/// hold.
+/// Waits until all partitions and Raft groups have moved, no member is leaving, and everything in
+/// `conditions` is satisfied.
 async fn wait_for_transfers(
     cluster: &ClusterEndpoints,
     conditions: WaitConditions,
@@ -289,6 +290,8 @@ impl RingSnapshot {
         Ok(RingSnapshot { members, epoch, transfers })
     }
 
+    /// Returns whether the wait is over: no transfers remain, no member is leaving, and everything
+    /// in `conditions` is satisfied.
     fn are_transfers_complete(&self, conditions: &WaitConditions) -> bool {
         let transfers = &self.transfers;
         let leaving = transfers.members.iter().any(|member| member.ring_state == "leaving");

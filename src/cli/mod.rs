@@ -1,8 +1,8 @@
 //! The command-line interface. `serve` and `dev` run nodes; most other commands are clients of a
 //! cluster.
 //!
-//! Commands write their result to stdout, and errors and notes to stderr, one line each. `coterie
-//! --help` lists the exit codes.
+//! Commands write their result to stdout. Each error or note is written to stderr as one line.
+//! `coterie --help` lists the exit codes.
 
 mod access;
 mod backup;
@@ -94,7 +94,8 @@ fn positive_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Creates a multi-threaded runtime with `threads` workers, or one per core.
+/// Creates a multi-threaded runtime with `threads` workers, or with one worker per core if
+/// `threads` is `None`.
 fn build_multi_thread_runtime(threads: Option<usize>) -> Result<Runtime> {
     let mut runtime = Builder::new_multi_thread();
     if let Some(threads) = threads {
@@ -302,7 +303,7 @@ fn cli_definition() -> clap::Command {
 /// Parses a command line.
 ///
 /// Global options that the subcommand would ignore are rejected, because they usually indicate a
-/// mistake, as in `coterie dev --node 5`.
+/// mistake, such as `coterie dev --node 5` for `coterie dev --nodes 5`.
 fn parse_command_line<W: Into<OsString> + Clone>(
     args: impl Iterator<Item = W>,
 ) -> Result<Cli, clap::Error> {
@@ -317,8 +318,8 @@ fn parse_command_line<W: Into<OsString> + Clone>(
     Cli::from_arg_matches(&matches)
 }
 
-/// Arguments for which an empty string is rejected. An empty value would be treated as if the
-/// argument were omitted, and the command would then apply to all keyspaces, keys or tokens.
+/// Arguments for which an empty string is rejected. If it were accepted, it would be treated as an
+/// omitted argument, and the command could then apply to all keyspaces, keys or tokens.
 const NON_EMPTY_ARGS: [&str; 8] =
     ["keyspace", "watched_keyspace", "prefix", "user", "id", "backup", "destination", "into"];
 

@@ -1,4 +1,4 @@
-//! Commands that show or change a single node's state: `status --verbose`, `ring`, `cluster
+//! Operator commands that each query or act on one node: `status --verbose`, `ring`, `cluster
 //! members`, `cluster finalize`, `node drain` and `node resume`.
 
 use serde_json::{Value, json};
@@ -48,12 +48,13 @@ pub(crate) async fn finalize_upgrade(cluster: &ClusterEndpoints, out: OutputForm
     )
 }
 
-/// Drains a node, or resumes it if `resume` is set. `node` defaults to the first node of `--node`.
+/// Drains a node, or resumes it if `resume` is set. If `node` is `None`, the first node listed in
+/// `--node` is used.
 ///
 /// # Errors
 ///
-/// Fails if the request fails, or if the node still leads Raft groups or has requests in flight. In
-/// that case the node should not be stopped yet.
+/// Fails if the request fails. Also fails if the node still leads Raft groups or has requests in
+/// flight after the drain, which means that it should not be stopped yet.
 pub(crate) async fn drain_or_resume(
     cluster: &ClusterEndpoints,
     node: Option<String>,
@@ -189,7 +190,8 @@ fn format_serving_state_line(status: &v1::StatusResponse) -> String {
     }
 }
 
-/// Returns how many partitions have a read quorum and a write quorum, if the node reported it.
+/// Returns how many partitions have a read quorum and how many have a write quorum, or `None` if
+/// the node did not report these counts.
 fn quorum_availability(status: &v1::StatusResponse) -> Option<QuorumAvailability> {
     let v1::Quorums { partitions, readable, writable, missing } = status.quorums.clone()?;
     Some(QuorumAvailability { partitions, readable, writable, missing })
@@ -206,7 +208,9 @@ pub(crate) fn unavailability_reason(status: &v1::StatusResponse) -> Option<Strin
         .map(|quorums| quorums.to_string())
 }
 
-/// Formats the N, R and W in effect, and the configured values if they differ.
+/// Formats the replication factor (N), read quorum (R) and write quorum (W) that are in effect.
+/// Also shows the configured values if they differ, which happens when the cluster has too few
+/// members.
 fn format_replication_line(replication: Option<&v1::ReplicationStatus>) -> String {
     let r = replication.copied().unwrap_or_default();
     let configured = (r.replication_factor, r.read_quorum, r.write_quorum);

@@ -57,8 +57,8 @@ pub(crate) fn json_array<T>(items: &[T], json: impl Fn(&T) -> Value) -> Value {
 }
 
 impl OutputFormat {
-    /// Prints a command's result to stdout. Calls the `json` closure to build the output in JSON
-    /// format, and the `text` closure in table format.
+    /// Prints a command's result to stdout. Only one of the closures is called: `json` for JSON
+    /// output, or `text` for human-readable output.
     pub(crate) fn print_result(
         self,
         json: impl FnOnce() -> Value,
@@ -113,8 +113,8 @@ pub(crate) fn write_best_effort(mut target: impl Write + AsFd, bytes: &[u8]) {
 
 /// Returns whether `file` becomes writable within [`READER_WAIT_MS`].
 ///
-/// After one call has timed out, later calls check without waiting, until one of them finds its
-/// file writable. A stalled reader therefore delays the process only once.
+/// After a call has timed out, later calls check without waiting. Waiting resumes once a call finds
+/// that the file is writable. A stalled reader therefore delays the process only once.
 #[allow(unsafe_code, reason = "poll has no safe wrapper in std")]
 fn wait_until_writable(file: BorrowedFd<'_>) -> bool {
     static STALLED: AtomicBool = AtomicBool::new(false);
@@ -132,10 +132,12 @@ pub(crate) fn new_progress_bar(template: &str) -> ProgressBar {
     ProgressBar::new(0).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
 }
 
+/// Prints `text` to stdout, ending it with exactly one newline.
 pub(crate) fn print_line(text: &str) -> Result<()> {
     write_stdout(format!("{}\n", text.trim_end_matches('\n')).as_bytes())
 }
 
+/// Pretty-prints `value` to stdout.
 pub(crate) fn print_json(value: &Value) -> Result<()> {
     print_line(&format!("{value:#}"))
 }
@@ -149,8 +151,8 @@ pub(crate) fn value_json_field(value: &[u8]) -> (&'static str, String) {
     }
 }
 
-/// Prints the receipt of a request on `key`, which is the node's report of how the request was
-/// served.
+/// Prints the receipt for a request on `key`. A receipt is the node's report of how it served the
+/// request.
 pub(crate) fn print_receipt(
     out: OutputFormat,
     summary: &str,
@@ -160,8 +162,9 @@ pub(crate) fn print_receipt(
     out.print_result(|| key_response_json(key, None, receipt), || format_receipt(summary, receipt))
 }
 
-/// Builds the JSON output for a request on one key from the key, its value and the receipt. The
-/// fields are the same as in the HTTP API.
+/// Builds the JSON output for a single-key request. The fields are the same as in the HTTP API.
+///
+/// `value` is the name and contents of the JSON field that holds the key's value, if there is one.
 pub(crate) fn key_response_json(
     key: &str,
     value: Option<(&str, String)>,
@@ -206,9 +209,9 @@ fn format_quorum_details(receipt: &Receipt) -> String {
     add("sloppy: fallbacks", &receipt.fallbacks);
     add("repaired", &receipt.repaired);
     for unseen in &receipt.unseen {
-        // `unseen` is the version of another write that was concurrent with this one. The higher
-        // version wins. Versions in quorum keyspaces sort lexicographically, so the strings can be
-        // compared directly.
+        // `unseen` is the version of another write that was concurrent with the write in this
+        // receipt. Of two concurrent writes, the one with the higher version wins. Versions in
+        // quorum keyspaces sort lexicographically, so the strings can be compared directly.
         let relation = if *unseen < receipt.version { "replaced" } else { "was replaced by" };
         text.push_str(&format!(", {relation} concurrent version {unseen}"));
     }

@@ -24,7 +24,7 @@ pub(crate) struct RepairArgs {
     keyspace: Option<String>,
 }
 
-/// A node's name and the result of its repair.
+/// A node's name and the result of its repair: either the final counts or an error message.
 type NodeRepairResult = (String, Result<v1::RepairResponse, String>);
 
 /// Starts a repair on all members concurrently and waits for them to finish.

@@ -11,6 +11,7 @@ use crate::cli::output::{self, OutputFormat};
 use crate::cli::row_format::{format_row, key_value_json};
 use crate::client::{Level, Row};
 
+/// Maximum number of keys to fetch in one request.
 const PAGE_SIZE: u32 = 1000;
 
 #[derive(Debug, clap::Args)]

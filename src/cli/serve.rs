@@ -27,8 +27,8 @@ use crate::node::launch::launch_node;
 use crate::node::service::Node;
 use crate::telemetry::process::resident_bytes;
 
-/// How long the process waits for the node to stop after it has been drained. When this timeout
-/// elapses, the process exits anyway, which does not lose data.
+/// How long the process waits for a drained node to stop. When this timeout elapses, the process
+/// exits anyway. Exiting before the node has stopped does not lose data.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 /// The listen backlog of the client port.
 const BACKLOG: u32 = 1024;
@@ -41,8 +41,8 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// returned to the OS.
 const TRIM_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Bytes of the node's memory limit per malloc arena. The maximum number of arenas is the memory
-/// limit divided by this value.
+/// Used to cap the number of malloc arenas, which is at most the node's memory limit divided by
+/// this value.
 const BYTES_PER_ARENA: u64 = 128 << 20;
 
 /// Runs a node until it receives a stop signal.
@@ -109,16 +109,16 @@ fn limit_malloc_arenas(max_bytes: u64) {
     let _best_effort = unsafe { libc::mallopt(libc::M_ARENA_MAX, _arenas) };
 }
 
-/// Periodically returns free heap memory to the OS while the process uses more than half of its
-/// memory limit, `max_bytes`. Without this, each malloc arena would stay at its peak size.
+/// Periodically returns free heap memory to the OS whenever the process uses more than half of its
+/// memory limit, `max_bytes`. Without this trimming, each malloc arena would stay at its peak size.
 #[allow(unsafe_code, reason = "malloc_trim has no safe wrapper in std")]
 async fn trim_heap_periodically(max_bytes: u64) {
     let mut after_last_trim = 0;
     loop {
         tokio::time::sleep(TRIM_INTERVAL).await;
-        // Memory that is returned to the OS causes page faults when it is allocated again. So trim
-        // only if resident memory has grown by 1/16 of the limit since the last trim, or is within
-        // 1/16 of the limit.
+        // Trimming has a cost: memory that was returned to the OS causes page faults when it is
+        // allocated again. So trim only if resident memory has grown by 1/16 of the limit since the
+        // last trim, or if it exceeds 15/16 of the limit.
         let used = resident_bytes().unwrap_or(0);
         let min_gain = max_bytes / 16;
         if used > (max_bytes / 2).max(after_last_trim + min_gain).min(max_bytes - min_gain) {
@@ -131,10 +131,10 @@ async fn trim_heap_periodically(max_bytes: u64) {
     }
 }
 
-/// Binds the client address without listening on it.
+/// Binds a socket to the client address, but does not listen on it yet.
 ///
-/// The OS refuses connections to the socket until `listen` is called. Clients therefore fail over
-/// to other nodes while this node is still recovering its data.
+/// The OS rejects connections to the socket until `listen` is called. Clients therefore fail over
+/// to other nodes for as long as this node is recovering its data.
 fn bind_client_socket(address: SocketAddr) -> Result<TcpSocket> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
     let bound = socket.and_then(|socket| {
@@ -220,6 +220,7 @@ async fn shut_down(
     }
 }
 
+/// The name of the `--config` flag, which gives the path of the configuration file.
 const CONFIG_FLAG: &str = "config";
 
 /// The settings passed to `coterie serve` as flags and environment variables.

@@ -68,8 +68,9 @@ pub(crate) async fn run(
         .await
 }
 
-/// Returns the name of each node that the command applies to, with a connection to only that node.
-/// Requests must not fail over to another node, because each node has its own settings.
+/// Returns the nodes that the command applies to. Each entry is a node's name (or address) and an
+/// endpoint list that contains only that node. Requests must not fail over to another node, because
+/// each node has its own settings.
 async fn resolve_target_nodes(
     cluster: &ClusterEndpoints,
     args: &ConfigArgs,

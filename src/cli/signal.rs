@@ -13,7 +13,7 @@ use crate::cli::failure::{Failure, Result};
 /// How often to check whether a process group still has members.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Listens for the signals that request this process to stop.
+/// Listens for the signals that request a shutdown of this process.
 pub(crate) struct StopSignals(Vec<(&'static str, Signal)>);
 
 impl StopSignals {
@@ -68,7 +68,8 @@ fn is_signal_ignored(signal: libc::c_int) -> bool {
     }
 }
 
-/// Sends a signal to the child's process group, or to the child alone if it is not a group leader.
+/// Sends a signal to the process group that the child leads. If the child is not a group leader,
+/// sends the signal to the child alone.
 #[allow(unsafe_code, reason = "kill has no safe wrapper in std")]
 fn send_signal(child: &Child, signal: libc::c_int) {
     let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) else { return };
@@ -112,8 +113,9 @@ fn signal_remaining_group_members(group: i32, signal: libc::c_int) -> bool {
     // SAFETY: `waitpid` gets a null status pointer, and `kill` takes no pointers.
     //
     // The signal is not expected to reach an unrelated process group. The group's ID can be reused
-    // only after the group is empty. PIDs are allocated sequentially, so reuse would require them
-    // to wrap around in the short time between two polls.
+    // only after the group is empty, and the caller stops polling when it finds the group empty.
+    // PIDs are allocated sequentially, so the ID could be reused before then only if PIDs wrapped
+    // around in the short time between two polls.
     unsafe {
         // When this process is PID 1 of a container, it inherits orphaned members of the group.
         // Reap those that have exited, because zombies would otherwise count as group members
@@ -123,7 +125,8 @@ fn signal_remaining_group_members(group: i32, signal: libc::c_int) -> bool {
     }
 }
 
-/// Makes the kernel send SIGTERM to the child when this process exits for any reason.
+/// Configures `command` so that the kernel sends SIGTERM to the spawned child when this process
+/// exits for any reason.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code, reason = "std has no safe way to run code between fork and exec")]
 pub(crate) fn terminate_on_parent_exit(command: &mut Command) {

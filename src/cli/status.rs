@@ -31,7 +31,7 @@ const MAX_DEGRADED_GROUPS: usize = 3;
 /// Maximum number of partition numbers listed on one line.
 const MAX_PARTITIONS: usize = 6;
 
-/// Number of load samples in the charts of `top` (two minutes).
+/// Number of load samples in the charts of `coterie top`. They cover the last two minutes.
 const CHART_SAMPLES: usize = 60;
 
 /// Moves the cursor to the top left corner and clears the screen.
@@ -41,16 +41,16 @@ const REDRAW: &str = "\x1b[H\x1b[J";
 ///
 /// # Errors
 ///
-/// Fails if no node responds. After printing, fails with [`CliExitCode::Unavailable`] if the node
-/// is not serving or some partitions have no quorum.
+/// Fails if no node responds. Also fails, with [`CliExitCode::Unavailable`] and after printing the
+/// status, if the contacted node is not serving requests or some partitions have no quorum.
 pub(crate) async fn run_status(
     cluster: &ClusterEndpoints,
     verbose: bool,
     out: OutputFormat,
 ) -> Result<()> {
     let local = cluster.fetch_status().await?;
-    // Nodes omit the `serving` field for users without the observe permission. Such users get only
-    // a limited status.
+    // The node omits the `serving` field if the user lacks the `observe` permission. Such users get
+    // only a limited status.
     if local.serving.is_none() {
         return operator::print_limited_status(&local, out);
     }
@@ -131,8 +131,8 @@ pub(crate) async fn run_top(
     Ok(())
 }
 
-/// Prints one screen of `coterie top`, replacing the previous screen on a terminal. Returns `false`
-/// if stdout is closed.
+/// Prints one screen of `coterie top`, replacing the previous screen on a terminal. Prints nothing
+/// if the output format is JSON. Returns `false` if stdout is closed.
 fn draw_frame(frame: &str, out: OutputFormat) -> Result<bool> {
     let text = match Term::stdout().size_checked().filter(|_| stdout().is_terminal()) {
         _ if out == OutputFormat::Json => return Ok(true),
@@ -238,9 +238,9 @@ fn format_health(overview: &Overview, max_findings: usize) -> String {
     }
 }
 
-/// Formats the number of partitions that have a quorum, and then lists the degraded partitions.
-/// Degraded partitions are grouped by their missing nodes. At most `max_degraded` groups are
-/// listed.
+/// Formats the number of partitions that have a quorum, and then lists the degraded partitions
+/// (those that are missing a replica or a leader). Partitions that are missing the same nodes form
+/// one group, and at most `max_degraded` groups are listed.
 fn format_quorum_availability(overview: &Overview, max_degraded: usize) -> String {
     let Overview {
         partitions, partitions_readable: readable, partitions_writable: writable, ..
@@ -337,8 +337,8 @@ fn size_or_dash(bytes: u64, suffix: &str) -> String {
     if bytes == 0 { "-".to_owned() } else { human_size(bytes) + suffix }
 }
 
-/// Formats the STATE column of a node: its state, followed by its state in the ring unless that is
-/// `active`.
+/// Formats the STATE column of a node: its liveness, such as `up`, followed by its state in the
+/// ring. The ring state is omitted if it is `active`.
 fn format_node_state(node: &NodeReport) -> String {
     match node.ring_state.as_str() {
         "" | "active" => node.state.clone(),

@@ -69,8 +69,9 @@ pub(crate) async fn run_watch(
         lines = match changes {
             Ok(changes) => format_change_batch(&changes, out),
             Err(error) => {
-                // Print how to resume, except after `WatchLost`. That error means that the changes
-                // after the watch's token are no longer retained, so resuming is impossible.
+                // Print the hint on how to resume the watch, unless the error is `WatchLost`. That
+                // error means that the changes after the watch's token are no longer retained, so
+                // resuming is impossible.
                 if !matches!(error, ClientError::WatchLost { .. }) {
                     print_resume_hint(&stream);
                 }

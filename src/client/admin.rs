@@ -48,8 +48,10 @@ calls! { "coterie.v1.Admin":
     EnableAuthRequest => v1::EnableAuthResponse, EnableAuth;
 }
 
-/// A request that applies a change to the ring. To preview the change without applying it, send the
-/// inner [`v1::RingChange`] on its own, which returns the plan.
+/// A request that applies a change to the ring.
+///
+/// To preview the change without applying it, send the inner [`v1::RingChange`] without this
+/// wrapper. The node then only returns the plan for the change.
 #[derive(Clone, Debug)]
 pub struct ChangeRing(pub v1::RingChange);
 
@@ -77,9 +79,9 @@ pub struct Admin {
 impl Admin {
     /// Sends any admin request, such as [`v1::ListUsersRequest`] or [`v1::AlterKeyspaceRequest`].
     ///
-    /// Some requests, such as [`v1::DenyRequest`], apply only to the node that receives them. Send
-    /// those through a [strict](crate::client::ClientBuilder::strict) client that is configured
-    /// with just that node.
+    /// Some requests, such as [`v1::DenyRequest`], apply only to the node that receives them. To
+    /// choose that node, use a [strict](crate::client::ClientBuilder::strict) client that is
+    /// configured with only that node's address.
     pub async fn send<C: Call>(&self, request: C) -> Result<C::Response> {
         self.core.call_any_node(request).await
     }

@@ -1,4 +1,5 @@
-//! Backup requests. A running backup resumes on another node if its coordinator fails.
+//! Requests that create, verify and restore backups. If the node that coordinates a running backup
+//! fails, the client resends the request, and the backup resumes on another node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,7 @@ calls! { "coterie.v1.Admin":
 /// another node.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Maximum number of times in a row that the progress stream may fail without delivering a message.
-/// After that, the error is returned to the caller.
+/// If it fails once more, the error is returned to the caller.
 const MAX_STREAM_FAILURES: u32 = 20;
 
 /// A handle to a backup, verification or restore that is running in the cluster. Dropping the

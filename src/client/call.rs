@@ -25,7 +25,7 @@ use crate::types::{Key, PartitionId};
 
 /// Default timeout of a call.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Default timeout of a call that may scan the files of many backups.
+/// Default timeout of a slow call, which is one that may have to scan the files of many backups.
 const SLOW_CALL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Maximum time that a call spends refreshing the cached member list when that list is stale but
 /// still usable for routing.
@@ -37,8 +37,9 @@ pub(crate) struct CallOptions {
     pub(crate) idempotency: Idempotency,
     /// The partition that the request is for, if known. Its Raft leader is the first node tried.
     pub(crate) partition: Option<PartitionId>,
-    /// Whether the keyspace is known to exist. If so, an `unknown_keyspace` error means that the
-    /// node has not learned of the keyspace yet, and the call is retried.
+    /// Whether the client knows that the keyspace exists, although some nodes may not have learned
+    /// of it yet. If set, an `unknown_keyspace` error is treated as temporary, and the call is
+    /// retried.
     pub(crate) keyspace_exists: bool,
     pub(crate) deadline: Deadline,
 }
@@ -82,7 +83,8 @@ impl ClientCore {
         ClientCore { tls, token, timeout, retry_policy, routing, ..ClientCore::default() }
     }
 
-    /// Returns the deadline of a call that starts now.
+    /// Returns the deadline of a call that starts now. `timeout` is the call's own timeout. If it
+    /// is `None`, the client's timeout or a default applies.
     pub(crate) fn deadline_from_timeout(&self, timeout: Option<Duration>) -> Deadline {
         match (timeout.or(self.timeout), self.retry_policy) {
             (Some(timeout), _) => Deadline::after(timeout),
@@ -101,7 +103,8 @@ impl ClientCore {
         .await
     }
 
-    /// Sends a call, routing and retrying it as specified by `route`, and decodes its response.
+    /// Sends a call and decodes its response. `route` determines which node is tried first, whether
+    /// the call is retried, and its deadline.
     pub(crate) async fn call<C: Call>(
         &self,
         mut call: C,
@@ -179,9 +182,9 @@ impl ClientCore {
     /// Reserves a sequence number for a write to a strong keyspace. Returns `None` for any other
     /// call.
     ///
-    /// The number belongs to the client's session with the partition's Raft group, which uses it to
-    /// deduplicate retries. Waits if that session already has the maximum number of writes in
-    /// flight.
+    /// The sequence number belongs to the client's session with the partition's Raft group. The
+    /// group uses the number to deduplicate retries. This function waits if the session already has
+    /// the maximum number of writes in flight.
     async fn acquire_session_ticket(&self, route: &CallOptions) -> Result<Option<SessionTicket>> {
         let (Idempotency::Session, Some(partition)) = (route.idempotency, route.partition) else {
             return Ok(None);
@@ -237,7 +240,7 @@ impl ClientCore {
     /// Refreshes the member list and the partition count if they are stale.
     ///
     /// # Errors
-    /// Fails only if the client has no cached partition count yet and no node responds.
+    /// Fails only if the client has no cached partition count yet and fetching it fails.
     pub(crate) async fn refresh_members_if_stale(&self, deadline: Deadline) -> Result<()> {
         if !self.routing.lock().needs_refresh(now()) {
             return Ok(());
@@ -247,14 +250,14 @@ impl ClientCore {
         if self.routing.lock().partitioning.is_some() {
             let Ok(_guard) = self.refresh_lock.try_lock() else { return Ok(()) };
             let refresh_deadline = deadline.capped_at(REFRESH_TIMEOUT);
-            // If the refresh fails, keep the cached member list. The next call that fails triggers
-            // another refresh.
+            // If the refresh fails, keep the cached member list. A later failure of any call
+            // triggers another refresh.
             let _stale = self.fetch_members(refresh_deadline).await;
             self.routing.lock().mark_refreshed(now());
             return Ok(());
         }
-        // The partition count is not known yet, so the call cannot proceed. One task fetches it
-        // with the member list, while the other tasks wait on the lock.
+        // The partition count is not known yet, so the call cannot proceed. One task fetches the
+        // count together with the member list. Meanwhile, the other tasks wait for the lock.
         let lock = timeout_at(deadline.at.into(), self.refresh_lock.lock()).await;
         let message = "timed out while fetching the cluster's member list";
         let _guard =
@@ -265,8 +268,10 @@ impl ClientCore {
         Ok(())
     }
 
-    /// Returns the partition of a key in a strong keyspace. Retries until a node reports the
-    /// cluster's partition count, or until the deadline.
+    /// Returns the partition of a key in a strong keyspace.
+    ///
+    /// The partition depends on the cluster's partition count, so this function retries until a
+    /// node reports that count or the deadline passes.
     pub(crate) async fn partition_of(&self, key: &str, deadline: Deadline) -> Result<PartitionId> {
         let mut attempts = 0;
         loop {

@@ -12,9 +12,10 @@ pub(crate) fn random_u64() -> u64 {
     rand::random()
 }
 
-/// How long the client waits for a response to a request that carries no timeout. The node then
-/// applies its own timeout. This value is longer than the node's default `max_request_timeout`, so
-/// that the node normally times out first.
+/// How long the client waits for a response to a request that carries no timeout.
+///
+/// The node applies its own timeout to such a request. This value is longer than the node's default
+/// `max_request_timeout`, so that the node normally times out before the client does.
 pub(crate) const NODE_TIMEOUT_BACKSTOP: Duration = Duration::from_secs(70);
 
 /// Upper bound on any timeout, so that adding it to an `Instant` cannot overflow.
@@ -24,7 +25,8 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deadline {
     pub(crate) at: Instant,
-    /// Whether the timeout is sent to the node. If not, the node's own timeout applies.
+    /// Whether requests carry a timeout that is derived from this deadline. If not, the node
+    /// applies its own timeout.
     pub(crate) is_sent_to_node: bool,
 }
 

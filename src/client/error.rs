@@ -76,10 +76,11 @@ pub enum ClientError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CurrentValue {
     /// The value, or `None` if it is empty or the node omitted it. A node omits large values, and
-    /// may omit the value in the response to a retry. Read the key to get it.
+    /// may omit the value when it responds to a retried write. Read the key to get the omitted
+    /// value.
     pub value: Option<Bytes>,
     /// The version of the key's last modification. It can be used in the condition of another
-    /// write, or as the context of a read.
+    /// write, or passed to a read's `context` option to require a result that is at least this new.
     pub version: String,
 }
 
@@ -137,8 +138,9 @@ pub(crate) enum ErrorSource {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AttemptError {
     pub(crate) source: ErrorSource,
+    /// The gRPC status code.
     pub(crate) code: Code,
-    /// The stable error code, or empty if there was none.
+    /// Coterie's stable error code, such as `no_leader`, or empty if the response had none.
     pub(crate) error_code: String,
     /// The outcome of this attempt, if the node reported one.
     pub(crate) outcome: Option<Outcome>,
@@ -181,14 +183,17 @@ impl AttemptError {
         }
     }
 
-    /// Returns whether the node did not attempt the request and another node may accept it.
+    /// Returns whether the request can be retried on another node. This is the case if the node was
+    /// unavailable or overloaded and reported that it did not attempt the request.
     pub(crate) fn is_retryable_elsewhere(&self) -> bool {
         let may_differ = matches!(self.code, Code::Unavailable | Code::ResourceExhausted);
         may_differ && self.outcome == Some(Outcome::NotAttempted)
     }
 }
 
-/// Determines whether a gRPC status came from a node, a lost response or a failed connection.
+/// Determines whether a gRPC status was returned by a node, or was created locally because a
+/// response was lost or a connection failed.
+///
 /// `has_trailers` means that the status has Coterie's own trailers, which only a node sets.
 fn classify_error_source(status: &Status, has_trailers: bool) -> ErrorSource {
     if has_trailers {
@@ -197,7 +202,7 @@ fn classify_error_source(status: &Status, has_trailers: bool) -> ErrorSource {
     let mut cause = status.source();
     while let Some(error) = cause {
         // Hyper reports a request as canceled if its connection closed before the request was sent.
-        // Like a connect error, this means that the node never received it.
+        // In that case, as after a connect error, the node never received the request.
         let hyper_error = error.downcast_ref::<hyper::Error>();
         if hyper_error.is_some_and(hyper::Error::is_canceled) || error.is::<ConnectError>() {
             return ErrorSource::NoConnection;

@@ -30,10 +30,11 @@ pub struct Keyspace {
 pub(crate) struct PendingCall<R> {
     pub(crate) keyspace: Keyspace,
     pub(crate) request: R,
-    /// Whether the request is safe to retry in a quorum keyspace. Writes to a strong keyspace
-    /// ignore this, because a session deduplicates their retries.
+    /// Whether the request is safe to retry in a quorum keyspace. This field is ignored for writes
+    /// to a strong keyspace, because the Raft group deduplicates their retries.
     pub(crate) idempotency: Idempotency,
-    /// Whether any replica may serve the read, and not only the leader.
+    /// Whether the read may be served by any replica. If `false`, a read from a strong keyspace is
+    /// routed to the partition's leader.
     pub(crate) any_replica: bool,
     pub(crate) timeout: Option<Duration>,
 }
@@ -89,7 +90,8 @@ impl<C: Call> PendingCall<C> {
             Mode::Strong if !any_replica => Some(core.partition_of(request.key(), deadline).await?),
             _ => None,
         };
-        // Sessions deduplicate all writes to strong keyspaces, which makes them safe to retry.
+        // Every write to a strong keyspace is sent in a session. The Raft group uses the session to
+        // deduplicate retries, so the write is safe to retry.
         let idempotency = match (info.mode, idempotency) {
             (Mode::Strong, Idempotency::NonIdempotent | Idempotency::Idempotent) => {
                 Idempotency::Session
@@ -162,10 +164,10 @@ macro_rules! call_option {
     (read_context) => {
         /// Requires the result to be at least as new as a version that was seen earlier.
         ///
-        /// Pass a [`Value::version`] or [`Receipt::version`] of the same key. At any level, the
-        /// read then returns that version or a newer one, or fails with `context_not_reached`. The
-        /// version of your last write gives read-your-writes consistency, and that of your last
-        /// read gives monotonic reads.
+        /// Pass a [`Value::version`] or [`Receipt::version`] of the same key. At any consistency
+        /// level, the read then returns that version or a newer one, or fails with
+        /// `context_not_reached`. Passing the version of your last write gives read-your-writes
+        /// consistency. Passing the version of your last read gives monotonic reads.
         ///
         /// In a keyspace that merges concurrent writes, pass [`Receipt::context`] instead.
         pub fn context(mut self, context: impl Into<String>) -> Self {
@@ -219,8 +221,10 @@ macro_rules! call_option {
         /// only.
         ///
         /// A retry gets a new timestamp. If another client writes the key between the two attempts,
-        /// the retry may overwrite that write, or undo that client's change to a set. Writes to
-        /// strong keyspaces are always retried and applied at most once.
+        /// the retry may therefore overwrite the other client's value, or undo its change to a set.
+        ///
+        /// Strong keyspaces do not need this option: their writes are always retried, and are
+        /// applied at most once.
         pub fn idempotent(mut self, idempotent: bool) -> Self {
             self.call.idempotency =
                 if idempotent { Idempotency::Idempotent } else { Idempotency::NonIdempotent };

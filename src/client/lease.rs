@@ -3,13 +3,14 @@
 //! A lease consists of a marker key, which represents the lease itself, and the keys that the
 //! holder writes. Each renewal or put is one transaction that sets the same expiry time on all
 //! these keys, so they all get the same version. The transaction also checks that each key still
-//! has the version of the previous transaction. This check has two effects:
+//! has the version that the lease's previous transaction gave it. This check has two effects:
 //!
-//! * The holder of an expired lease cannot write again, no matter how long it was paused.
+//! * The holder of an expired lease cannot write again, no matter how long the holder was paused.
 //! * A key that another client has overwritten is removed from the lease.
 //!
-//! Transactions take absolute expiry times on the Raft group's clock. The client estimates that
-//! clock from the time of the lease's last write and the local time elapsed since.
+//! A transaction specifies the expiry as an absolute time on the Raft group's clock. The client
+//! estimates the current time on that clock by adding the locally elapsed time to the timestamp of
+//! the lease's last write.
 
 use std::iter::once;
 use std::sync::Arc;
@@ -27,16 +28,17 @@ use crate::client::write::Condition;
 use crate::proto::v1::Receipt;
 use crate::types::Revision;
 
-/// Maximum timeout of one lease write. It is capped so that, if a write hangs, a lease with a long
-/// TTL still has time to retry before it expires.
+/// Maximum timeout of one lease write. Without this cap, a write that hangs could use up the whole
+/// of a long TTL and leave no time for a retry.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Keyspace {
     /// Creates a lease: a group of keys that is renewed in the background and expires `ttl` after
     /// the last renewal. Strong keyspaces only.
     ///
-    /// The keys must be in the same partition as `name`, so give them the same hash tag, such as
-    /// `web:{7}` for the name and `web:{7}:address` for a key.
+    /// The lease itself is stored under a key that starts with `name`. All keys of the lease must
+    /// be in the same partition as that key, so give them the same hash tag (the part in braces) as
+    /// `name`. For example, use `web:{7}` for the name and `web:{7}:address` for a key.
     ///
     /// # Errors
     /// Returns [`ClientError::ConditionFailed`] if the lease expired before the response arrived,
@@ -86,12 +88,15 @@ pub struct Lease {
 
 impl Lease {
     /// Writes a value that expires with the lease. If another client later overwrites the key, the
-    /// key leaves the lease.
+    /// key is removed from the lease.
     ///
     /// # Errors
     /// Returns [`ClientError::ConditionFailed`] if the lease has expired, in which case nothing was
-    /// written. After any other error with an unknown outcome, write the value again. Otherwise it
-    /// may expire before the lease does.
+    /// written.
+    ///
+    /// If the put fails with an unknown outcome, call this method again. The value may have been
+    /// written without being added to the lease's renewals, and would then expire before the lease
+    /// does.
     pub async fn put(&self, key: impl Into<String>, value: impl Into<Bytes>) -> Result<Receipt> {
         self.state.run_lease_transaction(&LeaseWrite::Put(key.into(), value.into())).await
     }
@@ -121,6 +126,7 @@ impl Lease {
 #[derive(Debug)]
 struct LeaseState {
     keyspace: Keyspace,
+    /// The marker key, which represents the lease itself.
     marker: String,
     ttl: Duration,
     /// The lease's keys and their version. The lock is held during each write, so that lease writes
@@ -136,8 +142,8 @@ struct LeaseKeys {
     /// The keys written through the lease. Does not include the marker key, which represents the
     /// lease itself.
     names: Vec<String>,
-    /// The version of the lease's last write, which all of the lease's keys share, including its
-    /// marker key.
+    /// The version of the lease's last write. All keys of the lease have this version, including
+    /// the marker key.
     version: String,
     /// When the last write was sent.
     sent_at: Instant,
@@ -165,8 +171,8 @@ impl LeaseState {
         ClientError::ConditionFailed { operation_index: 0, current: None, message }
     }
 
-    /// Runs one transaction that extends the expiry of all keys of the lease, or deletes them for a
-    /// revocation. For a put, the same transaction also writes the new value.
+    /// Runs one transaction on all keys of the lease. A renewal extends their expiry. A put does
+    /// the same and also writes the new value. A revocation deletes the keys.
     async fn run_lease_transaction(&self, change: &LeaseWrite) -> Result<Receipt> {
         let mut keys = self.keys.lock().await;
         loop {
@@ -175,8 +181,9 @@ impl LeaseState {
             if remaining.is_zero() {
                 return Err(self.mark_lost());
             }
-            // The new expiry is the Raft group's current time plus the TTL. Estimate that time as
-            // the group's time at the last write plus the local time elapsed since.
+            // The new expiry is the Raft group's current time plus the TTL. Estimate the group's
+            // current time as its time at the last write plus the local time that has elapsed since
+            // then.
             let extension = sent_at.saturating_duration_since(keys.sent_at) + self.ttl;
             let extension_ms = u64::try_from(extension.as_millis()).unwrap_or(u64::MAX);
             let expires_at_ms = keys.group_ms.saturating_add(extension_ms);
@@ -194,10 +201,11 @@ impl LeaseState {
                 };
             }
             if let LeaseWrite::Put(key, value) = change {
-                // Renewals use two operations per key, and a transaction has a limit on operations.
-                // The first `expires_at_ms` below is only padding. It makes the new key use at
-                // least as many operations here as in a renewal. If the lease has too many keys,
-                // the failure then occurs in this put and not in a later renewal.
+                // A transaction has a limit on the number of operations, and a renewal uses two
+                // operations per key. The first `expires_at_ms` below is only padding, so that the
+                // new key uses at least as many operations in this put as it will in a renewal. If
+                // the new key would make the lease too large to renew, this put therefore fails,
+                // and not a later renewal.
                 transaction = transaction.expires_at_ms(key, expires_at_ms);
                 transaction = transaction.put(key, value.clone()).expires_at_ms(key, expires_at_ms);
             }
@@ -226,13 +234,13 @@ impl LeaseState {
         }
     }
 
-    /// Renews the lease periodically. Returns when the lease is lost.
+    /// Renews the lease periodically, and does not return until the lease is lost.
     async fn renew_until_lost(&self) {
         while !self.remaining_ttl().is_zero() {
             // Sleep for at most half of the remaining TTL, because a slow previous write may have
             // used up most of it.
             sleep((self.ttl / RENEWALS_PER_TTL).min(self.remaining_ttl() / 2)).await;
-            // Failures are retried until the lease expires.
+            // Ignore errors, because the loop retries the renewal until the lease expires.
             let _renewed = self.run_lease_transaction(&LeaseWrite::Renewal).await;
         }
     }
@@ -251,7 +259,8 @@ impl LeaseKeys {
         // and the rest follow the order of `names`.
         match ((operation_index as usize / 2).checked_sub(1), current) {
             // The marker key has a different version. Only this lease writes that key, so an
-            // earlier write must have succeeded although its response was lost. Adopt its version.
+            // earlier lease write must have succeeded although its response was lost. Use the
+            // marker key's current version from now on.
             (None, Some(marker)) => self.version = marker.version,
             // Another client changed or deleted this key, so remove it from the lease.
             (Some(index), _) if index < self.names.len() => drop(self.names.remove(index)),

@@ -1,11 +1,12 @@
 //! Distributed locks on keys of strong keyspaces.
 //!
 //! A lock is a value with a TTL, written on the condition that the key is absent. The holder renews
-//! it before it expires and deletes it on release. If the holder dies, the value expires.
+//! the value before it expires and deletes it on release. If the holder crashes, the value expires.
 //!
 //! The Raft log of the key's partition decides who holds the lock. The holder measures the TTL on
-//! its own monotonic clock, starting before it sends the request. It therefore considers the lock
-//! lost before another client can acquire it, provided that the clocks run at about the same rate.
+//! its own monotonic clock, starting before it sends the request. The holder therefore considers
+//! the lock lost before another client can acquire it, provided that the holder's clock and the
+//! cluster's clocks run at about the same rate.
 
 use std::future::pending;
 use std::pin::Pin;
@@ -27,18 +28,19 @@ use crate::types::Revision;
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
 /// Default time to wait for a lock.
 const DEFAULT_WAIT: Duration = Duration::from_secs(60);
-/// Minimum timeout of an acquire request, even if the caller does not want to wait for the holder.
-/// The partition may have to elect a leader first.
+/// Minimum timeout of a request to acquire a lock, even if the caller's wait time is shorter. The
+/// request needs this time because the partition may have to elect a leader first.
 const MIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// Number of times that a lock or lease is renewed per TTL. With three, it survives one failed
-/// renewal.
+/// Number of times that a lock or lease is renewed per TTL. With three renewals per TTL, the lock
+/// or lease survives one failed renewal.
 pub(super) const RENEWALS_PER_TTL: u32 = 3;
-/// Interval at which a waiting client polls the lock's key. The client also watches the key, but a
-/// watch may report the key's expiry up to a second late.
+/// Interval at which a waiting client polls the lock's key. The client also watches the key, but
+/// polling is still needed because a watch may report the key's expiry up to a second late.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Keyspace {
-    /// Acquires a lock on `key`, waiting while another client holds it. Strong keyspaces only.
+    /// Acquires a lock on `key`. If another client holds the lock, waits for it to become free.
+    /// Strong keyspaces only.
     ///
     /// The key must not be used for anything else. Awaiting the builder returns a
     /// [`LockGuard`](crate::client::LockGuard).
@@ -56,8 +58,8 @@ impl Keyspace {
 pub struct Lock {
     keyspace: Keyspace,
     key: String,
-    /// The value of the key: the holder's name, followed by a random suffix that is unique to this
-    /// acquisition.
+    /// The value to write to the key. This is the holder's name, to which `send` appends a random
+    /// suffix that is unique to this acquisition.
     holder: String,
     ttl: Duration,
     wait: Duration,
@@ -70,8 +72,8 @@ impl Lock {
         self
     }
 
-    /// Sets how long the lock survives if this process dies or is partitioned. Defaults to 10
-    /// seconds.
+    /// Sets how long the lock remains held if this process crashes or is cut off from the cluster.
+    /// Defaults to 10 seconds.
     ///
     /// With a TTL of less than a few seconds, a leader election may cause the lock to be lost.
     pub fn ttl(mut self, ttl: Duration) -> Self {
@@ -97,8 +99,8 @@ impl Lock {
         self.holder = format!("{}#{:016x}", self.holder, random_u64());
         let deadline = Deadline::after(self.wait);
         loop {
-            // Cap the request timeout at the TTL, because the lock would already have expired when
-            // a later response arrived.
+            // Cap the request timeout at the TTL. If the response took longer than the TTL, the
+            // lock would already have expired when the response arrived.
             let request_timeout =
                 deadline.remaining().max(MIN_REQUEST_TIMEOUT).min(self.ttl).min(DEFAULT_TTL);
             match self.write_lock_value(Condition::Absent, request_timeout).await {
@@ -193,8 +195,8 @@ impl Lock {
         )
     }
 
-    /// Renews the lock periodically and sends each new expiry time to `valid_until`. Returns when
-    /// the lock is lost.
+    /// Renews the lock periodically and sends each new expiry time to `valid_until`. Does not
+    /// return until the lock is lost.
     pub(super) async fn renew_until_lost(&self, valid_until: &watch::Sender<Instant>) {
         let remaining = || valid_until.borrow().saturating_duration_since(now());
         loop {
@@ -232,8 +234,8 @@ impl IntoFuture for Lock {
 /// granted.
 ///
 /// A revision contains the time of the write on the Raft group's clock. The granted TTL is the
-/// value's expiry time minus that time. It is shorter than requested if a node with a fast clock
-/// has advanced the group's clock.
+/// value's expiry time minus the time of the write. It can be shorter than the requested TTL if a
+/// node with a fast clock has advanced the group's clock.
 pub(super) fn revision_and_granted_ttl(receipt: &Receipt) -> (u64, Duration) {
     let revision = receipt.version.parse().ok().and_then(Revision::from_version);
     // If the version cannot be parsed as a revision, use the maximum revision, which makes the
@@ -252,6 +254,7 @@ pub(super) fn revision_and_granted_ttl(receipt: &Receipt) -> (u64, Duration) {
 #[derive(Debug)]
 #[must_use = "dropping the guard releases the lock"]
 pub struct LockGuard {
+    /// The fencing token.
     token: u64,
     /// The local time until which the lock is known to be held.
     valid_until: watch::Sender<Instant>,
@@ -285,8 +288,8 @@ impl LockGuard {
 
     /// Returns the fencing token, which increases with every new holder.
     ///
-    /// Send it with every request made under the lock, and make the receiver reject tokens lower
-    /// than the highest that it has seen.
+    /// Include the token in every request to the resource that the lock protects. That resource
+    /// should reject any token that is lower than the highest one it has seen.
     pub fn token(&self) -> u64 {
         self.token
     }
@@ -296,8 +299,8 @@ impl LockGuard {
         now() < *self.valid_until.borrow()
     }
 
-    /// Waits until the lock is lost, because another client changed the key or it could not be
-    /// renewed before it expired.
+    /// Waits until the lock is lost. That happens if another client changes the key, or if the lock
+    /// cannot be renewed before it expires.
     pub async fn lost(&self) {
         let mut valid_until = self.valid_until.subscribe();
         while self.is_held() {

@@ -18,7 +18,8 @@ const FIELD_HEADER_BYTES: usize = 11;
 /// Wire type of length-delimited fields (protobuf encoding guide, "Message structure").
 const LENGTH_DELIMITED: u8 = 2;
 
-/// Idle timeout of a response stream. Nodes send a message at least every ten seconds.
+/// How long to wait for the next message of a response stream. A healthy node sends a message at
+/// least every ten seconds.
 const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An encoded request.
@@ -28,8 +29,9 @@ pub(crate) struct EncodedRequest {
     pub(crate) path: &'static str,
     /// Whether the response is a stream.
     pub(crate) is_streaming: bool,
-    /// The request, encoded as one protobuf field of `AnyRequest`, including the field's tag and
-    /// length. Requests that cannot be pipelined use field number 0.
+    /// The request, encoded as one field of the `AnyRequest` protobuf message, including the
+    /// field's tag and length. Requests that cannot be pipelined have no field in `AnyRequest`, and
+    /// use field number 0 as a placeholder.
     pub(crate) field: Bytes,
 }
 
@@ -49,8 +51,8 @@ pub(crate) fn encode_field(number: u8, message: &impl Message) -> Bytes {
     field.into()
 }
 
-/// Strips the tag and length prefix from an encoded field. Malformed input is not detected here,
-/// and fails when the message is decoded.
+/// Strips the tag and length prefix from an encoded field. Malformed input is not detected here. It
+/// causes an error later, when the message is decoded.
 pub(crate) fn strip_field_header(mut field: Bytes) -> Bytes {
     field.advance(field.len().min(1));
     let _length = decode_length_delimiter(&mut field);

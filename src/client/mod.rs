@@ -138,8 +138,8 @@ pub struct ClientBuilder {
 impl ClientBuilder {
     /// Adds seed nodes, each as `host:port`.
     ///
-    /// The client discovers the other nodes through them, and keeps working if the seed nodes go
-    /// away.
+    /// The client discovers the other nodes through the seed nodes. After that, it keeps working
+    /// even if the seed nodes become unavailable.
     #[must_use]
     pub fn nodes(mut self, nodes: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.nodes.extend(nodes.into_iter().map(Into::into));
@@ -181,11 +181,13 @@ impl ClientBuilder {
     /// Restricts the client to the configured nodes and makes it fail fast.
     ///
     /// By default, the client retries on any node until the call times out. A strict client tries
-    /// the configured nodes in order, once each, or twice if a response was lost and the call is
-    /// safe to retry. If no timeout is set, the node's own request timeout applies, and a node that
-    /// is unresponsive for 5 seconds is abandoned.
+    /// the configured nodes in order, once each. If a response was lost and the call is safe to
+    /// retry, it tries each node twice.
     ///
-    /// This mode is meant for tools whose users choose the node and want to see its errors
+    /// If no timeout is set, the node's own request timeout applies, but the client stops waiting
+    /// for a node that is completely unresponsive for 5 seconds.
+    ///
+    /// This mode is meant for tools whose users choose the node and want to see that node's errors
     /// immediately.
     #[must_use]
     pub fn strict(mut self) -> Self {

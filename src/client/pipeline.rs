@@ -1,14 +1,14 @@
 //! Multiplexes many calls over one `Kv/Pipeline` stream.
 //!
-//! A unary call costs the client and the node about 16 µs each, whereas a pipelined call costs 0.3
-//! to 3 µs.
+//! A unary gRPC call has an overhead of about 16 µs on the client and again on the node, whereas a
+//! pipelined call has an overhead of 0.3 to 3 µs.
 //!
 //! Pending calls are kept in a table until their results arrive. Each outgoing message carries all
-//! calls added since the previous one. A canceled call is removed from the table, and is never sent
-//! if it has not been sent yet. The size of the table is therefore bounded by the number of waiting
-//! callers.
+//! calls that were added since the previous message. A canceled call is removed from the table, so
+//! the size of the table is bounded by the number of waiting callers.
 //!
-//! As with any RPC, the node may still execute a call that is canceled after it was sent.
+//! A call that is canceled before it is sent never reaches the node. As with any RPC, the node may
+//! still execute a call that is canceled after it was sent.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -31,8 +31,8 @@ use crate::client::messages::{PassthroughCodec, RawResponse, strip_field_header}
 use crate::codec::{LEADER_HEADER, MAX_PIPELINED_CALLS};
 use crate::proto::v1;
 
-/// Maximum size of a response. It exceeds the largest value that a node can be configured to
-/// accept.
+/// Maximum size of a response. This limit is larger than any value size that a node can be
+/// configured to accept.
 pub(crate) const MAX_RESPONSE_BYTES: usize = 512 << 20;
 
 const PATH: &str = "/coterie.v1.Kv/Pipeline";
@@ -50,6 +50,7 @@ pub(crate) type NodeResponse = (Option<String>, RawResponse);
 struct RawPipelineRequest {
     #[prost(message, repeated, tag = "1")]
     calls: Vec<RawCall>,
+    /// Whether the node may execute the calls in any order.
     #[prost(bool, tag = "2")]
     unordered: bool,
 }
@@ -82,8 +83,8 @@ struct RawCallResult {
     #[prost(btree_map = "string, string", tag = "2")]
     metadata: BTreeMap<String, String>,
     /// The encoded response, copied into a `Vec`. A `Bytes` slice would share the buffer of the
-    /// whole batch of results, so that buffer could not be freed until the caller dropped the
-    /// value.
+    /// whole batch of results, so that buffer could not be freed until the caller dropped this one
+    /// response.
     #[prost(bytes = "vec", tag = "3")]
     response: Vec<u8>,
     #[prost(message, optional, tag = "4")]
@@ -195,16 +196,16 @@ impl Pipeline {
         })
     }
 
-    /// Opens the stream and receives results until it ends. `request` carries the caller's
-    /// credentials.
+    /// Opens the stream and receives results until the stream ends. `request` has no body and
+    /// carries only the client's credentials.
     pub(crate) async fn run(self: Arc<Self>, channel: Channel, request: Request<()>) {
         let receiver = FailPendingCallsOnDrop(Arc::clone(&self));
         let error = self.receive_results(channel, request).await;
         receiver.0.close_and_fail_pending_calls(&error);
     }
 
-    /// Receives results until the stream fails or ends, and returns the error for the remaining
-    /// calls.
+    /// Receives results until the stream fails or ends. Returns the error with which the calls that
+    /// are still pending should fail.
     async fn receive_results(
         self: &Arc<Self>,
         channel: Channel,
@@ -325,9 +326,11 @@ impl Pipeline {
     }
 }
 
-/// Returns the error for calls that were still pending when the stream ended with `status`. If the
-/// status reports that the node attempted none of them, it is used as is. Otherwise the calls may
-/// have been executed, and are reported as having no response.
+/// Returns the error for calls that were still pending when the stream ended with `status`.
+///
+/// If the status reports that the node attempted none of these calls, the error is derived directly
+/// from the status. Otherwise the calls may have been executed, so the error reports that no
+/// response arrived.
 fn error_for_pending_calls(status: &Status) -> AttemptError {
     let error = AttemptError::from_status(status);
     match error.outcome {

@@ -68,8 +68,9 @@ pub struct Value {
     /// The value. If there are siblings, this is the most recently written one. A counter is
     /// returned as decimal digits, and a set as a JSON array.
     pub bytes: Bytes,
-    /// All values of the key. There can be more than one only in a keyspace that keeps siblings. To
-    /// replace them, write with the [context](Receipt::context) of this read.
+    /// All values of the key. There can be more than one only in a keyspace that keeps siblings
+    /// (concurrently written values). To replace all of them, write with the
+    /// [context](Receipt::context) of this read.
     pub siblings: Vec<Bytes>,
     /// The elements of a set, in byte order.
     pub elements: Vec<String>,
@@ -112,8 +113,8 @@ pub struct Row {
     pub version: String,
     /// When the value expires, in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
-    /// The number of values of the key. It can exceed 1 only in a keyspace that keeps siblings,
-    /// where `value` is the most recently written one.
+    /// The number of values of the key. It can exceed 1 only in a keyspace that keeps siblings. In
+    /// that case, `value` holds the most recently written sibling.
     pub siblings: u32,
     /// Whether the value is a set, encoded as a JSON array. Strong keyspaces only.
     pub is_set: bool,

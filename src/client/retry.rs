@@ -2,8 +2,9 @@
 //!
 //! * A request that was certainly not attempted is retried, unless the error is permanent.
 //! * A request that may have been applied is retried only if that is harmless ([`Idempotency`]).
-//! * If the Raft group no longer knows the session, the request moves to a new session only if it
-//!   was certainly not applied in the old one. Otherwise its outcome is unknown.
+//! * If the Raft group no longer knows the client's session, the request is retried in a new
+//!   session, but only if it was certainly not applied in the old one. If it may have been applied,
+//!   the call fails with an unknown outcome.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,9 +23,9 @@ const MAX_BACKOFF_MS: u64 = 500;
 /// Minimum timeout of an attempt that can be retried. If the call has less time left than this, the
 /// attempt gets all of the remaining time.
 const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The client backs off after every Nth failed attempt, where N is this value, even if it could try
-/// another node immediately. Otherwise two nodes that each name the other as leader would cause a
-/// busy loop.
+/// Maximum number of consecutive attempts without a backoff between them. After that many, the
+/// client backs off even if it could try another node immediately. Without this limit, two nodes
+/// that each report the other as the leader would cause a busy loop.
 const MAX_IMMEDIATE_ATTEMPTS: u32 = 4;
 /// Maximum number of times that one call switches to a new session.
 const MAX_SESSION_RENEWALS: u32 = 3;
@@ -88,6 +89,7 @@ pub(crate) struct RetryState {
     idempotency: Idempotency,
     policy: RetryPolicy,
     attempts: u32,
+    /// Number of times that this call has switched to a new session.
     renewals: u32,
     /// Whether any attempt may have been applied.
     may_be_applied: bool,
@@ -111,8 +113,11 @@ impl RetryState {
     /// Returns the timeout of the next attempt. `nodes` is the number of known nodes.
     ///
     /// An attempt normally gets half of the call's `remaining` time, which leaves time for a retry.
-    /// It gets all of the remaining time if no retry can follow, or if the request carries no
-    /// timeout (`sends_timeout` is false) and the node applies its own.
+    /// It gets all of the remaining time in two cases:
+    ///
+    /// * No retry can follow.
+    /// * The request carries no timeout (`sends_timeout` is false), so the node applies its own
+    ///   timeout.
     pub(crate) fn attempt_timeout(
         &self,
         remaining: Duration,
@@ -128,7 +133,7 @@ impl RetryState {
     }
 
     /// Records a failed attempt on `node` and decides what to do next. `nodes` is the number of
-    /// known nodes.
+    /// known nodes, and `random` is the source of jitter for the backoff.
     pub(crate) fn on_failure(
         &mut self,
         node: &Arc<str>,
@@ -157,8 +162,8 @@ impl RetryState {
         }
     }
 
-    /// Decides how to continue after a failure of the given kind. Also records an ambiguous attempt
-    /// or a session renewal.
+    /// Decides how to continue after a failure of the given kind. Also updates `may_be_applied` and
+    /// the count of session renewals.
     fn decide_whether_to_retry(&mut self, kind: FailureKind, delay: Duration) -> RetryDecision {
         match kind {
             FailureKind::Permanent | FailureKind::SessionInvalid => RetryDecision::GiveUp,
@@ -186,8 +191,9 @@ impl RetryState {
         }
     }
 
-    /// Returns whether every known node has been tried at least once, or at least twice if the
-    /// latest attempt may have been applied (`FailureKind::Ambiguous`).
+    /// Returns whether every known node has been tried often enough for a strict client to give up.
+    /// That normally means once, but twice if the latest attempt may have been applied
+    /// (`FailureKind::Ambiguous`).
     fn has_tried_all_nodes(&self, kind: FailureKind, nodes: usize) -> bool {
         let times = if kind == FailureKind::Ambiguous { 2 } else { 1 };
         self.attempts_by_node.len() >= nodes
@@ -235,9 +241,9 @@ impl RetryState {
 
     /// Returns the delay before the next attempt.
     ///
-    /// An untried node or a newly reported leader is tried immediately, and any other node after a
-    /// backoff. If a node requests a delay, the client waits even before trying other nodes,
-    /// because they are probably under the same load.
+    /// An untried node or a newly reported leader is normally tried immediately. Any other node is
+    /// tried after a backoff. If a node requests a delay, the client waits even before trying other
+    /// nodes, because they are probably under the same load.
     fn retry_delay(&self, error: &AttemptError, nodes: usize, random: u64) -> Duration {
         if let Some(requested) = error.retry_after {
             return backoff_delay(self.attempts, random).max(with_jitter(requested, random));
@@ -343,8 +349,8 @@ pub(crate) fn backoff_delay(attempts: u32, random: u64) -> Duration {
     Duration::from_millis(max_ms - random % (max_ms / 2 + 1))
 }
 
-/// Adds up to 50% of random jitter to the retry delay that a node requested. The jitter keeps
-/// clients from retrying together after they were rejected together.
+/// Adds up to 50% of random jitter to the retry delay that a node requested. Without jitter,
+/// clients that were rejected at the same time would all retry at the same time.
 fn with_jitter(requested: Duration, random: u64) -> Duration {
     let ms = u64::try_from(requested.as_millis()).unwrap_or(u64::MAX);
     Duration::from_millis(ms.saturating_add(random % (ms / 2 + 1)))

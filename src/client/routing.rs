@@ -1,5 +1,5 @@
-//! Chooses the node for a request: the partition's leader if it is known, and otherwise
-//! round-robin.
+//! Chooses the node for a request. A request goes to the partition's leader if the leader is known.
+//! Otherwise, nodes are chosen in round-robin order.
 //!
 //! Routing does no I/O. It learns from the results of calls: member lists, the leaders named in
 //! responses and errors, and nodes that did not respond.
@@ -22,8 +22,8 @@ const NODE_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF_DOUBLINGS: u32 = 6;
 /// Age after which the member list is refreshed.
 const MAX_MEMBERS_AGE: Duration = Duration::from_secs(30);
-/// Minimum age of the cached member list before a node failure or an unknown leader triggers an
-/// early refresh.
+/// Age after which the member list is refreshed if there is a sign that it is out of date: a node
+/// has failed, or a response has named a leader that is not in the list.
 const MIN_MEMBERS_AGE: Duration = Duration::from_secs(2);
 /// Maximum number of known nodes, far above any real cluster size.
 const MAX_NODES: usize = 1024;
@@ -61,11 +61,13 @@ pub(crate) struct RoutingTable {
     retry_policy: RetryPolicy,
     /// A counter that selects the next node in round-robin order, modulo the number of nodes.
     next_index: usize,
-    /// The last known leader of each partition, by address or node ID.
+    /// The last known leader of each partition, identified by its address or its node ID.
     leaders: BTreeMap<PartitionId, Arc<str>>,
+    /// Maps keys to partitions. `None` until a node has reported the cluster's partition count.
     pub(crate) partitioning: Option<Partitioning>,
     refreshed_at: Option<Instant>,
-    /// Whether a failure or an unknown leader suggests that the member list is out of date.
+    /// Whether the member list may be out of date, because a node has failed or a response has
+    /// named a leader that is not in the list.
     members_may_be_stale: bool,
 }
 
@@ -132,7 +134,8 @@ impl RoutingTable {
         self.nodes.iter().find(|node| node.has_address_or_id(name))
     }
 
-    /// Updates the node list and the partition count from the status of the node at `from`.
+    /// Updates the node list and the partition count from a status response. `from` is the address
+    /// of the node that sent the response.
     pub(crate) fn update_members(&mut self, from: &str, status: &v1::StatusResponse, now: Instant) {
         self.mark_refreshed(now);
         match Partitioning::new(status.ring.as_ref().map_or(0, |ring| ring.partitions)) {
@@ -203,8 +206,9 @@ impl RoutingTable {
         error: &AttemptError,
         now: Instant,
     ) {
-        // An error response still shows that the node is reachable, so clear its backoff. The
-        // exception is a `not_serving` error, which is treated like no response.
+        // An error response still shows that the node is reachable, so clear the node's backoff.
+        // The exception is a `not_serving` error, which starts a backoff as if the node had not
+        // responded.
         if error.source == ErrorSource::Node && error.error_code != NOT_SERVING {
             self.on_response(address, None, None);
         } else {
@@ -235,6 +239,8 @@ impl RoutingTable {
         }
     }
 
+    /// Caches the leader of `partition`, given as an address or a node ID. If the leader is not a
+    /// known node, tries to add it and marks the member list as possibly stale.
     fn set_leader(&mut self, partition: PartitionId, leader: &str) {
         if !self.nodes.iter().any(|node| node.has_address_or_id(leader)) {
             self.members_may_be_stale = true;

@@ -1,13 +1,14 @@
-//! Assigns sequence numbers to writes to strong keyspaces, so that a Raft group can deduplicate
-//! retries (Ongaro 2014, section 6.3).
+//! Assigns a sequence number to each write to a strong keyspace, so that a Raft group can
+//! deduplicate retries (Ongaro 2014, section 6.3).
 //!
-//! The client acknowledges a sequence number once the write's caller has received the result or
-//! canceled the call. A Raft group never applies a write whose sequence number has been
-//! acknowledged.
+//! The client acknowledges a sequence number once that write and all earlier writes in the session
+//! have finished. A write is finished when its caller has received the result or canceled the call.
+//! If a request arrives with a sequence number that has already been acknowledged, the Raft group
+//! does not apply it.
 //!
 //! A session can have at most [`SESSION_WINDOW`] unacknowledged sequence numbers. A single session
-//! would be correct, but would limit the client's concurrency, so each partition has its own
-//! session with a random ID.
+//! would be correct, but would limit the client's concurrency, so the client uses a separate
+//! session, with a random ID, for each partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use crate::types::{ClientId, PartitionId};
 /// unacknowledged at a time, which makes them a sliding window.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct SequenceWindow {
+    /// The ID of the session.
     client: ClientId,
     next_sequence: u64,
     /// Sequence numbers of unfinished writes.
@@ -62,7 +64,7 @@ impl SequenceWindow {
     }
 
     /// Replaces the window with an empty one for the session `new`. Does nothing if the current
-    /// session is no longer `old`, because another write has already renewed it.
+    /// session is no longer `old`, because another write has already replaced that session.
     fn replace_session(&mut self, old: ClientId, new: ClientId) {
         if self.client == old {
             *self = SequenceWindow::new(new);

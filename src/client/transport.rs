@@ -1,11 +1,5 @@
-//! Connections to nodes, and the [`Call`] trait that all request types implement.
-//!
-//! Requests for keys, such as gets and puts, are pipelined over one shared stream if the node
-//! supports pipelining. All other requests, and very large key requests, are sent as unary gRPC
-//! calls.
-//!
-//! A connection records whether it was ever established. If it never was, no request was sent over
-//! it, so a failed request can be reported as not attempted.
+//! Each connection records whether it was ever established. If the connection was never
+//! established, no request was sent over it, so a failed request can be reported as not attempted.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -34,8 +28,8 @@ use crate::tls::Connector;
 /// node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Idle time after which a node with outstanding requests is sent a keep-alive ping. A node that is
-/// busy with a slow call still responds to pings.
+/// How long a connection with outstanding requests can be idle before the client sends a keep-alive
+/// ping. A node that is busy with a slow call still responds to pings.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for the response to a keep-alive ping before closing the connection.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -63,8 +57,8 @@ pub(crate) struct Connection {
 #[derive(Debug, Default)]
 struct PipelineStreams {
     current: Option<Arc<Pipeline>>,
-    /// One task per pipeline stream that receives the stream's responses. The tasks are aborted
-    /// when the connection is dropped.
+    /// One task per pipeline stream. Each task receives the responses on its stream. The tasks are
+    /// aborted when the connection is dropped.
     receivers: JoinSet<()>,
 }
 
@@ -226,8 +220,8 @@ pub trait Call: Send + Sync + 'static {
     /// Whether the response is a stream.
     const IS_STREAMING: bool = false;
 
-    /// Whether the request is safe to retry without a session ID and sequence number. Without them,
-    /// the node cannot detect a duplicate.
+    /// Whether the request is safe to retry when it carries no session ID and sequence number, in
+    /// which case the node cannot detect a duplicate.
     const IDEMPOTENCY: Idempotency = Idempotency::NonIdempotent;
 
     /// Whether the request needs a long timeout. This is the case for backup requests that may scan

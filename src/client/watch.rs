@@ -29,7 +29,7 @@ builders! {
     Watch(WatchRequest) => WatchStream;
 }
 
-/// Delay before reconnecting a failed stream.
+/// Delay before reopening a watch stream that has failed.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 /// An active watch, which delivers each change exactly once.
@@ -83,7 +83,8 @@ impl Watch {
         self
     }
 
-    /// Starts the watch. It reports every write that starts after this method returns.
+    /// Starts the watch. The watch reports every write to the selected keys that begins after this
+    /// method has returned.
     pub async fn send(self) -> Result<WatchStream, ClientError> {
         let mut stream = WatchStream { watch: self, stream: None };
         // Wait for the node's first message, which confirms that the watch is established and
@@ -106,8 +107,8 @@ impl WatchStream {
     /// Returns [`ClientError::WatchLost`] if the changes after the current position are no longer
     /// retained. List the keys and start a new watch in that case.
     ///
-    /// Other errors mean that no node could serve the watch in time. Calling this method again
-    /// retries.
+    /// Other errors mean that no node could serve the watch in time. After such an error, call this
+    /// method again to retry.
     pub async fn next(&mut self) -> Result<ChangeBatch, ClientError> {
         loop {
             let Some(stream) = &mut self.stream else {

@@ -48,9 +48,10 @@ impl Keyspace {
         UpdateSet::for_key(self, key)
     }
 
-    /// Writes or deletes a key if `expect` holds. Strong keyspaces only.
+    /// Writes or deletes a key if the condition `expect` holds. Strong keyspaces only.
     ///
-    /// Follow with [`put`](CompareAndSet::put) or [`delete`](CompareAndSet::delete).
+    /// Call [`put`](CompareAndSet::put) or [`delete`](CompareAndSet::delete) on the returned
+    /// builder to choose the write.
     pub fn compare_and_set(&self, key: impl Into<String>, expect: Condition) -> CompareAndSet {
         let mut write = ConditionalWrite::for_key(self, key);
         write.call.request.expect = Some(expect.into());
@@ -104,8 +105,9 @@ builders! {
     };
     /// A request to increment a counter, returned by [`Keyspace::increment`].
     ///
-    /// In a quorum keyspace, it is retried only if it was certainly not applied. After an error
-    /// with an unknown outcome, the increment may or may not have been counted.
+    /// In a quorum keyspace, the client retries an increment only if the failed attempt was
+    /// certainly not applied. After an error with an unknown outcome, the increment may or may not
+    /// have been counted.
     Increment(IncrementRequest key level w sloppy write_context) => IncrementResult =
         |response| IncrementResult {
             total: response.total,
@@ -117,8 +119,8 @@ builders! {
             size: response.size,
             receipt: response.receipt.unwrap_or_default(),
         };
-    /// A compare-and-set that is ready to send. If the condition does not hold, it fails with
-    /// [`ClientError::ConditionFailed`], which includes the current state of the key.
+    /// A compare-and-set request that is ready to send. If the condition does not hold, the request
+    /// fails with [`ClientError::ConditionFailed`], which includes the current state of the key.
     ConditionalWrite(CompareAndSetRequest key) => Receipt =
         |response| response.receipt.unwrap_or_default();
     /// A list of operations that are applied atomically and in order, returned by
@@ -133,8 +135,8 @@ pub enum Condition {
     Absent,
     /// The key has a value.
     Present,
-    /// The key's current version equals this one. Take the version from an earlier read, or from
-    /// the [`Receipt`] of an earlier write.
+    /// The key's current version equals the given version. Take the version from an earlier read,
+    /// or from the [`Receipt`] of an earlier write.
     Version(String),
     /// The key has exactly this value.
     Value(Bytes),
@@ -155,16 +157,15 @@ impl From<Condition> for v1::Condition {
 impl Put {
     /// Sets the time to live, from 1 ms to ten years. By default, a value never expires.
     ///
-    /// The TTL is measured on the clock of the node that accepts the write, starting at that
-    /// moment.
+    /// The TTL starts when a node accepts the write, and is measured on that node's clock.
     pub fn ttl(mut self, ttl: impl Into<Option<Duration>>) -> Self {
         let ms = |ttl: Duration| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         self.call.request.ttl_ms = ttl.into().map(ms);
         self
     }
 
-    /// Makes the write conditional. Unlike compare-and-set, this can be combined with a TTL. Strong
-    /// keyspaces only.
+    /// Makes the put conditional on `expect`. Unlike a compare-and-set request, a conditional put
+    /// can also set a TTL. Strong keyspaces only.
     pub(crate) fn only_if(mut self, expect: Condition) -> Self {
         self.call.request.condition = Some(expect.into());
         self
@@ -174,8 +175,8 @@ impl Put {
 /// The result of [`Keyspace::increment`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IncrementResult {
-    /// The value after the increment. In a quorum keyspace, this is the view of the replica that
-    /// applied the increment, and may not include concurrent ones.
+    /// The value after the increment. In a quorum keyspace, this is the total on the replica that
+    /// applied the increment, so it may not include concurrent increments on other replicas.
     pub total: i64,
     /// The version that the write created, the replicas involved, and the consistency guarantee
     /// that held.
@@ -185,8 +186,9 @@ pub struct IncrementResult {
 /// The result of [`Keyspace::update_set`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpdateSetResult {
-    /// The number of elements after the update. In a quorum keyspace, this is the view of the
-    /// replica that applied the update.
+    /// The number of elements after the update. In a quorum keyspace, this is the size of the set
+    /// on the replica that applied the update, so it may not reflect concurrent updates on other
+    /// replicas.
     pub size: u64,
     /// The version that the write created, the replicas involved, and the consistency guarantee
     /// that held.
@@ -208,8 +210,8 @@ pub struct AppendResult {
 pub struct TransactionResult {
     /// The result of each operation, in order.
     ///
-    /// The cluster stores a transaction's response so that it can return it again to a retry,
-    /// unless the response is too large. In that case, a retried transaction succeeds, but this
+    /// The cluster stores a transaction's response in order to send it again if the client retries
+    /// the transaction. If the response is too large to store, a retry still succeeds, but this
     /// list is empty.
     pub results: Vec<OperationResult>,
     /// The version of the transaction, the replicas involved, and the consistency guarantee that
@@ -225,7 +227,8 @@ pub struct GetAndSetResult {
     /// The previous value.
     ///
     /// This can be `None` even if `existed` is true, when the request was retried and the value was
-    /// larger than 4000 bytes. The cluster does not keep such values for retries.
+    /// larger than 4000 bytes. The cluster responds to a retry with a stored copy of the original
+    /// response, and that copy omits such large values.
     pub previous: Option<Bytes>,
     /// The version that the write created, the replicas involved, and the consistency guarantee
     /// that held.
@@ -251,7 +254,7 @@ impl UpdateSet {
     }
 }
 
-/// Appends elements to `list` and removes duplicates.
+/// Adds elements to `list`, then sorts the list and removes duplicates.
 fn extend_unique(list: &mut Vec<String>, elements: impl IntoIterator<Item = impl Into<String>>) {
     list.extend(elements.into_iter().map(Into::into));
     list.sort_unstable();
@@ -296,7 +299,8 @@ impl Transaction {
         self.push_operation(key, Action::Delete(true))
     }
 
-    /// Aborts the transaction unless `condition` holds after the preceding operations.
+    /// Adds a check that aborts the transaction unless `condition` holds for `key`. The check sees
+    /// the effects of the preceding operations.
     pub fn check(self, key: impl Into<String>, condition: Condition) -> Self {
         self.push_operation(key, Action::Check(condition.into()))
     }

@@ -18,8 +18,8 @@ pub(crate) fn file_version(path: &Path) -> FileVersion {
     Some((metadata.modified().ok()?, metadata.len()))
 }
 
-/// Waits until it is time to check the watched files for changes again. Returns after two seconds,
-/// or as soon as the process receives SIGHUP.
+/// Waits until it is time to check the watched files for changes again. The wait ends after two
+/// seconds, or earlier if the process receives SIGHUP.
 pub(crate) async fn wait_for_next_check() {
     // Installing a handler also stops SIGHUP from terminating the process.
     let mut hangup = signal(SignalKind::hangup()).ok();

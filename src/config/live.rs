@@ -4,7 +4,7 @@
 //! The corresponding field in [`Config`] keeps the startup value.
 //!
 //! To make another setting dynamic, add it to the `live_settings!` invocation in this file, and
-//! change its users to read it from [`LiveSettings`].
+//! change the code that uses the setting to read it from [`LiveSettings`].
 
 use std::marker::PhantomData;
 use std::sync::Arc;

@@ -62,8 +62,8 @@ pub(crate) struct LoadedConfig {
     pub(crate) warnings: Vec<String>,
 }
 
-/// Loads `file`, if any, applies `values` from flags and the environment over it, and validates the
-/// result.
+/// Loads the configuration file `file`, if there is one, overrides its settings with `values` from
+/// flags and environment variables, and validates the result.
 pub(crate) fn load(file: Option<&Path>, values: &[SettingValue]) -> Result<LoadedConfig, String> {
     let mut draft = ConfigDraft::default();
     let file_values = file.map(read_config_file).transpose()?.unwrap_or_default();
@@ -79,7 +79,7 @@ pub(crate) fn load(file: Option<&Path>, values: &[SettingValue]) -> Result<Loade
     config.replication = replication;
     config.name = name.unwrap_or_else(|| format!("node-{}", config.peer_listen.port()));
     let memory = *config.memory.get_or_insert_with(|| memory_per_node(1));
-    // Derive the sizes that were not set explicitly from the memory limit.
+    // Use the memory limit to derive each size that was not set explicitly.
     let derived = DERIVED_SETTINGS
         .iter()
         .filter(|share| values.iter().all(|value| value.setting.name != share.setting));

@@ -1,9 +1,9 @@
 //! Derives the sizes of memtables, queues and caches from the single `--memory` limit.
 //!
-//! The derived sizes add up to well under the limit, for two reasons. First, the sizes count only
-//! the bytes of rows, but a small row takes up to three times its size in memory. Second, up to
-//! four memtables can be waiting for a flush at once. See
-//! `docs/decisions/0034-single-memory-budget.md` for the limits of this model.
+//! The derived sizes add up to much less than the limit, because actual memory use is higher for
+//! two reasons. First, the sizes count only the bytes of rows, but a small row takes up to three
+//! times its size in memory. Second, up to four memtables can be waiting for a flush at once. See
+//! `docs/decisions/0034-single-memory-budget.md` for the limitations of this model.
 
 use std::fs;
 use std::path::Path;
@@ -16,14 +16,16 @@ const MIB: u64 = 1 << 20;
 /// The minimum memory limit of a node.
 pub(super) const MIN_MEMORY_BYTES: u64 = 256 * MIB;
 
-/// The assumed machine memory if it cannot be determined.
+/// The amount of memory that the machine is assumed to have if the actual amount cannot be
+/// determined.
 const FALLBACK_MACHINE_BYTES: u64 = 4096 * MIB;
 
 /// A setting whose default is derived from `--memory`.
 pub(super) struct DerivedSetting {
+    /// The name of the setting.
     pub(super) setting: &'static str,
-    /// Sets this setting in the configuration to the value derived from the given memory limit, in
-    /// bytes.
+    /// Derives the setting's value from the memory limit (the second argument, in bytes), and
+    /// stores the value in the configuration.
     pub(super) set: fn(&mut Config, u64),
 }
 

@@ -1,8 +1,8 @@
 //! Shows and changes the settings of a running node.
 //!
 //! A new value is parsed like a command-line flag and validated together with all other settings.
-//! The change is kept only in memory, so it is lost on restart (see `docs/decisions/`, record
-//! 0030).
+//! The change is kept only in memory, so it is lost on restart (see
+//! `docs/decisions/0030-runtime-settings.md`).
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,8 @@ use crate::config::load::{LoadedConfig, SettingSource, SettingValue};
 use crate::config::settings::{self, ConfigDraft, LOG_LEVEL_NAME, Setting};
 use crate::config::{CLUSTER_WIDE_SETTINGS, Config, validate};
 
-/// Maximum length of a setting's name or value in a request. Both are echoed in errors and logs.
+/// Maximum length of a setting's name or value in a request. The length is limited because both are
+/// echoed in errors and logs.
 const MAX_TEXT_BYTES: usize = 256;
 
 /// A callback that replaces the log filter of the process. Passing `None` restores the filter that
@@ -32,6 +33,7 @@ pub(crate) struct SettingView {
     pub(crate) origin: String,
     /// The value at startup.
     pub(crate) start_value: String,
+    /// Whether the setting can be changed at runtime.
     pub(crate) can_change: bool,
 }
 

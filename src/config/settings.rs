@@ -44,7 +44,9 @@ pub(crate) struct Setting {
     pub(crate) placeholder: &'static str,
     /// The help text.
     pub(crate) help: &'static str,
+    /// Parses a value from text and stores it in the draft configuration.
     pub(super) set: fn(&mut ConfigDraft, &str) -> Result<(), String>,
+    /// Formats the setting's value in the draft configuration for display.
     pub(super) show: fn(&ConfigDraft) -> String,
 }
 
@@ -305,6 +307,7 @@ const MAX_WORKER_THREADS: usize = 1024;
 
 /// The parser and formatter of one type of setting value.
 struct ValueType<T> {
+    /// Parses the value from text.
     read: fn(&str) -> Result<T, String>,
     /// Formats the value for display. The text is visible to every user with the `observe`
     /// permission, so a secret setting must use the `SECRET` value type, which hides its value.
@@ -325,6 +328,8 @@ const DECIMAL: ValueType<f64> = ValueType {
 const RATIO: ValueType<f64> = ValueType { read: parse_ratio, show: f64::to_string };
 const DURATION: ValueType<Duration> =
     ValueType { read: parse_duration, show: |duration| format_duration(*duration) };
+/// A size in bytes that must fit in a `usize`. Unlike `SIZE`, which is a `u64`, it is used for data
+/// that is held in memory.
 const MEMORY_SIZE: ValueType<usize> =
     ValueType { read: parse_memory_size, show: |bytes| format_size(*bytes as u64) };
 const PATH: ValueType<PathBuf> =
@@ -417,6 +422,7 @@ fn parse_integer<T: FromStr>(text: &str) -> Result<T, String> {
     parse_or_error(text, "expected a non-negative integer")
 }
 
+/// Parses a size in bytes that must fit in a `usize`.
 fn parse_memory_size(text: &str) -> Result<usize, String> {
     let bytes = parse_size(text)?;
     usize::try_from(bytes).map_err(|_| {

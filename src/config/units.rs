@@ -34,7 +34,7 @@ pub(crate) fn format_size(bytes: u64) -> String {
     format_with_exact_unit(bytes, &SIZE_UNITS)
 }
 
-/// Formats a size in the largest unit that fits, rounded to one decimal: `1.5 KiB`.
+/// Formats a size in the largest unit that does not exceed it, rounded to one decimal: `1.5 KiB`.
 pub(crate) fn human_size(bytes: u64) -> String {
     let (name, factor) =
         SIZE_UNITS.iter().find(|(_, factor)| bytes >= *factor).unwrap_or(&("B", 1));
@@ -52,7 +52,7 @@ pub(crate) fn format_duration(duration: Duration) -> String {
     )
 }
 
-/// Formats a duration in the largest unit that fits, rounded down: `350 ms`, `5 min`.
+/// Formats a duration in the largest unit that does not exceed it, rounded down: `350 ms`, `5 min`.
 pub(crate) fn human_duration(duration: Duration) -> String {
     human_millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }

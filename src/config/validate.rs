@@ -14,8 +14,9 @@ use crate::protocol::system::member_validation::MAX_LABEL_BYTES;
 const MIN_WAL_SEGMENT_BYTES: u64 = 1 << 20;
 /// The maximum WAL segment size.
 const MAX_WAL_SEGMENT_BYTES: u64 = 1 << 30;
-/// The upper bound of `max-value-size`. Each of three replicas can accept a concurrent write to a
-/// key, and all three values must then fit into one row as siblings.
+/// The upper bound of `max-value-size`. Three values of this size must fit into one row as
+/// siblings, because each of three replicas can accept a different concurrent write to the same
+/// key.
 const MAX_VALUE_BYTES: usize = 16 << 20;
 /// The upper bound of `max-key-size`.
 const MAX_KEY_BYTES: usize = 32 << 10;

@@ -1,4 +1,4 @@
-//! HTTP request and response bodies that count against the node's memory budget while buffered.
+//! HTTP request and response bodies whose buffered bytes count against the node's memory budget.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -45,20 +45,20 @@ pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
     content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// A handle that lifts the limits on a request body once the sender is authenticated.
+/// A handle for removing the limits on a request body after the sender has been authenticated.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LimitExemption(Arc<AtomicBool>);
 
 impl LimitExemption {
-    /// Lifts the limits on the request body.
+    /// Removes the limits on the request body.
     pub(crate) fn grant(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 /// Lets a request handler signal that it has consumed one message of a streaming request body. The
-/// signal resets the body's size and time limits, so that the limits apply to each message
-/// separately. A streaming request carries this handle in its extensions.
+/// signal resets the body's byte count and timer, so that the size and time limits apply to each
+/// message separately. A streaming request carries this handle in its extensions.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MessageConsumedSignal(Arc<AtomicBool>);
 
@@ -153,8 +153,8 @@ impl LimitedBody {
         self.deadline = None;
     }
 
-    /// Releases the body's memory and deadline, and returns the error status for the exceeded
-    /// limit.
+    /// Releases the body's reserved memory, cancels its deadline, and returns the error status for
+    /// the exceeded limit.
     fn reject_request(&mut self, exceeded: LimitExceeded) -> Status {
         self.lift_limits();
         (self.limits.reject)(exceeded)
@@ -174,8 +174,8 @@ impl LimitedBody {
         }
     }
 
-    /// Polls the request timeout, which starts at the first call. Resolves to the error status once
-    /// it expires.
+    /// Polls the timer for receiving the request, and starts the timer on the first call. Returns
+    /// the error status once the timer has expired.
     fn poll_deadline(&mut self, context: &mut Context<'_>) -> Poll<Status> {
         let max = self.limits.max_request_time;
         let deadline = self.deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(max)));
@@ -268,8 +268,8 @@ impl Future for ResponseFuture {
 /// socket.
 ///
 /// A gRPC response that does not fit in the budget ends with an error in its trailers. A plain HTTP
-/// response sends its status before its body and so cannot report an error later. The size of such
-/// a response is checked before the handler returns it.
+/// response sends its status before its body and so cannot report an error later. The size of a
+/// plain HTTP response is therefore checked earlier, before the handler returns the response.
 pub(crate) struct ResponseBody {
     body: tonic::body::Body,
     request: RequestGuard,

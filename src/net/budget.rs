@@ -57,7 +57,8 @@ impl ByteBudget {
     }
 
     /// Returns whether a total of `used` bytes is within the budget, and counts a rejection if not.
-    /// A small message may exceed the budget by a quarter.
+    /// `message_bytes` is the size of the message being admitted. If that message is small, the
+    /// total may exceed the budget by 25%.
     fn check_usage_within_limit(&self, used: usize, message_bytes: usize) -> bool {
         let extra = if message_bytes <= MAX_SMALL_MESSAGE_BYTES { self.max_bytes / 4 } else { 0 };
         let fits = used <= self.max_bytes.saturating_add(extra);

@@ -7,7 +7,7 @@
 //! The most common messages have compact encodings: write acknowledgments are a packed list of
 //! request IDs, and Raft heartbeats are stored in columns, with one packed list per field.
 //!
-//! Decoded keys and values are [`Bytes`] slices of the frame's buffer, and keep the whole buffer in
+//! Decoded keys and values are `Bytes` slices of the frame's buffer, and keep the whole buffer in
 //! memory. Code that retains one for long should copy it. The decoder itself copies Raft commands,
 //! because the Raft log always retains them.
 //!
@@ -77,10 +77,11 @@ fn encode_message(message: Message, frame: &mut wire::Frame) {
     }
 }
 
-/// Decodes a frame into its messages. Replies are placed before requests in the result, because
-/// callers are already waiting for the replies.
+/// Decodes a frame into its messages. Replies are placed before requests in the result so that they
+/// are processed first, because operations on this node are already waiting for them.
 ///
 /// # Errors
+///
 /// Returns a [`ConversionError`] naming the first invalid field. The whole frame is then discarded.
 pub(crate) fn decode(frame: wire::Frame) -> Result<Vec<Message>> {
     if frame.hello.is_some() {

@@ -4,9 +4,9 @@
 //!   5 minutes, or leaves a response unread for 30 to 60 seconds.
 //! * At the connection limit, the oldest idle connections are evicted, starting with those that
 //!   never sent a request.
-//! * If no connection is idle, a few spare connections are accepted above the limit, for operators
-//!   and health checks. Before serving any other kind of request, the request handler checks with
-//!   [`ConnectionState::is_within_connection_limit`] that the connection is within the limit.
+//! * If no connection is idle, a few spare connections are accepted above the limit. They serve
+//!   only operator requests and health checks: for any other request, the handler first checks
+//!   [`ConnectionState::is_within_connection_limit`].
 //! * While the node is draining, a connection that has had a request is closed as soon as it is
 //!   idle.
 //!
@@ -50,6 +50,7 @@ pub(crate) struct PortConnections {
     /// The port's open connections, by sequence number. A connection is removed as soon as it is
     /// evicted, even if its socket has not closed yet.
     open: Mutex<ConnectionMap>,
+    /// The number of connections accepted so far, which is also the next sequence number.
     accepted: AtomicU64,
     /// The number of connections that this node has closed because of eviction, a timeout or
     /// draining.
@@ -61,7 +62,7 @@ pub(crate) struct PortConnections {
     pub(crate) draining: AtomicBool,
 }
 
-/// The open connections of a port, by connection ID.
+/// The open connections of a port, by sequence number.
 type ConnectionMap = BTreeMap<u64, Arc<ConnectionState>>;
 
 /// The state of one connection, shared between its task and the accept loop.
@@ -70,9 +71,12 @@ pub(crate) struct ConnectionState {
     /// The connection's sequence number on its port.
     pub(crate) number: u64,
     connections: Arc<PortConnections>,
+    /// Whether the connection is within the port's connection limit, as opposed to being a spare
+    /// connection above it.
     admitted: AtomicBool,
     /// Whether the connection has ever had a request.
     had_request: AtomicBool,
+    /// The number of requests in flight on this connection.
     requests: AtomicUsize,
     /// When a request last started or finished on this connection, in seconds since the port was
     /// opened.
@@ -108,6 +112,8 @@ impl PortConnections {
         (open.len(), open.values().filter(|state| state.is_idle()).count())
     }
 
+    /// Returns the number of connections that this node has closed because of eviction, a timeout
+    /// or draining.
     pub(crate) fn closed_connection_count(&self) -> u64 {
         self.closed.load(Ordering::Relaxed)
     }
@@ -193,9 +199,9 @@ fn unread_counter_index(second: u64) -> usize {
 }
 
 impl ConnectionState {
-    /// Returns whether this connection is within the port's connection limit. A connection above
-    /// the limit serves only operator requests, and is admitted once enough other connections have
-    /// closed.
+    /// Returns whether this connection is within the port's connection limit. A connection that was
+    /// accepted above the limit serves only operator requests and health checks. It counts as
+    /// within the limit once enough other connections have closed.
     pub(crate) fn is_within_connection_limit(&self) -> bool {
         if !self.admitted.load(Ordering::Relaxed) {
             let has_capacity = self.connections.open.lock().len() <= self.connections.max;
@@ -214,11 +220,13 @@ impl ConnectionState {
         self.is_closing.load(Ordering::Relaxed)
     }
 
+    /// Returns whether the connection has no requests in flight and no unread response chunks.
     fn is_idle(&self) -> bool {
         let counts = [&self.requests, &self.unread[0], &self.unread[1]];
         counts.iter().all(|count| count.load(Ordering::Relaxed) == 0)
     }
 
+    /// Asks the connection's task to close the connection. Does not wait for it to close.
     fn close(&self) {
         self.connections.closed.fetch_add(1, Ordering::Relaxed);
         self.is_closing.store(true, Ordering::Relaxed);
@@ -280,6 +288,7 @@ impl Drop for RequestGuard {
 struct UnreadResponseChunk {
     chunk: Bytes,
     connection: Arc<ConnectionState>,
+    /// The index of the counter in `connection.unread` that this chunk incremented.
     period: usize,
     _reservation: ByteReservation,
 }

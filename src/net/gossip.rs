@@ -12,9 +12,10 @@
 //!
 //! Limitations:
 //!
-//! * Gossip is neither encrypted nor authenticated while authentication is disabled, and it forgets
-//!   a node some minutes after the node dies. Partition ownership is therefore never derived from
-//!   gossip (see "Gossip" in `docs/internals/membership.md`).
+//! * If authentication is disabled for the cluster, gossip datagrams are neither encrypted nor
+//!   authenticated. Gossip also forgets a node some minutes after the node dies. For both reasons,
+//!   partition ownership is never derived from gossip (see "Gossip" in
+//!   `docs/internals/membership.md`).
 //! * If a node restarts without increasing its generation, peers do not see it.
 
 use std::collections::BTreeSet;
@@ -57,15 +58,16 @@ const GOSSIP_INTERVAL: Duration = Duration::from_millis(200);
 const PHI_THRESHOLD: f64 = 14.0;
 
 /// The heartbeat interval that the failure detector assumes for a newly discovered node, before it
-/// has measured any. In the mean interval, this value has the weight of five measurements.
+/// has measured any. When the detector computes the mean interval, it counts this value as five
+/// measurements.
 ///
 /// As a result, a node that dies right after it is discovered is suspected after 3 s and declared
 /// dead after 4 s.
 const INITIAL_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The longest gap between heartbeats that counts toward the failure detector's mean interval.
-/// Longer gaps are excluded, so that a temporary stall does not slow down detection for the next
-/// minute.
+/// Longer gaps are excluded. Otherwise a temporary stall would raise the mean, and so slow down
+/// failure detection until the gap leaves the sampling window about a minute later.
 const MAX_SAMPLED_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The number of recent heartbeat intervals that the failure detector averages, about one minute's
@@ -80,6 +82,7 @@ const DEAD_NODE_GRACE: Duration = Duration::from_secs(15 * 60);
 /// no effect, because Coterie never deletes a gossip key.
 const DELETED_KEY_GRACE: Duration = Duration::from_secs(3600);
 
+/// The key under which a node publishes its metadata in its gossip state.
 const METADATA_KEY: &str = "facts";
 
 /// The key that a node sets in its gossip state to announce that it is shutting down cleanly.
@@ -220,9 +223,9 @@ fn serialize_metadata(metadata: &NodeMetadata) -> String {
     serde_json::to_string(metadata).expect("invariant: node metadata is serializable")
 }
 
-/// Splits seeds into IP addresses and host names. Chitchat handles the IP addresses. The driver
-/// resolves the host names, because chitchat does so only once a minute, which is too slow for a
-/// host that is just starting.
+/// Splits seeds into IP addresses and host names. Only the IP addresses are passed to chitchat. The
+/// gossip driver resolves the host names itself, because chitchat would resolve them only once a
+/// minute, which is too slow to find a seed that is just starting.
 fn split_seeds_into_ips_and_host_names(seeds: &[String]) -> (Vec<String>, Vec<String>) {
     seeds.iter().cloned().partition(|seed| seed.parse::<SocketAddr>().is_ok())
 }

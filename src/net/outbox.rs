@@ -1,8 +1,9 @@
-//! The send queue of a peer stream: five bounded queues, drained in order of priority class.
+//! The send queue of a peer stream. It consists of one bounded queue for each of the five traffic
+//! classes, and these queues are drained in priority order.
 //!
 //! Many threads push and one stream drains. A push takes one short lock, and wakes the stream only
-//! if it is waiting. An outbox is created and dropped with its connection, so a message queued for
-//! one incarnation of a peer is never sent to the next.
+//! if the stream is waiting. An outbox is created and dropped with its connection, so a message
+//! queued for one incarnation of a peer is never sent to the next incarnation.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll, Waker};
@@ -19,7 +20,7 @@ pub(crate) mod cost;
 mod tests;
 
 /// Maximum number of messages per frame. A receiver handles a frame without yielding, at about 1 µs
-/// per message, so this bounds the delay for other tasks.
+/// per message, so this limit bounds how long one frame can delay the receiver's other tasks.
 pub(crate) const MAX_FRAME_MESSAGES: usize = 1024;
 
 /// Maximum estimated size of a frame. A larger message is sent in a frame of its own.
@@ -75,7 +76,8 @@ impl Outbox {
         })
     }
 
-    /// Moves one frame's worth of messages into the empty `batch`, highest priority first.
+    /// Moves one frame's worth of messages into `batch`, highest priority first. `batch` must be
+    /// empty.
     pub(crate) fn drain_one_frame(&self, batch: &mut Vec<Message>) {
         let mut bytes = 0;
         for queue in &mut self.state.lock().queues {
@@ -115,6 +117,7 @@ impl Outbox {
         });
     }
 
+    /// Returns the number of queued messages in each traffic class.
     pub(crate) fn queue_depths(&self) -> [usize; TrafficClass::ALL.len()] {
         let state = self.state.lock();
         std::array::from_fn(|class| state.queues[class].messages.len())

@@ -31,7 +31,7 @@ pub enum SendError {
     },
 }
 
-/// Sends messages to peers. No method blocks.
+/// Sends messages to peers. None of the methods block.
 pub trait Transport: Send + Sync {
     /// Queues a message. It may still be lost if the connection fails.
     ///
@@ -42,9 +42,8 @@ pub trait Transport: Send + Sync {
     /// Returns whether there is an open stream to the node.
     fn is_connected(&self, to: NodeId) -> bool;
 
-    /// Returns whether the cluster has registered a connected node's public key for that node. The
-    /// key comes from the node's TLS certificate. Always true if the cluster does not register node
-    /// keys.
+    /// Returns whether the public key in a connected node's TLS certificate is one that the cluster
+    /// has registered for that node. Always true if the cluster does not register node keys.
     fn has_registered_key(&self, _node: NodeId) -> bool {
         true
     }
@@ -73,8 +72,8 @@ pub trait Transport: Send + Sync {
         Vec::new()
     }
 
-    /// Returns a warning for each connected peer whose cluster-wide settings differ from this
-    /// node's.
+    /// Returns a warning for each connected peer that differs from this node in a setting that
+    /// should be the same on all nodes.
     fn settings_mismatch_warnings(&self) -> Vec<String> {
         Vec::new()
     }
@@ -146,7 +145,8 @@ pub struct NodeMetadata {
     pub revision: u64,
     /// The node's failure domain, or empty if none is configured.
     pub zone: String,
-    /// The node's vnode count, already scaled by its capacity.
+    /// The number of virtual nodes (vnodes) that the node has on the ring, already scaled by the
+    /// node's capacity.
     pub vnodes: u32,
     /// A hash of the member list as this node knows it. Nodes compare digests to detect that their
     /// member lists differ.
@@ -172,8 +172,8 @@ pub struct NodeMetadata {
     #[serde(default)]
     #[serde(rename = "encrypts")]
     pub requires_tls: bool,
-    /// The version number of the cluster's list of built-in CAs that the node currently uses. 0 if
-    /// the node does not report it.
+    /// The version of the list of built-in CAs that the node currently uses. 0 if the node does not
+    /// report it.
     #[serde(default)]
     #[serde(rename = "authorities")]
     pub ca_version: u64,
@@ -197,7 +197,8 @@ pub struct DiscoveredNode {
 pub struct DiscoveryHealth {
     /// The number of times that discovery was restarted after a failure.
     pub restarts: u64,
-    /// A persistent problem, such as repeated crashes or receiving no valid messages.
+    /// A description of a persistent problem with discovery, if there is one. For example,
+    /// discovery may be crashing repeatedly or receiving no valid messages.
     pub problem: Option<String>,
     /// The number of gossip messages that were rejected because they did not come from a cluster
     /// member.

@@ -45,17 +45,19 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 /// list from other members.
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Delay before retrying a backup task reply when the send queue is full.
+/// How long to wait before trying again to send the reply to a backup task, if the send queue is
+/// full.
 const SEND_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The components of a node that are created only after it has bootstrapped or joined a cluster.
 pub(crate) struct ClusterComponents {
+    /// The time at which these components were attached to the dispatcher.
     pub(crate) attached_at: Moment,
     /// Whether the node is joining its cluster for the first time. Cleared once it has been
     /// admitted and the partition moves for its join have finished.
     pub(crate) is_joining: AtomicBool,
     /// Whether the node has caught up with all changes to user permissions that were committed
-    /// before it started. Until then, its copy of the permissions may be stale.
+    /// before the node started. Until it has, its copy of the permissions may be stale.
     pub(crate) permissions_current: AtomicBool,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) topology: Arc<TopologyCell>,
@@ -72,6 +74,7 @@ pub(crate) struct ClusterComponents {
     /// Rebuilds this node's partitions after data loss by copying their rows from other replicas.
     pub(crate) refill: Arc<PartitionCopier>,
     pub(crate) anti_entropy: Arc<AntiEntropy>,
+    /// Purges (reaps) old tombstones.
     pub(crate) reaper: Arc<TombstoneGc>,
     pub(crate) transfers: Arc<TransferReceiver>,
     pub(crate) backups: Arc<BackupWorker>,
@@ -88,6 +91,7 @@ pub(crate) type StatusReporter = Box<dyn Fn(&[u8]) -> Option<bytes::Bytes> + Sen
 /// [`ClusterComponents`] are set. To the senders, this looks like ordinary message loss.
 #[derive(Default)]
 pub(crate) struct Dispatcher {
+    /// The node's cluster components, set once it has bootstrapped or joined a cluster.
     pub(crate) attached: OnceLock<ClusterComponents>,
     pub(crate) reporter: OnceLock<StatusReporter>,
 }
@@ -113,9 +117,10 @@ impl Dispatcher {
     /// Periodically fetches the member list from known members, as long as this node has no contact
     /// with the leader of the system Raft group.
     ///
-    /// With authentication enabled, messages from unknown nodes are rejected. The leader may have
-    /// joined during this node's downtime. Without polling, this node would keep rejecting the
-    /// leader's messages and never learn that the leader is a member.
+    /// With authentication enabled, messages from unknown nodes are rejected. The current leader
+    /// may have joined the cluster while this node was down, and would then be unknown to it.
+    /// Without polling, this node would keep rejecting the leader's messages and never learn that
+    /// the leader is a member.
     pub(crate) async fn poll_member_list(self: Arc<Self>) {
         let Some(attached) = self.attached.get() else { return };
         let env = &attached.ownership.replica.env;
@@ -252,8 +257,8 @@ impl ClusterComponents {
         if is_allowed {
             return self.on_message(from, message);
         }
-        // Nodes send clock readings and trace contexts to any connected peer, so drop those without
-        // logging or counting a rejection.
+        // Nodes send clock readings and trace contexts to any connected peer, even if they are not
+        // members yet. Drop those messages without logging or counting a rejection.
         if !matches!(message, Message::ClockReading(_) | Message::Trace(..)) {
             self.ownership.replica.metrics.non_member_messages_rejected.inc();
             self.member_filter.log_rejection(from, self.ownership.replica.env.now());
@@ -296,8 +301,8 @@ impl ClusterComponents {
             // Trace contexts were already passed to the tracer in `Dispatcher::on_messages`, if
             // tracing is enabled.
             Message::Trace(..) => {}
-            // A reply that `PeerCalls` is waiting for was already passed to it at the top of this
-            // function. No request is waiting for a reply that reaches this point, so drop it.
+            // Replies to requests made through `PeerCalls` were already handled at the top of this
+            // function. A reply that reaches this point has no request waiting for it, so drop it.
             Message::CrdtUpdateReply(_)
             | Message::TreeReply(_)
             | Message::ScanReply(_)
@@ -426,8 +431,8 @@ impl ClusterComponents {
         let Some(target) = hint_for else {
             return self.ownership.write(row, partition, epoch, class, time_left, reply_to);
         };
-        // The write is meant for `target`, and this node is standing in for it (hinted handoff).
-        // Validate the row and store it as a hint.
+        // The write is meant for `target`, and this node holds it on `target`'s behalf (hinted
+        // handoff). Validate the row and store it as a hint.
         if !is_valid_record(row.keyspace.merge_strategy(), &row.record) {
             return Err(RejectReason::Rejected(ReplicaRejection::Corrupt));
         }

@@ -1,8 +1,10 @@
-//! Hinted handoff: stores writes for unreachable primaries and delivers them when they return.
+//! Hinted handoff: stores writes for unreachable primaries, and delivers each write once its
+//! primary is reachable again.
 //!
 //! [`crate::protocol::hints`] decides which hints to store and how fast to deliver them. This
-//! driver runs one delivery per target, all on one task. Storing a hint costs a request only an
-//! in-memory append. The task writes and syncs buffered hints in batches.
+//! module performs the I/O. It runs one delivery state machine per target node, all on one
+//! background task. A request that stores a hint only appends it to an in-memory buffer. The
+//! background task writes and syncs the buffered hints in batches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -82,6 +84,8 @@ pub(crate) struct HintedHandoff {
     pub(crate) hint_lost: Notify,
     transport: Arc<dyn Transport>,
     members: Arc<MembershipTracker>,
+    /// The local replica, wrapped so that each write is checked for partition ownership. It also
+    /// provides the clock and the current topology.
     gate: Arc<OwnershipCheckedReplica>,
     /// A random offset. A hint's request ID is this offset plus the hint's position in the hint
     /// log.
@@ -158,8 +162,8 @@ impl HintedHandoff {
     /// write. `waiter` is notified once the hint is durable.
     ///
     /// # Errors
-    /// Returns [`ReplicaRejection::HintNotAdmitted`], or another rejection if the node is not
-    /// accepting writes. `waiter` is not notified in that case.
+    /// Returns [`ReplicaRejection::HintNotAdmitted`] if the hint is rejected, or another rejection
+    /// if the node is not accepting writes. `waiter` is not notified in either case.
     pub(crate) fn store_hint_durably(
         &self,
         target: NodeId,
@@ -175,8 +179,9 @@ impl HintedHandoff {
         Ok(())
     }
 
-    /// Handles a target's reply to a hint. The hint is retried unless it was applied or permanently
-    /// rejected.
+    /// Handles a target's reply to a hint. `number` is the numeric part of the request ID, from
+    /// which the hint's position in the hint log is recovered. The hint is retried unless it was
+    /// applied or permanently rejected.
     pub(crate) fn on_delivery_reply(
         &self,
         from: NodeId,
@@ -381,7 +386,8 @@ impl HintedHandoff {
         work
     }
 
-    /// Sends, drops or postpones a hint. Returns disk work if the hint must be redirected.
+    /// Sends, drops or postpones the hint `id`. If the hint must instead be redirected to the key's
+    /// current owners, returns the disk operation that does so.
     fn try_send_hint(
         &self,
         target: NodeId,
@@ -404,7 +410,7 @@ impl HintedHandoff {
         let placement = topology.placement(row.keyspace);
         let mut owners =
             placement.map_or_else(Vec::new, |it| it.targets_for_delayed_write(partition));
-        // The target no longer owns the key, so the current owners get the hint.
+        // If the target no longer owns the key, redirect the hint to the current owners.
         if !owners.contains(&target) {
             owners.retain(|owner| !self.members.is_removed(*owner));
             if !owners.is_empty() {

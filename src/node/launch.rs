@@ -1,7 +1,7 @@
 //! Starts a node with real disks, sockets and clocks, and brings it into its cluster.
 //!
-//! [`launch_node`] locks and recovers the data directory and starts the peer server. A background task
-//! then resumes the node's membership, joins through a seed or bootstraps a new cluster, and
+//! [`launch_node`] locks and recovers the data directory and starts the peer server. A background
+//! task then resumes the node's membership, joins through a seed or bootstraps a new cluster, and
 //! attaches the transport and gossip. Simulations skip this module and use [`assembly`] directly.
 
 mod activities;
@@ -54,8 +54,8 @@ const SEED_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts to join through the seeds.
 const SEED_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Maximum number of distinct reasons for not yet having joined the cluster that a node remembers.
-/// It remembers them in order to log each reason only once.
+/// A node that is waiting to join remembers each reason for the wait, so that it logs the reason
+/// only once. This is the maximum number of reasons that it remembers.
 const MAX_LOGGED_REASONS: usize = 64;
 
 /// Maximum number of remembered caller addresses. A caller is a node that recently requested
@@ -63,9 +63,9 @@ const MAX_LOGGED_REASONS: usize = 64;
 /// the callers to detect whether it should belong to their cluster instead.
 const MAX_RECENT_CALLERS: usize = 8;
 
-/// Number of file descriptors that are reserved and cannot be used for client connections. They
-/// cover about 30 for storage and listening sockets, one or two per peer, and some for operators'
-/// connections. At most half of the process's open file limit is reserved.
+/// Number of file descriptors that are reserved and cannot be used for client connections. The
+/// reserve covers about 30 descriptors for storage and listening sockets, one or two per peer, and
+/// some for operators' connections. At most half of the process's open file limit is reserved.
 const RESERVED_FILES: usize = 256;
 
 /// Starts a node: opens and recovers its data directory, and listens for peers.
@@ -210,9 +210,9 @@ async fn enter_cluster(
         recent_callers,
         sealer: Arc::clone(&sealer),
     };
-    // While this node was down, it may have been removed from the cluster. Its data directory may
-    // also be a copy of a running node's. Check for both before the node gossips or connects to
-    // peers.
+    // This node may have been removed from the cluster while it was down, or its data directory may
+    // have been copied from a node that is still running. Check for both before this node gossips
+    // or connects to peers.
     if start_mode == StartMode::Resuming && !check.verify_at_startup(&node).await {
         return;
     }
@@ -299,13 +299,13 @@ async fn all_seeds_are_new(node: &Node) -> bool {
     responses.await.into_iter().flatten().collect::<BTreeSet<NodeId>>().len() == seeds.len()
 }
 
-/// Returns a reason not to join if the cluster already has a member at this node's address.
+/// Returns a reason not to join if the cluster already has a member at this node's address. With
+/// `--bootstrap-node`, members are matched by name instead, because addresses may be reassigned.
 ///
-/// Such a member must be this node before it lost its data directory. Joining would then stall: the
-/// old member's partitions would wait for it to return, and this node's join would wait for those
-/// partitions. The check is skipped for manual joins, where the operator can have this node replace
-/// the old member. With `--bootstrap-node`, members are matched by name, because addresses may be
-/// reassigned.
+/// Such a member is assumed to be this node's previous identity, which was lost with its data
+/// directory. Joining would then stall: the old member's partitions would wait for the old member
+/// to return, and this node's join would wait for those partitions. The check is skipped for manual
+/// joins, because the operator can then replace the old member with this node.
 fn find_conflicting_member(node: &Node, members: &MemberSet) -> Option<String> {
     let local_address = node.initial_gossip_metadata().peer_address;
     let by_name = node.config.bootstrap_node.is_some();
@@ -453,9 +453,9 @@ impl ClusterInfoProvider for NodeIntroducer {
                     recent_callers.insert(caller);
                 }
             }
-            // The calling node wants to join. Return nothing if this node has been disabled,
-            // because this node's cluster may have been created by mistake and must not gain
-            // members.
+            // The calling node wants to join. Return nothing if this node has been disabled. A
+            // disabled node may have bootstrapped its cluster by mistake, and such a cluster must
+            // not gain members.
             None if node.local.health.disabled_reason().is_some() => return None,
             None => {}
         }
@@ -465,8 +465,8 @@ impl ClusterInfoProvider for NodeIntroducer {
         let version =
             system_state.as_ref().map_or(ProtocolVersion::OLDEST, |state| state.version());
         let gossip_keys = system_state.as_ref().map(|state| state.access().gossip_keys().clone());
-        // Secret gossip keys may only be sent over an encrypted connection. Key generation 0 means
-        // that the cluster has not created any keys yet.
+        // Secret gossip keys may only be sent over an encrypted connection. At key generation 0 the
+        // cluster has not created any keys yet, so there is no secret to protect.
         let gossip_keys =
             gossip_keys.filter(|keys| keys.generation() == 0 || node.tls.is_required());
         let cluster = system_state.map(|state| state.settings()).or(identity.cluster)?;

@@ -65,8 +65,8 @@ pub(crate) struct LocalNode {
     files: Arc<dyn Files>,
 }
 
-/// The state of encryption at rest: how many keyspace partitions background encryption has
-/// processed out of the total, and the state of key rotation.
+/// The state of encryption at rest. `done` and `total` count keyspace partitions, and give the
+/// progress of the background task that encrypts them. `keys` is the state of key rotation.
 #[derive(Default)]
 struct EncryptionState {
     total: AtomicUsize,
@@ -88,12 +88,12 @@ pub(crate) struct KeyLookup {
 }
 
 impl LocalNode {
-    /// Queues a row or a CRDT update for commit. `reply_to` is notified when it is durable or
-    /// rejected.
+    /// Queues a row or a CRDT update for commit. `reply_to` is notified when the write is durable
+    /// or has been rejected.
     ///
     /// # Errors
-    /// Returns a [`ReplicaRejection`] if it could not be queued. `reply_to` is not notified in that
-    /// case.
+    /// Returns a [`ReplicaRejection`] if the write could not be queued. `reply_to` is not notified
+    /// in that case.
     pub(crate) fn write(
         &self,
         row: Row,
@@ -118,8 +118,10 @@ impl LocalNode {
     }
 
     /// Advances this node's hybrid logical clock past a row's timestamp, so that later writes get
-    /// newer timestamps. A timestamp ahead of the local clock is accepted unless it reaches
-    /// `Timestamp::MAX_PLAUSIBLE`.
+    /// newer timestamps.
+    ///
+    /// Rejects the row only if its timestamp is at least `Timestamp::MAX_PLAUSIBLE`. Any lower
+    /// timestamp is accepted, even if it is ahead of the local clock.
     pub(crate) fn advance_clock_past_row(&self, row: &Row) -> Result<(), ReplicaRejection> {
         let timestamp = row.record.version.timestamp;
         self.clock.observe_remote_timestamp(timestamp);
@@ -134,9 +136,10 @@ impl LocalNode {
         let KeyLookup { keyspace, partition, key, .. } = lookup;
         self.check_keyspace_is_known(*keyspace)?;
         // After losing its data, a node copies the data back from other nodes. Until the copy
-        // finishes, a missing key may simply not have been copied yet. Check for this state before
-        // the read. With the opposite order, the copy could finish between the read and the check.
-        // A key that the read missed would then be reported as definitely absent.
+        // finishes, a missing key may simply not have been copied yet. So check whether the copy
+        // has finished, and do that before reading the key. With the opposite order, the copy could
+        // finish between the read and the check. A key that the read missed would then be reported
+        // as definitely absent.
         let complete = self.has_all_data();
         let record = self
             .store

@@ -1,7 +1,7 @@
 //! The running node: the entry point that the gRPC, HTTP and Redis APIs call into.
 //!
-//! [`Node`] is defined here. Its methods are grouped by topic in the submodules; [`Node::call`] is
-//! the path of an ordinary key-value request.
+//! [`Node`] is defined here. Its methods are grouped by topic in the submodules. [`Node::call`]
+//! handles ordinary key-value requests.
 
 pub mod access;
 pub(crate) mod audit;
@@ -53,19 +53,21 @@ use crate::storage::store::Store;
 use crate::tls::NodeTls;
 use crate::types::{GroupId, Key, Moment, NodeId};
 
-/// How long a node that has just started waits to connect to a quorum of peers before it reports
-/// ready anyway. A node that is alone can still serve reads at level ONE.
+/// How long a node that has just started waits to connect to a quorum of peers. After this time it
+/// reports that it is ready even without a quorum, because it can still serve reads at level ONE.
 const STARTUP_QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A running node.
 pub struct Node {
     /// The configuration at startup. Settings that can change at runtime are in `local.live`.
     pub(crate) config: Config,
-    /// The source of each setting and its runtime overrides. Set only under `coterie serve`.
+    /// The source of each setting, and the changes made to settings at runtime. Set only if the
+    /// node was started by `coterie serve`.
     pub(crate) settings: OnceLock<RunningSettings>,
     pub(crate) local: Arc<LocalNode>,
     pub(crate) tasks: Arc<NodeTasks>,
     pub(crate) dispatcher: Arc<Dispatcher>,
+    /// The open connections on the client port.
     pub(crate) clients: Arc<PortConnections>,
     pub(crate) watches: WatchRegistry,
     pub(crate) tls: Arc<NodeTls>,
@@ -81,15 +83,16 @@ pub struct Node {
 }
 
 /// A backup, restore or verification that this node coordinates. The string names the kind of
-/// operation. The weak reference points to its progress, and expires when the operation ends.
+/// operation. The weak reference points to the operation's progress, and becomes invalid when the
+/// operation ends.
 type TrackedBackupOperation = (&'static str, Weak<Mutex<BackupProgress>>);
 
 /// A future that shuts down a node's peer network.
 pub type PeerShutdownFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 impl Node {
-    /// Proposes a change of cluster metadata to the system group, such as creating a keyspace, and
-    /// waits until it is committed.
+    /// Proposes a change of cluster metadata, such as creating a keyspace, to the system group (the
+    /// Raft group that stores the metadata), and waits until the change is committed.
     ///
     /// # Errors
     /// [`RequestError::Invalid`] or [`RequestError::Rejected`] if the system group rejects the
@@ -141,8 +144,9 @@ impl Node {
                 topologies.borrow_and_update();
                 states.borrow_and_update();
                 // The topology (ring and keyspace placement) is derived from the cluster metadata
-                // and can lag behind it, so check both. Some metadata changes, such as rate limits,
-                // do not change the topology, so the loop waits for a change of either one.
+                // and can lag behind it, so check both. Some metadata changes, such as new rate
+                // limits, do not change the topology, so the loop wakes up when either the metadata
+                // or the topology changes.
                 let state = attached.groups.gateway.durable_system_state();
                 let state = state.filter(|s| attached.topology.load().has_same_keyspaces(s));
                 if let Some(found) = state.and_then(|state| find(&state)) {

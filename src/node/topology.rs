@@ -5,11 +5,13 @@
 //! creates a new layout and partitions move to it gradually, so several layouts can be in use at
 //! once, each with its own ring. Keyspaces with the same replication factor share these rings. A
 //! key maps to the same partition on every ring. While a keyspace's replication factor (N) is being
-//! changed, partitions that are still on an older layout keep the previous N, R and W.
+//! changed, partitions that are still on an older layout keep the previous N and the previous read
+//! and write quorums (R and W).
 //!
-//! A coordinator routes a request with the ring of one ring epoch, which may be outdated by the
-//! time the request reaches a replica. [`Topology::check_can_serve_request`] decides whether the
-//! replica can still serve the request safely.
+//! A coordinator routes a request with its current ring, whose version is called the *ring epoch*.
+//! That ring may be outdated by the time the request reaches a replica.
+//! [`Topology::check_can_serve_request`] decides whether the replica can still serve the request
+//! safely.
 
 pub(crate) mod epochs;
 pub(crate) mod members;
@@ -44,6 +46,7 @@ pub(crate) struct Placement {
     /// The N, R and W from before a change of N. They apply to the partitions that have not moved
     /// yet. `None` if no such change is in progress.
     previous: Option<Replication>,
+    /// The ring of each layout (list of members) that is in use.
     rings: LayoutRings,
     /// For each partition, which ring it is on and which ring it is moving to, indexed by partition
     /// number. Precomputed because every request needs it.
@@ -89,10 +92,10 @@ impl RejectReason {
 impl Placement {
     /// Returns the number of replicas that must respond to a read or acknowledge a write.
     ///
-    /// While the replication factor is being increased, say from 3 to 5, a client may request a
-    /// quorum of 4 for a partition that still has only 3 replicas. The quorum is then capped at all
-    /// 3 replicas. The request is not rejected, because the client cannot know which partitions
-    /// have moved.
+    /// While the replication factor is being increased, for example from 3 to 5, a client may
+    /// request a quorum of 4 for a partition that still has only 3 replicas. The quorum is then
+    /// capped at 3. The request is not rejected, because the client cannot know which partitions
+    /// have already moved to their larger set of replicas.
     pub(crate) fn quorum_size(
         &self,
         access: AccessKind,
@@ -230,13 +233,14 @@ pub(crate) struct Topology {
     pub(crate) up: BTreeSet<NodeId>,
     /// Drained nodes, possibly including this one. Leadership is never transferred to them.
     pub(crate) drained: BTreeSet<NodeId>,
-    /// Whether `state` lists this node with its current incarnation (the number that distinguishes
-    /// its restarts). If so, `state` is recent enough to include every keyspace that was created
-    /// before this node joined.
+    /// Whether `state` lists this node with its current incarnation (an ID that changes whenever
+    /// the node's data directory is created or loses data). If so, `state` is recent enough to
+    /// include every keyspace that was created before this node joined.
     pub(crate) is_registered: bool,
     /// The system state from which this topology was derived.
     pub(crate) state: Arc<SystemState>,
     placements: BTreeMap<KeyspaceId, Placement>,
+    /// The reap floor of each partition: the timestamp up to which its tombstones may be purged.
     floors: BTreeMap<PartitionId, ReapFloor>,
 }
 
@@ -291,8 +295,8 @@ impl Topology {
         })
     }
 
-    /// Checks whether this replica may serve a request that its coordinator routed with the ring of
-    /// ring epoch `epoch`.
+    /// Checks whether this replica may serve a request. `epoch` is the version of the ring that the
+    /// coordinator used to route the request.
     pub(crate) fn check_can_serve_request(
         &self,
         local_id: NodeId,
@@ -305,9 +309,9 @@ impl Topology {
             AccessKind::Write => PlantedBug::WriteFenceIgnored,
             AccessKind::Read => PlantedBug::ReadFenceIgnored,
         };
-        // The fence is the oldest ring epoch that is still accepted for the partition. Reject a
-        // request that was routed with an older ring: its coordinator may have skipped new owners,
-        // and the quorum must now include them.
+        // Reject a request that was routed with a ring older than the partition's fence (the oldest
+        // ring epoch that it still accepts). With such a ring, the coordinator may have skipped new
+        // owners of the partition, which the quorum must now include.
         if epoch < self.oldest_accepted_epoch(partition, access) && !planted(bug) {
             return Err(RejectReason::Rejected(ReplicaRejection::StaleRing));
         }
@@ -387,14 +391,14 @@ impl Topology {
         self.state.is_keyspace_dropped(keyspace)
     }
 
-    /// Returns whether this node has seen the creation of `keyspace`. It may have been dropped
-    /// since.
+    /// Returns whether this node has seen the creation of `keyspace`, even if the keyspace has been
+    /// dropped since.
     pub(crate) fn knows_keyspace(&self, keyspace: KeyspaceId) -> bool {
         keyspace.number() < self.state.next_keyspace_number().number()
     }
 
-    /// Returns whether `state` has the same keyspaces, with the same modes and replication
-    /// settings.
+    /// Returns whether `state` has the same keyspaces as this topology, with the same modes and
+    /// replication settings.
     pub(crate) fn has_same_keyspaces(&self, state: &SystemState) -> bool {
         let placement_key =
             |keyspace: &Keyspace| (keyspace.id, keyspace.mode, keyspace.replication_by_layout());

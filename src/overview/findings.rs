@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::config::units::{human_latency, human_millis, human_size};
 use crate::proto::v1::{Finding, NodeReport, Overview};
 
-/// A disk is slow if its mean sync latency reaches this value. Spinning disks take 5 to 20 ms.
+/// A disk is slow if its mean fsync latency reaches this many microseconds. For comparison, a
+/// healthy spinning disk takes 5 to 20 ms.
 const SLOW_SYNC_US: u64 = 100_000;
 
 /// A disk also counts as slow if its mean sync latency is at least this many microseconds and at
@@ -101,8 +102,9 @@ fn find_down_nodes(overview: &Overview) -> Option<Finding> {
     let mut text = format!("{} {verb} down{since}", join_names(&names));
     let mut remedy = format!("Restart {pronoun}. To remove a permanently failed node, run ");
     remedy.push_str(&format!("`coterie cluster remove {name}`."));
-    // If half or more of the nodes appear to be down, the reporting node may instead be on the
-    // minority side of a network partition, so mention both possibilities.
+    // If half or more of the nodes appear to be down, they may actually be running, and the
+    // reporting node may be on the minority side of a network partition. Mention both
+    // possibilities.
     if 2 * down.len() >= overview.nodes.len() {
         text.push_str(&format!(", or {} is cut off from {pronoun}", overview.reported_by));
         remedy = format!(
@@ -113,6 +115,7 @@ fn find_down_nodes(overview: &Overview) -> Option<Finding> {
     Some(new_finding("down", names, text, &remedy))
 }
 
+/// Reports a node that is connected but did not send its status report (state `silent`).
 fn check_node_unresponsive(node: &NodeReport) -> Option<Finding> {
     let text = format!("{} is connected but not responding", node.name);
     let remedy = "The process may be hung, the host overloaded, or the network link newly broken.";
@@ -196,6 +199,7 @@ fn check_node_not_serving(node: &NodeReport) -> Option<Finding> {
     applies.then(|| new_node_finding(node, "not_serving", text, &remedy))
 }
 
+/// Reports `node` if other members list it as responding much more slowly than their other peers.
 fn check_slow_node(node: &NodeReport, all: &[NodeReport]) -> Option<Finding> {
     let reporters = all.iter().filter(|other| other.slow_peers.contains(&node.node_id));
     let reporters: Vec<String> = reporters.map(|other| other.name.clone()).collect();

@@ -41,9 +41,11 @@ pub(crate) struct LoadHistory {
     pub(crate) by_keyspace: BTreeMap<String, Load>,
     /// The load in each recent sample interval, summed over all keyspaces, oldest first.
     pub(crate) loads: VecDeque<Load>,
+    /// The cumulative WAL sync counters (count and total seconds) of the most recent samples,
+    /// oldest first.
     syncs: VecDeque<(u64, f64)>,
-    /// A lower bound on how long the WAL sync that is in progress has been running. Zero unless the
-    /// same sync was running at the last two samples.
+    /// A lower bound on how long the current WAL sync has been running. Zero unless the same sync
+    /// was in progress at both of the last two samples.
     stalled: Duration,
 }
 
@@ -70,8 +72,8 @@ impl LoadHistory {
         push_bounded(&mut self.loads, total, MAX_HISTORY);
     }
 
-    /// Returns the recent mean sync latency, or the duration of a stalled sync if that is longer.
-    /// Returns 0 if there were too few syncs.
+    /// Returns the recent mean WAL sync latency, or the duration of a stalled sync if that is
+    /// longer. The mean counts as 0 if fewer than `MIN_SYNCS` syncs completed recently.
     pub(crate) fn sync_latency_us(&self) -> u64 {
         let (Some(first), Some(last)) = (self.syncs.front(), self.syncs.back()) else { return 0 };
         let count = last.0 - first.0;
@@ -91,7 +93,8 @@ pub(super) fn push_bounded<T>(queue: &mut VecDeque<T>, item: T, max_items: usize
 
 /// Computes the load between two samples that are `span` apart.
 fn load_between_samples(before: &RequestTotals, now: &RequestTotals, span: Duration) -> Load {
-    // The counters restart at 0 if a keyspace is dropped and recreated.
+    // The counters restart at 0 if a keyspace is dropped and recreated. If a counter has decreased,
+    // its whole current value is therefore the increase since the previous sample.
     let rate = |before: u64, now: u64| {
         now.checked_sub(before).unwrap_or(now) as f64 / span.as_secs_f64().max(0.001)
     };

@@ -76,8 +76,9 @@ impl Overview {
 
     /// Updates each member's report with what the other members know about it.
     fn cross_check_reports(&mut self, local_id: &str) {
-        // This node built its own report before it waited for the other members' reports. Remove
-        // from its list of connected peers those that have turned out to be down.
+        // This node built its own report before it waited for the other members' reports, so its
+        // list of connected peers may be out of date. Remove the peers that have since turned out
+        // to be down.
         let down = self.nodes.iter().filter(|node| node.state == "down");
         let down: Vec<String> = down.map(|node| node.node_id.clone()).collect();
         for node in self.nodes.iter_mut().filter(|node| node.node_id == local_id) {
@@ -90,9 +91,9 @@ impl Overview {
             let hint_bytes = hints.fold(0, |sum: u64, bytes| sum.saturating_add(*bytes));
             let node = &mut self.nodes[index];
             node.hint_bytes = hint_bytes;
-            // The member did not respond to the node that collects the reports. If another node is
-            // connected to the member, then the member is running and only one link is broken. Mark
-            // it as unreachable instead of down.
+            // The state `down` means only that the member did not respond to this node. If another
+            // node is connected to the member, then the member is running and its link to this node
+            // is broken. Mark the member as unreachable instead of down.
             if node.state == "down" && is_reached {
                 node.state = "unreachable".to_owned();
                 node.down_for_ms = None;
@@ -145,8 +146,8 @@ impl Overview {
         self.tasks.iter_mut().for_each(|task| task.estimate_transfer_time(partition_bytes));
     }
 
-    /// Returns the average number of bytes needed to transfer one partition, including its rows in
-    /// all quorum keyspaces.
+    /// Returns the average number of bytes needed to transfer one partition. This counts the
+    /// partition's rows in all quorum keyspaces, and none in strong keyspaces.
     fn average_partition_bytes(&self) -> f64 {
         let copied = self.keyspaces.iter().filter(|keyspace| keyspace.kind != "strong");
         let row_bytes = ROW_OVERHEAD_BYTES as f64;

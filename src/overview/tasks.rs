@@ -17,6 +17,7 @@ pub(crate) struct TaskSample {
     /// The member that runs the task. Empty for a cluster-wide task.
     pub(crate) node: String,
     pub(crate) name: String,
+    /// The unit in which `remaining` and `total` are counted.
     pub(crate) unit: &'static str,
     pub(crate) remaining: u64,
     /// The total amount of work, counted in `unit`, or 0 if unknown. If it is unknown, progress is
@@ -33,6 +34,7 @@ struct TaskHistory {
     /// The task's cumulative byte count before the current run started. It is subtracted to get the
     /// bytes of this run.
     bytes_before: u64,
+    /// The units of work completed in the current run.
     done: u64,
     remaining: u64,
     /// The recent progress samples, oldest first. Each holds the sample time, the units of work
@@ -103,8 +105,8 @@ impl Task {
     /// Estimates the remaining time of a partition transfer from its remaining bytes and its byte
     /// rate. Does nothing for other kinds of task, or if no bytes are estimated to remain.
     ///
-    /// Bytes give a better estimate than the number of completed partitions, which can stay
-    /// unchanged for minutes because partitions complete in batches.
+    /// Bytes give a better estimate than the number of completed partitions. Partitions complete in
+    /// batches, so that number can stay unchanged for minutes.
     pub(super) fn estimate_transfer_time(&mut self, partition_bytes: f64) {
         let bytes_left = self.total as f64 * partition_bytes - self.bytes as f64;
         if self.kind == "transfer" && bytes_left > 0.0 && self.bytes_per_second > 0 {

@@ -154,8 +154,8 @@ fn broken_links_are_grouped_by_common_node() {
 }
 
 /// Regression test: two nodes go down while the reports are being collected, so the local report
-/// still lists them as connected. They must be reported as down; the cluster used to be reported as
-/// healthy.
+/// still lists them as connected. They must nevertheless be reported as down. Before the fix, the
+/// cluster was reported as healthy.
 #[test]
 fn nodes_lost_while_collecting_reports_are_reported_down() {
     let mut overview = healthy_cluster_overview(3);

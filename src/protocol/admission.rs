@@ -30,9 +30,10 @@ impl Utilization {
 pub(crate) struct NodeLoad {
     /// The bytes queued for the WAL.
     pub(crate) wal_queue: Utilization,
-    /// The backlog of memtable flushes: the bytes in memtables in excess of what they hold in
-    /// normal operation.
+    /// The backlog of memtable flushes: the number of bytes by which the memtables exceed their
+    /// normal total size.
     pub(crate) memtables: Utilization,
+    /// The in-flight client requests that this node coordinates.
     pub(crate) requests: Utilization,
 }
 
@@ -45,12 +46,13 @@ impl NodeLoad {
 }
 
 /// Returns whether work of the given traffic class may start at this load. Client requests are
-/// always admitted, and each background class only while the load is below its ceiling.
+/// always admitted. A background class is admitted only while the load is below that class's
+/// ceiling.
 ///
-/// Background read repair has the highest ceiling, because it saves later reads from a blocking
-/// repair. Hint delivery and partition transfers have lower ceilings, because they can wait for
-/// hours and would otherwise use all remaining capacity. Anti-entropy runs only on mostly idle
-/// nodes.
+/// Background read repair has the highest ceiling, because without it a later read would have to
+/// wait for the same repair. Hint delivery and partition transfers have lower ceilings, because
+/// they can wait for hours and would otherwise use all remaining capacity. Anti-entropy runs only
+/// on mostly idle nodes.
 pub(crate) fn is_admitted_at_load(class: TrafficClass, load: &NodeLoad) -> bool {
     let ceiling_percent = match class {
         TrafficClass::Client => return true,

@@ -14,9 +14,9 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    /// Creates a backoff that starts at `min_delay` and doubles up to `max_delay`. Each delay is
-    /// randomized to between 50% and 100%, so that clients that failed together do not retry
-    /// together.
+    /// Creates a backoff that starts at `min_delay` and doubles up to `max_delay`. Each actual
+    /// delay is a random 50% to 100% of that value, so that clients that failed together do not
+    /// retry together.
     pub(crate) fn new(min_delay: Duration, max_delay: Duration, seed: u64) -> Self {
         let max_delay = max_delay.max(min_delay);
         let rng = SplitMix64(seed);

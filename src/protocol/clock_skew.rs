@@ -7,13 +7,13 @@
 //! clock and the local monotonic clock. A jump of the local wall clock therefore does not affect
 //! the stored readings, and is detected immediately.
 //!
-//! Up to f of 2f + 1 clocks may be wrong. The local clock counts as wrong only if it is outside the
-//! range between the f-th earliest and the f-th latest peer clock (see `MedianClocks`) by more than
-//! the allowed offset.
+//! In a cluster of 2f + 1 nodes, up to f clocks may be wrong. The local clock is compared with the
+//! range from the f-th earliest to the f-th latest peer clock (see `MedianClocks`). It counts as
+//! wrong only if it is outside that range by more than the allowed offset.
 //!
 //! Network delay makes a peer's clock appear to be behind, so the least delayed of the recent
-//! readings is used. For the same reason, the local clock counts as ahead only if it leads by more
-//! than the round-trip time in addition to the allowed offset.
+//! readings is used. For the same reason, the local clock counts as ahead only if its lead exceeds
+//! the allowed offset plus the round-trip time.
 //!
 //! In a two-node cluster, the nodes cannot determine which clock is wrong, so each keeps its own
 //! time.
@@ -36,13 +36,14 @@ const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 pub struct ClockReading {
     /// The sender's wall clock, in Unix milliseconds.
     pub wall_ms: u64,
-    /// The sender's monotonic clock. Peers before protocol version 8 do not send it.
+    /// The sender's monotonic clock. `None` if the sender uses a protocol version older than 8.
     pub sent_at: Option<Moment>,
     /// A timestamp that lets the receiver of this reading measure the round-trip time.
     ///
-    /// The sender takes the last reading that traveled in the opposite direction, and adds the time
-    /// since its arrival to its `sent_at`. The receiver subtracts `echo` from its own monotonic
-    /// clock. The difference is the time that the two readings spent in transit.
+    /// Suppose that node A sends this reading to node B. `echo` is the `sent_at` of the last
+    /// reading that A received from B, plus the time that has passed on A since that reading
+    /// arrived. B subtracts `echo` from its own monotonic clock. The difference is the time that
+    /// the two readings spent in transit.
     pub echo: Option<Moment>,
 }
 
@@ -59,7 +60,7 @@ pub(crate) struct PeerClocks {
 /// are the two medians.
 ///
 /// Each clock is stored as an offset from the local monotonic clock, in milliseconds. Network delay
-/// makes offsets uncertain, so the fields are bounds.
+/// makes the exact offsets unknown, so the fields hold lower and upper bounds on them.
 #[derive(Clone, Copy, Debug)]
 struct MedianClocks {
     /// Lower bound on the offset of the earlier of the two peer clocks.
@@ -100,8 +101,8 @@ impl PeerClockBounds {
 }
 
 impl PeerClocks {
-    /// Creates the estimates, with no readings yet. The local clock counts as correct while it is
-    /// within `max_offset` of the peers' clocks.
+    /// Creates an instance with no peer readings yet. The local clock counts as correct as long as
+    /// it is within `max_offset` of the peers' clocks.
     pub(crate) fn new(max_offset: Duration) -> Self {
         let max_offset_ms = i64::try_from(max_offset.as_millis()).unwrap_or(i64::MAX);
         PeerClocks { max_offset_ms, peers: BTreeMap::new(), median: None }
@@ -115,8 +116,8 @@ impl PeerClocks {
     }
 
     /// Forgets the timing of the peer's last reading when a new connection is established. The peer
-    /// may have restarted with a different monotonic clock, so echoing the old timestamp would give
-    /// it a wrong round-trip time.
+    /// may have restarted with a different monotonic clock. If this node echoed the old timestamp,
+    /// the peer would compute a wrong round-trip time.
     pub(crate) fn on_connected(&mut self, peer: NodeId) {
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.last = None;
@@ -125,8 +126,9 @@ impl PeerClocks {
 
     /// Records a reading received from a peer.
     pub(crate) fn on_reading(&mut self, peer: NodeId, reading: ClockReading, now: Moment) {
-        // The peer read its clock between zero and one round-trip time ago. Assuming no delay gives
-        // a lower bound on its clock offset, and adding the round-trip time gives an upper bound.
+        // The peer read its clock between zero and one round-trip time ago. The lower bound on its
+        // clock offset assumes that the message had no delay. The upper bound assumes a delay of
+        // the whole round-trip time.
         let lower_ms = offset_from_monotonic_ms(reading.wall_ms, now);
         let rtt = reading.echo.filter(|echo| *echo <= now).map(|value| now.since(value));
         let rtt_ms =
@@ -189,8 +191,8 @@ impl PeerClocks {
     }
 
     /// Returns how far the local wall clock is ahead of (positive) or behind (negative) the median
-    /// peer clocks, in milliseconds. Returns 0 if the difference is within the maximum allowed
-    /// offset.
+    /// peer clocks, in milliseconds. Returns 0 if the difference is within the allowed offset, and
+    /// otherwise the whole difference.
     fn excess_skew_ms(
         &self,
         MedianClocks { low, high, max_high }: MedianClocks,

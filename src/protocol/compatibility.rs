@@ -1,9 +1,9 @@
 //! Protocol versions and rolling upgrades.
 //!
 //! A binary supports its newest protocol version and the one before it. The cluster has one
-//! *active* version, which the system group decides. New message types, log entries and file
-//! formats are used only once their version is active, so until then nodes can be rolled back to
-//! the previous binary.
+//! *active* version, which the system group (the Raft group for cluster metadata) decides. New
+//! message types, log entries and file formats are used only once their version is active, so until
+//! then nodes can be rolled back to the previous binary.
 //!
 //! Invariant: the active version never decreases, and only increases to a version that all members
 //! support.
@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 pub struct ProtocolVersion(pub u32);
 
 impl ProtocolVersion {
-    /// The first protocol version that this code knows, which predates version negotiation.
-    /// Binaries of this version reject peers with any other version, and do not advertise a range
+    /// The earliest protocol version that this code knows. It predates version negotiation:
+    /// binaries of this version reject peers with any other version, and do not advertise a range
     /// of supported versions.
     pub const FIRST: ProtocolVersion = ProtocolVersion(7);
 
@@ -69,7 +69,7 @@ pub struct AdvertisedVersions {
 impl AdvertisedVersions {
     /// Returns whether two nodes can communicate, which requires both to support the higher of
     /// their two active protocol versions. The active versions can differ if one node was offline
-    /// during an upgrade; that node switches once it catches up.
+    /// during an upgrade. That node switches to the higher version once it catches up.
     pub fn is_compatible_with(self, other: AdvertisedVersions) -> bool {
         let supports = |node: AdvertisedVersions, version: ProtocolVersion| {
             (node.newest.0.saturating_sub(1)..=node.newest.0).contains(&version.0)

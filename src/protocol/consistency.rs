@@ -12,8 +12,8 @@ pub enum Consistency {
     /// Linearizable as long as clock drift is bounded. The leader relies on its lease instead of
     /// contacting a quorum (Ongaro 2014, section 6.4.1).
     Lease,
-    /// The read sees everything that was committed at least `max_staleness` ago. Any replica that
-    /// is known to be this fresh can serve it.
+    /// The read sees every write that was committed at least `max_staleness` ago. Any replica can
+    /// serve the read if its state is known to be no older than that.
     Stale {
         /// The maximum age of the state that is read.
         max_staleness: Duration,

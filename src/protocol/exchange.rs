@@ -1,20 +1,22 @@
 //! The anti-entropy exchange, which compares a partition on two replicas.
 //!
 //! The initiating replica sends the same requests to its peer and to itself, descending their
-//! Merkle trees: first the roots, then the branches, then the buckets of differing branches, and
-//! finally the rows of differing buckets, in key order and in pages.
+//! Merkle trees. It compares the root hashes, then the hashes of the branches (inner nodes), then
+//! those of the buckets (leaves) in differing branches. Finally it lists the rows of the differing
+//! buckets in key order, one page at a time.
 //!
 //! An in-flight write also shows up as a difference but needs no repair. Differing rows are
 //! therefore listed again after a pause, and a row is repaired only if the stale replica still
 //! lacks the same write. The pause is skipped if all differing rows are too old to be in flight.
 //!
 //! In a last-write-wins keyspace, the higher version supersedes the lower one. In sibling, counter
-//! and set keyspaces, each row may contain writes that the other lacks, so differing rows are
-//! copied in both directions and merged.
+//! and set keyspaces, each replica's row may contain writes that the other replica's row lacks, so
+//! differing rows are copied in both directions and merged.
 //!
-//! The driver must supply both responses to every [`ExchangeEffect::Request`], and perform an
-//! [`ExchangeEffect::Repair`] before it calls [`Exchange::on_repaired`]. An exchange that fails is
-//! dropped. The next one starts over and finds no difference in the rows that were repaired.
+//! The code that runs an exchange must supply both replicas' responses to every
+//! [`ExchangeEffect::Request`], and must perform an [`ExchangeEffect::Repair`] before it calls
+//! [`Exchange::on_repaired`]. An exchange that fails is dropped. The next exchange starts from the
+//! beginning, but skips the rows that were already repaired, because they no longer differ.
 
 pub(crate) mod schedule;
 
@@ -266,11 +268,11 @@ impl Exchange {
         Ok(())
     }
 
-    /// Decides which rows of the current batch to repair, after the rows have been listed a second
-    /// time to rule out in-flight writes.
+    /// Decides which rows of the current batch to repair. Normally, the rows have just been listed
+    /// a second time to rule out in-flight writes.
     ///
-    /// `current` holds the rows that differ in the second listing. `listed` is the last key that
-    /// the second listing covers, or `None` if it covers all remaining keys.
+    /// `current` holds the rows that differ in the most recent listing. `listed` is the last key
+    /// that this listing covers, or `None` if it covers the whole batch.
     fn plan_repairs(&mut self, current: &BTreeMap<Key, RowDifference>, listed: Option<Key>) {
         let mut repairs = RowRepairs::default();
         for (key, earlier) in std::mem::take(&mut self.batch) {

@@ -1,24 +1,26 @@
 //! The hybrid logical clock (HLC) that timestamps writes.
 //!
 //! The HLC follows Kulkarni et al., "Logical Physical Clocks", 2014. A timestamp consists of wall
-//! clock milliseconds and a counter. It is higher than every timestamp that the clock has issued or
-//! observed, so a write that causally follows another wins regardless of clock skew. It also stays
-//! close to the wall clock, so the later of two concurrent writes usually wins.
+//! clock milliseconds and a counter. A new timestamp is higher than every timestamp that the clock
+//! has issued or observed, so a write that causally follows another wins regardless of clock skew.
+//! It also stays close to the wall clock, so the later of two concurrent writes usually wins.
 //!
 //! Invariants: the timestamps of one clock strictly increase, except for detached ones (see below).
-//! A timestamp that is more than the maximum offset ahead of the wall clock never advances the
-//! clock. Without this bound, one node with a clock far in the future would drag all later writes
-//! with it.
+//! A timestamp that is more than the maximum offset ahead of the wall clock never advances the HLC.
+//! Without this bound, one node with a clock far in the future would push the timestamps of all
+//! later writes into the future too.
 //!
 //! If the newest version of a key is beyond that bound, a write to the key gets a *detached*
-//! timestamp: one in the millisecond after that version, which does not advance the clock. Every
-//! row can thus be overwritten, regardless of who wrote it, without affecting other keys.
+//! timestamp. Such a timestamp is in the millisecond after that version, and issuing it does not
+//! advance the HLC. Every row can thus be overwritten, regardless of who wrote it, without
+//! affecting other keys.
 //!
-//! If the wall clock is set back, or the WAL has timestamps from a period when it was wrong, the
-//! HLC continues from its last timestamp and counts up slowly, ahead of the wall clock. Client
-//! writes use detached timestamps near the wall clock instead
-//! ([`Hlc::next_timestamp_for_client_write`]). Otherwise a failed write could supersede later
-//! writes until the wall clock catches up.
+//! The HLC itself can get ahead of the wall clock, if the wall clock is set back or the WAL has
+//! timestamps from a period when the wall clock was wrong. The HLC then continues from its last
+//! timestamp and counts up slowly. While it is more than the maximum offset ahead, client writes
+//! use detached timestamps near the wall clock instead ([`Hlc::next_timestamp_for_client_write`]).
+//! Otherwise a write that failed but was stored on some replica would have a future timestamp, and
+//! could supersede later writes until the wall clock catches up.
 
 use std::time::Duration;
 
@@ -35,15 +37,15 @@ const DETACHED_BIT: u64 = 1 << (Timestamp::COUNTER_BITS - 1);
 pub(crate) struct Hlc {
     last: Timestamp,
     max_offset_ms: u64,
-    /// The number of detached timestamps (those that do not advance the clock) issued so far. It
-    /// goes into the counter of each one to make it unique.
+    /// The number of detached timestamps (those that do not advance the clock) issued so far. This
+    /// number is used in the counter part of each detached timestamp to make the timestamp unique.
     detached_count: u64,
 }
 
 impl Hlc {
     /// Creates a clock whose timestamps are above `floor`, the highest timestamp known from a
     /// previous run. Timestamps more than `max_offset` ahead of the wall clock (at millisecond
-    /// precision) do not advance it.
+    /// precision) do not advance the new clock.
     pub(crate) fn new(floor: Timestamp, max_offset: Duration) -> Self {
         let max_offset_ms = u64::try_from(max_offset.as_millis()).unwrap_or(u64::MAX);
         Hlc { last: floor, max_offset_ms, detached_count: 0 }
@@ -54,8 +56,8 @@ impl Hlc {
     ///
     /// Normally the result is also greater than all timestamps that this clock has issued or
     /// observed. The exception is when `above` is too far ahead of the wall clock: the result is
-    /// then a detached timestamp just above it, and the clock does not advance. If the counter
-    /// overflows, it carries into the milliseconds.
+    /// then a detached timestamp in the millisecond after `above`, and the clock does not advance.
+    /// If the counter overflows, it carries into the milliseconds.
     pub(crate) fn next_timestamp(&mut self, wall_ms: u64, above: Option<Timestamp>) -> Timestamp {
         if let Some(above) = above {
             if self.is_too_far_ahead(wall_ms, above) {
@@ -95,7 +97,8 @@ impl Hlc {
         Timestamp(Timestamp::from_wall_ms(ms).0 | counter)
     }
 
-    /// Advances the clock to a timestamp from another node, unless it is too far ahead.
+    /// Advances the clock to a timestamp from another node, unless that timestamp is too far ahead
+    /// of the wall clock.
     pub(crate) fn observe(&mut self, wall_ms: u64, remote: Timestamp) {
         if !self.is_too_far_ahead(wall_ms, remote) {
             self.last = self.last.max(remote);

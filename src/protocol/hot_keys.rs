@@ -1,10 +1,10 @@
 //! Hot key detection in constant memory, with the Space-Saving algorithm (Metwally, Agrawal and El
 //! Abbadi, "Efficient Computation of Frequent and Top-k Elements in Data Streams", 2005).
 //!
-//! A sketch tracks a fixed number of keys. An untracked key replaces the key with the lowest count,
-//! and inherits that count as its error bound. Counts therefore never underestimate and
-//! overestimate by at most their error, and every key with more than 1 / `MAX_TRACKED` of all
-//! requests is tracked.
+//! A sketch tracks a fixed number of keys. When the sketch is full, a newly requested key replaces
+//! the key with the lowest count. It inherits that count, and also records it as its error bound. A
+//! count is therefore never too low, and is too high by at most its error bound. Every key with
+//! more than 1 / `MAX_TRACKED` of all requests is tracked.
 //!
 //! Requests are counted in fixed time windows, and reports cover the last complete window.
 
@@ -21,8 +21,8 @@ const MAX_TRACKED: usize = 64;
 /// The length of the time window that a report covers.
 pub(crate) const WINDOW: Duration = Duration::from_secs(10);
 
-/// The minimum number of requests that a key must certainly have received (its count minus its
-/// error bound) to be reported as hot. Keys below this are treated as noise.
+/// A key is reported as hot only if it is certain to have received at least this many requests,
+/// that is, if its count minus its error bound reaches this value. Other keys are treated as noise.
 const MIN_GUARANTEED_COUNT: u64 = 4;
 
 /// A key and its estimated request count.

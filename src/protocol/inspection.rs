@@ -144,7 +144,7 @@ impl KeyInspector {
     }
 
     /// Returns the size in bytes of the value that a read would return, if any, and the number of
-    /// siblings.
+    /// siblings. If there are siblings, the size is their combined size.
     fn value_size_and_sibling_count(self, record: &Record) -> (Option<usize>, usize) {
         let reading = match (self.mode, self.merge) {
             (Mode::Strong, _) => {

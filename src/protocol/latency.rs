@@ -1,13 +1,14 @@
-//! Per-replica latency estimates, used to order replicas, time hedged reads, and detect slow
-//! replicas.
+//! Per-replica latency estimates, used to order replicas, decide when to send hedged reads, and
+//! detect slow replicas.
 //!
 //! The estimator is the one that TCP uses for its retransmission timeout (RFC 6298): a smoothed
-//! mean and mean deviation. An outstanding request also counts as a lower bound on the latency.
-//! Otherwise a replica that hangs would look as good as one that has not been measured. Replicas
-//! are ranked by the power of two of their mean, so that noise does not reorder them.
+//! mean and mean deviation. The time that an outstanding request has already waited also counts, as
+//! a lower bound on the latency. Otherwise a replica that hangs would look as good as one that has
+//! not been measured. Replicas are ranked by the base-2 logarithm of their mean latency, rounded
+//! down, so that noise rarely reorders them.
 //!
-//! Estimates expire, so that a replica that was slow is tried again. One request at a time probes
-//! it, while the others still avoid it.
+//! Estimates expire, so that a replica that was slow is eventually tried again. Only one request at
+//! a time probes such a replica, and all other requests continue to avoid it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,8 +23,8 @@ const MAX_ESTIMATE_AGE: Duration = Duration::from_secs(5);
 /// than `MAX_ESTIMATE_AGE`, so that the replica is measured again before it stops being reported.
 const MAX_SLOW_AGE: Duration = Duration::from_secs(15);
 
-/// Lower bound of the hedge delay, after which a read is also sent to another replica. A shorter
-/// delay would only add load to a busy machine.
+/// Lower bound of the hedge delay, which is how long a read waits before it is also sent to another
+/// replica. A shorter delay would only add load to a busy machine.
 const MIN_HEDGE_DELAY: Duration = Duration::from_millis(10);
 /// Upper bound of the hedge delay. With a longer delay, the hedged request would not help within
 /// the default request timeout.
@@ -34,9 +35,10 @@ const MAX_HEDGE_DELAY: Duration = Duration::from_millis(500);
 const DEFAULT_HEDGE_DELAY: Duration = Duration::from_millis(50);
 
 /// A replica is reported as slow if its mean latency is at least `SLOW_FACTOR` times that of the
-/// fastest other replica, and is also at least `MIN_SLOW_LATENCY`. Clients notice such latency even
-/// with hedged reads.
+/// fastest other replica, and is also at least `MIN_SLOW_LATENCY`.
 const SLOW_FACTOR: u64 = 8;
+/// The lowest mean latency at which a replica can be reported as slow. Clients notice a latency
+/// this high even with hedged reads.
 const MIN_SLOW_LATENCY: Duration = Duration::from_millis(50);
 
 /// The smoothed mean and deviation of one replica's response latency.
@@ -111,9 +113,9 @@ impl LatencyTracker {
 
     /// Sorts replicas by estimated latency, fastest first. The sort is stable.
     ///
-    /// If a replica's estimate is stale, the next call puts that replica first, so that one request
-    /// measures its latency again. Until that measurement arrives, later calls keep using the stale
-    /// estimate.
+    /// The first call after a replica's estimate has become stale gives that replica the best rank,
+    /// so that one request measures its latency again. Until that measurement arrives, later calls
+    /// keep using the stale estimate.
     pub(crate) fn sort_by_latency<T>(
         &mut self,
         replicas: &mut [T],

@@ -1,24 +1,27 @@
 //! A Merkle tree over the rows of one partition of one keyspace: root → branches → buckets.
 //!
-//! The low bits of a row's token select its bucket (the high bits select the partition). A bucket's
-//! hash is the [`Digest`] of its rows, and every inner hash is the XOR of its children, so only the
-//! buckets are stored. All trees have the same shape, so two nodes can compare them hash by hash.
+//! A row's token is the hash of its key. The low bits of the token select the row's bucket, and the
+//! high bits select its partition. A bucket's hash is the [`Digest`] of its rows, and every inner
+//! hash is the XOR of its children, so only the buckets are stored. All trees have the same shape,
+//! so two nodes can compare them hash by hash.
 //!
-//! The tree is maintained lazily. A write only sets a bit that marks its bucket as *stale*. It
-//! cannot update the hash, because the store does not read the row that a write replaces, and doing
-//! so would make writes about 10% more expensive. Before a comparison the tree is *refreshed* with
-//! one scan of the partition, which hashes only the rows of stale buckets. A partition without
-//! writes is never rescanned.
+//! The tree is maintained lazily. A write only sets a bit that marks its bucket as *stale*.
+//! Updating the hash would require the row that the write replaces, and reading that row would make
+//! writes about 10% more expensive. Before a comparison, the tree is *refreshed* with one scan of
+//! the partition, which hashes only the rows of stale buckets. A partition without writes is never
+//! rescanned.
 //!
-//! Invariant: a bucket that is not stale has the hash of its rows, provided that writers mark the
-//! bucket after their change is visible. A refresh never misses a change that was marked before it
-//! started. It may see a change that is marked later, which only causes a redundant rehash.
+//! Invariant: the hash of a bucket that is not stale matches its rows, provided that writers mark
+//! the bucket after their change is visible. A refresh never misses a change whose bucket was
+//! marked before the refresh started. It may also see a change whose bucket is marked later, which
+//! only causes that bucket to be rehashed again.
 
 use crate::protocol::digest::Digest;
 use crate::protocol::planted::{PlantedBug, planted};
 use crate::protocol::ring::token_of;
 use crate::types::{Key, Version};
 
+/// The number of branches (children of the root) in a Merkle tree.
 pub(crate) const BRANCHES: usize = 32;
 
 /// The number of buckets (leaves) under each branch of the Merkle tree.
@@ -76,8 +79,7 @@ impl FromIterator<u16> for BucketSet {
 pub struct MerkleTree {
     buckets: Box<[Digest; BUCKETS]>,
     stale: BucketSet,
-    /// The buckets that were marked stale since the last refresh (rehashing of stale buckets)
-    /// started.
+    /// The buckets that were marked stale since the latest refresh started.
     touched: BucketSet,
     /// The number of refreshes started so far. It identifies the latest refresh, which is the only
     /// one whose hashes may be applied.
@@ -121,8 +123,8 @@ impl MerkleTree {
     /// Stores the bucket hashes of a completed refresh. All rows of the partition must have been
     /// added to the refresh.
     ///
-    /// Returns the number of buckets that had a wrong hash without being marked stale. Returns
-    /// `None` if a later refresh has superseded this one.
+    /// Returns the number of buckets whose stored hash was wrong even though they were not marked
+    /// stale. Returns `None`, and stores nothing, if a later refresh has superseded this one.
     pub(crate) fn finish_refresh(&mut self, refresh: TreeRefresh) -> Option<u32> {
         let TreeRefresh { number, selected, digests } = refresh;
         if number != self.refreshes {

@@ -3,11 +3,11 @@
 //! Each request has a [`RequestId`] that only the sender interprets, and the reply echoes it. Any
 //! message may be lost or reordered. All messages are idempotent, with two exceptions:
 //!
-//! * A duplicate forwarded proposal is appended to the Raft log twice. Client sessions in the state
-//!   machine ensure that it is applied only once.
+//! * A duplicate of a forwarded proposal is appended to the Raft log a second time. Client sessions
+//!   in the state machine ensure that the proposal is applied only once.
 //! * A duplicate CRDT update would be stored as a second, concurrent write, so the value would
-//!   appear twice. This cannot happen, because streams do not duplicate messages and nodes never
-//!   resend a CRDT update.
+//!   appear twice. Such duplicates never occur, because streams do not duplicate messages and nodes
+//!   never resend a CRDT update.
 
 mod group;
 mod replica;
@@ -42,8 +42,8 @@ pub enum Message {
     Write(Write),
     /// Acknowledges or rejects a write.
     WriteReply(WriteReply),
-    /// Asks a replica to apply an update to a siblings, counter or set key, and to assign the
-    /// update its unique ID (dot).
+    /// Asks a replica to apply an update to a key in a siblings, counter or set keyspace, and to
+    /// assign the update its unique ID (dot).
     CrdtUpdate(CrdtUpdate),
     /// The durable record after a CRDT update, or the reason why it was rejected.
     CrdtUpdateReply(CrdtUpdateReply),
@@ -96,8 +96,8 @@ pub struct OpaqueMessage {
 }
 
 impl Message {
-    /// Returns the ID of the request that this message replies to, or `None` if it is not such a
-    /// reply.
+    /// Returns the ID of the request that this message replies to, or `None` if the message is not
+    /// a reply that carries a request ID.
     pub fn replied_request_id(&self) -> Option<RequestId> {
         match self {
             Message::WriteReply(WriteReply { request, .. })

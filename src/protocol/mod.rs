@@ -2,9 +2,9 @@
 //!
 //! No code in this module performs I/O, reads a clock, uses a nondeterministic random source,
 //! spawns a task, is `async`, or iterates over a `HashMap`. Each state machine takes the current
-//! time as a parameter and returns values that describe what to do, and the drivers in `node`
-//! execute them. The state machines can therefore be unit tested with tables, and run in a
-//! deterministic simulation in which a seed reproduces any failure.
+//! time as a parameter and returns values that describe the actions to take. The drivers in `node`
+//! perform those actions. The state machines can therefore be checked with table-driven unit tests,
+//! and can run in a deterministic simulation in which any failure is reproducible from its seed.
 
 /// Implements `ALL`, `name`, `named` and `Display` for an enum, from the names used in the API and
 /// the CLI.

@@ -1,15 +1,16 @@
 //! Adaptive throttling of background work.
 //!
-//! Copying rows costs CPU time, which clients experience as scheduling delay. A node that copies
-//! rows therefore samples its scheduler lag with a short timer. A late sample halves the
-//! [`ThrottleFactor`], the fraction of its configured rate that background work may use, and each
-//! on-time sample raises it slightly (additive increase, multiplicative decrease: Chiu and Jain,
-//! "Analysis of the Increase and Decrease Algorithms for Congestion Avoidance", 1989). The factor
-//! settles where about one sample in a hundred is late, which stays outside the 99th percentile of
-//! request latency.
+//! Copying rows costs CPU time, which delays client requests. A node that copies rows therefore
+//! samples its scheduler lag: it sets a short timer and measures how late the timer fires. The
+//! samples control the [`ThrottleFactor`], the fraction of its configured rate that background work
+//! may use. A late sample halves the factor, and each on-time sample raises it slightly (additive
+//! increase, multiplicative decrease: Chiu and Jain, "Analysis of the Increase and Decrease
+//! Algorithms for Congestion Avoidance", 1989). The factor settles where about one sample in a
+//! hundred is late, so only about 1% of client requests see such a delay.
 //!
-//! The node cannot identify the cause of the lag. If something else causes it permanently, the
-//! factor stays at 1/16, so that background work is never starved.
+//! The node cannot identify the cause of the lag. If something other than background work causes
+//! permanent lag, the factor drops to its lower bound of 1/16. That bound ensures that background
+//! work is never starved.
 
 use std::time::Duration;
 
@@ -27,8 +28,9 @@ const INCREASE_STEP: u32 = FULL_FACTOR / 700;
 /// The interval at which scheduler lag is sampled.
 pub(crate) const LAG_SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Scheduler lag above which a sample counts as late and lowers the throttle factor. Timers have a
-/// granularity of 1 ms, and client traffic alone keeps the lag below 2 ms on a half-loaded machine.
+/// Scheduler lag above which a sample counts as late and lowers the throttle factor. Normal lag
+/// stays below this threshold: timers have a granularity of 1 ms, and a machine that is half loaded
+/// by client traffic alone has less than 2 ms of lag.
 pub(crate) const LAG_THRESHOLD: Duration = Duration::from_micros(2_000);
 
 /// The fraction of its configured rate that background work may use.
@@ -36,8 +38,8 @@ pub(crate) const LAG_THRESHOLD: Duration = Duration::from_micros(2_000);
 pub(crate) struct ThrottleFactor(u32);
 
 impl Default for ThrottleFactor {
-    /// Returns the conservative initial factor (1/8), used at the start and after a pause, while
-    /// the node's spare capacity is unknown.
+    /// Returns the conservative initial factor (1/8). It is used when background work starts or
+    /// resumes after a pause, because the node's spare capacity is not known yet.
     fn default() -> Self {
         ThrottleFactor(FULL_FACTOR / 8)
     }
@@ -80,8 +82,8 @@ impl ThrottleFactor {
         )
     }
 
-    /// Returns how long to sleep after working for `work`, so that the duty cycle equals this
-    /// factor.
+    /// Returns how long to sleep after a period of work of length `work`, so that the fraction of
+    /// time spent working equals this factor.
     pub(crate) fn sleep_time_after_work(self, work: Duration) -> Duration {
         let fraction = self.0.clamp(1, FULL_FACTOR);
         work.saturating_mul(FULL_FACTOR - fraction) / fraction

@@ -1,7 +1,9 @@
-//! Planted bugs: deliberate faults that prove that the tests, invariants and checkers can fail.
+//! Planted bugs: deliberate faults that are used to verify that the tests, invariants and checkers
+//! actually detect errors.
 //!
-//! Each planted bug makes one decision incorrectly. They can only be enabled in debug builds, which
-//! tests use. In release builds [`planted`] is always false and has no cost.
+//! Each planted bug makes the code take one wrong decision. Planted bugs can be enabled only in
+//! debug builds, which the tests use. In release builds, [`planted`] always returns false and has
+//! no cost.
 
 /// A deliberate bug that a test can enable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,17 +24,19 @@ pub enum PlantedBug {
     /// Bug: old owners serve reads that were routed with a ring from before the new owners started
     /// serving.
     ReadFenceIgnored,
-    /// Bug: a move completes before the old owners know that the new owners are serving.
+    /// Bug: a partition move completes before the old owners know that the new owners are serving
+    /// reads.
     MoveCompletedUnfenced,
-    /// Bug: a receiving node reports a partition as copied after reading from only one owner.
+    /// Bug: a node that is receiving a partition reports it as copied after reading from only one
+    /// of its owners.
     SyncedAfterOneSource,
     /// Bug: a node that receives a partition counts a source replica with corrupt rows as if it
     /// were healthy.
     CorruptSourceCounted,
     /// Bug: a Raft replica keeps running after it has found that its rows are corrupt.
     CorruptReplicaKept,
-    /// Bug: an old owner sends a partition's rows to a new owner before it knows that the partition
-    /// is moving.
+    /// Bug: an old owner sends a partition's rows to a new owner before the old owner has learned
+    /// that the partition is moving.
     UnfencedSource,
     /// Bug: a hint is discarded if the node that it was stored for no longer owns the key.
     HintForPreviousOwnerDropped,
@@ -51,7 +55,7 @@ pub enum PlantedBug {
     /// Bug: old hints are delivered even if the tombstones superseding them may already have been
     /// purged.
     HintsIgnoreReapFloor,
-    /// Bug: tombstones are reaped before all owners have reported that they have them.
+    /// Bug: tombstones are purged (reaped) before all owners have confirmed storing them.
     ReapedBeforeSync,
     /// Bug: when a node regains a partition, it keeps the rows left over from its previous
     /// ownership.
@@ -63,9 +67,11 @@ pub enum PlantedBug {
     /// Bug: when replicas' pages end at different keys, a listing continues after the highest of
     /// these keys instead of the lowest, and can skip rows.
     ListedBeyondComplete,
-    /// Bug: a replica overwrites its sibling row instead of merging the incoming one.
+    /// Bug: in a siblings keyspace, a replica overwrites its row with the incoming row instead of
+    /// merging the two.
     RowsReplacedWithoutMerge,
-    /// Bug: a sibling write ignores its context and so replaces nothing.
+    /// Bug: a write to a siblings keyspace ignores its causal context, and so replaces no existing
+    /// siblings.
     CrdtUpdateIgnoresContext,
     /// Bug: a counter increment keeps the node's previous subtotal next to the new one, instead of
     /// replacing it.
@@ -93,7 +99,7 @@ pub enum PlantedBug {
     /// Bug: the WAL writes plaintext records although an encryption key is configured.
     PlaintextWal,
 
-    // Bug: a Raft leader commits entries that are durable only on the leader itself.
+    // The remaining bugs affect Raft and the state machine of strong keyspaces.
     /// Bug: a leader commits entries that are durable only on itself.
     CommitBeforeMajority,
     /// Bug: votes and pre-votes compare log lengths and ignore the last term.
@@ -139,8 +145,8 @@ pub enum PlantedBug {
     /// Bug: Raft replica IDs are reused. A new replica gets the ID of a removed one, and a replica
     /// that has lost its state keeps its ID. Planted in the code that assigns replicas to nodes.
     ReusedReplicaId,
-    /// Bug: a replica serves a watch although it lacks some entries after the watch's position.
-    /// Planted in the watch history.
+    /// Bug: a replica serves a watch even though it lacks some of the entries after the watch's
+    /// position. Planted in the watch history.
     WatchGapIgnored,
     /// Bug: a node treats a value as expired according to its own clock, without first advancing
     /// the Raft group's logical time.

@@ -76,8 +76,8 @@ impl RateLimiter {
     /// Admits a request and charges its cost. A rejected request is not charged.
     ///
     /// # Errors
-    /// Returns [`RateLimitExceeded`]. If both limits are exhausted, it reports the one with the
-    /// longer wait.
+    /// Returns [`RateLimitExceeded`] if a limit is exhausted. If both limits are exhausted, the
+    /// error describes the one with the longer wait.
     pub(crate) fn try_admit_request(
         &mut self,
         cost: RequestCost,

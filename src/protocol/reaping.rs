@@ -1,22 +1,23 @@
-//! Garbage collection of tombstones and expired values.
+//! Garbage collection (reaping) of tombstones and expired values.
 //!
 //! A tombstone must be kept as long as an older write may still arrive. A partition's *reap floor*
-//! is a timestamp up to which all owners have the same rows, and below which no new write is
-//! accepted. Tombstones at or below it, and values that had expired by then, are treated as absent
-//! on every owner, and their space is reclaimed in the background. `docs/internals/consistency.md`
-//! has the proof.
+//! is a timestamp up to which all owners have the same rows, and at or below which no new write is
+//! accepted. Tombstones at or below the floor, and values that had expired by then, are treated as
+//! absent on every owner, and their space is reclaimed in the background.
+//! `docs/internals/consistency.md` has the proof.
 //!
 //! A floor is established in three steps:
 //!
-//! 1. Each owner durably promises to accept no new write or hint at or below its
-//!    [`write_cutoff_timestamp_at`]. The fence trails the clock by `--reap-after`, so it is older
-//!    than any in-flight request and any stored hint.
-//! 2. Each pair of owners runs anti-entropy. An exchange that started under both promises and
-//!    succeeded proves that the pair is in sync up to the lower fence ([`SyncMark`]).
-//! 3. Once all owners have reported this for all of their pairs, the system group raises the floor
-//!    in a new epoch.
+//! 1. Each owner durably promises to accept no new write or hint at or below a timestamp called its
+//!    *reap fence* ([`write_cutoff_timestamp_at`]). The fence trails the clock by `--reap-after`,
+//!    so it is older than any in-flight request and any stored hint.
+//! 2. Each pair of owners runs anti-entropy. A successful exchange that started after both owners
+//!    made their promises proves that the pair is in sync up to the lower of their two fences
+//!    ([`SyncMark`]).
+//! 3. Once all owners have reported such a result for all of their pairs, the system group raises
+//!    the floor in a new ring epoch.
 //!
-//! From then on, a row at or below the floor is accepted only from a node that read it in that
+//! From then on, a row at or below the floor is accepted only from a node that read the row in that
 //! epoch or later ([`ReapFloor::may_resurrect_key`]).
 //!
 //! Invariants of the system group's [`ReapState`]:
@@ -80,10 +81,12 @@ impl ReapFloor {
     }
 }
 
-/// Returns the timestamp at or below which the node accepts no new writes.
+/// Returns the node's reap fence for the wall-clock time `wall_ms`: the timestamp at or below which
+/// the node accepts no new writes.
 ///
-/// It trails the wall clock by `reap_after`, rounded down to a sixteenth of that period. If reaping
-/// is disabled it is zero, which is below every timestamp.
+/// The fence is `wall_ms` minus `reap_after`, rounded down to a multiple of one sixteenth of
+/// `reap_after`. If reaping is disabled, the fence is zero, which is below the timestamp of every
+/// write.
 pub fn write_cutoff_timestamp_at(wall_ms: u64, reap_after: Duration) -> Timestamp {
     let after_ms = u64::try_from(reap_after.as_millis()).unwrap_or(u64::MAX);
     let step_ms = after_ms / u64::from(FENCE_STEPS);
@@ -93,12 +96,13 @@ pub fn write_cutoff_timestamp_at(wall_ms: u64, reap_after: Duration) -> Timestam
     }
 }
 
-/// Returns a tombstone that hides a stale row. The row is left over from an earlier period in which
-/// this node owned the partition.
+/// Returns a tombstone that hides the stale row `record`, which is left over from an earlier period
+/// in which this node owned the partition.
 ///
-/// The tombstone has the row's timestamp and wins the tie against the row. In a CRDT keyspace, the
-/// result is instead the row without its values. Like the stale row, the result is old enough to be
-/// purged everywhere (at or below the reap floor), so it has no effect on other replicas.
+/// The tombstone has the row's timestamp and the highest possible incarnation, so it supersedes the
+/// row. In a CRDT keyspace, the result is instead the row without its values. Like the stale row,
+/// the result is at or below the reap floor. It can therefore be purged everywhere, and has no
+/// effect on other replicas.
 pub fn masking_tombstone(merge: MergeStrategy, record: &Record) -> Record {
     let siblings = merge.is_crdt().then(|| Siblings::from_record(record).ok()).flatten();
     let Version { timestamp, .. } = record.version;
@@ -127,8 +131,9 @@ impl SyncMark {
 /// with the other replicas.
 ///
 /// `compared` lists the replica pairs that this node is responsible for comparing, and `marks`
-/// holds the result of each pair's last exchange. A partition's mark is the minimum of `local` and
-/// the marks of its pairs. A partition is omitted if any of its pairs has no entry in `marks` yet.
+/// holds the result of each pair's last exchange. `local` is this node's own mark, which no result
+/// may exceed: a partition's mark is the minimum of `local` and the marks of the partition's pairs.
+/// A partition is omitted if any of its pairs has no entry in `marks` yet.
 pub(crate) fn partition_sync_marks(
     marks: &BTreeMap<ReplicaPair, SyncMark>,
     partitions: impl IntoIterator<Item = PartitionId>,
@@ -209,8 +214,8 @@ impl ReapState {
         true
     }
 
-    /// Discards the owners' reports of being in sync for these partitions. Later reports are
-    /// ignored too if their anti-entropy exchange started before ring epoch `epoch`.
+    /// Discards the sync reports that the owners of `partitions` have made so far. Later reports
+    /// are ignored too if their anti-entropy exchange started before ring epoch `epoch`.
     pub(crate) fn discard_sync_reports(
         &mut self,
         partitions: &BTreeSet<PartitionId>,

@@ -6,7 +6,7 @@
 //! Whether an item (such as a message or a page of rows) is admitted does not depend on its size.
 //! It is admitted whenever the token balance is not negative, and its cost is deducted afterward,
 //! which delays later items. An item larger than the burst size is therefore never blocked forever,
-//! and the average rate still holds.
+//! and the limit on the average rate is still enforced.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Parsing of the W3C Trace Context `traceparent` header.
 
-/// A parsed W3C `traceparent` header. It identifies the request's trace and the parent of the
-/// request's spans.
+/// A parsed W3C `traceparent` header. It identifies the trace that a request belongs to, and the
+/// span that becomes the parent of the request's spans.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TraceParent {
     /// The 128-bit trace ID, with the high 64 bits first.

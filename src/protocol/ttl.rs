@@ -13,8 +13,8 @@ use crate::types::Expiry;
 /// The minimum TTL. It is one millisecond because an [`Expiry`] has millisecond resolution.
 pub const MIN_TTL: Duration = Duration::from_millis(1);
 
-/// The maximum TTL: ten years of 365 days. A longer TTL is rejected, because it probably uses the
-/// wrong unit; a value that should never expire needs no TTL.
+/// The maximum TTL: ten years of 365 days. A longer TTL is rejected, because the client probably
+/// used the wrong unit. A value that should never expire can be written without a TTL.
 pub const MAX_TTL: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
 /// Returns the expiry time for a TTL that starts at `wall_ms`, truncated to milliseconds.

@@ -116,7 +116,7 @@ pub(crate) struct KeyRotation {
 
 impl KeyRotation {
     /// Rotates the data key if it is a day old, the key file may have changed, or the last attempt
-    /// failed. The first poll always assumes that the key file has changed.
+    /// failed. The first call always assumes that the key file has changed.
     pub(crate) fn rotate_if_due(&mut self, files: &dyn Files, key_file: &Path, now: Moment) {
         let key_file_mark = file_version(key_file);
         let should_rotate =

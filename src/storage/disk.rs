@@ -26,9 +26,9 @@ const LOCK_NAME: &str = "LOCK";
 #[derive(Debug)]
 pub struct DiskFiles {
     dir: PathBuf,
-    /// Cached handles to directories that have been opened for syncing. With the cache, a later
-    /// sync does not need a new file descriptor. Otherwise the sync could fail with EMFILE (too
-    /// many open files), and the WAL treats a failed sync as fatal.
+    /// Cached handles to directories that have been opened for syncing, so that a later sync does
+    /// not need a new file descriptor. Opening one could fail with EMFILE (too many open files),
+    /// and the WAL treats a failed sync as fatal.
     dir_handles: Mutex<BTreeMap<String, Arc<File>>>,
     cipher: Option<Arc<Cipher>>,
     /// Holds the directory lock. The OS releases the lock even if the process is killed.
@@ -207,8 +207,8 @@ fn lock_directory(dir: &Path) -> io::Result<File> {
 /// Removes the group and other permissions from a file or directory, so that only its owner can
 /// access it.
 ///
-/// This is not possible if another user owns the path, as with some container volumes. That is
-/// tolerated if at most the group has access.
+/// The change fails if another user owns the path, as with some container volumes. That failure is
+/// ignored as long as no users besides the owner and the group have access.
 ///
 /// # Errors
 /// Returns an error if the path remains accessible to all users.

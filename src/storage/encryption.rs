@@ -71,7 +71,8 @@ impl Cipher {
     }
 }
 
-/// An engine wrapper that encrypts values. Keys stay in plaintext because the engine sorts by them.
+/// An engine wrapper that encrypts values. Row keys stay in plaintext because the engine sorts by
+/// them.
 ///
 /// Reads return a value unchanged if it was stored in plaintext. They also return a value unchanged
 /// if it cannot be decrypted, and the record decoder then reports it as corrupt.

@@ -1,9 +1,9 @@
 //! The interface to the storage engine, which keeps rows on disk.
 //!
-//! Writes go to the WAL first. A single caller later flushes them to the engine, in WAL order. The
-//! engine only has to make them durable at a checkpoint, because everything since the last
-//! checkpoint can be replayed from the WAL. Engines store opaque bytes. Record encoding, versions
-//! and checksums are handled by [`crate::storage::store`].
+//! Writes go to the WAL first. They are later flushed to the engine in WAL order, by one caller at
+//! a time. The engine only has to make them durable at a checkpoint, because everything since the
+//! last checkpoint can be replayed from the WAL. Engines store opaque bytes. Record encoding,
+//! versions and checksums are handled by [`crate::storage::store`].
 
 pub(crate) mod guard;
 mod markers;
@@ -118,8 +118,8 @@ pub trait Engine: Send + Sync {
     fn apply(&self, batch: &[RowChange], last_lsn: Lsn) -> Result<(), EngineError>;
 
     /// Returns the WAL position (LSN) up to which changes have been applied: the highest `last_lsn`
-    /// passed to [`Engine::apply`]. After a crash it may be lower than before, but never lower than
-    /// at the last checkpoint.
+    /// passed to [`Engine::apply`]. After a crash the position may be lower than before the crash,
+    /// but never lower than it was at the last checkpoint.
     fn applied_lsn(&self) -> Lsn;
 
     /// Returns the bytes stored under `key`.

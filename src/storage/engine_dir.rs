@@ -1,8 +1,9 @@
 //! The `engine` subdirectory of a data directory: engine detection and migration between engines.
 //!
 //! A migration copies all rows to `engine.partial`, verifies the copy, and renames it to
-//! `engine.migrated`. That rename is the commit point. After a crash before it, the node keeps its
-//! old engine. After a crash following it, the next open replaces the old engine with the new one.
+//! `engine.migrated`. That rename is the commit point. If the process crashes before the rename,
+//! the node keeps its old engine. If it crashes after the rename, the next open replaces the old
+//! engine with the new one.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,7 +26,7 @@ pub(crate) const DIR_NAME: &str = "engine";
 /// The number of rows that a migration reads per page.
 const PAGE_ROWS: usize = 32;
 
-/// The engine subdirectory of a data directory that this process has locked.
+/// The `engine` subdirectory of a data directory. This process must have locked the data directory.
 #[derive(Debug)]
 pub struct EngineDir {
     path: PathBuf,

@@ -1,5 +1,5 @@
 //! The file system interface for the files in a data directory, such as the WAL. The storage engine
-//! accesses its own files directly and does not use it.
+//! does not use this interface: it accesses its own files directly.
 //!
 //! File names are relative to the root directory. They may contain one level of subdirectory
 //! (`wal/0000000000000001.log`), which is created on demand. Errors are operating system errors.

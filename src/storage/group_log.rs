@@ -1,22 +1,23 @@
 //! An in-memory mirror of the Raft logs that are stored in the WAL as `GroupRecord`s.
 //!
-//! Raft entries, votes and log starts are stored only in the WAL and are never flushed to the
-//! engine. An old WAL segment can therefore be deleted only after the Raft state in it has been
-//! rewritten to a newer segment. The mirror tracks the oldest LSN that each group needs, and
-//! produces the records for the rewrite ([`GroupLogs::records_to_rewrite`]).
+//! Raft entries, votes and log start positions are stored only in the WAL and are never flushed to
+//! the storage engine. An old WAL segment can therefore be deleted only after the Raft state in it
+//! has been rewritten to a newer segment. The mirror tracks the oldest LSN that each group needs,
+//! and produces the records for the rewrite ([`GroupLogs::records_to_rewrite`]).
 //!
 //! A *base* record (`GroupChange::Base`) starts a complete copy of a group's Raft log, from which
 //! the log can be reconstructed without any earlier record.
 //!
-//! Once old segments are deleted, the WAL starts in the middle of some groups' histories. Records
-//! that precede a group's base record are then unusable. They are also unnecessary, because the
-//! segments were deleted only after a later base was written. Recovery skips such records, and
-//! [`GroupLogs::finish_recovery`] fails if one of their groups has no base by the end. From the
-//! base onward, every record must be consistent with the previous ones.
+//! Once old segments are deleted, the WAL starts in the middle of some groups' histories. The
+//! records that precede such a group's first remaining base record are then unusable. They are also
+//! unnecessary, because the segments were deleted only after that base record was written. Recovery
+//! skips such records, and [`GroupLogs::finish_recovery`] fails if the rest of the WAL contains no
+//! base record for their group. From the base record onward, every record must be consistent with
+//! the previous ones.
 //!
-//! Invariant: truncating the WAL through an LSN for which nothing needs rewriting does not change
-//! the recovered state. A crash between the rewrite and the truncation is harmless, because a
-//! rewrite only repeats the existing log.
+//! Invariant: once no Raft log depends on the WAL up to some LSN, truncating the WAL through that
+//! LSN does not change the recovered state. A crash between the rewrite and the truncation is
+//! harmless, because a rewrite only repeats the existing log.
 //!
 //! Limitation: the mirror cannot detect a group whose records are all missing. WAL recovery is
 //! responsible for checking that the WAL starts and ends where it should.
@@ -60,8 +61,8 @@ impl StoredLog {
         self.entries.last().map_or(self.start.position, Entry::position)
     }
 
-    /// Returns the term and index of the entry at `index`, or `None` unless that entry is in the
-    /// log or is the log's start position.
+    /// Returns the term and index of the entry at `index`. Returns `None` if `index` is neither in
+    /// the log nor the log's start position.
     pub fn position_at(&self, index: LogIndex) -> Option<LogPosition> {
         match index.0.checked_sub(self.start.position.index.0)? {
             0 => Some(self.start.position),
@@ -86,9 +87,9 @@ struct GroupLogState {
     /// The group's Raft log. During recovery, this is `None` until a complete copy of the log has
     /// been replayed from the WAL.
     current: Option<ReplicaLog>,
-    /// Set while a new copy of the log is being written to the WAL. The copy allows older WAL
-    /// segments to be deleted. Holds the part copied so far, and the index of the last entry to
-    /// copy.
+    /// Set while a new copy of the log is being written to the WAL, which is done so that older WAL
+    /// segments can be deleted. Holds the part of the log that has been copied so far, and the
+    /// index of the last entry to copy.
     rewrite: Option<(ReplicaLog, LogIndex)>,
 }
 
@@ -183,13 +184,13 @@ impl GroupLogs {
     }
 
     /// Returns WAL records that contain new copies of Raft logs. A log is copied if it still
-    /// depends on the WAL up to the LSN `through`. Once all such logs have been copied, the WAL can
-    /// be truncated through that LSN.
+    /// depends on a WAL record at or before the LSN `through`. Once all such logs have been copied,
+    /// the WAL can be truncated through that LSN.
     ///
     /// Each call returns the complete logs of some groups, to be written in one commit. The caller
-    /// repeats the call and the commit until the result is empty. It must not commit other Raft
-    /// records between a call and its commit. No record exceeds `max_record_bytes` unless a single
-    /// entry does.
+    /// repeats the call and the commit until the result is empty. The caller must not commit other
+    /// Raft records between a call and its commit. No record exceeds `max_record_bytes` unless a
+    /// single entry does.
     pub fn records_to_rewrite(&self, through: Lsn, max_record_bytes: usize) -> Vec<GroupRecord> {
         let mut records: Vec<GroupRecord> = Vec::new();
         let mut bytes = 0;
@@ -282,8 +283,8 @@ pub fn commit_and_apply_records(
 /// commits can interleave. Blocks on disk I/O.
 ///
 /// # Errors
-/// Fails like [`commit_and_apply_records`] and [`Wal::truncate_through`]. Segments that were not deleted remain for
-/// the next call.
+/// Fails like [`commit_and_apply_records`] and [`Wal::truncate_through`]. Segments that were not
+/// deleted remain for the next call.
 pub fn truncate_wal_through(
     wal: &Mutex<Wal>,
     group_logs: &Mutex<GroupLogs>,

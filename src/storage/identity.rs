@@ -1,8 +1,9 @@
 //! The node's identity: the persistent state that ties a data directory to a member of a cluster.
 //!
-//! It is stored in `identity.json`, which operators may read but must not edit. A checksum covers
-//! every byte of the contents, because a corrupt incarnation or timestamp bound could make the node
-//! assign the same version to two writes. The file is always replaced atomically.
+//! The identity is stored in `identity.json`, which operators may read but must not edit. A
+//! checksum covers every byte of the contents, because a corrupt `incarnation` or `clock_floor`
+//! could make the node assign the same version to two writes. The file is always replaced
+//! atomically.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -40,9 +41,9 @@ pub(crate) struct NodeIdentity {
     /// A lower bound for the node's clock that survives restarts. The node must never again assign
     /// a write a timestamp at or below this one.
     pub(crate) clock_floor: Timestamp,
-    /// New writes and hints with a timestamp at or below this one are rejected. Tombstones that old
-    /// may be purged (reaped), and such a write could then resurrect a deleted key. See
-    /// [`crate::protocol::reaping`].
+    /// New writes and hints with a timestamp at or below this one are rejected. Tombstones up to
+    /// this timestamp may already have been purged (reaped), so such a write could resurrect a
+    /// deleted key. See [`crate::protocol::reaping`].
     #[serde(default)]
     pub(crate) reap_fence: Timestamp,
     /// Whether the rows on disk were found to be missing writes that this node had already
@@ -87,8 +88,9 @@ impl NodeIdentity {
     /// Reads `identity.json`, or returns `None` if the file does not exist, as in a new data
     /// directory.
     ///
-    /// If the previous process was killed, the file may not be durable yet. The caller must
-    /// therefore increment `generation` and store the identity again before relying on it.
+    /// If the previous process was killed while storing the file, the contents that are read here
+    /// may not be durable yet. The caller must therefore increment `generation` and store the
+    /// identity again before relying on it.
     pub(crate) fn load(files: &dyn Files) -> Result<Option<NodeIdentity>, IdentityError> {
         let file = match files.open(FILE_NAME) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),

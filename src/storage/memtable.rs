@@ -2,7 +2,8 @@
 //!
 //! Rows are merged by version on insert, so a memtable holds at most one record per key and absorbs
 //! overwrites before they reach the engine. Keys and values are copied, because a slice of a
-//! network frame or WAL segment would keep the whole buffer alive without being accounted for.
+//! network frame or WAL segment would keep the whole buffer alive, and that memory would not count
+//! toward the memtable's size.
 //!
 //! Invariant: a memtable's `floor` field is an upper bound on the timestamps in all older memtables
 //! and in the engine. A row with a higher timestamp is therefore known to supersede any record
@@ -73,11 +74,11 @@ impl Memtable {
     }
 
     /// Returns whether `record` is certain to supersede any record for its key in older memtables
-    /// and the engine. That is the case if its timestamp is above `floor`, the upper bound on their
-    /// timestamps.
+    /// and the engine. That is the case if its timestamp is above `floor`, the upper bound on the
+    /// timestamps stored there.
     ///
     /// A timestamp equal to `floor` is not enough. Versions with equal timestamps are ordered by
-    /// incarnation, so the older record could still win.
+    /// incarnation, so the record that was stored earlier could still win.
     pub(crate) fn supersedes_older_data(&self, record: &Record) -> bool {
         record.version.timestamp > self.floor
     }
@@ -121,7 +122,8 @@ impl Memtable {
         self.dropped.lock().clone()
     }
 
-    /// Removes a partition's rows from this memtable and marks its older rows as deleted.
+    /// Removes a partition's rows from this memtable, and marks the partition's rows in older
+    /// memtables and in the engine as deleted.
     pub(crate) fn clear_partition(&self, location: KeyspacePartition, now: Moment) {
         let removed =
             self.lock_stripe_for(location.1).write().remove(&location).unwrap_or_default();
@@ -194,6 +196,7 @@ impl Memtable {
         *self.totals.lock()
     }
 
+    /// Returns the lock that guards the rows of `partition`, without acquiring it.
     fn lock_stripe_for(&self, partition: PartitionId) -> &RwLock<Stripe> {
         &self.stripes[usize::from(partition.0) % STRIPES]
     }

@@ -74,8 +74,8 @@ pub(crate) fn decode(key: &Key, bytes: &Bytes) -> Result<Record, CorruptRecord> 
     }
     let mut rest = bytes.clone();
     let format = rest.get_u8();
-    // The record is still encrypted, so decryption must have failed: `EncryptedEngine` returns a
-    // value unchanged if it cannot decrypt it.
+    // If the record is still encrypted at this point, decryption must have failed, because
+    // `EncryptedEngine` returns a value unchanged when it cannot decrypt it.
     if format == FORMAT_ENCRYPTED {
         return Err(CorruptRecord::Encrypted);
     }

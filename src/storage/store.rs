@@ -6,33 +6,35 @@
 //!
 //! Two values tie the layers together:
 //!
-//! * *LSN.* A single task publishes in WAL order, and freezing waits for a `publish` call to
-//!   finish. Each memtable, together with the older layers, therefore covers the WAL up to its
-//!   highest LSN. The engine receives that LSN only with the last batch of the flush. After a crash
-//!   before then, the whole memtable is replayed from the WAL.
+//! * *LSN.* A single task publishes rows in WAL order, and freezing waits for a `publish_rows` call
+//!   to finish. Each memtable, together with the older layers, therefore covers the WAL up to the
+//!   memtable's highest LSN. The engine receives that LSN only with the last batch of the flush.
+//!   After a crash before then, the whole memtable is replayed from the WAL.
 //! * *Floor.* A memtable's floor is an upper bound on the timestamps of all rows in older layers. A
-//!   row above the floor is known to be the newest without an engine lookup, in both reads and
-//!   flushes, so almost no write needs a read. The floor is persisted in the engine before the
-//!   rows, so that it also holds after a restart. See `flush`.
+//!   row whose timestamp is above the floor is known to be the newest without an engine lookup, in
+//!   both reads and flushes, so almost no write needs a read. A flush stores the new bound in the
+//!   engine before it writes the rows, so that the bound also holds after a restart. See `flush`.
 //!
 //! A dropped keyspace disappears for readers immediately and accepts no further rows. The active
 //! memtable records the drop, and the engine drops the keyspace when that memtable is flushed,
 //! which is before the WAL record of the drop can be truncated. Flushes skip the keyspace's rows.
 //!
 //! A partition that has moved to other nodes is dropped in the same way, except that it still
-//! accepts later rows. The active memtable removes its own rows and marks the older layers as
-//! deleted, and its flush starts by deleting the partition from the engine.
+//! accepts later rows. The active memtable removes its own rows of the partition, and records that
+//! the partition's rows in the older layers are deleted. The flush of that memtable starts by
+//! deleting the partition from the engine.
 //!
-//! A reap floor is the timestamp up to which a partition's tombstones and expired values may be
-//! removed. Such rows read as absent as soon as the store receives the reap floor. Their space is
-//! reclaimed later. See `reap`.
+//! A reap floor, which is unrelated to a memtable's floor, is the timestamp up to which a
+//! partition's tombstones and expired values may be removed. Such rows read as absent as soon as
+//! the store receives the reap floor. Their space is reclaimed later. See `reap`.
 //!
 //! Invariants:
+//!
 //! * Rows reach the engine only through a store.
-//! * A keyspace that the engine lacks never fails a read or a flush. It reads as empty, and a flush
-//!   creates it. An acknowledged row is therefore recovered from the WAL whatever the engine has
-//!   lost, and a peer cannot fail this node by naming an unknown keyspace. The replica decides
-//!   which keyspaces to accept.
+//! * A read or a flush never fails because the engine lacks a keyspace. Such a keyspace reads as
+//!   empty, and a flush creates it. An acknowledged row is therefore recovered from the WAL even if
+//!   the engine has lost its keyspace, and a peer cannot make this node fail by naming an unknown
+//!   keyspace. The replica, not the store, decides which keyspaces to accept.
 
 mod flush;
 mod reap;
@@ -102,6 +104,8 @@ pub struct Store {
     flush_state: Mutex<FlushState>,
     corrupt_rows: AtomicU64,
     trees: MerkleTreeCache,
+    /// The reap floor of each partition, up to which its tombstones and expired values may be
+    /// removed.
     floors: RwLock<BTreeMap<KeyspacePartition, ReapFloor>>,
 }
 
@@ -126,7 +130,7 @@ impl Store {
         })
     }
 
-    /// Creates a keyspace. Does nothing if it exists or this store has dropped it.
+    /// Creates a keyspace. Does nothing if the keyspace exists or this store has dropped it.
     pub fn create_keyspace(&self, keyspace: KeyspaceId) -> Result<(), StoreError> {
         let is_known = |tables: &Memtables| {
             tables.created.contains(&keyspace) || tables.dropped.contains(&keyspace)
@@ -150,7 +154,7 @@ impl Store {
     /// flushed.
     ///
     /// To keep WAL order, call this from the task that calls [`Store::publish_rows`], before
-    /// passing the LSN of the drop's WAL record to `publish`.
+    /// passing the LSN of the drop's WAL record to that method.
     pub fn drop_keyspace(&self, keyspace: KeyspaceId, now: Moment) {
         let mut tables = self.tables.write();
         tables.created.remove(&keyspace);
@@ -166,7 +170,7 @@ impl Store {
     /// memtable is flushed.
     ///
     /// To keep WAL order, call this from the task that calls [`Store::publish_rows`], before
-    /// passing the LSN of the drop's WAL record to `publish`.
+    /// passing the LSN of the drop's WAL record to that method.
     pub fn drop_partition(&self, location: KeyspacePartition, now: Moment) {
         self.tables.write().active.clear_partition(location, now);
         self.trees.invalidate(location);
@@ -229,7 +233,7 @@ impl Store {
     }
 
     /// Makes rows visible to reads by inserting them into the active memtable. The rows must
-    /// already be durable in the WAL, which extends to `last_lsn`.
+    /// already be durable in the WAL, in records up to `last_lsn`.
     ///
     /// Must be called by a single task in WAL order. Rows that were already inserted, or that
     /// belong to a dropped keyspace, have no effect.
@@ -242,9 +246,9 @@ impl Store {
         rows: impl Iterator<Item = (PartitionId, Row)>,
         now: Moment,
     ) -> Vec<(usize, SupersededRow)> {
-        // Hold the read lock for the whole insert, so that `freeze` cannot replace the active
-        // memtable partway through. Otherwise some rows could go into the new memtable, although
-        // the frozen memtable records that it covers the WAL up to `last_lsn`.
+        // Hold the read lock for the whole insert, so that `freeze_memtable` cannot replace the
+        // active memtable partway through. Otherwise some rows could go into the new memtable, even
+        // though the frozen memtable records that it covers the WAL up to `last_lsn`.
         let tables = self.tables.read();
         let rows = rows.enumerate().map(|(index, (partition, row))| (index, partition, row));
         let rows = rows.filter(|(_, _, row)| !tables.dropped.contains(&row.keyspace));
@@ -302,7 +306,7 @@ impl Store {
     /// active memtable.
     ///
     /// Returns `false` and does nothing if a memtable is already frozen, or if the active memtable
-    /// has received no WAL records. Waits for any `publish` call in progress.
+    /// has received no WAL records. Waits for any `publish_rows` call in progress.
     pub fn freeze_memtable(&self) -> bool {
         let mut tables = self.tables.write();
         let totals = tables.active.totals();
@@ -322,10 +326,11 @@ impl Store {
         self.engine.is_dirty()
     }
 
-    /// Makes everything flushed to the engine durable. Returns the LSN through which the WAL is no
-    /// longer needed for rows. Blocks on disk I/O.
+    /// Makes all rows that have been flushed to the engine durable. Returns the LSN up to which the
+    /// WAL is no longer needed to recover rows. Blocks on disk I/O.
     ///
     /// # Errors
+    ///
     /// After [`StoreError::Engine`], the WAL must not be truncated and this process must stop
     /// acknowledging writes.
     pub fn checkpoint(&self) -> Result<Lsn, StoreError> {

@@ -1,5 +1,5 @@
-//! A lock-free latency histogram. Besides being exported to Prometheus, its bucket counts can be
-//! read by the node itself.
+//! A lock-free latency histogram. The histogram is exported to Prometheus, and the node itself can
+//! also read its bucket counts.
 
 use std::fmt;
 use std::sync::Arc;

@@ -10,7 +10,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use rlimit::Resource;
 
-/// `USER_HZ`, the unit of times in `/proc`.
+/// The number of clock ticks per second (`USER_HZ`). Times in `/proc` are given in these ticks.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Exports this process's resource usage to Prometheus.

@@ -1,8 +1,8 @@
 //! Counts completed client requests by keyspace, operation and result.
 //!
-//! A keyspace's counters are created when the node learns about the keyspace, and removed when it
-//! is dropped. Requests only increment existing counters, so clients cannot create new label
-//! values.
+//! A keyspace's counters are created when the node learns about the keyspace, and removed when the
+//! keyspace is dropped. Requests only increment existing counters, so clients cannot create new
+//! label values.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,8 +25,8 @@ use crate::telemetry::histogram::{Histogram, LATENCY_BUCKETS_S};
 /// Maximum number of keyspaces that get their own value of the `keyspace` metric label, in addition
 /// to the default keyspace.
 ///
-/// Each operation in use adds 16 time series per keyspace, so this limits a node to about 5,000
-/// time series for requests.
+/// Each kind of operation that is used in a keyspace adds 16 time series, so this maximum limits a
+/// node to about 5,000 time series for requests.
 const MAX_KEYSPACE_LABELS: usize = 32;
 
 /// The `keyspace` label value for keyspaces that have no label of their own, and for unknown
@@ -104,6 +104,7 @@ pub(crate) struct RequestMetrics {
     default: KeyspaceCounts,
     labeled: RwLock<BTreeMap<String, Box<KeyspaceCounts>>>,
     other: KeyspaceCounts,
+    /// The number of successful gets, puts and deletes in all keyspaces since startup.
     served: AtomicU64,
 }
 
@@ -171,7 +172,8 @@ impl RequestMetrics {
     }
 
     /// Gives each of the oldest [`MAX_KEYSPACE_LABELS`] keyspaces its own value of the `keyspace`
-    /// metric label. Removes the counters of keyspaces that are no longer among them.
+    /// metric label. Removes the counters of any keyspace that had a label but is no longer one of
+    /// those keyspaces.
     pub(crate) fn assign_keyspace_labels<'n>(&self, oldest_first: impl Iterator<Item = &'n str>) {
         let names = oldest_first
             .filter(|name| ![DEFAULT_KEYSPACE_NAME, OTHER_KEYSPACES_LABEL].contains(name));
@@ -219,8 +221,8 @@ impl RequestMetrics {
 
 /// Returns whether an error is the cluster's fault.
 ///
-/// Other errors are caused by the request: it is invalid, lacks a permission, exceeds a keyspace
-/// limit, or has a condition that does not hold.
+/// All other errors are caused by the request, which is invalid, lacks a permission, exceeds a
+/// keyspace limit, or has a condition that does not hold.
 pub(crate) fn is_server_error(kind: &ErrorKind) -> bool {
     kind.http >= 500 || kind.code == OVERLOADED
 }

@@ -2,11 +2,11 @@
 //!
 //! A member's certificate contains [`NODE_NAME`] (the DNS name that all members share), the node's
 //! individual [`NodeDnsName`], `localhost`, and the IP addresses that the node requests. A node
-//! cannot request other DNS names, because a DNS name in a certificate can authenticate its holder
-//! as the user of that name.
+//! cannot request other DNS names, because a certificate with the DNS name `alice`, for example,
+//! can authenticate its holder as the user `alice`.
 //!
-//! A certificate obtained with a join token contains only the [`NodeDnsName`], so members accept it
-//! but clients do not.
+//! A certificate obtained with a join token contains only the [`NodeDnsName`]. Members accept such
+//! a certificate, but clients do not, because it lacks the names that clients verify.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
@@ -33,7 +33,8 @@ const LOCAL_NAME: &str = "localhost";
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// The validity period of a node certificate. A node renews its certificate during the last third
-/// of this period. If the node is down for that entire third, its certificate expires.
+/// of this period, so the certificate expires only if it cannot be renewed in that time, for
+/// example because the node is down.
 pub(crate) const NODE_CERT_VALIDITY: Duration = Duration::from_secs(365 * DAY.as_secs());
 
 /// The validity period of a certificate obtained with a join token. The node gets a regular
@@ -63,7 +64,7 @@ impl NodeDnsName {
     }
 
     /// Checks that a certificate with the DNS names `names` does not identify a node other than
-    /// `self`. A certificate that identifies no individual node passes.
+    /// `self`. The check also passes if the certificate identifies no individual node.
     ///
     /// # Errors
     /// Fails if the certificate identifies another node. The error message is safe to send to the
@@ -153,8 +154,8 @@ pub(crate) struct CertificateAuthority {
     pub(crate) certificate: String,
     pub(super) key: KeyPair,
     pub(super) cluster: ClusterId,
-    /// The contents of the CA key file, as PEM: the private keys of this CA and of earlier ones,
-    /// each followed by its certificate.
+    /// The contents of the CA key file, as PEM: the private keys of this CA and of the CAs that it
+    /// replaced, each followed by its certificate.
     pub(crate) keys: String,
 }
 
@@ -256,8 +257,8 @@ fn subject_with_common_name(name: String) -> DistinguishedName {
     subject
 }
 
-/// Sets a certificate to expire after `validity`. It is backdated by one day to allow for clock
-/// skew.
+/// Sets a certificate to expire after `validity`. The start of the validity period is backdated by
+/// one day to allow for clock skew.
 fn set_validity(params: &mut CertificateParams, validity: Duration) {
     let now = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(UnixTime::now().as_secs());
     params.not_before = now - DAY;

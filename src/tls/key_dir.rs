@@ -3,7 +3,7 @@
 //! private keys.
 //!
 //! * `node.pem` holds both the private key and the certificate chain, so that they are replaced
-//!   atomically. It is written last, so if it exists, the other files do too.
+//!   atomically. That file is written last, so if it exists, the other files do too.
 //! * The files are readable only by their owner.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -54,7 +54,7 @@ impl PendingKey {
 }
 
 impl KeyDir {
-    /// Returns the key directory of `data_dir`. It need not exist.
+    /// Returns the key directory within `data_dir`. The directory does not have to exist yet.
     pub(crate) fn new(data_dir: &Path) -> KeyDir {
         KeyDir(data_dir.join(DIR_NAME))
     }
@@ -78,7 +78,7 @@ impl KeyDir {
         options.cert.as_ref()?.exists().then_some(options)
     }
 
-    /// Returns the peer addresses of the members that this node received together with its
+    /// Returns the peer addresses of cluster members, as this node received them together with its
     /// certificate. Empty on the bootstrap node.
     pub(crate) fn seeds(&self) -> Vec<String> {
         let seeds = fs::read_to_string(self.0.join(SEEDS_FILE)).unwrap_or_default();
@@ -139,9 +139,9 @@ impl KeyDir {
     }
 
     /// Reissues the node's certificate if it has expired at Unix time `now`, for example after the
-    /// whole cluster was down for a year. Returns whether it did.
+    /// whole cluster was down for a year. Returns whether the certificate was reissued.
     ///
-    /// The private key stays the same, because members identify the node by it.
+    /// The key pair stays the same, because other members identify the node by its public key.
     ///
     /// # Errors
     /// Fails if the node has no CA key, or if the files cannot be read or written.

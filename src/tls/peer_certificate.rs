@@ -1,4 +1,5 @@
-//! The certificate presented by the remote end of a connection, and how it identifies a member.
+//! The certificate presented by the remote end of a connection, and the check that the certificate
+//! identifies a cluster member.
 //!
 //! A removed member may still hold a CA key, with which it can issue a certificate in any node's
 //! name. The name alone therefore does not identify a member: the certificate must also contain a
@@ -27,6 +28,7 @@ pub(crate) struct PeerCertificate {
     pub(crate) key_hash: Option<Sha256>,
     /// The full chain, leaf first.
     chain: Arc<[CertificateDer<'static>]>,
+    /// Whether a built-in CA issued the certificate. Determined once and then cached.
     is_from_builtin_ca: Arc<OnceLock<bool>>,
     /// Set once the certificate's public key has matched a key that the system group recorded for
     /// the peer.
@@ -38,8 +40,11 @@ impl PeerCertificate {
     ///
     /// Set `trusts_only_builtin_ca` if this node trusts only the cluster's built-in CAs. Any
     /// certificate that passed the handshake must then come from a built-in CA, so it is marked as
-    /// such without further checks. A later check against the cluster metadata could give the wrong
-    /// result: a rotation removes a CA from the metadata, but a node may keep trusting that CA.
+    /// such without further checks.
+    ///
+    /// Checking the issuer against the CAs in the cluster metadata instead could give the wrong
+    /// result. A rotation removes the old CA from the metadata while a node may still trust it, so
+    /// a certificate from that CA would be mistaken for one from an operator's own CA.
     pub(crate) fn from_stream(
         stream: &MaybeTlsStream,
         trusts_only_builtin_ca: bool,
@@ -66,10 +71,10 @@ impl PeerCertificate {
     }
 
     /// Returns whether the certificate was issued by one of the cluster's built-in CAs. The
-    /// callback `ca_certificates` returns their certificates as PEM.
+    /// callback `ca_certificates` returns the certificates of those CAs as PEM.
     ///
     /// The result of the first call is cached. Without the cache, a certificate whose CA is later
-    /// retired by a rotation would be mistaken for one from an operator's own CA.
+    /// removed by a rotation would be mistaken for one from an operator's own CA.
     pub(crate) fn is_from_builtin_ca(&self, ca_certificates: impl FnOnce() -> String) -> bool {
         *self.is_from_builtin_ca.get_or_init(|| self.is_issued_by_any_of(&ca_certificates()))
     }
@@ -109,9 +114,10 @@ impl MemberKeys {
     /// `node`. Always returns `true` for a certificate from an operator's own CA, because keys are
     /// not recorded for such certificates.
     ///
-    /// A connection may outlive several key renewals, and its key is then no longer recorded. Such
-    /// a connection must keep working. Once `certificate` has matched, it is therefore accepted for
-    /// as long as the node has any recorded key.
+    /// A connection can stay open while the peer renews its key several times, so the key that the
+    /// peer presented on that connection may no longer be recorded. The connection must keep
+    /// working. Once the key in `certificate` has matched a recorded key, the certificate is
+    /// therefore accepted for as long as the node has any recorded key.
     pub(crate) fn is_registered(&self, node: NodeId, certificate: &PeerCertificate) -> bool {
         let recorded =
             self.keys.get(&node).filter(|keys| !keys.is_empty()).zip(certificate.key_hash);
@@ -128,7 +134,8 @@ impl MemberKeys {
     ///
     /// A node with no entry in `keys` passes the check, because it may be about to join. A node
     /// that has an entry but presents a different key is rejected, even though the local entry
-    /// could be stale. Accepting it could let an impostor receive rows and forge responses.
+    /// could be stale. Accepting an unrecorded key could let an impostor receive rows and forge
+    /// responses.
     ///
     /// # Errors
     /// Fails if the key does not match. The error message is safe to send to the peer.

@@ -16,7 +16,8 @@ use crate::tls::ca::NodeDnsName;
 use crate::tls::{Connector, client_config, crypto_provider, dns_names};
 use crate::types::Sha256;
 
-/// Fetches the CA certificates to trust, PEM encoded, from the node at `host:port`.
+/// Connects to `node`, given as `host:port`, and fetches the CA certificates that the caller should
+/// trust, PEM encoded.
 ///
 /// # Errors
 /// Fails if the node is unreachable or untrusted, or presents no CA certificate.
@@ -66,9 +67,11 @@ fn is_from_builtin_ca(chain: &[CertificateDer<'_>]) -> bool {
         .is_some_and(|node| NodeDnsName::from_certificate_names(&dns_names(node)).is_some())
 }
 
-/// Extracts the CA certificates to trust from a node's certificate chain, PEM encoded. If the chain
-/// is from the built-in CA, only the current CA is returned, which comes first in the chain.
-/// Earlier CAs are not trusted, because removed nodes may still hold their private keys.
+/// Extracts the CA certificates to trust from a node's certificate chain, PEM encoded.
+///
+/// If the chain is from the built-in CA, only the current CA's certificate is returned. It precedes
+/// the certificates of older CAs in the chain. Older CAs are not trusted, because removed nodes may
+/// still hold their private keys.
 pub(super) fn ca_certificates_in(chain: &[CertificateDer<'_>]) -> String {
     let is_builtin = is_from_builtin_ca(chain);
     let key = |index: usize| {

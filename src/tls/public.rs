@@ -14,8 +14,9 @@ const SYSTEM_CA_BUNDLES: [&str; 4] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// Builds a configuration that trusts the CAs in the file `ca`, or the system CA bundle if it is
-/// `None`. `variable` is the environment variable that sets `ca`, for the error message.
+/// Builds a configuration that trusts the CAs in the file `ca`, or the system CA bundle if `ca` is
+/// `None`. `variable` names the environment variable that sets `ca`, and is used only in the error
+/// message.
 pub(crate) fn external_tls_config(ca: Option<String>, variable: &str) -> Result<TlsConfig, String> {
     let system_bundle = || SYSTEM_CA_BUNDLES.into_iter().find(|path| Path::new(path).exists());
     let path = ca.or_else(|| system_bundle().map(str::to_owned));

@@ -44,8 +44,8 @@ impl TestCa {
         self.dir.path().join(file)
     }
 
-    /// Issues a certificate for `name`, stores it in files named after it, and returns the TLS
-    /// options.
+    /// Issues a certificate for the DNS name `name`, writes the certificate and its key to files
+    /// with that name, and returns TLS options that use those files.
     pub(crate) fn issue_certificate(&self, name: &str) -> TlsOptions {
         let key = KeyPair::generate().expect("generate key");
         let params = CertificateParams::new([name.to_owned()]).expect("create params");
@@ -81,7 +81,8 @@ fn anonymous_connector(ca: &TestCa) -> Connector {
     Connector::new(Some(config), Arc::default())
 }
 
-/// Connects to `to` and sends a message. Returns what the server received, or its error.
+/// Connects to the server `to` and sends a message. Returns the message that the server received,
+/// or the server's error.
 async fn send_message_over_tls(
     to: &NodeTls,
     side: PortKind,
@@ -199,7 +200,8 @@ async fn certificate_not_issued_by_pinned_ca_is_rejected() {
 }
 
 /// Creates the TLS state of a node with a certificate from the built-in CA `ca`. The node presents
-/// the PEM certificates in `chain` after its own, and trusts the CA certificates in `trusted`.
+/// its own certificate followed by the PEM certificates in `chain`, and trusts the CA certificates
+/// in `trusted`.
 pub(crate) fn node_with_certificate(
     node: u64,
     ca: &ca::CertificateAuthority,
@@ -210,7 +212,8 @@ pub(crate) fn node_with_certificate(
 }
 
 /// Like [`node_with_certificate`], but requests the certificate with the join token secret
-/// `secret`. An empty secret yields a member's certificate, and any other yields a joining node's.
+/// `secret`. An empty secret yields a member's certificate, and a non-empty secret yields a joining
+/// node's certificate.
 fn node_with_join_secret(
     secret: Vec<u8>,
     node: u64,
@@ -334,8 +337,8 @@ fn members_are_identified_by_recorded_public_keys() {
         PeerCertificate::from_chain(&load_certificates(&file).expect("parse PEM"));
     let keys = [(NodeId(2), vec![behind.key_hash.expect("certificate has a key")])].into();
     let members = MemberKeys { keys, ca_certificates: after };
-    // Each case lists the node ID, the certificate that it presents, whether it may connect, and
-    // whether its key counts as registered.
+    // Each case lists a node ID, the certificate that the node presents, whether the node may
+    // connect, and whether its key counts as registered.
     for (node, chain, may_connect, is_registered) in [
         (2, &behind, true, true),
         (2, &renewed, false, false),

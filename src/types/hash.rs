@@ -5,8 +5,10 @@ use std::str::FromStr;
 
 use ring::digest::{SHA256, digest};
 
-/// A SHA-256 hash. It is also used to identify secrets. This is safe because the secrets are long
-/// and random, and so cannot be recovered from their hashes.
+/// A SHA-256 hash.
+///
+/// Secrets, such as tokens, are identified by their hashes. This is safe because the secrets are
+/// long and random, and so cannot be recovered from the hashes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Sha256(pub [u8; 32]);
 
@@ -35,7 +37,8 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
 }
 
-/// Decodes a hex string. Returns `None` if its length is odd or it contains other characters.
+/// Decodes a hex string. Returns `None` if its length is odd or it contains a character that is not
+/// a hex digit.
 pub(crate) fn from_hex(digits: &str) -> Option<Vec<u8>> {
     let byte = |offset| u8::from_str_radix(&digits[offset..offset + 2], 16).ok();
     let is_hex = digits.len().is_multiple_of(2)

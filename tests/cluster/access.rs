@@ -1,5 +1,5 @@
 //! Authorization: calls every endpoint as every kind of user. The test fails if an endpoint is
-//! missing from the tables in `calls`.
+//! missing from the tables in the `calls` module.
 
 pub(crate) mod calls;
 
@@ -86,8 +86,7 @@ impl RawConnection {
     async fn auth_error_code_for(&mut self, case: &AccessCase, token: &str) -> &'static str {
         let response = match token {
             // Send a request body that never ends. The node must reject an unauthenticated request
-            // without reading its body, because reading it would let anyone exhaust the node's
-            // memory.
+            // without reading its body. Otherwise, any client could exhaust the node's memory.
             "" if !case.allowed.contains("nobody") => {
                 let endless = Body::from_stream(stream::pending::<io::Result<Bytes>>());
                 self.send_with_body(case, token, endless).await
@@ -390,7 +389,7 @@ async fn check_sessions_are_per_user(
         let case = grpc("coterie.v1.Kv/GetAndSet", &request, READ_ALL);
         let response = connection.send(&case, &tokens[user]).await;
         // A gRPC error response has no body and carries `grpc-status` in its headers. A successful
-        // response carries it in the trailers, so the header is absent.
+        // response carries `grpc-status` in its trailers instead, so the header is absent.
         let status = response.headers().get("grpc-status");
         let rejected = is_rejected.then_some("9");
         let status_text = status.map(|status| status.to_str().expect("a number"));
@@ -399,8 +398,8 @@ async fn check_sessions_are_per_user(
 }
 
 /// Revokes a token while a scan, a watch and a pipeline are using it, and checks that all three
-/// fail. Also checks the per-user watch limit: with `--max-watches=2`, a single user may open only
-/// one watch.
+/// fail. Also checks the per-user watch limit: the node allows two watches in total
+/// (`--max-watches=2`), and a single user may open only one of them.
 async fn check_token_revocation_ends_streams(
     connection: &mut RawConnection,
     root: &Client,
@@ -445,7 +444,7 @@ async fn check_token_revocation_ends_streams(
     root.admin().send(v1::DropTokenRequest { id }).await.expect("dropped");
     let rejected = get().await.expect_err("the pipeline must fail after revocation");
     assert_eq!(rejected.code(), "unauthenticated", "{rejected}");
-    // The node rechecks a watch's token only when it has an event to deliver, so write a key to
+    // The node rechecks a watch's token when there is an event to deliver, so write a key to
     // trigger the check.
     root.keyspace(STRONG).put("k", "secret").await.expect("written");
     let ended = loop {
@@ -465,8 +464,9 @@ async fn check_token_revocation_ends_streams(
     assert_eq!(status, "16", "the scan must fail after revocation");
 }
 
-/// Opens a watch and adds an entry to the node's deny list: first a user, then a token. Checks that
-/// the watch and new requests fail, and that requests succeed again once the entry is removed.
+/// Tests the node's deny list, first with an entry for a user and then with an entry for a token.
+/// Adding the entry must make an open watch and new requests fail. Requests must succeed again once
+/// the entry is removed.
 async fn check_deny_list(root: &Client, client: impl Fn(&str) -> Client) {
     let created = create_token(root, "reader").await;
     let reader = client(&created.secret);

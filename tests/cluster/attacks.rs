@@ -52,7 +52,8 @@ fn peer_port_rejects_attackers_without_affecting_clients() {
         (0..3).max_by_key(|index| certificate_names(&cluster.nodes[*index])).expect("three nodes");
     let written = start_writer(&wire.runtime, &cluster, &cluster.nodes[(dialed + 1) % 3]);
 
-    // Connect with each kind of invalid certificate. Only a valid node certificate gets a response.
+    // Connect with a valid node certificate, and then with each kind of invalid certificate. Only
+    // the valid certificate gets a response.
     create_certificates(&cluster);
     let foreign = read_cluster_file(&cluster, "cert") + &read_cluster_file(&cluster, "key");
     let yesterday = unix_time() - DAY;
@@ -253,7 +254,8 @@ fn join_tokens_are_revoked_with_their_creator_and_on_node_removal() {
     run(&["token", "drop", id]);
     assert_eq!(try_enroll(13, &dropped), revoked);
 
-    // Removing a node revokes all join tokens, and the certificates of nodes that have not joined.
+    // Removing a node revokes all join tokens. It also revokes the certificate of any node that has
+    // enrolled but not yet joined.
     let third_token = run_with_node_certificate(third, bootstrap_node, &["cluster", "token"]).1;
     let bootstrap_token = create_join_token(&cluster, "9");
     let enrolled_identity = try_enroll(14, &bootstrap_token).expect("a certificate");

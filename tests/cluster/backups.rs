@@ -205,7 +205,7 @@ fn corrupt_backups_and_partial_restores_are_reported() {
     }
     fs::write(&manifest, manifest_bytes).expect("written");
 
-    // A base backup cannot be deleted before the incremental backup that depends on it.
+    // A base backup cannot be deleted while an incremental backup depends on it.
     run_expecting_success(node, "put k w");
     run_expecting_success(node, &format!("backup create {path} --name b --incremental"));
     run_expecting_failure(node, &format!("backup delete {path} a"), "\"b\" depends on \"a\"");
@@ -264,8 +264,8 @@ fn later_restore_cancels_earlier_one() {
     fs::create_dir(&destination).expect("a directory");
     run_expecting_success(node, "put k v");
     run_expecting_success(node, &format!("backup create {path} --name a"));
-    // Replace the backup's chunk file with a FIFO that has no writer. Reading it blocks, so the
-    // first restore stalls until the second one cancels it.
+    // Replace the backup's chunk file with a FIFO that has no writer. Reading the FIFO blocks, so
+    // the first restore stalls until the second restore cancels it.
     let chunk = chunk_files(&destination).remove(0);
     fs::remove_file(&chunk).expect("removed");
     assert!(Command::new("mkfifo").arg(&chunk).status().expect("mkfifo runs").success());

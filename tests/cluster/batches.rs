@@ -156,8 +156,8 @@ fn http_batch_results_match_single_requests() {
     let codes = json!(["not_found", null, null, "not_available", "invalid_argument", "too_large"]);
     assert_eq!(field_of_each_result(&results[5..], "code"), codes);
     assert_eq!(field_of_each_result(&results[8..], "outcome"), json!(vec!["not-attempted"; 3]));
-    // The first eight operations were executed, so each of their results must report the quorum
-    // size and a version, even if its key is absent.
+    // The first eight operations were valid and were executed, so each of their results must report
+    // the quorum size and a version. This includes the `exists` check of the deleted key.
     assert!(
         results[..8].iter().all(|result| result["required"] == 2 && result["version"].is_string())
     );

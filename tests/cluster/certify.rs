@@ -1,5 +1,5 @@
-//! Signs test certificates with a cluster's CA key, including ones that the cluster would never
-//! issue.
+//! Uses a cluster's CA key to sign test certificates, including certificates that the cluster would
+//! never issue.
 
 use std::time::{Duration, SystemTime};
 
@@ -45,8 +45,8 @@ pub(crate) fn sign_certificate(
 }
 
 /// Returns the contents of a `node.pem` file whose certificate expires in three days. A node renews
-/// its certificate when a third of a year is left, so it must renew this one immediately. The
-/// cluster accepts the certificate only if `key` is the node's own private key.
+/// its certificate once less than a third of a year remains, so it must renew this one immediately.
+/// The cluster accepts the certificate only if `key` is the node's own private key.
 pub(crate) fn soon_expiring_certificate_pem(
     status: &Value,
     ca: &str,

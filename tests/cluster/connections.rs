@@ -66,8 +66,8 @@ fn admin_requests_succeed_at_connection_limit() {
     });
 }
 
-/// Starts a single node with a small memory budget for pending requests and responses. The budget
-/// fits two maximum-size values. Then stores four values of about that size.
+/// Starts a single node whose memory budget for pending requests and responses fits only two values
+/// of the maximum size (1 MiB). Then stores four values that are each close to the maximum size.
 fn start_cluster_with_small_memory_budget() -> Cluster {
     let limits = ["--max-pending-bytes=1", "--max-value-size=1MiB"];
     let cluster = Cluster::start_with(1, &limits);
@@ -121,12 +121,12 @@ fn response_over_memory_budget_is_rejected_with_the_limit_name() {
     );
 }
 
-/// Regression test: if a batch's write is applied but its response exceeds the memory budget, the
-/// outcome must be `unknown`. It used to be reported as `not-attempted`.
+/// Regression test: if a write in a batch is applied but the batch's response exceeds the memory
+/// budget, the outcome must be `unknown`. The outcome used to be reported as `not-attempted`.
 #[test]
 fn batch_with_response_over_budget_has_unknown_outcome() {
-    // Fill the value with the byte 1, which JSON escapes as six characters. The response that
-    // returns the old value then exceeds the memory budget.
+    // Fill the value with the byte 0x01, which JSON escapes as the six characters `\u0001`. The
+    // response that returns the old value then exceeds the memory budget.
     let cluster = start_strong_cluster_with_small_memory_budget(1);
     let node = &cluster.nodes[0];
     let body = json!({ "operations": [{ "op": "get-and-set", "key": "k", "value": "v" }] });
@@ -153,8 +153,8 @@ fn start_unfinished_upload(node: &NodeProcess) -> TcpStream {
 fn unread_responses_and_unfinished_uploads_share_one_memory_budget() {
     let cluster = start_cluster_with_small_memory_budget();
     let node = &cluster.nodes[0];
-    // Request 40 large values and never read the responses. Socket buffers take a few megabytes of
-    // them, and the rest stays in the node's memory.
+    // Request a large value 40 times and never read the responses. The socket buffers absorb a few
+    // megabytes, and the remaining responses stay in the node's memory.
     let mut unread = TcpStream::connect(node.spec.client_address).expect("accepted");
     unread.set_write_timeout(Some(HTTP_TIMEOUT)).unwrap();
     unread.write_all("GET /kv/1 HTTP/1.1\r\nhost: a\r\n\r\n".repeat(40).as_bytes()).unwrap();
@@ -165,8 +165,8 @@ fn unread_responses_and_unfinished_uploads_share_one_memory_budget() {
             return Ok(());
         }
         // The memory budget is not used up yet, so start another unfinished upload. One upload is
-        // not always enough: unread responses may happen to fill the budget when the upload
-        // arrives, and the node then rejects the upload.
+        // not always enough, because the node rejects an upload that arrives while unread responses
+        // temporarily fill the budget.
         uploads.push(start_unfinished_upload(node));
         Err(replies.map(|reply| reply.status))
     });

@@ -120,8 +120,9 @@ fn set_updates_converge_and_concurrent_add_wins_over_remove() {
     let changed = update_set(&cluster.nodes[2], "", &json!({ "add": ["blue"], "remove": ["red"] }));
     assert_eq!(changed["size"], 2);
     update_set(&cluster.nodes[3], "", &json!({ "add": ["green"] }));
-    // Remove both elements with the context of the earlier read. They must survive, because both
-    // were added after that read, and an add wins over a concurrent remove.
+    // Remove "green" and "blue" with the context of the earlier read. Both must survive, because
+    // "blue" was added and "green" was added again after that read, and an add wins over a
+    // concurrent remove.
     let late = json!({ "remove": ["green", "blue"] });
     update_set(&cluster.nodes[4], &format!("&context={context}"), &late);
     for node in &cluster.nodes {

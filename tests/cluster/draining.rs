@@ -14,7 +14,7 @@ use crate::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 /// The number of writers per keyspace.
 const WRITERS_PER_KEYSPACE: usize = 3;
 /// The number of successful writes to wait for in each phase: before a node is stopped or drained,
-/// while it is away, and after it is back.
+/// while it is stopped or drained, and after it has returned to service.
 const WRITES_PER_PHASE: usize = 300;
 
 /// The write count, the errors and the stop flag that all writer tasks share.

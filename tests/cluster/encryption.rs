@@ -10,8 +10,8 @@ use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_u
 
 const VALUE: &str = "a-value-that-nobody-else-may-read";
 
-/// How long to wait for a node to encrypt its existing rows. It is long because that work has the
-/// lowest priority on the machine.
+/// How long to wait for a node to encrypt its existing rows. The timeout is long because that work
+/// runs at the lowest priority.
 const ENCRYPTION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Writes an encryption key file and returns the `--encryption-key-file` flag for that file. The
@@ -77,7 +77,8 @@ fn encrypted_node_stores_no_plaintext_values() {
         }
     };
     assert_no_plaintext(&cluster);
-    // A clean shutdown flushes the values to the engine.
+    // A clean shutdown flushes the rows to the storage engine, so the engine's files can be checked
+    // too.
     for index in [0, 1] {
         cluster.nodes[index].terminate();
         let directory = cluster.nodes[index].spec.data_dir.join("engine");
@@ -127,7 +128,7 @@ fn existing_data_is_encrypted_while_serving_and_then_requires_the_key() {
         assert_eq!(files_containing(&directory, VALUE), [""; 0]);
     }
     node.terminate();
-    // The node must not start without the key or with a wrong one.
+    // The node must refuse to start if the key is missing or wrong.
     let cases = [
         (without.clone(), "the data directory is encrypted"),
         (with(&wrong), "with a different key"),
@@ -161,7 +162,8 @@ fn encryption_key_file_is_rotated_online() {
     node.wait_ready();
     node.put("/kv/old", VALUE).expect_status(200);
     let [old, new] = ["7", "8"].map(|digit| digit.repeat(64));
-    // The new key alone cannot decrypt the data. Rotation needs both keys in the file.
+    // The new key alone cannot decrypt the existing data. To rotate the key, the file must contain
+    // both the new and the old key.
     fs::write(&path, &new).expect("written");
     wait_for_encryption_state(node, "failed", "with a different key");
     fs::write(&path, format!("{new}\n{old}")).expect("written");

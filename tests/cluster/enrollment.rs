@@ -41,7 +41,8 @@ fn start_secure_cluster(count: usize) -> Cluster {
     start_prepared_cluster_securely(Cluster::prepare(count, &[]))
 }
 
-/// Starts a secure cluster. The first node bootstraps it, and the others join with its token.
+/// Starts a secure cluster. The first node bootstraps the cluster, and the others join with the
+/// join token that the first node writes.
 pub(crate) fn start_prepared_cluster_securely(mut cluster: Cluster) -> Cluster {
     let count = cluster.nodes.len();
     let token = cluster.root.path().join("join-token").display().to_string();
@@ -64,6 +65,7 @@ pub(crate) fn start_prepared_cluster_securely(mut cluster: Cluster) -> Cluster {
     cluster
 }
 
+/// Creates a join token that admits at most the number of nodes given in `nodes`.
 pub(crate) fn create_join_token(cluster: &Cluster, nodes: &str) -> String {
     let bootstrap_node = &cluster.nodes[0];
     let created = run_with_node_certificate(
@@ -371,10 +373,10 @@ fn ca_key_alone_grants_no_access() {
         );
         assert!(result.0 != 0 && result.2.contains("log in"), "{names:?}: {result:?}");
     }
-    // Restart the second node with a certificate that is about to expire. The certificate is signed
-    // with the CA key but has the wrong private key. The node tries to renew the certificate
-    // immediately. The cluster must reject the request, so the certificate file must stay
-    // unchanged.
+    // Restart the second node with a certificate that is signed with the CA key, but belongs to a
+    // different private key than the node's own. The certificate is about to expire, so the node
+    // tries to renew it immediately. The cluster must reject the renewal, so the certificate file
+    // must stay unchanged.
     cluster.nodes[1].terminate();
     fs::write(cluster.nodes[1].spec.data_dir.join("keys/node.pem"), &forged).expect("written");
     cluster.nodes[1].start();
@@ -441,7 +443,7 @@ fn ca_rotation_invalidates_old_key_without_interrupting_clients() {
     let runtime = Runtime::new().expect("a runtime");
     let written = start_writer(&runtime, &cluster, other);
     let previous = read_key_file(bootstrap_node, "ca.pem");
-    // A node's key together with the CA key is enough to impersonate that node.
+    // A node's private key together with the CA key is enough to impersonate that node.
     let forge = || {
         let key = read_key_file(bootstrap_node, "node.pem");
         sign_with_cluster_ca(
@@ -519,7 +521,7 @@ fn removing_voter_rotates_ca_and_cli_fetches_new_ca() {
     let file = File::options().write(true).open(ca).expect("a file");
     file.set_modified(SystemTime::UNIX_EPOCH).expect("an old file");
     admin.run("whoami");
-    // The CLI must now trust only the new CA. The removed node has the previous CA key, and could
-    // impersonate a node to clients that still trust the previous CA.
+    // The CLI must now trust only the new CA, because the removed node has the previous CA key and
+    // could use it to impersonate a cluster node.
     assert_eq!(known(), read_key_file(first, "ca.pem"));
 }

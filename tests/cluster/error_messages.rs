@@ -100,8 +100,8 @@ fn check_errors_during_outage(cluster: &mut Cluster) {
     ];
     for (command, cause) in cases {
         let parts = [cause, "2 of 3 replicas are down (n2, n3)", "safe to retry"];
-        // Until the node has noticed that the other two are down, requests fail with a timeout
-        // instead of the expected error, so retry.
+        // Retry, because requests fail with a timeout instead of the expected error until the
+        // surviving node has noticed that the other two are down.
         wait_until("the error names the nodes that are down", WAIT_TIMEOUT, || {
             check_cli_error(&cluster.nodes[0], command, UNAVAILABLE_EXIT_CODE, &parts)
         });

@@ -10,7 +10,7 @@ use crate::harness::{
     Cluster, GrpcClients, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
 
-/// A TTL that does not expire during a test.
+/// A TTL (one hour) that is long enough that the value does not expire during a test.
 const LONG_TTL_MS: u64 = 3_600_000;
 /// A TTL so short that the value expires almost as soon as the write returns.
 const SHORT_TTL_MS: u64 = 50;

@@ -11,6 +11,7 @@ use crate::harness::{Cluster, HttpReply, NodeProcess, WAIT_TIMEOUT, wait_for, wa
 
 /// The number of keys written while a node is down.
 const MISSED_KEYS: usize = 500;
+/// The index of the node that the tests kill or pause.
 const FAILED_NODE: usize = 2;
 
 fn write_keys_while_node_is_down(cluster: &Cluster) {
@@ -103,8 +104,8 @@ fn hint_bytes_for_failed_node(cluster: &Cluster) -> Result<u64, String> {
     Ok(bytes)
 }
 
-/// Returns, for each surviving node, the value of its metric for the bytes of hints that it stores
-/// for the node `id`.
+/// Returns the value of the `coterie_hint_bytes` metric on each surviving node: the size of the
+/// hints that it stores for the node `id`.
 fn hint_bytes_metric_per_node(cluster: &Cluster, id: &str) -> Vec<u64> {
     let prefix = format!("coterie_hint_bytes{{peer=\"{id}\",");
     let gauge = |node: &NodeProcess| -> u64 {
@@ -152,9 +153,9 @@ fn request_ends_at_its_deadline() {
     cluster.nodes[1].pause();
     cluster.nodes[2].pause();
     let mut request = tonic::Request::new(put_text_request("k", "v"));
-    // Set a 200 ms deadline. The gRPC client enforces this header too. The node responds slightly
-    // before the deadline, but on a busy machine the client's timer may fire first, so several
-    // status codes are acceptable.
+    // Set a 200 ms deadline. Both the node and the gRPC client enforce this header. The node
+    // responds slightly before the deadline, but on a busy machine the client's timer may fire
+    // first, so several status codes are acceptable.
     request.metadata_mut().insert("grpc-timeout", "200m".parse().expect("ascii"));
     let grpc = cluster.nodes[0].grpc_clients();
     let call = async { tokio::time::timeout(Duration::from_secs(2), grpc.kv().put(request)).await };

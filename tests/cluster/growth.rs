@@ -14,11 +14,11 @@ use crate::harness::{
 /// The number of concurrent clients.
 const CLIENTS: usize = 4;
 
-/// The timeout for partition transfers on a busy machine.
+/// How long to wait for partition transfers. The timeout is long enough for a busy machine.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Maps each key written by one client to the last acknowledged value for that key. The values are
-/// increasing numbers.
+/// Maps each key written by one client to the last acknowledged value for that key. Each client
+/// writes increasing numbers as its values.
 type AcknowledgedWrites = BTreeMap<String, u64>;
 
 /// Writes increasing numbers to this client's keys until `stop` is set. Every write must eventually

@@ -1,7 +1,7 @@
 //! Test harness that starts, stops, kills, pauses and queries real node processes.
 //!
-//! Other test binaries include this file with `#[path]`, so it must be self-contained. None of them
-//! uses all of it.
+//! Other test binaries include this file with `#[path]`, so it must be self-contained. No single
+//! test binary uses the whole harness.
 #![allow(dead_code, reason = "each test binary uses only part of the harness")]
 #![allow(clippy::disallowed_methods, reason = "real processes use the real clock")]
 
@@ -25,7 +25,8 @@ use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
 use ureq::http::{HeaderMap, Request};
 
-/// The default timeout for a node to start or a condition to hold on a busy machine.
+/// The default timeout when waiting for a node to start or for a condition to hold. It is long
+/// enough for a busy machine.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for a CLI command. Some commands wait for partition transfers.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
@@ -85,7 +86,7 @@ impl NodeSpec {
 }
 
 /// Returns an address whose port is free for TCP and UDP. The port is below the ephemeral range, so
-/// it is still free when the node restarts.
+/// the operating system does not assign it to another socket while the node is restarting.
 pub(crate) fn free_address() -> SocketAddr {
     const FIRST: u32 = 10_000;
     const COUNT: u32 = 20_000;
@@ -114,7 +115,7 @@ impl NodeProcess {
         NodeProcess { spec, child: None }
     }
 
-    /// Starts the process and appends its output to the node's log.
+    /// Starts the process, with its stdout and stderr appended to the node's log file.
     pub(crate) fn start(&mut self) {
         assert!(self.child.is_none(), "{} is already running", self.spec.name);
         let log = File::options().create(true).append(true).open(&self.spec.log).expect("a log");
@@ -290,8 +291,8 @@ impl Drop for NodeProcess {
     }
 }
 
-/// A cluster of nodes named `n1`, `n2`, and so on. `n1` bootstraps it and is the seed of the
-/// others.
+/// A cluster of nodes named `n1`, `n2`, and so on. `n1` bootstraps the cluster and is the seed of
+/// the other nodes.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<NodeProcess>,
     pub(crate) root: TempDir,
@@ -407,7 +408,7 @@ impl HttpReply {
         self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
 
-    /// Asserts that the response has the given status, and returns it.
+    /// Asserts that the response has the given status, and returns the response.
     #[track_caller]
     pub(crate) fn expect_status(self, status: u16) -> Self {
         assert_eq!(self.status, status, "{}", self.text());

@@ -81,8 +81,8 @@ fn cross_origin_requests_are_rejected() {
     let rejected = node.http_request("DELETE", "/kv/k", &[origin], b"");
     assert_error_response("a delete", &rejected, 403, "web_page", "evil.example");
     // A web page can send a `text/plain` POST to another origin without a CORS preflight. Use that
-    // content type to send an empty gRPC message to each service. The node must reject these
-    // requests.
+    // content type to send an empty gRPC message to each service, and then send it again as gRPC
+    // with an `Origin` header. The node must reject both requests.
     for path in ["/coterie.v1.Admin/Status", "/coterie.v1.Kv/Get", "/grpc.health.v1.Health/Check"] {
         let form = node.http_request("POST", path, &[("content-type", "text/plain")], &[0; 5]);
         assert_error_response(path, &form, 415, "unsupported_media_type", "application/grpc");
@@ -214,7 +214,7 @@ fn send_raw_request(node: &NodeProcess, text: &str) -> String {
     stream.set_read_timeout(Some(Duration::from_secs(10))).expect("a timeout");
     stream.write_all(text.as_bytes()).expect("sent");
     let mut response = Vec::new();
-    // A connection reset also counts as closed.
+    // Ignore a read error: a connection reset also means that the server has closed the connection.
     let _ = stream.read_to_end(&mut response);
     String::from_utf8_lossy(&response).into_owned()
 }

@@ -57,8 +57,8 @@ fn accidentally_bootstrapped_node_stops_serving() {
     let their_id = cluster_id(&outsider);
     assert_ne!(our_id, their_id);
     outsider.kill();
-    // The `outsider` node has bootstrapped a separate cluster. When it is restarted with an
-    // unreachable seed, it must keep serving that cluster.
+    // The `outsider` node has bootstrapped a separate cluster. When the node is restarted with an
+    // unreachable seed, it must keep serving its own cluster.
     outsider.spec.seeds = vec![free_address()];
     outsider.start();
     outsider.wait_ready();
@@ -79,9 +79,9 @@ fn accidentally_bootstrapped_node_stops_serving() {
     assert_eq!(outsider.get("/kv/k?level=all").expect_status(200).json()["value"], "v");
 }
 
-/// A node of a multi-node cluster is given an additional seed that belongs to another cluster. It
-/// must warn but keep serving, because only an operator can decide whether its membership or its
-/// seed list is wrong.
+/// A node of a multi-node cluster is given an additional seed that belongs to another cluster. The
+/// node must warn but keep serving, because only an operator can decide whether the node's
+/// membership or its seed list is wrong.
 #[test]
 fn seed_from_another_cluster_causes_warning() {
     let mut cluster = Cluster::start(2);
@@ -130,8 +130,8 @@ fn wiped_node_rejoins_after_old_member_is_removed() {
         let votes = stdout.matches(" voter ").count() + stdout.matches(" leader ").count();
         if votes == 3 { Ok(()) } else { Err(format!("{stdout}{stderr}")) }
     });
-    // Now wipe the bootstrap node. It has no seeds, so it bootstraps a new cluster, and serves it
-    // until the members of the old cluster contact it.
+    // Now wipe the bootstrap node. It has no seeds, so it bootstraps a new cluster. It must stop
+    // serving once the members of the old cluster contact it.
     let id = cluster.nodes[0].node_id();
     let ours = cluster_id(&cluster.nodes[1]);
     wipe_node(&mut cluster.nodes[0]);
@@ -202,8 +202,8 @@ fn node_with_copied_data_directory_does_not_serve() {
         cluster.nodes[2].put(&format!("/v1/orders/k{number}"), "v").expect_status(200);
     }
     cluster.wait_until_formed();
-    // Of two processes with the same data directory, the one that starts first is accepted as the
-    // member. Start the copy first this time, so the original must be rejected.
+    // If two processes run on copies of the same data directory, the one that starts first is
+    // accepted as the member. Start the copy first this time, so the original must be rejected.
     wipe_node(&mut copied);
     cluster.nodes[2].terminate();
     copy_directory(&cluster.nodes[2].spec.data_dir, &copied.spec.data_dir);

@@ -105,9 +105,9 @@ fn inspect_compares_replicas_without_repairing() {
             "{report}"
         );
     }
-    // Make n3, which is down, miss a write. Hints are disabled, so the coordinator instead
-    // remembers in memory that it must run anti-entropy with n3 for this partition. Restart the
-    // coordinator to clear that state, so that n3 stays out of date.
+    // Make n3, which is down, miss a write. Hints are disabled, so the coordinator (n2) instead
+    // records in memory that it must run anti-entropy with n3 for this partition. Restart n2 to
+    // clear that record, so that n3 stays out of date.
     cluster.nodes[1].put("/kv/k", "secret again").expect_status(200);
     cluster.nodes[1].kill();
     cluster.nodes[1..].iter_mut().for_each(NodeProcess::start);

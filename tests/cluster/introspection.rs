@@ -120,7 +120,8 @@ fn status_is_the_same_over_http_and_grpc() {
     assert_eq!(http["replication"]["write_quorum_in_effect"], 2);
     assert_eq!(status.members.len(), 3);
     assert_eq!(status.members.iter().filter(|member| member.is_self).count(), 1);
-    // The state of the other members arrives by gossip.
+    // Poll, because the node learns the state of the other members through gossip, which takes some
+    // time.
     wait_until("every member is up and complete", WAIT_TIMEOUT, || {
         let status = grpc.block_on(grpc.admin().status(v1::StatusRequest {}));
         let members = status.map_err(|status| status.to_string())?.into_inner().members;

@@ -2,9 +2,9 @@
 
 use crate::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 
-/// Regression test: Raft logs must also be compacted when their size in bytes is large. They used
-/// to be compacted by entry count only, so each group kept up to 256 large values in memory and
-/// rewrote them at every checkpoint.
+/// Regression test: a Raft log must be compacted when it takes too many bytes, even if it has few
+/// entries. Logs used to be compacted by entry count only, so each group kept up to 256 large
+/// values in memory and rewrote them at every checkpoint.
 #[test]
 fn raft_logs_are_compacted_by_size() {
     let cluster = Cluster::start_with(3, &["--partitions=16", "--request-timeout=20s"]);

@@ -139,9 +139,9 @@ fn manually_chosen_leader_stays_when_preferred_leader_returns() {
     let mut cluster = start_strong_cluster();
     let partitions: Vec<u32> = (0..8).collect();
     wait_for_balanced_leaders(&cluster, &partitions);
-    // Automatic leader balancing ranks the nodes for each Raft group. Find the indexes of its
+    // Automatic leader balancing ranks the nodes for each Raft group. Find the node indexes of the
     // first, second and third choice for group 5. The ranking rotates with the group number, so
-    // these nodes are the first choices for groups 5, 6 and 7.
+    // these nodes are the first choices for groups 5, 6 and 7, respectively.
     let position = |id: String| cluster.nodes.iter().position(|node| node.node_id() == id);
     let [first, second, third] =
         [5, 6, 7].map(|group| position(preferred_leader(&cluster, group)).expect("a member"));
@@ -154,9 +154,10 @@ fn manually_chosen_leader_stays_when_preferred_leader_returns() {
     for observer in [second, third] {
         cluster.wait_for_member_state(observer, first, "down");
     }
-    // Make the second-choice node the leader through a manual transfer. It already leads, so
-    // transfer leadership to the third choice and back. Automatic balancing must respect a manual
-    // transfer, so this node must remain leader when the first-choice node returns.
+    // Make the second-choice node the leader through a manual transfer. That node is already the
+    // leader, so transfer leadership to the third choice and back. Automatic balancing must respect
+    // a manual transfer, so the second-choice node must remain leader when the first-choice node
+    // returns.
     for to in [third, second] {
         let name = &cluster.nodes[to].spec.name;
         let (code, _, error) =

@@ -37,8 +37,8 @@ fn put_keys_in_batches(grpc: &GrpcClients, keyspace: &str, keys: &[String]) {
     }
 }
 
-/// Writes the `user:` and `other/` keys and deletes every tenth user. Returns the remaining user
-/// keys.
+/// Writes the `user:` and `other/` keys, and deletes every tenth `user:` key. Returns the remaining
+/// `user:` keys.
 fn populate_keyspace(cluster: &Cluster, keyspace: &str) -> BTreeSet<String> {
     let grpc = cluster.nodes[0].grpc_clients();
     let users: Vec<String> = (0..USER_KEYS).map(user_key).collect();
@@ -253,8 +253,8 @@ fn check_listing_with_node_down(cluster: &mut Cluster, expected: &BTreeSet<Strin
     let reply = nodes[0].get("/v1/default?level=all");
     assert_eq!((reply.status, &reply.json()["code"]), (503, &"quorum_unavailable".into()));
 
-    // Write a key while the third node is down. After a restart, that node must still list the key,
-    // because it reads each page from a quorum of replicas.
+    // Write a key while the third node is down. After a restart, that node must list the key even
+    // though it missed the write, because it reads each page from a quorum of replicas.
     put_keys_in_batches(&nodes[0].grpc_clients(), "default", &["late".to_owned()]);
     stopped[0].start();
     stopped[0].wait_ready();

@@ -41,7 +41,7 @@ fn assert_node_survives_log_fault(fault: LogFault) {
     node.start();
     let _reader = reader.filter(|_| fault == LogFault::ReaderStalled);
     // Point the harness at a log file that does not exist. If the test fails, the harness reads the
-    // log to print it, and reading the pipe would block.
+    // log to print it, and would block forever if the log were still the pipe.
     node.spec.log = root.path().join("none");
     node.wait_ready();
     node.put("/kv/k", "v").expect_status(200);

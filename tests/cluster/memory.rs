@@ -1,6 +1,7 @@
-//! Tests that a node stays below `--memory` while it stores and serves more data than that.
+//! Tests that a node stays below its `--memory` limit while it stores and serves more data than
+//! fits in that limit.
 //!
-//! Decision 0034 lists the workloads for which this does not hold.
+//! Design decision 0034 lists the workloads under which a node can still exceed the limit.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -37,8 +38,8 @@ struct Workload {
     mode: &'static str,
 }
 
-/// The workloads under which memory use is measured. One writes many small rows, which have the
-/// highest overhead per byte. The others write large rows with high concurrency.
+/// The workloads under which memory use is measured. The first writes many small rows, which have
+/// the highest overhead per byte. The others write large rows with high concurrency.
 const WORKLOADS: [Workload; 4] = [
     Workload { value_bytes: 100, rows: 200_000, callers: 256, mode: "quorum" },
     Workload { value_bytes: 16 << 10, rows: 26_000, callers: 64, mode: "quorum" },
@@ -61,8 +62,9 @@ fn lsm_node_stays_below_memory_limit() {
 }
 
 /// Regression test: when many watchers stop reading, the node must end some of their watches
-/// instead of exceeding its memory limit. It used to buffer an event for every watcher regardless
-/// of memory. The value in this test grows sixfold when it is encoded as JSON.
+/// instead of exceeding its memory limit. The node used to buffer an event for every watcher
+/// regardless of its memory use. The test writes a 1 MiB value that grows sixfold when it is
+/// encoded as JSON, so each event is large.
 #[test]
 fn stalled_watchers_are_terminated_before_memory_limit() {
     const WATCHERS: usize = 80;
@@ -87,8 +89,8 @@ fn stalled_watchers_are_terminated_before_memory_limit() {
         &[("content-type", "application/octet-stream")],
         &[1; 1 << 20],
     );
-    // Reads a watcher's stream, skipping progress messages, and returns whether the next message
-    // ends the watch.
+    // `was_terminated` reads a watcher's stream, skipping progress messages, and returns whether
+    // the next message ends the watch.
     let was_terminated = |watcher: &mut BufReader<TcpStream>| {
         loop {
             let mut text = [0; 12];
@@ -104,9 +106,9 @@ fn stalled_watchers_are_terminated_before_memory_limit() {
     assert!(peak_memory_mib(node) < MEMORY_MIB, "the node used {} MiB", peak_memory_mib(node));
 }
 
-/// Regression test: many concurrent batch reads and transactions on large values must not exceed
-/// the memory limit. The node used to build the responses and rows of all requests at the same
-/// time, regardless of memory.
+/// Regression test: many concurrent batch reads and transactions on large values must not make the
+/// node exceed its memory limit. The node used to build the responses and rows of all requests at
+/// the same time, regardless of its memory use.
 #[test]
 #[ignore = "slow; run explicitly by .ci/run"]
 fn requests_with_large_responses_stay_below_memory_limit() {
@@ -207,7 +209,8 @@ async fn write_then_read_all_rows(node: &NodeProcess, load: Workload) {
     }
 }
 
-/// Retries `call` until it succeeds. A node enforces its memory limit by rejecting requests.
+/// Retries `call` until it succeeds. Retries are needed because a node enforces its memory limit by
+/// rejecting requests.
 #[allow(clippy::disallowed_methods, reason = "real processes use the real clock")]
 async fn retry_until_accepted<T>(call: impl AsyncFn() -> Result<T, ClientError>) -> T {
     let started = tokio::time::Instant::now();

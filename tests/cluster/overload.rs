@@ -16,8 +16,10 @@ use crate::harness::{
 const REJECTED_DELETE_LABELS: &str =
     r#"{keyspace="default",operation="delete",result="overloaded"}"#;
 
-/// Starts two nodes and pauses the second. Each node allows one request in flight. If a write needs
-/// both nodes, it stays in flight on the first node, and that node rejects all other requests.
+/// Starts two nodes and pauses the second. Each node allows only one request in flight.
+///
+/// A write that needs both nodes therefore stays in flight on the first node, which then rejects
+/// all other requests.
 fn cluster_with_one_request_slot() -> Cluster {
     let cluster = Cluster::start_with(2, &["--max-requests-in-flight", "1"]);
     cluster.nodes[1].pause();
@@ -30,8 +32,8 @@ fn occupy_only_request_slot<'scope>(
     scope: &'scope Scope<'scope, '_>,
     node: &'scope NodeProcess,
 ) -> ScopedJoinHandle<'scope, HttpReply> {
-    // The loop below polls the node with reads. One of those reads may hold the node's only request
-    // slot and cause this write to be rejected, so retry the write.
+    // The `wait_until` call below polls the node with reads. One of those reads may hold the node's
+    // only request slot and cause this write to be rejected, so retry the write.
     let writer = scope.spawn(|| {
         loop {
             let reply = node.put("/kv/k?w=2&timeout=8s", "v");

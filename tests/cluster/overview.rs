@@ -61,6 +61,8 @@ fn healthy_node_reports_disk_and_clock_faults_of_peers() {
     let mut compiler = Command::new("cc");
     compiler.args(["-shared", "-fPIC", source, "-o"]).arg(&library);
     assert!(compiler.status().expect("a C compiler named cc").success());
+    // Give each of n2, n3 and n4 one fault: slow disk syncs, a wrong clock, and a full disk. The
+    // preloaded library injects the first two.
     let faults =
         [("SICK_SYNC_MS", "150"), ("SICK_LATE_S", "200"), ("COTERIE_DISK_RESERVE", "900TiB")];
     for (node, (name, value)) in cluster.nodes[1..].iter_mut().zip(faults) {

@@ -79,7 +79,8 @@ impl Browser {
         self.evaluate_javascript(&format!("document.querySelectorAll('{selector}').length"))
     }
 
-    /// Fails if the page threw an exception or violated its content security policy.
+    /// Fails if the page threw an exception or violated its content security policy. Network errors
+    /// in the browser's log are allowed.
     fn assert_no_script_errors(&self) {
         let log =
             self.post_webdriver_command("/se/log", &json!({ "type": "browser" })).expect("the log");

@@ -127,8 +127,8 @@ fn timed_out_queued_calls_are_not_attempted() {
     }
 }
 
-/// Node settings under which a node can buffer only two maximum-size values of pending requests and
-/// responses at a time.
+/// Node settings that limit the memory for pending requests and responses to about two maximum-size
+/// values.
 const LOW_MEMORY_ARGS: [&str; 4] =
     ["--max-pending-bytes=1", "--max-value-size=1MiB", "--partitions", "8"];
 const LARGE_VALUE_BYTES: usize = 1_000_000;
@@ -190,8 +190,9 @@ fn unread_results_beyond_memory_limit_report_unknown_outcome() {
     };
     calls.send((0..KEYS).map(swap).collect(), 10_000);
     // Leave the large results unread until all writes are done, so that the results exceed the
-    // memory budget of the node serving the pipeline. That node then has no memory left for
-    // responses, so poll a different node for the new values.
+    // memory budget of the node that serves the pipeline. That node then has no memory left for
+    // other responses, so detect the end of the writes by polling a different node for the new
+    // values.
     for number in 0..KEYS {
         wait_until("the value is replaced", WAIT_TIMEOUT, || {
             let value = cluster.nodes[1].get(&path(number)).json()["value"].clone();

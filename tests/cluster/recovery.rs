@@ -30,8 +30,8 @@ fn cluster_recovers_from_single_surviving_node_and_others_rejoin() {
         let is_complete = needs_confirmation && lines.iter().all(|line| plan.contains(line));
         if is_complete { Ok(()) } else { Err(plan) }
     });
-    // Retry the recovery. Until its election timeout passes, n3 still believes that the killed
-    // nodes lead their groups.
+    // The recovery may have to be retried, because n3 still believes that the killed nodes lead
+    // their groups until its election timeout passes.
     wait_until("n3 recovers alone", WAIT_TIMEOUT, || {
         match run_coterie_cli(&cluster.nodes[2], &recover) {
             (0, ..) => Ok(()),
@@ -120,9 +120,9 @@ fn lost_partitions_restart_empty_without_stale_data() {
     };
     let (surviving_values, missing): (Vec<_>, Vec<_>) =
         keys.iter().map(read).partition(Option::is_some);
-    // The partitions that had moved to n4 lost all their replicas, so they must be empty after the
-    // recovery. They must not revert to the value "old", which the surviving node stored before
-    // they moved.
+    // The partitions that the survivor had transferred to n4 lost all their replicas, so they must
+    // be empty after the recovery. Their keys must not revert to the value "old", which the
+    // survivor stored before the transfer.
     assert!(surviving_values.iter().flatten().all(|value| value == "new"), "{surviving_values:?}");
     assert!(
         !surviving_values.is_empty() && !missing.is_empty(),

@@ -1,6 +1,6 @@
-//! Tests of authorization right after a node starts. The node must not serve clients with stale
-//! permissions or before it knows any permissions. It must also keep rejecting the users and nodes
-//! on its deny list.
+//! Tests of authorization right after a node starts. The node must not serve clients before it
+//! knows any permissions, and must try to confirm that its stored permissions are current before it
+//! uses them. It must also keep rejecting the users and nodes on its deny list.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -194,7 +194,7 @@ fn privileged_call_is_rejected_before_node_joins() {
     cluster.nodes[0].spec.seeds.push(free_address());
     start_and_wait_for_port(&mut cluster.nodes[0]);
     // Send only the headers of a privileged call, and expect an immediate rejection. The node does
-    // not know any permissions yet. If it accepted the call now, a client could bypass
+    // not know any permissions yet. If it let the headers pass unchecked now, a client could bypass
     // authorization by withholding the body until the node has joined.
     let head = "POST /coterie.v1.Admin/CreateToken HTTP/1.1\r\nhost: coterie-node\r\n\
                 content-type: application/grpc\r\ncontent-length: 9\r\n\r\n";

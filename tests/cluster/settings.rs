@@ -102,7 +102,7 @@ fn config_command_shows_source_and_runtime_changes_are_lost_on_restart() {
     assert_eq!(sources.map(|name| setting_value_and_source(node, name)), expected);
 
     // With `warn-value-size` set to 1 byte, every write logs a warning if the log level includes
-    // warnings. The test uses this to observe the log level.
+    // warnings. The test checks for that warning to find out which log level is in effect.
     assert_eq!(run_config_command(node, "set warn-value-size 1").0, 0);
     let is_logged = |key: &str| {
         node.put(&format!("/kv/{key}"), "value").expect_status(200);

@@ -22,8 +22,9 @@ pub(crate) fn start_cluster_with_merge_strategy(nodes: usize, name: &str, merge:
     cluster
 }
 
-/// Starts a cluster of `nodes` nodes with a siblings keyspace named `carts`. Use five nodes to
-/// include coordinators that are not replicas of the test key.
+/// Starts a cluster of `nodes` nodes with a keyspace named `carts` that keeps siblings. The test
+/// key has three replicas, so with five nodes, some requests are coordinated by nodes that do not
+/// store the key.
 fn start_carts_cluster(nodes: usize) -> Cluster {
     start_cluster_with_merge_strategy(nodes, "carts", "siblings")
 }
@@ -75,9 +76,9 @@ fn siblings_remain_until_a_write_observes_them() {
         sibling_values(&get_cart(&cluster.nodes[0]).expect_status(300)),
         ["milk and bread", "eggs"]
     );
-    // The response to the merging write included a causal context, because that write left no other
-    // siblings. A new write with that context must supersede only the merged value, and not "eggs",
-    // which was written later.
+    // The response to the write of "milk and bread" included a causal context, because that write
+    // left no other siblings. A new write with that context must supersede only "milk and bread",
+    // and not "eggs", which was written later.
     let write_context = merged["context"].as_str().expect("a context").to_owned();
     put_cart(&cluster.nodes[0], "milk, bread", Some(&write_context));
     assert_eq!(

@@ -8,9 +8,9 @@ use super::{WAIT_TIMEOUT, wait_until};
 /// Sends the named signal to a process. For `STOP`, waits until all of the process's threads have
 /// stopped.
 ///
-/// The wait is needed because the kernel delivers `STOP` to one thread, which stops the others only
-/// when it is next scheduled. On a busy machine, the other threads can keep serving requests until
-/// then.
+/// The wait is needed because the kernel delivers `STOP` to only one thread. The other threads are
+/// not stopped until that thread is next scheduled. On a busy machine, they can keep serving
+/// requests until then.
 pub(crate) fn send_signal(pid: u32, name: &str) {
     let status = Command::new("sh").args(["-c", &format!("kill -{name} {pid}")]).status();
     assert!(status.expect("a shell").success(), "cannot send {name} to process {pid}");

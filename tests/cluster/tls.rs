@@ -16,7 +16,8 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 
-/// The files of a CA and of one certificate that all nodes share.
+/// The PEM files for a test cluster: a CA certificate, and one node certificate and key that all
+/// nodes share.
 pub(crate) struct TlsFiles {
     pub(crate) ca: String,
     /// The `coterie serve` arguments that point to the files.
@@ -62,8 +63,8 @@ fn parse_certificates_and_key(pem: &str) -> (Vec<CertificateDer<'static>>, Priva
 /// Opens a TLS connection to a node whose certificate is signed by the CA in the file `ca`. If
 /// `identity_pem` is given, presents it as the client certificate.
 ///
-/// This function succeeds even if the node rejects the client certificate. In TLS 1.3, the client
-/// sees that error only when it uses the connection.
+/// This function succeeds even if the node rejects the client certificate, because in TLS 1.3 the
+/// client sees that rejection only when it uses the connection.
 pub(crate) async fn connect_tls(
     address: SocketAddr,
     ca: &str,

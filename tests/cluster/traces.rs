@@ -13,8 +13,8 @@ use tokio::runtime::Runtime;
 
 use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until};
 
-/// The ID of the span that the test client claims in its `traceparent` headers. The nodes' spans
-/// for its requests are children of this span.
+/// The span ID that the test client sends in its `traceparent` headers. The spans that the nodes
+/// create for the client's requests are descendants of this span.
 const CLIENT_SPAN: &str = "00000000000000c1";
 
 /// A fake OTLP collector that stores the spans it receives as JSON. For easy matching, it copies
@@ -47,8 +47,8 @@ impl FakeOtlpCollector {
         FakeOtlpCollector { url, spans, _runtime: runtime }
     }
 
-    /// Returns one line for each descendant of the client's span in `trace`, showing its path from
-    /// the root.
+    /// Returns one line for each descendant of the client's span in the trace with ID `trace`. The
+    /// line is the span's path: its ancestors and the span itself, separated by ` > `.
     fn span_paths(&self, trace: u32) -> Vec<String> {
         let spans = self.spans.lock();
         let trace = format!("{trace:032x}");

@@ -78,9 +78,9 @@ fn rolling_upgrade_allows_downgrade_until_finalized() {
     cluster.nodes[0].put("/kv/first", "v").expect_status(200);
     cluster.nodes[0].put("/v1/firm/first", "v").expect_status(200);
     wait_for_upgrade_status(&cluster, 0, "protocol 10 is in use");
-    // Protocol 11 changes when a Redis WATCH aborts a transaction. Old binaries could not replay
-    // the new behavior from their logs, so the cluster must keep the old behavior until the upgrade
-    // is finalized.
+    // Protocol 11 changes the conditions under which a Redis WATCH aborts a transaction. Old
+    // binaries could not replay log entries that use the new behavior, so the cluster must keep the
+    // old behavior until the upgrade is finalized.
     assert!(!does_watch_abort_transaction(&cluster.nodes[0], SET_THEN_DELETE));
     assert!(!does_watch_abort_transaction(&cluster.nodes[0], &[("SADD s e", ":1")]));
     assert!(does_watch_abort_transaction(&cluster.nodes[0], NO_OP_SADD));
@@ -146,8 +146,8 @@ fn new_protocol_activates_after_last_node_upgrades() {
 fn old_node_that_missed_finalization_reports_version_error() {
     let mut cluster = Cluster::start_with(3, &["--partitions=8", "--finalize=manual"]);
     cluster.nodes[2].terminate();
-    // Copy the node's data directory before the upgrade is finalized. The node can later be
-    // restarted from the copy, as if it had been down during finalization.
+    // Copy the node's data directory before the upgrade is finalized. The test later restarts the
+    // node from the copy, as if the node had been down during finalization.
     let data_dir = cluster.nodes[2].spec.data_dir.clone();
     let saved_dir = cluster.root.path().join("old");
     copy_directory(&data_dir, &saved_dir);

@@ -63,8 +63,8 @@ pub(crate) struct Wiretap {
     /// The inbound peer traffic of each node.
     pub(crate) nodes: Vec<TrafficCapture>,
     gossip: TrafficCapture,
-    /// The decrypted traffic that a relay received from nodes when impersonating another node. A
-    /// relay is a TCP proxy run by the test.
+    /// The decrypted traffic that the relays received from nodes while the relays were
+    /// impersonating other nodes.
     pub(crate) impostor_traffic: TrafficCapture,
 }
 
@@ -163,8 +163,8 @@ impl Wiretap {
         }
     }
 
-    /// Makes a relay impersonate its node with the given identity, or stop doing so. Closes
-    /// existing connections.
+    /// Makes the relay of `node` impersonate that node with the identity `impostor`, or ends the
+    /// impersonation if `impostor` is `None`. Closes the relay's existing connections.
     pub(crate) fn set_impostor_identity(&self, node: usize, impostor: ImpostorIdentity) {
         self.impostors[node].send_replace(impostor);
     }
@@ -317,8 +317,8 @@ fn secure_cluster_leaks_no_secrets_on_network_or_disk() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let admin = CliUser { home: home.path().to_owned(), cluster: &cluster };
     admin.run(login.strip_prefix("coterie ").expect("a command"));
-    // Connect to a different node than the one used for the login. The CLI must recognize from the
-    // node's certificate that it belongs to the same cluster, and use the saved login.
+    // Connect to a different node than the one used for the login. The CLI must recognize from this
+    // node's certificate that the node belongs to the same cluster, and must use the saved login.
     let port = cluster.nodes[2].spec.client_address.port();
     wait_until("the node knows the new login", WAIT_TIMEOUT, || {
         match admin.try_run(&format!("--node localhost:{port} whoami"), "") {

@@ -2,9 +2,9 @@
 //! enabled. Halfway through, all node certificates are replaced with nearly expired ones, which the
 //! nodes must renew.
 //!
-//! While two of the three replicas of every partition are up, no QUORUM request to a healthy node
-//! may fail. When quorums are lost, requests may fail, but each error must correctly report whether
-//! the request took effect. At the end, every acknowledged write must be present.
+//! As long as two of the three replicas of every partition are up, no QUORUM request to a healthy
+//! node may fail. When quorums are lost, requests may fail, but each error must correctly report
+//! whether the request took effect. At the end, every acknowledged write must be present.
 //!
 //! Meanwhile, Redis clients use a strong keyspace and must observe a linearizable history. They
 //! connect through local tunnels that add TLS, with a client certificate that makes `AUTH`
@@ -62,11 +62,12 @@ fn acknowledged_writes_survive_random_faults() {
     workers.start();
     for (number, event) in (1..).zip(plan_fault_schedule(&mut rng, events)) {
         if number == 1 + events / 2 {
-            // Replace the certificates between fault events, not during one. The short-lived
-            // certificates make all nodes switch to new keys within the same second. Peers accept
-            // only the keys that the system group has recorded, so a node that was disconnected at
-            // that moment would miss all the new keys and reject every peer. With normal
-            // certificate lifetimes, nodes wait for each other to renew.
+            // Replace the certificates between fault events, not during one. Because the test
+            // certificates are about to expire, all nodes switch to new keys within the same
+            // second. A node accepts only the peer keys that it has learned from the system group.
+            // A node that was disconnected at that moment would therefore miss all the new keys and
+            // reject every peer. Normal certificate lifetimes avoid this problem, because nodes
+            // then wait for each other to renew.
             let short_lived = install_expiring_certificates(&compose);
             wait_until_certificates_are_renewed(&compose, &short_lived);
         }
@@ -141,9 +142,9 @@ fn run_fault_event(
 
 /// Waits until each node that was affected by a fault can write to all other nodes again.
 ///
-/// Gossip can report a node as up when a peer connection to that node is still half-open. Requests
-/// on that connection fail until it is detected as dead. Writes to sixteen keys are enough to reach
-/// all other nodes.
+/// Waiting for gossip is not enough, because gossip can report a node as up when a peer connection
+/// to that node is still half-open. Requests on that connection fail until it is detected as dead.
+/// The check writes sixteen keys, which is enough for their replicas to cover all other nodes.
 fn wait_for_connectivity(compose: &ComposeProject, victims: &[usize]) {
     for &victim in victims {
         let node = &compose.cluster.nodes[victim];

@@ -41,6 +41,7 @@ pub(crate) static SERIAL_LOCK: Mutex<()> = Mutex::new(());
 /// A running Compose project. Its containers, network and volumes are removed on drop.
 pub(crate) struct ComposeProject {
     project: String,
+    /// The first three octets of the Docker network's subnet, such as `172.30.7`.
     network: String,
     /// Test harness handles for the nodes. They are used only to send requests, because the node
     /// processes run in containers and not under the harness.

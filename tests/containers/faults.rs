@@ -43,8 +43,8 @@ pub(crate) type FaultEvent = Vec<(usize, Fault)>;
 /// Generates a random schedule of `events` fault events.
 ///
 /// The schedule starts from a fixed set of events: each kind of fault on one node, each kind on two
-/// nodes in different zones, and one loss of a whole zone. That set is filled up with random
-/// events, shuffled, and truncated to the requested length.
+/// nodes in different zones, and faults on two nodes in the same zone, which take out that whole
+/// zone. That set is filled up with random events, shuffled, and truncated to the requested length.
 pub(crate) fn plan_fault_schedule(rng: &mut SimRng, events: usize) -> Vec<FaultEvent> {
     let mut planned: Vec<FaultEvent> = Vec::new();
     for fault in Fault::ALL {
@@ -71,7 +71,8 @@ fn random_fault_event(rng: &mut SimRng) -> FaultEvent {
     event
 }
 
-/// Picks two distinct nodes, in the same zone or in different zones.
+/// Picks two distinct nodes. They are in the same zone if `same_zone` is true, and in different
+/// zones otherwise.
 fn pick_two_nodes(rng: &mut SimRng, same_zone: bool) -> (usize, usize) {
     loop {
         let first = rng.random_index(NODES);

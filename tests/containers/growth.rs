@@ -16,7 +16,7 @@ use crate::workers::{NodeExpectation, WriterPool};
 /// changes in cluster size.
 const WRITES: u64 = 300;
 
-/// Timeout for partition transfers on a busy machine.
+/// Timeout for partition transfers. It is long enough for a busy machine.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Each node's fair share of partition replicas in a six-node cluster (256 partitions times three

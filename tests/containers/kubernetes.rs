@@ -6,7 +6,8 @@ use std::time::Duration;
 use crate::harness::{wait_for, wait_until};
 use crate::pods::EmulatedPods;
 
-/// Timeout of each step on a busy machine. Some steps wait for all partitions to move.
+/// Timeout for each step of the test. It is long because the machine may be busy, and because some
+/// steps wait for all partitions to move.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const ALL_PODS: [usize; 3] = [0, 1, 2];
 const KEYSPACES: [&str; 2] = ["default", "orders"];

@@ -1,13 +1,13 @@
 //! Container tests: five nodes run from the shipped Compose file, and are killed, paused and
-//! disconnected under load. The image is built locally without pulling anything.
+//! disconnected under load. The image is built locally without pulling anything. The `kubernetes`
+//! test derives its containers from the Kubernetes manifest instead of the Compose file.
 //!
-//! Security is enabled, as it is by default, except in `restart` and `upgrade`. The `kubernetes`
-//! test derives its containers from the Kubernetes manifest instead.
+//! Security is enabled, as it is by default, except in `restart` and `upgrade`.
 //!
 //! The nodes share a private bridge network, and clients reach them only through the ports that
 //! Compose publishes on loopback. `COTERIE_CHAOS_SEED` reproduces the faults of a run, and
-//! `COTERIE_CHAOS_EVENTS` sets their number. Each test removes its resources afterward; their
-//! project names start with `coterie-test-`.
+//! `COTERIE_CHAOS_EVENTS` sets the number of fault events. Each test removes its Docker resources
+//! afterward. Their Compose project names start with `coterie-test-`.
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "these tests run real containers in real time")]
 

@@ -107,8 +107,8 @@ impl EmulatedPods {
         }
     }
 
-    /// Returns the `docker run` option for one of the manifest's volume mounts. If the mount is the
-    /// pod's persistent volume and that does not exist yet, creates it empty.
+    /// Returns the `docker run` option for one of the manifest's volume mounts. If the mount is for
+    /// the pod's persistent volume, also creates the volume's directory unless it already exists.
     fn docker_mount_option(&self, pod: usize, mount: &Value) -> String {
         let name = as_manifest_str(&mount["name"]);
         let mount_path = as_manifest_str(&mount["mountPath"]);

@@ -2,8 +2,8 @@
 //! each response is acceptable for the node's current health.
 //!
 //! Each key has a single writer with one write in flight. After a write with an unknown outcome,
-//! its key is never written again. The reason is that a paused node may resume, find that write in
-//! its socket, and give the write a newer timestamp than later writes.
+//! its key is never written again. The reason is that a paused node may resume, only then read that
+//! write from its socket, and give it a timestamp that makes it overwrite later writes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -167,7 +167,8 @@ impl WriterPool {
         assert_no_violations(context, &self.shared.violations.lock());
     }
 
-    /// Reads every key that was ever written from `node`, and checks the values.
+    /// Reads every key that was ever written, sending the reads to `node`, and checks the values.
+    /// Only the keys of stopped writers are read.
     #[track_caller]
     pub(crate) fn read_and_check_all_keys(&mut self, node: usize, level: Level, context: &str) {
         let mut violations = Vec::new();

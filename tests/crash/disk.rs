@@ -30,8 +30,8 @@ pub(crate) struct FaultyDisk {
 impl FaultyDisk {
     /// Puts a node's data directory on a simulated disk.
     ///
-    /// With `track_syncs`, the disk maintains a copy of the synced data. That copy is required by
-    /// [`FaultyDisk::mark_all_synced`] and by the methods that simulate a power loss.
+    /// If `track_syncs` is true, the disk maintains a copy of the synced data. That copy is
+    /// required by [`FaultyDisk::mark_all_synced`] and by the methods that simulate a power loss.
     pub(crate) fn attach(spec: &mut NodeSpec, track_syncs: bool) -> Self {
         let root = tempfile::tempdir().expect("a temporary directory");
         let disk = FaultyDisk {

@@ -20,8 +20,8 @@ use crate::plan::{TestPlan, sleep_for_random_time, stop_gracefully, stop_or_kill
 use crate::rng::SimRng;
 
 /// Server flags for these tests. The engine cache is small, so that a running node has to read its
-/// files and can hit the corruption. The transfer rate is high, because throttling leaves only a
-/// fraction of it when other tests load the machine.
+/// files and can hit the corruption. The transfer rate limit is high, because a node throttles
+/// itself to a fraction of that limit when other tests load the machine.
 const ARGUMENTS: [&str; 8] = [
     "--partitions=32",
     "--vnodes=32",
@@ -33,6 +33,7 @@ const ARGUMENTS: [&str; 8] = [
     "--disk-reserve=1MiB",
 ];
 
+/// The index of the node whose engine files are corrupted.
 const VICTIM: usize = 2;
 const WRITERS: usize = 8;
 /// If a test runs at least this many rounds, the node must have detected the injected corruption at
@@ -124,9 +125,10 @@ fn wait_until_healthy(cluster: &mut Cluster, context: &str) {
 
 /// Restarts the victim node and corrupts its engine files. Returns a description of the corruption.
 ///
-/// At random, the corruption happens either before or after the start. Before the start, one
-/// corrupt location is enough, because startup reads everything. After the start, several are
-/// corrupted, because a running node reads only some of its data.
+/// At random, the files are corrupted either while the node is stopped or after it has started.
+/// While it is stopped, one corrupt location is enough, because startup reads everything. After it
+/// has started, several locations are corrupted, because a running node reads only some of its
+/// data.
 fn restart_with_corruption(cluster: &mut Cluster, writers: &[Writer], rng: &mut SimRng) -> String {
     let node = &mut cluster.nodes[VICTIM];
     let engine = node.spec.data_dir.join("engine");

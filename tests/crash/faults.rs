@@ -57,8 +57,9 @@ fn is_storage_error(status: &Status) -> bool {
     status.code() == Code::Aborted && status.message().contains("storage error on the")
 }
 
-/// Injects the I/O error `fault` into a node under load, and checks that it stops acknowledging
-/// writes and loses none. `may_fail` selects the read errors that are acceptable after the fault.
+/// Injects the I/O error `fault` into a node under load, and checks that the node stops
+/// acknowledging writes and loses no acknowledged write. `may_fail` selects the read errors that
+/// are acceptable after the fault.
 fn check_io_fault_stops_acknowledgements(test: &str, fault: &str, may_fail: fn(&Status) -> bool) {
     let plan = TestPlan::new(test, 1, 3);
     let mut rng = plan.rng();

@@ -44,8 +44,8 @@ fn full_disk_rejects_writes_until_space_is_freed() {
     }
 }
 
-/// Regression test: with a very small `--disk-reserve`, sled ran out of space while it still had
-/// buffered rows, and the node failed. The node must now enforce a minimum reserve for sled.
+/// Regression test: with a very small `--disk-reserve`, sled ran out of space before it had written
+/// its buffered rows, and the node failed. The node must now enforce a minimum reserve for sled.
 #[test]
 fn sled_gets_a_minimum_reserve() {
     let plan = TestPlan::new("full_disk::sled_gets_a_minimum_reserve", 1, 1);
@@ -141,6 +141,7 @@ fn put_until_full(node: &NodeProcess, keyspace: &str, count: usize) -> usize {
         .unwrap_or(count)
 }
 
+/// Runs the full-disk scenario on a real, small file system instead of the simulated disk.
 #[test]
 #[ignore = "needs root: mounts a small file system"]
 fn disk_full() {

@@ -98,7 +98,8 @@ impl Ledger {
         last.max_by_key(Vec::len).unwrap_or_default()
     }
 
-    /// Checks the result of a read, and records it as the oldest value that later reads may return.
+    /// Checks the result of a read against the writes to `key`. If the value is allowed, it becomes
+    /// the oldest value that later reads may return.
     ///
     /// # Errors
     ///
@@ -110,8 +111,9 @@ impl Ledger {
         if last_ack.is_none() && read.is_none() {
             return Ok(());
         }
-        // A read that finds no value can match several deletes. Assume that it saw the oldest one,
-        // because a put that was attempted between two of those deletes may still take effect.
+        // A read that finds no value can match several deletes. Assume that it saw the oldest one.
+        // Assuming a later one would wrongly rule out a put that was attempted between the two
+        // deletes and may still take effect.
         let matches = |attempt: &&Attempt| attempt.value(key).as_deref() == read;
         if let Some(found) = allowed.iter().find(matches) {
             let number = found.number;

@@ -20,8 +20,9 @@ use crate::rng::SimRng;
 /// Client-side timeout for each request. It is longer than the nodes' request timeout, so that a
 /// node reports its own timeout first.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
-/// How long a writer waits after an error. The wait ensures that its next write gets a higher
-/// timestamp than the failed one, which may still take effect. It also relieves an overloaded node.
+/// How long a writer waits after an error. The wait ensures that the writer's next write gets a
+/// higher timestamp than the failed one, which may still take effect. The wait also relieves an
+/// overloaded node.
 const BACKOFF: Duration = Duration::from_millis(10);
 /// Number of concurrent reads during verification.
 const READ_CONCURRENCY: usize = 16;
@@ -276,8 +277,8 @@ pub(crate) fn verify_all_keys(
     verify_all_keys_ignoring_errors(node, writers, level, |_| false)
 }
 
-/// Like [`read_back`], but ignores errors for which `is_expected` returns `true`. A wrong value is
-/// always a violation.
+/// Like [`verify_all_keys`], but ignores errors for which `is_expected` returns `true`. A wrong
+/// value is always a violation.
 pub(crate) fn verify_all_keys_ignoring_errors(
     node: &NodeProcess,
     writers: &mut [Writer],

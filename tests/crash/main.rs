@@ -1,6 +1,6 @@
 //! Crash tests: real node processes on real files are killed, lose power, hit failing or full
-//! disks, or start on corrupt files. Other tests check what clients of strong keyspaces observe
-//! meanwhile.
+//! disks, or start on corrupt files. The `leaders` tests check what clients of strong keyspaces
+//! observe while nodes fail.
 //!
 //! The invariant is that every acknowledged write can be read back, and that no read returns data
 //! that was never written. A node that cannot guarantee this must report the problem and stop

@@ -40,7 +40,8 @@ impl TestPlan {
     }
 }
 
-/// Sleeps for a random real time, so that the next step happens at a random point.
+/// Sleeps for a random duration between `min_ms` and `max_ms` milliseconds, so that the test's next
+/// step happens at a random point.
 pub(crate) fn sleep_for_random_time(rng: &mut SimRng, min_ms: u64, max_ms: u64) {
     std::thread::sleep(Duration::from_millis(rng.between(min_ms, max_ms)));
 }

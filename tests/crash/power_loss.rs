@@ -29,7 +29,7 @@ pub(crate) const SMALL_STORAGE_ARGS: [&str; 7] = [
 
 const WRITERS: usize = 4;
 /// If a test runs at least this many rounds, its simulated power losses must have discarded some
-/// unsynced data. Otherwise the simulated disk is not working.
+/// unsynced data. If they discarded none, the simulated disk is not working.
 const MIN_ROUNDS_TO_LOSE_DATA: usize = 12;
 
 /// The data that survives a power loss.

@@ -1,8 +1,8 @@
 //! Pipelined Redis clients on plain sockets, for testing a strong keyspace under node faults.
 //!
 //! The observed history must be linearizable. In addition, commands on one key within a pipeline
-//! must take effect in order. Linearizability alone does not require that, because they are in
-//! flight concurrently.
+//! must take effect in order. Linearizability alone does not require that order, because the
+//! commands of a pipeline are in flight concurrently.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -28,10 +28,12 @@ const VALUES_PER_KEY: u64 = 2000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Command {
     Append(Element),
+    /// Reads the key that `Append` writes.
     GetList,
     Set(u64),
     Get,
     GetSet(u64),
+    /// Reads the key that `GetSet` writes.
     GetSwapped,
 }
 
@@ -172,8 +174,8 @@ impl SharedState {
     }
 
     /// Returns the suffix of the keys to which `value` is written, such as `{tag}:3`. `tag` is an
-    /// index into the list of hash tags. The number changes every `VALUES_PER_KEY` values, which
-    /// switches the clients to new keys.
+    /// index into the list of hash tags. The number after the colon increases every
+    /// `VALUES_PER_KEY` values, which switches the clients to new keys.
     fn key_suffix(&self, tag: usize, value: u64) -> String {
         format!("{{{}}}:{}", self.tags[tag], value / VALUES_PER_KEY)
     }
@@ -339,8 +341,8 @@ struct Client {
 }
 
 impl Client {
-    /// Sends pipelines to one node until a command fails, and then moves on to the next node, until
-    /// the client is stopped.
+    /// Sends pipelines until the client is stopped. Whenever a command fails, moves on to the next
+    /// node.
     fn run(mut self) -> Self {
         let shared = Arc::clone(&self.shared);
         let nodes = shared.nodes.iter().cycle().skip(self.id);

@@ -81,8 +81,9 @@ impl KilledNodeFixture {
         KilledNodeFixture { node, pristine, writers, _root: root }
     }
 
-    /// Starts the node on the corrupt WAL. Returns whether it reported the corruption or a data
-    /// loss.
+    /// Starts the node on the corrupt WAL. Returns `true` if the node failed to start and reported
+    /// the corruption, or if it reported lost rows. Otherwise verifies the node's data and returns
+    /// `false`.
     fn start_and_check_corruption_reported(&mut self, segment: &str, context: &str) -> bool {
         let log_offset = self.node.read_log().len();
         self.node.start();

@@ -2,25 +2,26 @@
 //!
 //! The idea comes from Elle (Kingsbury and Alvaro 2020, "Elle: Inferring Isolation Anomalies from
 //! Experimental Observations", section 4): a read reveals all the writes that led to it, in order.
-//! For a single list with no other operations, this decides linearizability and does not merely
-//! refute it.
+//! For a single list with no other operations, the check is exact: a history without anomalies is
+//! linearizable.
 //!
 //! Every read must be a prefix of the longest read. That fixes the order of all appends that were
-//! read, and puts each read between two of them. An append that was never read comes after them if
-//! it was acknowledged, and is dropped if its outcome is unknown.
+//! read, and puts each read between two of them. An append that was never read is ordered after
+//! those appends if it was acknowledged, and is ignored if its outcome is unknown.
 //!
 //! The operations thus fall into *slots*. Slot i holds the append of the i-th element and the reads
 //! of length i. The last slot holds the appends that were never read, whose order is unobservable.
-//! The history is linearizable exactly if no operation in a later slot returned before one in an
-//! earlier slot was invoked, and no read returned before the append in its own slot was invoked.
-//! The anomaly depends on the two operations:
+//! The history is linearizable if and only if no operation in a later slot returned before one in
+//! an earlier slot was invoked, and no read returned before the append in its own slot was invoked.
+//! If operation A returned before B was invoked but B is ordered first, the anomaly is:
 //!
-//! | returned first | invoked later, ordered earlier | anomaly |
-//! |---|---|---|
-//! | append | read | lost: an acknowledged element is missing |
-//! | read | read | non-monotonic: an element that was read is missing |
-//! | append | append | reordered: the list contradicts real time |
-//! | read | append | future: an element was read before it was appended |
+//! ```text
+//! A      | B      | anomaly
+//! append | read   | lost: an acknowledged element is missing
+//! read   | read   | non-monotonic: an element that was read is missing
+//! append | append | reordered: the list contradicts real time
+//! read   | append | future: an element was read before it was appended
+//! ```
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -58,7 +59,8 @@ pub(crate) enum Anomaly {
     NotUnique { element: Element, witness: String },
 }
 
-/// Returns the anomalies of all keys. The result is empty exactly if the history is linearizable.
+/// Returns the anomalies of all keys. The result is empty if and only if the history is
+/// linearizable.
 pub(crate) fn find_anomalies(history: &[Operation<ListCall>]) -> Vec<Anomaly> {
     group_by_key(history)
         .values()
@@ -203,8 +205,8 @@ fn last_append_seen_by_read<'a>(
 }
 
 impl Anomaly {
-    /// Classifies the anomaly in which `first` returned before `second` was invoked, but is ordered
-    /// after it.
+    /// Classifies the anomaly in which `first` returned before `second` was invoked, although the
+    /// list order requires `second` to take effect first.
     fn classify(first: &Operation<ListCall>, second: &Operation<ListCall>) -> Self {
         let witness = format_operation_pair(first, second);
         match (&first.call, &second.call) {

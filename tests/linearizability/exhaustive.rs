@@ -24,8 +24,9 @@ pub(crate) trait SequentialSpec: Clone + Default {
     fn apply(&self, operation: &Operation<Self::Call>) -> Option<Self>;
 }
 
-/// Returns whether some order of the operations respects real time and produces their results.
-/// Operations with an unknown outcome may be omitted.
+/// Returns whether some order of the `remaining` operations respects real time and produces their
+/// recorded results, starting from the state `object`. Operations with an unknown outcome may be
+/// omitted from the order.
 ///
 /// Tries all orders, abandoning each at its first contradiction.
 pub(crate) fn is_linearizable_by_brute_force<O: SequentialSpec>(

@@ -123,8 +123,9 @@ impl Verdict {
     }
 }
 
-/// Groups the operations by key. Linearizability is a local property: a history is linearizable if
-/// the history of each object is (Herlihy and Wing 1990, theorem 1).
+/// Groups the operations by key. Each key can be checked on its own, because linearizability is a
+/// local property: a history is linearizable if the history of each object is linearizable (Herlihy
+/// and Wing 1990, theorem 1).
 pub(crate) fn group_by_key<C>(history: &[Operation<C>]) -> BTreeMap<&str, Vec<&Operation<C>>> {
     let mut keys: BTreeMap<&str, Vec<&Operation<C>>> = BTreeMap::new();
     for operation in history {

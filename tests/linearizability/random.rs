@@ -29,6 +29,7 @@ pub(crate) struct HistoryParams {
     /// The latest time at which a generated operation starts. Small values produce many equal
     /// timestamps and overlapping operations.
     pub(crate) max_time: u64,
+    /// The probability, in thousandths, that an operation has an unknown outcome.
     pub(crate) unknown_per_mille: u64,
     /// Whether the history has only reads and writes, with a unique value per write.
     pub(crate) plain: bool,
@@ -113,8 +114,8 @@ fn arbitrary_history(rng: &mut SimRng, params: HistoryParams) -> Vec<Operation<C
     (0..count).map(operation).collect()
 }
 
-/// Returns the value that client `number` writes. In a `plain` history every client writes a
-/// different value. Otherwise there are only two values, so that they often collide.
+/// Returns the value that client `number` writes. If `params.plain` is set, every client writes a
+/// different value. Otherwise there are only two values, so that writes often collide.
 fn value_for_client(number: u64, params: HistoryParams) -> Value {
     const VALUES: &[u8; 16] = b"abcdefghijklmnop";
     let number = if params.plain { number } else { number % 2 };
@@ -166,7 +167,8 @@ pub(crate) fn apply_call(call: Call, register: &mut Option<Value>, rng: &mut Sim
     call
 }
 
-/// Returns the call with a random result.
+/// Returns the call with a random result. If the result includes a value, it is the value that
+/// client number `seen` writes.
 fn with_random_result(call: &Call, seen: u64, rng: &mut SimRng, params: HistoryParams) -> Call {
     let any = |rng: &mut SimRng| rng.chance(800).then(|| value_for_client(seen, params));
     match call {

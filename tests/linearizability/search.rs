@@ -1,17 +1,18 @@
 //! A search-based checker for registers with any kind of call.
 //!
 //! The algorithm is that of Wing and Gong (1993, "Testing and Verifying Concurrent Objects") with
-//! the memoization of Lowe (2017, "Testing for Linearizability"). It builds an order from the
-//! start. An operation may be linearized next if it was invoked before any remaining operation
-//! returned. Each combination of linearized operations and resulting value is explored only once.
+//! the memoization of Lowe (2017, "Testing for Linearizability"). It builds an order one operation
+//! at a time, from first to last. An operation may be linearized next if it was invoked before any
+//! remaining operation returned. Each combination of linearized operations and resulting value is
+//! explored only once.
 //!
 //! Three optimizations prune the search:
 //!
 //! * A read-only operation (a read or a rejected compare-and-set) that may come next and matches
-//!   the value is linearized immediately, without backtracking. In any valid order of the rest, it
-//!   could be moved to the front.
+//!   the register's value is linearized immediately, without backtracking. This is safe because any
+//!   valid order of the remaining operations stays valid if that operation is moved to the front.
 //! * An operation with an unknown outcome is tried last, and only if it changes the value. Among
-//!   several with the same effect, only the earliest is tried.
+//!   several such operations with the same effect, only the earliest is tried.
 //! * Operations with an unknown outcome whose effect was never observed are dropped. See
 //!   [`evidence`].
 

@@ -1,18 +1,20 @@
 //! An O(n log n) checker for registers whose written values are unique (Gibbons and Korach 1997,
 //! "Testing Shared Memories", section 4).
 //!
-//! A write and the reads of its value form a *cluster*. Its *end* is the earliest return and its
-//! *start* the latest invocation among these operations. A cluster is contiguous in every valid
-//! order, so cluster A must precede cluster B if any operation of A returned before one of B was
-//! invoked, that is, if A's end is before B's start.
+//! A write and the reads of its value form a *cluster*. The cluster's *end* is the earliest return
+//! time among these operations, and its *start* is the latest invocation time, so the end can come
+//! before the start. A cluster is contiguous in every valid order. Cluster A must therefore precede
+//! cluster B if any operation of A returned before one of B was invoked, that is, if A's end is
+//! before B's start.
 //!
 //! If a cluster's end is before its own start, the register held the value throughout that
-//! interval, which is called a *forward zone*. Otherwise it need only have held it at one instant
-//! between start and end, the *backward zone*. The history is linearizable unless two clusters must
-//! each precede the other. That happens exactly if two forward zones overlap, or a forward zone
-//! contains a backward zone.
+//! interval, which is called a *forward zone*. Otherwise the register need only have held the value
+//! at one instant between start and end, and that interval is called a *backward zone*. The history
+//! is linearizable unless two clusters must each precede the other. That happens if and only if two
+//! forward zones overlap, or a forward zone contains a backward zone.
 //!
-//! This checker supports only reads and writes, and absence only as the initial state.
+//! This checker supports only reads and writes. The register can be without a value only in its
+//! initial state, because deletes are not supported.
 
 use std::collections::HashMap;
 

@@ -22,9 +22,10 @@ const SNAPSHOT_TIMEOUT_UNITS: u64 = 300;
 
 /// The simulation state that invariants inspect.
 pub(crate) struct SimState {
-    /// The virtual time, in units. One Raft tick lasts several units.
+    /// The virtual time, in abstract time units. One Raft tick lasts several units.
     pub(crate) now: u64,
     pub(crate) machines: BTreeMap<ReplicaId, Machine>,
+    /// The entries that any replica has committed so far.
     pub(crate) ledger: CommittedLog,
     pub(crate) setup: RunConfig,
 }
@@ -224,7 +225,8 @@ impl Cluster {
                     core.on_snapshot_transfer_finished(from, through)
                 });
             }
-            // Ignore the result of a snapshot if its sender has restarted since sending it.
+            // Ignore the result of a snapshot transfer if the snapshot's sender has restarted since
+            // it sent the snapshot.
             PacketPayload::SnapshotResult { .. } => {}
         }
     }

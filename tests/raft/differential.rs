@@ -1,8 +1,9 @@
 //! Differential tests of Coterie's Raft core against the `raft` crate, a port of etcd's
 //! implementation.
 //!
-//! Groups of both implementations run the same schedules of proposals and faults, and must apply
-//! the same commands. Single replicas of both must also respond identically to the same request.
+//! A group of each implementation runs the same schedule of proposals and faults, and both groups
+//! must apply the same commands. In addition, a single replica of each implementation must respond
+//! identically to the same request.
 
 mod coterie_replica;
 mod group;

@@ -19,7 +19,7 @@ pub(crate) struct FaultInjector {
 }
 
 /// A two-phase fault that tests leader leases. First, one follower stops receiving messages from
-/// the leader. Later, all other followers restart and stop receiving them too.
+/// the leader. Later, all other followers restart, and also stop receiving the leader's messages.
 #[derive(Clone, Copy)]
 struct LeaseAttack {
     leader: ReplicaId,

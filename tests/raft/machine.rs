@@ -66,7 +66,7 @@ impl Machine {
     }
 
     /// Crashes the machine. If `persisted_entries` is set, the in-flight write reaches the disk
-    /// with at most that many entries.
+    /// with at most that many entries. Otherwise the write is lost entirely.
     pub(crate) fn crash(&mut self, persisted_entries: Option<usize>) {
         self.core = None;
         self.paused = false;

@@ -19,8 +19,8 @@ pub(crate) enum PacketPayload {
         incarnation: u64,
     },
     /// The result of installing a snapshot, sent back to the snapshot's sender. `incarnation` is
-    /// the sender's start count when it sent the snapshot, so that it can ignore the result if it
-    /// has restarted since.
+    /// copied from the snapshot, so that the snapshot's sender can ignore the result if it has
+    /// restarted in the meantime.
     SnapshotResult {
         through: Option<LogIndex>,
         incarnation: u64,
@@ -41,8 +41,8 @@ pub(crate) struct NetworkConditions {
     pub(crate) lost_per_mille: u64,
     pub(crate) duplicated_per_mille: u64,
     pub(crate) max_delay: u64,
-    /// How many packets per thousand are delayed 10 or 40 times longer than usual. Snapshots are
-    /// always delayed that much.
+    /// How many packets per thousand arrive late. A late packet's normal delay is multiplied by a
+    /// factor that is chosen at random to be either 10 or 40. Snapshots are always late.
     pub(crate) late_per_mille: u64,
 }
 

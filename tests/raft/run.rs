@@ -23,6 +23,7 @@ const SAFETY_UNITS: u64 = 2_000;
 /// The deadline is extended by `RECOVERY_ENTRY_UNITS` time units per log entry, because some
 /// configurations replicate only one entry at a time.
 const RECOVERY_ELECTIONS: u64 = 30;
+/// The additional recovery time allowed per log entry, in units of virtual time.
 const RECOVERY_ENTRY_UNITS: u64 = 12;
 
 thread_local! {
@@ -53,7 +54,7 @@ pub(crate) fn run_seed(seed: u64, planted: Option<PlantedBug>, print_trace: bool
     RunReport { seed, violation, counts: cluster.trace.counts(), hash: cluster.trace.hash() }
 }
 
-/// Runs a closure and catches any panic. Suppresses the panic message if it is `expected`.
+/// Runs a closure and catches any panic. If `expected` is true, the panic message is not printed.
 fn catch_panic(expected: bool, action: impl FnOnce()) -> std::thread::Result<()> {
     static HOOK: std::sync::Once = std::sync::Once::new();
     HOOK.call_once(|| {

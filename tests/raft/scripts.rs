@@ -42,7 +42,8 @@ fn script_paths() -> Vec<PathBuf> {
     scripts
 }
 
-/// Runs a script and returns it with the actual output.
+/// Runs a script, and returns the script's text with the expected output replaced by the actual
+/// output.
 fn run_script(script: &str) -> String {
     let mut runner = ScriptRunner::default();
     let mut out = String::new();

@@ -56,6 +56,7 @@ pub(crate) struct RunConfig {
 pub(crate) struct Clock {
     /// The number of virtual time units between two ticks of this clock.
     period: u64,
+    /// The offset of this clock's ticks, in virtual time units.
     phase: u64,
 }
 

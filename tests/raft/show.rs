@@ -70,7 +70,8 @@ pub(crate) fn format_entry(entry: &Entry) -> String {
     format!("{} {payload}", format_position(entry.position()))
 }
 
-/// Formats a membership, for example `{1 2 3 | out 1 4 | learn 5}`.
+/// Formats a membership, for example `{1 2 3 | out 1 4 | learn 5}`. The three lists are the voters,
+/// the outgoing voters during joint consensus, and the learners.
 pub(crate) fn format_membership(membership: &Membership) -> String {
     let list = |ids: &std::collections::BTreeSet<ReplicaId>| {
         ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")

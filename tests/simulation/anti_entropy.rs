@@ -1,5 +1,5 @@
-//! Tests that anti-entropy alone repairs a partitioned replica. Also tests that planted
-//! anti-entropy bugs are detected.
+//! Tests that anti-entropy alone repairs a replica that missed writes during a network partition.
+//! Also tests that planted (deliberately injected) anti-entropy bugs are detected.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::trace::Trace;
 /// The number of keys in each of the three categories: changed, deleted and new.
 const KEYS: usize = 6;
 
-/// The machine that gets partitioned.
+/// The index of the machine that is cut off from the others by a network partition.
 const PARTITIONED: usize = 2;
 
 /// Planted bugs in anti-entropy, each of which should leave the replicas diverged.
@@ -48,8 +48,9 @@ fn planted_anti_entropy_bugs_are_caught() {
     }
 }
 
-/// Lets one of three replicas miss inserts, updates and deletes, and returns the keys that remain
-/// diverged after the partition heals.
+/// Cuts one of three replicas off from the network, so that it misses inserts, updates and deletes.
+/// Returns the keys on which the replicas still differ after the network has healed and
+/// anti-entropy has run.
 fn keys_still_diverged_after_anti_entropy(bug: Option<PlantedBug>) -> Vec<String> {
     run_in_virtual_time(async {
         let shape = ClusterSpec {

@@ -1,5 +1,5 @@
-//! Clock skew scenarios: later writes still supersede acknowledged ones, and a skewed node uses its
-//! peers' time and reports the skew.
+//! Clock skew scenarios. They check that a later write still supersedes an acknowledged one, and
+//! that a node with a skewed clock uses its peers' time and reports the skew.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,8 @@ use crate::rng::SimRng;
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
 use crate::trace::Trace;
 
-/// How long a node may take to detect that its clock is skewed, or correct again.
+/// How long a node may take to detect that its clock has become skewed, or that it is correct
+/// again.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A simulated cluster with helpers for tests that skew the machines' clocks.

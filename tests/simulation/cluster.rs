@@ -38,8 +38,8 @@ const ANTI_ENTROPY_INTERVAL: Duration = Duration::from_secs(3);
 /// The interval between scrubs of all rows.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The age at which tombstones are reaped, if reaping is enabled. Longer than any request can be
-/// delayed.
+/// The age at which tombstones are reaped (purged), if reaping is enabled. It is longer than any
+/// request can be delayed.
 pub(crate) const REAP_AFTER: Duration = Duration::from_secs(8);
 
 /// The size and default settings of a cluster.
@@ -80,8 +80,8 @@ pub(crate) enum RepairMode {
 }
 
 impl RepairMode {
-    /// Picks a repair mode at random. If every mechanism were always enabled, one would repair what
-    /// another's bug left behind and hide that bug.
+    /// Picks a repair mode at random. If every mechanism were always enabled, one mechanism could
+    /// hide a bug in another by repairing the inconsistencies that the bug causes.
     pub(crate) fn random(rng: &SimRng) -> RepairMode {
         let all =
             [RepairMode::Hints, RepairMode::Hints, RepairMode::Everything, RepairMode::AntiEntropy];
@@ -169,8 +169,8 @@ struct NodeProcess {
     crashed: Arc<CrashSignal>,
 }
 
-/// Signals that a node has crashed. A watch channel would wake waiters in random order, which would
-/// break determinism.
+/// Signals that a node has crashed. A Tokio watch channel is not used, because it wakes waiters in
+/// random order, which would break determinism.
 #[derive(Default)]
 struct CrashSignal {
     has_crashed: AtomicBool,
@@ -446,8 +446,9 @@ impl Cluster {
         let Some(node) = self.running_nodes().first().cloned() else { return Vec::new() };
         let owners = node.owners(key).owners;
         let node_ids = self.node_ids();
-        // `owners` is the key's preference list in the default keyspace. Its order does not depend
-        // on N, so its first N entries are the primaries for the key's own N.
+        // `owners` is the key's preference list in the default keyspace. The order of that list
+        // does not depend on the replication factor. So if the key's keyspace has N replicas, the
+        // first N entries are the key's primaries.
         let primaries = &owners[..owners.len().min(self.replica_count(key) as usize)];
         let is_primary = |node_id: &NodeId| primaries.iter().any(|owner| owner.node_id == *node_id);
         node_ids.into_iter().filter(|(_, id)| is_primary(id)).map(|(machine, _)| machine).collect()

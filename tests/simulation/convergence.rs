@@ -74,7 +74,8 @@ pub(crate) fn read_local_record(
     store.read(keyspace_partition, key).map_err(|error| error.to_string())
 }
 
-/// Reads all of one node's local rows for a strong partition, including sessions.
+/// Reads all rows that one node stores for the partition of the Raft group `group`: the rows of
+/// every strong keyspace, and the client sessions.
 pub(crate) fn read_local_rows_of_group(node: &Node, group: GroupId) -> Result<Vec<Row>, String> {
     const PAGE_BYTES: usize = 256 << 10;
     let store = node.store().map_err(|error| error.to_string())?;

@@ -136,7 +136,7 @@ pub(crate) async fn create_keyspaces(cluster: &Cluster, timeout: Duration) {
 }
 
 impl CrdtHistory<CounterOrSetOp> {
-    /// Reads every key at ALL and returns the results with the history.
+    /// Reads every key at consistency level ALL, and returns the results together with the history.
     pub(crate) async fn history_with_final_reads(
         &self,
         cluster: &Cluster,

@@ -20,7 +20,7 @@ use crate::requests::{Outcome, ReadResponse, Receipt, RequestError, RequestOptio
 use crate::rng::SimRng;
 use crate::workload::Workload;
 
-/// The number of clients per operation type.
+/// The number of clients in each CRDT workload.
 const CLIENTS: usize = 3;
 
 /// The sibling values of a key, or the elements of a set.
@@ -131,16 +131,16 @@ impl<E> CrdtCall<E> {
     }
 }
 
-/// Decides whether this run has clients of type `E`. Uses a forked RNG, so that the choice does not
-/// affect other random decisions.
+/// Decides whether this run includes the workload whose operations have the type `E`. Uses a forked
+/// RNG, so that the choice does not affect other random decisions.
 ///
-/// Runs that duplicate messages have no such clients. Real streams never duplicate messages, and
-/// CRDT updates rely on that: a duplicate would create a sibling or be counted twice.
+/// Runs that duplicate messages never include a CRDT workload. Real connections never duplicate
+/// messages, and CRDT updates rely on that: a duplicate would create a sibling or be counted twice.
 pub(crate) fn is_workload_enabled<E: CrdtOp>(duplicates_messages: bool, rng: &SimRng) -> bool {
     !duplicates_messages && rng.fork(&format!("{}s", E::CLIENT)).chance(400)
 }
 
-/// The history shared by the clients of one type.
+/// The history that the clients of one CRDT workload share.
 pub(crate) struct CrdtHistory<E> {
     state: Mutex<(u64, Vec<CrdtCall<E>>)>,
 }
@@ -272,7 +272,8 @@ impl<E: CrdtOp> CrdtClient<E> {
     }
 }
 
-/// Reads a key at ALL, retrying until all replicas respond.
+/// Reads a key at consistency level ALL. Retries a limited number of times if not all replicas
+/// respond, and then returns the last error.
 pub(crate) async fn read_from_all_replicas<E: CrdtOp>(
     cluster: &Cluster,
     key: usize,

@@ -78,7 +78,7 @@ fn hot_key_is_reported_until_requests_stop() {
     });
 }
 
-/// Hint delivery is deferred while many client writes are waiting for a paused replica.
+/// Hint delivery is deferred as long as many client writes are waiting for a paused replica.
 #[test]
 fn background_work_waits_while_clients_keep_a_node_busy() {
     // The number of concurrent client writes, which is more than half of a node's limit on
@@ -193,8 +193,8 @@ fn unresponsive_replica_does_not_use_client_capacity() {
     });
 }
 
-/// A replica with a slow disk does not delay writes that two others acknowledge, and is reported as
-/// slow until it recovers.
+/// A replica with a slow disk does not delay writes that the two other replicas acknowledge. The
+/// replica is reported as slow until it recovers.
 #[test]
 fn slow_replica_is_reported_and_does_not_delay_writes() {
     run_in_virtual_time(async {
@@ -237,7 +237,7 @@ fn slow_replica_is_reported_and_does_not_delay_writes() {
 }
 
 /// When a replica hangs, only the first one or two reads should wait for it before they are hedged
-/// to another replica. Later reads should avoid it.
+/// to another replica. Later reads should avoid the hung replica.
 #[test]
 fn reads_avoid_a_hung_replica() {
     // Use few enough reads that they finish before the connection to the hung replica times out.
@@ -269,7 +269,7 @@ fn reads_avoid_a_hung_replica() {
     });
 }
 
-/// Quorum keyspaces do not depend on the system group while membership is unchanged.
+/// Quorum keyspaces do not depend on the system group as long as membership is unchanged.
 #[test]
 fn quorum_keyspaces_work_without_system_group_majority() {
     run_in_virtual_time(async {

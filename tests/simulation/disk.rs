@@ -64,7 +64,7 @@ pub(crate) struct DiskFaults {
     pub(crate) full: bool,
     /// The next sync fails with `EIO` and loses the unsynced data.
     pub(crate) next_sync_fails: bool,
-    /// Planted bug: data syncs report success but make nothing durable.
+    /// Planted (deliberate) bug: data syncs report success but make nothing durable.
     pub(crate) syncs_are_no_ops: bool,
 }
 
@@ -127,7 +127,8 @@ impl SimDisk {
         files.any(|bytes| bytes.windows(text.len()).any(|window| window == text.as_bytes()))
     }
 
-    /// Simulates a crash. Invalidates open handles and drops unsynced data according to `survival`.
+    /// Simulates a crash. Invalidates open handles. `survival` determines how much unsynced data is
+    /// kept.
     pub(crate) fn crash(&self, survival: UnsyncedDataSurvival, rng: &mut SimRng) {
         let mut contents = self.contents.lock();
         contents.generation += 1;

@@ -1,7 +1,7 @@
 //! Fault injection. The faults of a run are planned from its seed before it starts.
 //!
 //! Each run enables a random subset of the fault kinds (Groce et al., "Swarm Testing", 2012),
-//! because runs with every kind enabled hide bugs that a single kind would expose.
+//! because enabling every kind at once can hide bugs that a single kind would expose.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ pub(crate) enum Fault {
     Partition { side: BTreeSet<usize> },
     /// Messages are dropped in one direction between two machines.
     OneWay { from: usize, to: usize },
-    /// Nodes crash, and restart when the fault ends with their clocks set back by `behind_ms`.
+    /// Nodes crash. When the fault ends, they restart with their clocks set back by `behind_ms`.
     Crash {
         machines: BTreeSet<usize>,
         survival: UnsyncedDataSurvival,
@@ -50,7 +50,7 @@ pub(crate) enum Fault {
     MoveReplicas { machine: usize, seed: u64 },
     /// A machine's node joins the cluster.
     Join { machine: usize },
-    /// A machine's node is asked to leave, through another node.
+    /// A machine's node is asked to leave the cluster. The request is sent to another node.
     Leave { machine: usize },
     /// A new node joins and replaces an existing one.
     Replace { old: usize, new: usize },
@@ -63,7 +63,7 @@ pub(crate) enum Fault {
     DropRaftMessages { machine: usize },
 }
 
-/// The number of fault kinds that are used in every run. It excludes the kinds that affect only
+/// The number of fault kinds that every run can choose from. It excludes the kinds that affect only
 /// Raft groups.
 pub(crate) const FAULT_KINDS: u64 = 9;
 
@@ -337,7 +337,8 @@ async fn request_replacement(cluster: Arc<Cluster>, old: usize, new: usize) {
 
 /// Requests a ring change that removes `machine`, trying one coordinator after another. Returns
 /// whether the change was committed. A coordinator may crash after the commit but before
-/// responding, so the attempt also counts as successful if the machine has been removed.
+/// responding, and the retry then fails. A failed attempt therefore counts as successful if the
+/// machine has already been removed.
 async fn try_commit_node_removal(
     cluster: Arc<Cluster>,
     machine: usize,

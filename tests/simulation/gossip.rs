@@ -1,5 +1,5 @@
-//! Simulated gossip. An oracle sees which machines can communicate, and it informs each node after
-//! a random delay.
+//! Simulated gossip. No messages are exchanged. Instead, an oracle sees which machines can
+//! communicate, and updates each node's view of its peers after a random delay.
 //!
 //! Like a real failure detector, the oracle is eventually accurate but can be wrong for seconds at
 //! a time.
@@ -39,8 +39,8 @@ pub(crate) struct SimGossip {
 struct GossipState {
     rng: SimRng,
     slots: Vec<MachineGossipState>,
-    /// The delivery time of each pending gossip update. The key is the machine that receives the
-    /// update and the machine that the update is about.
+    /// The delivery time of each pending gossip update. The key is a pair: the machine that
+    /// receives the update, and the machine that the update is about.
     deadlines: BTreeMap<(usize, usize), Moment>,
 }
 

@@ -280,14 +280,14 @@ pub(crate) struct RecordedRun {
 }
 
 impl RecordedRun {
-    /// Returns whether an acknowledged write is on at least one surviving disk. A write
-    /// acknowledged only by nodes that lost their data may be lost.
+    /// Returns whether an acknowledged write is on at least one surviving disk. If all nodes that
+    /// acknowledged a write have lost their data, the invariants allow that write to be lost.
     pub(crate) fn is_durable(&self, receipt: &Receipt) -> bool {
         receipt.acknowledged.iter().any(|node| !self.destroyed.contains(node))
     }
 
-    /// Returns whether tombstone reaping can explain why a read of `key` found nothing when it
-    /// should have found `expected`.
+    /// Returns whether a read of `key` found nothing (`found` is `None`) and tombstone reaping can
+    /// explain why it did not find the version `expected`.
     ///
     /// Two conditions must hold: reaping is enabled, and some write at or after `expected` was a
     /// delete or had a TTL. The key's record may then have been purged from storage.

@@ -41,8 +41,8 @@ pub(crate) fn parse_replication_factor(name: &str) -> Option<u32> {
     name.strip_prefix('n')?.split_once('r')?.0.parse().ok()
 }
 
-/// Returns the key with the given number in the additional quorum keyspace that has this
-/// replication. The key starts with the keyspace's name.
+/// Returns the key with the given number in the run's second quorum keyspace, whose settings are
+/// `replication`. The key starts with the keyspace's name.
 pub(crate) fn second_keyspace_key(replication: Replication, number: usize) -> Key {
     Key::from(format!("{}-{number}", second_keyspace_name(replication)))
 }
@@ -55,7 +55,7 @@ pub(crate) fn keyspace_of_key(key: &Key) -> Option<Arc<str>> {
     parse_replication_factor(name).map(|_| Arc::from(name))
 }
 
-/// Creates the run's additional quorum keyspace, which is named after its replication settings.
+/// Creates the run's second quorum keyspace, which is named after its replication settings.
 pub(crate) async fn create_second_keyspace(cluster: &Cluster, replication: Replication) {
     create_quorum_keyspace(
         cluster,
@@ -104,8 +104,8 @@ async fn create_quorum_keyspace(
     assert!(created.is_ok(), "cannot create a keyspace in a healthy cluster: {created:?}");
 }
 
-/// Changes the replication of the default keyspace, trying one node after another. The change is
-/// rejected while partitions are moving.
+/// Changes the replication of the default keyspace. The cluster rejects the change while partitions
+/// are moving, so this retries, each time on the next node.
 pub(crate) async fn alter_default_keyspace(cluster: Arc<Cluster>, new_replication: Replication) {
     const MAX_ATTEMPTS: usize = 600;
     let _pending = cluster.pending_change_guard();
@@ -134,7 +134,8 @@ pub(crate) async fn alter_default_keyspace(cluster: Arc<Cluster>, new_replicatio
     }
 }
 
-/// Returns whether every node knows the additional quorum keyspace that has this replication.
+/// Returns whether every running node knows the run's second quorum keyspace, whose settings are
+/// `replication`.
 pub(crate) fn second_keyspace_is_on_all_nodes(cluster: &Cluster, replication: Replication) -> bool {
     keyspace_is_on_all_nodes(cluster, &second_keyspace_name(replication))
 }
@@ -313,8 +314,8 @@ mod tests {
             let state = node(leads).system_state().unwrap();
             let epoch = |machine: usize| node(machine).system_state().unwrap().epoch();
             let before = epoch(leads);
-            // Start a new ring epoch without moving any partition. To do so, report for every
-            // member that partition 0 is in sync. That raises the partition's reap floor (the
+            // Start a new ring epoch without moving any partition. To do so, report on behalf of
+            // every member that partition 0 is in sync. That raises the partition's reap floor (the
             // timestamp below which tombstones are purged), and such a change increments the epoch.
             let share = SyncMark { at: Timestamp(1), epoch: before };
             for (node_id, entry) in state.members() {

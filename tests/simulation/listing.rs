@@ -34,8 +34,9 @@ pub(crate) struct ListResult {
 /// has a few keys to list.
 const LISTED_KEYS: usize = 40;
 
-/// Randomly decides whether this run has a client that lists keys, and if so adds keys to the
-/// workload. Uses a forked RNG, so that the choice does not affect other random decisions.
+/// Randomly decides whether this run has a client that lists keys, and returns the decision. If it
+/// does, adds keys to the workload. Uses a forked RNG, so that the choice does not affect other
+/// random decisions.
 pub(crate) fn maybe_enable_list_client(workload: &mut Workload, rng: &SimRng) -> bool {
     let lists = rng.fork("listings").chance(500);
     workload.keys += if lists { LISTED_KEYS } else { 0 };

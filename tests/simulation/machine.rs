@@ -31,8 +31,9 @@ const MAX_MESSAGE_MS: u64 = 1500;
 /// The time that a drifting clock takes to reach its full skew.
 const DRIFT_MS: i64 = 5000;
 
-/// Bounds on the wall-clock time that any node of a cluster may be using. They apply to the whole
-/// cluster, because a node with a skewed clock may adopt the time of its peers.
+/// Bounds on the wall-clock time that any node of a cluster may be using. The bounds are
+/// cluster-wide instead of per node, because a node with a skewed clock may adopt the time of its
+/// peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct WallClockBounds {
     /// The earliest possible time, in Unix milliseconds.
@@ -40,7 +41,8 @@ pub(crate) struct WallClockBounds {
     /// The latest possible time, in Unix milliseconds.
     pub(crate) latest_ms: u64,
     /// The number of times that any machine's clock has been stepped or made to drift so far. If
-    /// two `WallClockBounds` have the same count, no clock was adjusted between them.
+    /// two `WallClockBounds` have the same count, no clock was adjusted between the two moments at
+    /// which they were computed.
     pub(crate) adjustments: u64,
 }
 
@@ -195,8 +197,8 @@ pub(crate) struct SimEnv {
 }
 
 impl SimEnv {
-    /// Creates an environment that reports Raft activity to `observer` and claims to have `threads`
-    /// worker threads.
+    /// Creates an environment that reports Raft activity to `observer`. It reports `threads` as its
+    /// number of worker threads, although the simulation runs on one thread.
     pub(crate) fn with_observer(
         machine: Arc<Machine>,
         rng: SimRng,

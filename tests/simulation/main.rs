@@ -59,7 +59,8 @@ use trace::TraceCounts;
 /// The number of new random seeds that `fresh_seeds_pass` runs, unless `COTERIE_SIM_SEEDS` is set.
 const FRESH_SEEDS: u64 = 20;
 
-/// The number of seeds within which [`assert_bug_is_caught`] must detect a planted bug.
+/// The number of seeds within which [`assert_bug_is_caught`] must detect a planted bug. A planted
+/// bug is a deliberate bug that is enabled to verify that the invariant checks find it.
 const MAX_SEEDS_PER_NODE_BUG: u64 = 200;
 
 /// The maximum number of seeds that `every_planted_bug_is_caught` tries for each bug injected into
@@ -83,8 +84,8 @@ fn recorded_seeds_pass() {
 /// Parses a line of `seeds.txt`.
 ///
 /// Security features, the lease workload and multiple Raft drivers are enabled only by the flags
-/// `secure`, `leases` and `threads` respectively. Seeds that were recorded before those options
-/// existed therefore still reproduce the same run.
+/// `secure`, `leases` and `threads` respectively. Lines that were recorded before those options
+/// existed have no flags, so they still reproduce the same run.
 fn parse_recorded_seed(text: &str) -> Option<RunConfig> {
     let mut words = text.split_whitespace();
     let kind = RunKind::from_name(words.next()?)?;
@@ -317,6 +318,8 @@ fn ring_change_run_config(seed: u64) -> RunConfig {
     RunConfig { kind: RunKind::Ring, ..strong_keyspace_run_config(seed) }
 }
 
+/// Returns the configuration of a strong keyspace run with no planted bug and no optional features.
+/// Other configurations use it as their base.
 fn strong_keyspace_run_config(seed: u64) -> RunConfig {
     let (planted, node_bug, security) = Default::default();
     let kind = RunKind::Strong;

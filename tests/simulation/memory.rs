@@ -114,8 +114,8 @@ impl Engine for MemoryEngine {
         self.dirty.load(Ordering::Relaxed)
     }
 
-    /// The in-memory engine never blocks. However, whenever it has uncheckpointed changes, it
-    /// reports that a read may block, as a file-backed engine might.
+    /// The in-memory engine never blocks. To imitate a file-backed engine, it nevertheless reports
+    /// that a read may block whenever it has changes that are not yet checkpointed.
     fn lookup_may_block(&self, _: KeyspacePartition, _: &Key) -> bool {
         self.is_dirty()
     }

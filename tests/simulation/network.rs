@@ -1,9 +1,9 @@
 //! A simulated network with fault injection.
 //!
 //! As in production, each pair of machines has at most one connection. Each side detects a broken
-//! connection separately and after a delay. Until then messages are silently dropped, and
-//! afterwards `send` fails. An established connection delays messages and, depending on the
-//! [`NetworkConditions`], loses, duplicates or reorders them.
+//! connection separately and after a delay. Until a side detects the break, its messages are
+//! silently dropped. Afterward, its calls to `send` fail. An established connection delays messages
+//! and, depending on the [`NetworkConditions`], loses, duplicates or reorders them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -80,7 +80,8 @@ struct NetworkState {
     connections: u64,
     /// The pairs of machines for which a connect or disconnect event is already scheduled.
     pending: BTreeSet<(usize, usize)>,
-    /// The arrival time of the last message per link and class, used to preserve ordering.
+    /// The arrival time of the last message for each link and traffic class. It is used to keep
+    /// later messages from arriving earlier.
     arrivals: BTreeMap<(usize, usize, TrafficClass), Moment>,
 }
 
@@ -272,8 +273,8 @@ impl Network {
         Ok(())
     }
 
-    /// Traces a message and schedules its deliveries, which the network may drop, delay or
-    /// duplicate.
+    /// Records a message in the trace and schedules its delivery. The network may drop, delay or
+    /// duplicate the message.
     fn transmit(self: &Arc<Self>, from: usize, to: usize, class: TrafficClass, message: Message) {
         let now = self.scheduler.now();
         self.trace.record_counted(

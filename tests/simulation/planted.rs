@@ -1,4 +1,5 @@
-//! Planted bugs: deliberate defects that verify that the invariants can detect real failures.
+//! Planted bugs: deliberate defects that are used to verify that the invariant checks can detect
+//! real failures.
 //!
 //! An [`InfrastructureBug`] is injected into the simulated network or disk, so it is independent of
 //! how the nodes are implemented. The `*_BUGS` tables at module level list bugs that are enabled in
@@ -21,8 +22,8 @@ use crate::rng::SimRng;
 pub(crate) enum InfrastructureBug {
     /// Bug: some client writes to a replica are acknowledged but never delivered.
     DroppedAckedWrites,
-    /// Bug: disk syncs do nothing, so a power loss discards acknowledged writes. A node that
-    /// detects the loss does not start.
+    /// Bug: disk syncs do nothing, so a power loss discards acknowledged writes. A node may also
+    /// detect the lost data when it restarts, and then fails to start.
     NoOpSync,
     /// Bug: some values are modified in transit to a replica.
     AlteredValues,
@@ -48,6 +49,8 @@ pub(crate) enum InfrastructureBug {
 }
 
 impl InfrastructureBug {
+    /// The bugs that `every_planted_bug_is_caught` injects into runs with quorum keyspaces. Despite
+    /// its name, the list does not contain every variant.
     pub(crate) const ALL: [InfrastructureBug; 7] = [
         InfrastructureBug::DroppedAckedWrites,
         InfrastructureBug::NoOpSync,

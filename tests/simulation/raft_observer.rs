@@ -2,8 +2,9 @@
 //! has processed one of its groups.
 //!
 //! A replica's durable state is read from the in-memory copy of the Raft logs that the node's WAL
-//! writer maintains. It is deliberately not taken from the Raft code under test, which could be
-//! wrong about what is durable. For a node that is down, the copy from its last process is used.
+//! writer maintains. That state is deliberately not taken from the Raft code under test, which
+//! could be wrong about what is durable. For a node that is down, the copy from its last process is
+//! used.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,6 +28,7 @@ use crate::strong::watcher::AppliedEntries;
 /// invariants against it.
 pub(crate) struct RaftObserver {
     scheduler: Arc<Scheduler>,
+    /// Records samples of each replica's Raft state. Unrelated to watches on keys.
     pub(crate) watch: Arc<RaftMonitor>,
     groups: Mutex<BTreeMap<GroupId, GroupChecker>>,
     applied: Mutex<AppliedEntries>,
@@ -51,7 +53,7 @@ struct DurableRaftLogs {
     group: GroupId,
     logs: BTreeMap<ReplicaId, Arc<Mutex<GroupLogs>>>,
     votes: BTreeMap<(ReplicaId, Term), ReplicaId>,
-    /// The entry terms in each leader's log, by index.
+    /// For each leader and term, the terms of the entries in that leader's log, by index.
     leader_logs: BTreeMap<(ReplicaId, Term), BTreeMap<LogIndex, Term>>,
 }
 
@@ -156,8 +158,9 @@ impl GroupChecker {
     /// Returns what a replica did in one pass of the Raft driver: whether it started or installed a
     /// snapshot, which entries it applied, and which messages it sent.
     ///
-    /// A snapshot is inferred if the log now starts after the previously applied index. Log
-    /// compaction cannot have that effect, because it only removes applied entries.
+    /// The replica is assumed to have installed a snapshot if its log now starts after the
+    /// previously applied index. Log compaction cannot have that effect, because it only removes
+    /// applied entries.
     fn derive_events(&mut self, incarnation: u64, pass: &GroupObservation<'_>) -> Vec<StepEvent> {
         let start = pass.core.log().start_position().index;
         let applied = pass.applied.index;

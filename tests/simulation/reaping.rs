@@ -158,9 +158,9 @@ impl ReapingFixture {
     }
 }
 
-/// Runs a scenario in which a fallback node holds a hinted write for one owner. The node cannot
-/// deliver the hint until the key has been deleted and its tombstone has been removed. Returns
-/// whether the key stays deleted after the hint is delivered.
+/// Runs a scenario in which a fallback node (a node that does not own the key) holds a hinted write
+/// for one owner. The node cannot deliver the hint until the key has been deleted and its tombstone
+/// has been removed. Returns whether the key stays deleted after the hint is delivered.
 async fn run_late_hint_scenario() -> bool {
     let fixture = ReapingFixture::start(ClusterSpec { machines: 4, ..REAPING_CLUSTER_SPEC }).await;
     let owners = fixture.cluster.primary_machines_of(&fixture.key);
@@ -190,8 +190,8 @@ async fn run_late_hint_scenario() -> bool {
 }
 
 /// Runs a scenario in which one owner misses a delete, with hints and anti-entropy disabled. The
-/// other owners must keep their tombstones, or the missed value would reappear. Returns whether the
-/// key stays deleted.
+/// other owners must keep their tombstones, or the old value on the owner that missed the delete
+/// would reappear. Returns whether the key stays deleted.
 async fn run_missed_delete_scenario() -> bool {
     let fixture = ReapingFixture::start(ClusterSpec {
         repair_mode: RepairMode::ReapingWithoutAntiEntropy,
@@ -212,9 +212,9 @@ async fn run_missed_delete_scenario() -> bool {
 
 /// Returns whether a deleted key stays deleted when a partition returns to a former owner.
 ///
-/// 1. A node goes down, and one of its partitions moves to another node.
-/// 2. A key in that partition is deleted, and the tombstone is garbage collected.
-/// 3. The node restarts with the old value, and the partition moves back to it.
+/// 1. A partition moves to a new node, and the former owner goes down before it can drop its rows.
+/// 2. A key in that partition is deleted, and the tombstone is purged.
+/// 3. The former owner restarts with the old value, and the partition moves back to it.
 async fn run_returning_owner_scenario() -> bool {
     const JOINING: usize = 4;
     let shape =
@@ -290,7 +290,7 @@ async fn run_rolled_back_disk_scenario() -> bool {
         fixture.cluster.shut_down();
         return read == (None, false);
     }
-    // Restart the node, as an operator would.
+    // The node has detected the rollback and stopped serving. Restart it, as an operator would.
     fixture.cluster.crash(ROLLED_BACK, UnsyncedDataSurvival::Everything);
     fixture.cluster.start_node(ROLLED_BACK);
     assert!(

@@ -24,7 +24,9 @@ pub(crate) struct RequestOptions {
     pub(crate) quorum: Option<u32>,
     pub(crate) timeout: Option<Duration>,
     pub(crate) sloppy: Option<bool>,
+    /// The causal token for a last-write-wins keyspace: a version that the client has already seen.
     pub(crate) context: Option<Version>,
+    /// The causal token for a keyspace that merges concurrent writes: an encoded causal context.
     pub(crate) seen: Option<Arc<str>>,
     pub(crate) fail_on_siblings: bool,
     pub(crate) ttl: Option<Duration>,

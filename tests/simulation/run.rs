@@ -89,14 +89,15 @@ impl RunKind {
 pub(crate) struct RunConfig {
     pub(crate) seed: u64,
     pub(crate) kind: RunKind,
+    /// A deliberate bug to inject into the simulated network or disk.
     pub(crate) planted: Option<InfrastructureBug>,
     /// A deliberate bug to enable in every node, to test that the invariants detect it.
     pub(crate) node_bug: Option<NodePlanted>,
     pub(crate) security: SecurityFeatures,
     /// Whether clients of strong keyspaces use leases and transactions.
     pub(crate) leases: bool,
-    /// Whether each node divides its Raft groups among several driver tasks, as it does with
-    /// multiple threads.
+    /// Whether each node divides its Raft groups among several driver tasks. A real node does so
+    /// when it has several worker threads. The simulation runs all of these tasks on one thread.
     pub(crate) multiple_raft_drivers: bool,
     pub(crate) print_trace: bool,
 }
@@ -105,6 +106,8 @@ pub(crate) struct RunConfig {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RunReport {
     pub(crate) config: RunConfig,
+    /// The hash of the run's event trace. Two runs with the same configuration must have the same
+    /// hash.
     pub(crate) hash: u64,
     pub(crate) counts: TraceCounts,
     pub(crate) violations: Vec<Violation>,
@@ -319,8 +322,9 @@ struct Workloads<'a> {
     counters_and_sets: Option<&'a Arc<CrdtHistory<CounterOrSetOp>>>,
 }
 
-/// Runs the client workloads while injecting the planned faults, until both are done. Returns the
-/// background monitoring tasks, which keep running until the returned set is dropped.
+/// Runs the client workloads while injecting the planned faults, until the workloads have finished
+/// and all faults have ended. Returns the background monitoring tasks, which keep running until the
+/// returned set is dropped.
 async fn run_fault_phase(
     cluster: &Arc<Cluster>,
     workloads: Workloads<'_>,

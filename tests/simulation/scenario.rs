@@ -1,8 +1,8 @@
 //! Generates a simulation run's cluster, workload and fault plan from its seed.
 //!
 //! Each call to `SimRng::fork` derives an independent RNG from a label. Drawing from a forked RNG
-//! does not change the output of any other. New random choices therefore use their own fork, so
-//! that the seeds in `seeds.txt` still reproduce the same runs.
+//! does not change the output of any other. Any random choice that is added to this code must
+//! therefore use its own fork, so that the seeds in `seeds.txt` still reproduce the same runs.
 
 use std::time::Duration;
 
@@ -290,8 +290,9 @@ fn plan_ring_change(
 /// Randomly decides whether a machine is permanently lost during the run, and returns that fault if
 /// so.
 ///
-/// The caller must discard the fault unless three nodes and a copy of every row would remain. The
-/// bootstrap node is never chosen, because other nodes join through its address.
+/// The caller must discard the fault if it would leave fewer than three nodes, or could destroy the
+/// only copy of a row. The bootstrap node is never chosen, because other nodes join through its
+/// address.
 fn plan_machine_loss(rng: &SimRng, initial_nodes: usize, phase_ms: u64) -> Option<PlannedFault> {
     let mut rng = rng.fork("burning");
     let machine_loss = rng.chance(500);

@@ -1,5 +1,5 @@
-//! The client for last-write-wins keyspaces. It sends one operation at a time to a random node and
-//! records the result in the history.
+//! The simulated client for last-write-wins keyspaces. It sends one operation at a time to a random
+//! node and records the result in the history.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -89,9 +89,12 @@ impl LastWriteWinsClient {
         }
     }
 
-    /// Decides whether a read, the client's `count`th operation, sends a causal context. The
-    /// context is the last version that the client saw, and it asks for a value at least that new.
-    /// Uses a forked RNG, so that the choice does not affect other random decisions.
+    /// Decides whether a read sends a causal context. `count` is the index of the read among the
+    /// client's operations.
+    ///
+    /// The context is the newest version of the key that the client has seen, and requires the read
+    /// to return a value at least that new. The decision uses a forked RNG, so that it does not
+    /// affect other random decisions.
     fn should_read_send_causal_context(&self, count: usize) -> bool {
         self.rng.fork(&format!("read on {count}")).chance(300)
     }

@@ -1,5 +1,5 @@
 //! Finds import cycles among the files in `src/`. A file in a cycle cannot be understood, moved or
-//! tested without the others.
+//! tested without the other files in that cycle.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -96,7 +96,7 @@ const LAYERS: [(&str, &[&str]); 17] = [
     ),
 ];
 
-/// The modules of `src/node`. Each may import only those listed before it.
+/// The modules of `src/node`. Each module may import only the modules listed before it.
 const NODE_LAYERS: [&str; 12] = [
     "context",
     "peers",
@@ -197,7 +197,8 @@ fn check_import_direction(source: &SourceFile) -> Vec<RuleViolation> {
         .collect()
 }
 
-/// Checks that each module of `src/node` imports only from the modules before it.
+/// Checks that each module of `src/node` imports only from the modules listed before it in
+/// `NODE_LAYERS`.
 fn check_node_import_direction(source: &SourceFile) -> Vec<RuleViolation> {
     let Some(path) = source.path.strip_prefix("src/node/") else { return Vec::new() };
     let module = leading_word(path);
@@ -226,7 +227,8 @@ fn check_node_import_direction(source: &SourceFile) -> Vec<RuleViolation> {
         .collect()
 }
 
-/// Returns the top-level modules that the code refers to through `crate::`, with their lines.
+/// Returns the top-level modules that the code refers to through `crate::`, each with the
+/// zero-based number of the line that refers to it.
 fn imported_modules(code: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     for (byte, path) in code.match_indices("crate::") {

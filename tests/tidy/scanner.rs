@@ -1,8 +1,8 @@
 //! A minimal Rust scanner for the style rules. It separates code from comments and literals, and
 //! finds test modules.
 //!
-//! It matches characters and braces rather than parsing, so macros can confuse it, but ordinary
-//! formatted code does not.
+//! It only matches characters and braces, and does not parse the code. That is sufficient for
+//! ordinary formatted code, but macros can confuse it.
 
 use std::ops::Range;
 

@@ -3,8 +3,8 @@
 //! The body of a PUT or an append is either `{"value":"text"}` or raw bytes with the content type
 //! `application/octet-stream`. Transactions and batches have their own JSON formats.
 //!
-//! Any other content type is parsed as JSON, so that curl works with its default of
-//! `application/x-www-form-urlencoded`.
+//! A body with any content type other than `application/octet-stream` is parsed as JSON, so that
+//! curl works with its default content type, `application/x-www-form-urlencoded`.
 
 use std::error::Error;
 use std::time::Duration;
@@ -26,15 +26,15 @@ const MAX_JSON_BYTES_PER_BYTE: usize = 6;
 /// Number of bytes that a JSON body may use in addition to its value, for the field name,
 /// punctuation and whitespace.
 const MAX_JSON_FRAME_BYTES: usize = 1024;
-/// Maximum number of fields and array elements in a JSON body. Each can use hundreds of bytes once
-/// parsed.
+/// Maximum number of fields and array elements in a JSON body. The count is limited because each of
+/// them can use hundreds of bytes of memory once parsed.
 const MAX_JSON_ITEMS: usize = 50_000;
 /// Maximum number of bytes to preallocate based on `Content-Length`.
 const MAX_RESERVE_BYTES: usize = 64 << 10;
 /// Maximum number of bytes of an oversized body to read and discard before sending the error.
 ///
-/// Most clients do not read the response while they are sending, and would otherwise see a broken
-/// connection instead of the error.
+/// Most clients do not read the response until they have finished sending. If the server closed the
+/// connection without draining the body, they would see a broken connection instead of the error.
 const MAX_DISCARD_BYTES: usize = 8 << 20;
 
 /// Maximum time to spend discarding the rest of a rejected body.
@@ -92,10 +92,13 @@ fn is_octet_stream(media: &str) -> bool {
 /// Reads a body that contains a single value.
 ///
 /// # Errors
-/// * [`RequestError::TooLarge`] if the body cannot fit within `max_value_bytes`.
+///
+/// * [`RequestError::TooLarge`] if the body is larger than a value of `max_value_bytes` could
+///   require in the body's format.
 /// * [`RequestError::Invalid`] if the body is truncated or does not arrive within the maximum
 ///   request timeout.
-/// * [`RequestError::Overloaded`] if the pending-bytes budget is exhausted.
+/// * [`RequestError::Overloaded`] if the node's memory budget for partially received requests
+///   (`--max-pending-bytes`) is exhausted.
 pub(crate) async fn read_value_body(
     headers: &HeaderMap,
     body: Body,

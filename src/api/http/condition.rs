@@ -1,8 +1,8 @@
-//! Parses the request headers for causal contexts, conditions (RFC 9110, section 13.1) and
+//! Parses the request headers that carry causal contexts, conditions (RFC 9110, section 13.1) and
 //! sessions.
 //!
-//! Conditions and sessions apply to writes to strong keyspaces. A condition that cannot be
-//! evaluated as intended is rejected, never ignored.
+//! Conditions and sessions apply only to writes to strong keyspaces. A malformed or unsupported
+//! condition is rejected, never ignored.
 
 use axum::http::HeaderMap;
 
@@ -61,9 +61,8 @@ pub(crate) fn apply_write_headers(
     )
 }
 
-/// Adds the session header of a read request to `options`. Sessions apply only to writes. The
-/// header is still passed on, so that the node rejects the read instead of silently ignoring the
-/// header.
+/// Adds the session header of a read request to `options`. Sessions are not valid on reads, but the
+/// header is passed on so that the node rejects the read instead of silently ignoring the header.
 pub(crate) fn apply_read_headers(
     headers: &HeaderMap,
     options: RequestOptions,

@@ -80,15 +80,17 @@ struct PageBody {
 #[derive(Serialize)]
 struct RowBody {
     key: String,
-    /// The row's value, if the listing includes values. A value that is not UTF-8 is hex-encoded,
-    /// so that it does not fail the whole page.
+    /// The row's value, if the listing includes values. A value that is not UTF-8 is hex-encoded
+    /// instead of rejected, because an error would fail the whole page.
     #[serde(flatten)]
     value: Option<ValueBody>,
     version: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at_ms: Option<u64>,
+    /// The number of siblings (concurrently written values), if there is more than one.
     #[serde(skip_serializing_if = "Option::is_none")]
     siblings: Option<u32>,
+    /// Whether the key holds a set.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_set: bool,
 }

@@ -82,11 +82,13 @@ const POST_OPERATIONS: [(&str, (PostOperation, AllowedParams)); 4] = [
         (PostOperation::UpdateSet, AllowedParams { name: "a set update", allowed: POST_PARAMS }),
     ),
 ];
+/// The query parameters that every POST operation accepts.
 const POST_PARAMS: &[&str] = &["op", "w", "level", "timeout", "sloppy", "context"];
 const INCREMENT_PARAMS: &[&str] = &["op", "by", "w", "level", "timeout", "sloppy", "context"];
 
 /// A single-key request, parsed from the path, query and headers.
 struct KeyRequest {
+    /// The requested key.
     name: String,
     query: uri::QueryParams,
 }
@@ -249,7 +251,8 @@ async fn read_value_from_body(
     }
 }
 
-/// Executes a request. On error, adds the address of the partition's leader to the response.
+/// Executes a request on the node. If it fails, adds the address of the partition's leader, if
+/// known, to the error response.
 pub(crate) async fn execute(node: &Node, request: kv::Request) -> Result<Reply, HttpError> {
     let key = request.key.clone();
     node.call(request).await.map_err(|error| {
@@ -263,6 +266,8 @@ pub(crate) fn add_leader_header(node: &Node, executed: &Reply, response: Respons
     reply::with_leader_header(response, leader_address(node, executed.receipt.leader))
 }
 
+/// Builds a JSON response from `body` and the receipt of `executed`, and adds the leader's address
+/// as a header.
 fn json_response_with_leader(
     node: &Node,
     executed: &Reply,
@@ -325,8 +330,8 @@ fn build_get_and_set_response(
 
 /// Builds the JSON body that returns a key's previous value after a get-and-set.
 ///
-/// A value that is not UTF-8 is hex-encoded. It must not be rejected, because it has been
-/// overwritten and the client cannot read it again.
+/// A previous value that is not UTF-8 is hex-encoded. Returning an error instead would lose the
+/// value, because it has been overwritten and the client cannot read it again.
 fn previous_value_body(key: &str, result: TxnOpResult) -> reply::KeyResponse<'_> {
     let text_or_hex_value = result.previous.map(Into::into).unwrap_or_default();
     reply::KeyResponse {

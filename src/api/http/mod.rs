@@ -1,8 +1,9 @@
 //! The HTTP API: keys under `/kv/` and `/v1/{keyspace}/`, and the monitoring endpoints.
 //!
 //! Every error response is a JSON object with the fields `error` (the message) and `code`. If the
-//! request could have reached replicas, the field `outcome` also states whether it took effect.
-//! Parsing is strict: unknown parameters and malformed percent-escapes are rejected.
+//! request could have reached replicas, the object also has the field `outcome`, which states
+//! whether the request took effect. Parsing is strict: unknown parameters and malformed
+//! percent-escapes are rejected.
 
 mod body;
 mod condition;
@@ -102,11 +103,11 @@ const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset
 /// Media type of the older Prometheus text format, which browsers can display.
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Readiness probe for load balancers: 200 while the node is serving, otherwise 503 with the
-/// reason.
+/// Readiness probe for load balancers. Responds with 200 if the node is serving requests, and
+/// otherwise with 503 and the reason.
 ///
-/// With `?quorum=true`, every partition must also have a quorum, which suits cluster monitoring.
-/// Callers without the observe permission get only the status code.
+/// With `?quorum=true`, the probe also fails if any partition lacks a quorum, which is useful for
+/// monitoring the whole cluster. Callers without the `observe` permission get only the status code.
 pub(crate) async fn handle_readiness_probe(
     State(node): State<Arc<Node>>,
     request: Request,

@@ -1,7 +1,7 @@
 //! Handler for batches: `POST /v1/{keyspace}?op=batch`.
 //!
-//! Each operation gets the result it would have as a separate request. Operations on the same key
-//! run in order, and all others run concurrently.
+//! Each operation gets the result that it would have as a separate request. Operations on the same
+//! key run in order, and operations on different keys run concurrently.
 
 use std::sync::Arc;
 

@@ -12,7 +12,7 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
                       connect-src 'self'; form-action 'none'; base-uri 'none'; \
                       frame-ancestors 'none'";
 
-/// Serves the HTML of the node's status page.
+/// Serves the HTML page of the web console.
 pub(super) async fn serve_index() -> Response {
     static_file_response("text/html; charset=utf-8", include_str!("page/index.html"))
 }

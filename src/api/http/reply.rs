@@ -16,6 +16,8 @@ use crate::protocol::group::reply::TxnOpResult;
 use crate::protocol::kv::{Receipt, Reply, RequestError};
 use crate::types::{Version, hex};
 
+/// Header that carries the receipt (the metadata about how the request was served) as JSON, in
+/// responses that have no JSON body.
 pub(crate) const RECEIPT_HEADER: &str = "coterie-receipt";
 /// Header that carries a value's expiry time, in Unix milliseconds.
 pub(crate) const EXPIRES_AT_HEADER: HeaderName = HeaderName::from_static("x-coterie-expires-at");
@@ -30,6 +32,7 @@ pub(crate) struct HttpError {
     #[serde(rename = "error")]
     message: String,
     code: &'static str,
+    /// Whether the failed request took effect.
     #[serde(skip_serializing_if = "Option::is_none")]
     outcome: Option<&'static str>,
     #[serde(flatten)]
@@ -61,7 +64,7 @@ impl HttpError {
     }
 }
 
-/// The current state of a key whose condition failed.
+/// Details of a failed condition: the operation that failed, and the current state of its key.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct FailedCondition {
     /// Zero-based index of the failed operation in the transaction.
@@ -70,8 +73,9 @@ struct FailedCondition {
     found: bool,
     /// The key's current value. Omitted if it is not UTF-8.
     ///
-    /// It can also be omitted when a client retries a request. The retry is served from the
-    /// response that the client's session cached, and large values are not cached.
+    /// A large value can also be omitted when a client retries a request, because the server
+    /// responds to the retry with the response that it cached for the client's session, and it does
+    /// not cache large values.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<String>,
     /// The version of the key's last modification.
@@ -134,7 +138,7 @@ fn retry_headers(delay: Duration) -> [(HeaderName, HeaderValue); 2] {
     ]
 }
 
-/// Adds the leader's address to a response, if it is known.
+/// Adds the leader's address, if known, to a response.
 pub(crate) fn with_leader_header(mut response: Response, leader: Option<SocketAddr>) -> Response {
     let value = leader.and_then(|address| HeaderValue::try_from(address.to_string()).ok());
     if let Some(value) = value {
@@ -181,8 +185,10 @@ pub(crate) struct KeyResponse<'a> {
     /// Number of elements in a set after an update.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) size: Option<i64>,
+    /// Size of the value in bytes after an append.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) value_bytes: Option<u64>,
+    /// The result of each operation of a transaction.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) results: Option<Vec<Value>>,
 }
@@ -212,7 +218,8 @@ impl<'a> KeyResponse<'a> {
     }
 
     /// Merges the fields of this body and of `receipt` into one JSON object. The receipt describes
-    /// how the request was served (such as the version and the replicas).
+    /// how the request was served, for example which replicas responded and the version of the
+    /// value.
     pub(crate) fn with_receipt(self, receipt: &'a Receipt) -> Json<impl Serialize + 'a> {
         #[derive(Serialize)]
         struct BodyWithReceipt<'a> {

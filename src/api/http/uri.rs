@@ -1,12 +1,12 @@
 //! Parses the request URI: the keyspace and key in the path, and the options in the query.
 //!
 //! The paths are `/kv/{key}`, `/v1/{keyspace}/{key}` and `/v1/{keyspace}`. The key is the whole
-//! rest of the path, percent-decoded once. It is not normalized, so slashes, empty segments and
-//! dots are part of it. Some clients normalize paths before sending; to prevent that, encode `..`
-//! as `%2e%2e` or use an option such as curl's `--path-as-is`.
+//! rest of the path, percent-decoded once. The server does not normalize the path, so slashes,
+//! empty segments and dots are part of the key. Some HTTP clients do normalize paths before sending
+//! them. To prevent that, encode `..` as `%2e%2e` or use an option such as curl's `--path-as-is`.
 //!
-//! Unknown parameters are rejected. Ignoring a misspelled `w=3` would silently give the request a
-//! different guarantee than the caller intended.
+//! Unknown parameters are rejected. If a misspelled parameter, such as `W=3` for `w=3`, were
+//! ignored, the request would silently get a different guarantee than the caller intended.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -82,10 +82,12 @@ pub(crate) struct QueryParams {
     pub(crate) require_single_value: bool,
     /// The amount of an increment.
     pub(crate) increment_by: i64,
+    /// The parameters of a key listing.
     pub(crate) listing: ListRequest,
 }
 
-/// Parses the query of a data request. An explicit `r` or `w` overrides `level`.
+/// Parses the query of a data request. If the query has both a replica count (`r` or `w`) and a
+/// consistency `level`, the count takes precedence.
 pub(crate) fn parse_query(spec: AllowedParams, uri: &Uri, limits: &Limits) -> Result<QueryParams> {
     let mut params = QueryParams { increment_by: 1, ..QueryParams::default() };
     let mut count = None;
@@ -269,6 +271,8 @@ fn parse_bool(name: &'static str, value: &str) -> Result<bool> {
     value.parse().map_err(|_| invalid(name, format!("expected true or false, got {value:?}")))
 }
 
+/// Parses the `timeout` parameter and returns the timeout that the server applies. That is slightly
+/// shorter than the requested one, so that the response can reach the client in time.
 fn parse_timeout(value: &str, limits: &Limits) -> Result<Duration> {
     let requested = parse_duration("timeout", value)?;
     if requested.is_zero() {
@@ -300,7 +304,9 @@ fn invalid_duration_error(name: &'static str, value: &str) -> RequestError {
     invalid(name, format!("invalid duration {value:?}; {hint}"))
 }
 
+/// The path prefix for keys in the default keyspace.
 const DEFAULT_KEYSPACE_PREFIX: &str = "/kv/";
+/// The path prefix that is followed by a keyspace name.
 const KEYSPACES_PREFIX: &str = "/v1/";
 
 /// The keyspace and key in a request path.
@@ -601,6 +607,7 @@ mod tests {
         assert!(checks("?quorm=true").is_err() && checks("?quorum=2").is_err());
     }
 
+    /// The characters to percent-encode in a key if slashes are to stay unencoded.
     const KEEP_SLASHES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/');
 
     fn key_from_path(path: &str) -> Result<String> {

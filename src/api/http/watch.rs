@@ -26,8 +26,8 @@ use crate::types::Key;
 /// Media type of newline-delimited JSON.
 const NDJSON: &str = "application/x-ndjson";
 
-/// The state of a watch response stream: the active watch and the memory budget for unsent
-/// responses, or `None` once the stream has ended.
+/// The state of a watch response stream. It holds the active watch and the memory budget for unsent
+/// responses, and becomes `None` once the stream has ended.
 type WatchStreamState = Option<(Watch, Arc<ByteBudget>)>;
 
 /// Watches `key` or, if it is `None`, all keys with the prefix given in the query.

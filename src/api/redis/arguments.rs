@@ -1,8 +1,9 @@
 //! Incremental parser for RESP commands, which are arrays of bulk strings.
 //!
 //! The client may split a command into any number of chunks. Each argument is consumed as soon as
-//! it is complete, so no input is parsed twice, and no memory is allocated based on a declared
-//! length alone. Nested arrays are rejected, because commands never need them.
+//! it is complete, so it is never parsed again. Memory is allocated only for data that has arrived,
+//! never for a length that the client has merely declared. Nested arrays are rejected, because
+//! commands never need them.
 
 use bytes::{Buf, Bytes, BytesMut};
 

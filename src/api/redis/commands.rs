@@ -25,7 +25,7 @@ pub(crate) fn parse_key(argument: &Bytes) -> Result<Key, RespValue> {
 }
 
 /// Checks that a key or set member is valid UTF-8. Redis allows arbitrary bytes, but the gRPC and
-/// HTTP APIs could not represent them.
+/// HTTP APIs could not represent such a key or member.
 fn require_utf8(argument: &Bytes) -> Result<Bytes, RespValue> {
     let problem = "ERR keys and set members must be valid UTF-8";
     std::str::from_utf8(argument).map_err(|_| RespValue::error(problem))?;
@@ -92,7 +92,7 @@ pub(crate) fn expire(arguments: &[Bytes], now_ms: u64) -> PlanOrReply {
     let expires_ms = to_unix_ms(&command, parse_integer(&arguments[2])?, now_ms);
     let expires_ms =
         expires_ms.ok_or_else(|| invalid_expire_time_error(&command.to_ascii_lowercase()))?;
-    // A negative time is in the past, so the key is deleted.
+    // Treat a negative Unix time as 0. Like any other time in the past, it deletes the key.
     let expires_ms = u64::try_from(expires_ms).unwrap_or(0);
     let action = if expires_ms > now_ms {
         Action::SetExpiry(Some(Expiry(expires_ms)))
@@ -104,7 +104,8 @@ pub(crate) fn expire(arguments: &[Bytes], now_ms: u64) -> PlanOrReply {
         return Ok(CommandPlan::new(operations, reply_whether_key_existed).into());
     }
     // NX, XX, GT and LT depend on the current expiry, so read the key first. A key without an
-    // expiry counts as having an infinite TTL.
+    // expiry counts as having an infinite TTL. If the condition does not hold, the closure returns
+    // `Err` with the reply to send instead of writing.
     let then = move |current: &TxnOpResult| {
         let condition_holds = match current.expires_at {
             None => !xx && !gt,
@@ -280,8 +281,8 @@ pub(crate) fn getex(arguments: &[Bytes], now_ms: u64) -> PlanOrReply {
 /// Plans a command that replies with a key's string value and then applies `action` to the key, as
 /// `GETDEL` and `GETEX` do.
 ///
-/// `action` is an error if the command's options were invalid. That error is reported only if the
-/// key holds a string.
+/// `action` is an `Err` if the command's expiry time was invalid. That error is reported only if
+/// the key holds a string. Otherwise the reply is null or a `WRONGTYPE` error, as for `GET`.
 fn plan_get_then_apply_action(
     arguments: &[Bytes],
     action: Result<Action, RespValue>,
@@ -410,11 +411,11 @@ pub(crate) fn incrbyfloat(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
     Ok(CommandPlan::read_then_continue(name, then).into())
 }
 
-/// Number of decimal places of `INCRBYFLOAT`, as in Redis.
+/// Number of decimal places that `INCRBYFLOAT` keeps, the same as in Redis.
 const DECIMAL_PLACES: i32 = 17;
 
 /// Parses a number such as `-1.5` or `3.0e2` as a fixed-point value with `DECIMAL_PLACES` places.
-/// Binary floating point could not represent values such as 0.1 exactly.
+/// Fixed point is used because binary floating point cannot represent values such as 0.1 exactly.
 fn parse_decimal(text: &[u8]) -> Option<i128> {
     let text = std::str::from_utf8(text).ok()?;
     let (number, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));

@@ -1,8 +1,8 @@
 //! The read-execute-write loop of a Redis connection.
 //!
 //! Commands that arrive together are executed as a batch, and their replies are sent in one write.
-//! Nothing more is read until that write completes, so a client that does not read its replies
-//! blocks only itself.
+//! No more commands are read until that write completes. A client that does not read its replies
+//! therefore stalls only its own connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -126,6 +126,10 @@ impl RespConnection {
     /// Once the first byte has arrived, a complete command must arrive within `max_time`, and the
     /// buffered input must fit in the memory budget `budget`. The wait for the first byte has no
     /// timeout here, because the listener closes idle connections.
+    ///
+    /// `share` is the client's reservation in `budget`. It also covers `held_bytes`, the memory
+    /// that the client's pending transaction already uses. `max_bytes` is the maximum size of one
+    /// command.
     async fn receive_commands(
         &mut self,
         share: &mut ByteReservation,

@@ -1,10 +1,10 @@
 //! Dry runs of Redis commands on local copies of their keys.
 //!
-//! In Redis, a failed command does not abort the rest of its transaction, whereas a strong keyspace
-//! applies all operations or none. To provide the Redis behavior, the commands are first applied to
-//! local copies of the keys, using the same state machine as the replicas. This yields each
-//! command's reply and the operations that succeed. The caller then commits those operations on the
-//! condition that the keys are unchanged.
+//! In Redis, a failed command does not abort the rest of its transaction, whereas a transaction in
+//! a strong keyspace applies all operations or none. To provide the Redis behavior, the commands
+//! are first applied to local copies of the keys, using the same state machine as the replicas.
+//! This dry run yields each command's reply and the operations that succeed. The caller then
+//! commits those operations on the condition that the keys have not changed since they were copied.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

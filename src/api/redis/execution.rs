@@ -1,8 +1,9 @@
 //! Executes a batch of Redis commands on the node.
 //!
-//! In a strong keyspace, the commands for one partition become one transaction. They form one Raft
-//! log entry, and commands on the same key take effect in order. In a quorum keyspace, commands on
-//! the same key run sequentially. Everything else runs concurrently.
+//! In a strong keyspace, the commands for one partition become one transaction, which is a single
+//! Raft log entry, so commands on the same key take effect in order. In a quorum keyspace, commands
+//! on the same key run sequentially. Commands for different partitions (in a quorum keyspace, for
+//! different keys) run concurrently.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,7 +40,8 @@ use crate::types::{Expiry, Key, KeyspaceId, MergeStrategy, PartitionId, Revision
 /// concurrently.
 const MAX_CONCURRENT_GROUPS: usize = 128;
 
-/// Maximum attempts of a read-modify-write transaction whose keys are modified concurrently.
+/// Maximum number of times that a read-modify-write transaction is attempted if other clients keep
+/// modifying its keys.
 const MAX_ATTEMPTS: usize = 32;
 
 /// Executes one batch of a client's Redis commands. The client's selected keyspace is looked up
@@ -56,8 +58,8 @@ pub(crate) struct CommandExecutor<'n> {
     value_budget: &'n Mutex<ByteReservation>,
 }
 
-/// A command plan, together with its position among all plans of the batch and the position of the
-/// command that it belongs to.
+/// A command plan with its position in the batch. `index` is the plan's position among all plans of
+/// the batch, and `command` is the position of its command among all commands.
 struct IndexedPlan {
     index: usize,
     command: usize,
@@ -96,8 +98,8 @@ impl<'n> CommandExecutor<'n> {
 
     /// Executes commands and returns one reply per command.
     ///
-    /// `watched` is `None` outside of a `MULTI` block. Inside one, it holds a check for each key
-    /// that the client passed to `WATCH`, and may be empty.
+    /// `watched` is `None` outside of a `MULTI` block. Inside one, it holds a check operation for
+    /// each key that the client passed to `WATCH`, and may be empty.
     ///
     /// # Errors
     /// Returns a single reply for the whole `MULTI` block if the block cannot run atomically or a
@@ -131,8 +133,8 @@ impl<'n> CommandExecutor<'n> {
             }));
         }
         // A `MULTI` block is atomic only if it stays within one partition of a strong keyspace.
-        // Reject any other block, unless the node runs with `--redis-multi=each` and the client has
-        // watched no keys. In that case, the block runs without being atomic as a whole.
+        // Reject any other block. As an exception, if the node runs with `--redis-multi=each` and
+        // the client has watched no keys, the block runs anyway but is not atomic as a whole.
         let is_split = groups.len() > 1 || self.mode == Mode::Quorum;
         let may_split = self.node.config.redis.multi == MultiPolicy::Each;
         if is_split && watched.is_some_and(|watched| !may_split || !watched.is_empty()) {
@@ -332,9 +334,11 @@ impl<'n> CommandExecutor<'n> {
                 {
                     return Err(RespValue::NullArray);
                 }
-                // The transaction was rejected: either it is too large, or one of its commands is
-                // invalid or denied. One bad command must not fail the others, so split the plans
-                // in half at a command boundary and retry both halves in order.
+                // The combined write was rejected: either it is too large, or one of its commands
+                // is invalid or denied. The commands are not part of a `MULTI` block
+                // (`is_transaction` is false), so they are independent and one bad command must not
+                // fail the others. Split the plans in half at a command boundary and retry both
+                // halves in order.
                 RequestError::Invalid { .. }
                 | RequestError::TooLarge { .. }
                 | RequestError::Denied(_)
@@ -352,8 +356,8 @@ impl<'n> CommandExecutor<'n> {
     ///
     /// If all operations are known in advance, they are submitted directly. The slower
     /// [`Self::transact_with_dry_run`] is used in two cases: when a plan must read a key to decide
-    /// what to write, and when the direct transaction contained several commands and was rejected
-    /// because of one of them.
+    /// what to write, and when the directly submitted transaction contained several plans and was
+    /// rejected because one of them had a failed condition or found an unsuitable value.
     async fn execute_as_transaction(
         &self,
         plans: &[IndexedPlan],
@@ -393,9 +397,9 @@ impl<'n> CommandExecutor<'n> {
 
     /// Executes the plans with optimistic concurrency control.
     ///
-    /// Reads the keys, runs the plans on local copies to find the writes and the replies, and
-    /// commits the writes on the condition that the keys are unchanged. Retries up to
-    /// `MAX_ATTEMPTS` times on conflict.
+    /// Reads the keys, runs the plans on local copies to determine the writes and the replies, and
+    /// commits the writes on the condition that the keys are unchanged. If a key has changed,
+    /// starts over, for at most `MAX_ATTEMPTS` attempts in total.
     async fn transact_with_dry_run(
         &self,
         plans: &[IndexedPlan],
@@ -479,8 +483,8 @@ impl<'n> CommandExecutor<'n> {
         batch::check_item_count("operations", operations.len(), self.node.limits())?;
         let key = operations.first().map(|(key, _)| key.clone()).unwrap_or_default();
         let operation = match &*operations {
-            // Send a single put as a plain put, not as a transaction. A transaction would also
-            // require the caller to have the read permission.
+            // Send a single put as a plain put, not as a transaction, because a transaction would
+            // require the read permission in addition to the write permission.
             [(_, Action::Put(value))] => Operation::Put { value: value.clone(), ttl: None },
             _ => Operation::Transact(operations),
         };
@@ -528,8 +532,8 @@ impl<'n> CommandExecutor<'n> {
     }
 }
 
-/// Returns the reply for a failed read. A read has no effect, so it can be retried even if its
-/// outcome is unknown.
+/// Returns the reply for a failed read. If the outcome is unknown, the reply has the prefix
+/// `TRYAGAIN`, because a read changes nothing and is therefore always safe to retry.
 fn reply_for_failed_read(error: RequestError) -> RespValue {
     match error.outcome() {
         Outcome::Unknown => RespValue::error(format!("TRYAGAIN {error}")),

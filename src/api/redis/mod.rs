@@ -4,8 +4,8 @@
 //!
 //! * `connection` reads commands from the socket and writes replies. `arguments` parses the
 //!   commands, and `reply` encodes the replies.
-//! * `session` looks up each command in `table`, and itself handles the commands that do not access
-//!   keys.
+//! * `session` looks up each command in `table`. If the command does not access keys, `session`
+//!   executes it directly.
 //! * `commands` translates each command that accesses keys into plans. A plan is a list of
 //!   transaction operations and a function that derives the reply from their results.
 //! * `execution` runs the plans on the node. In a strong keyspace, the plans for one partition,

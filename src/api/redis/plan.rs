@@ -12,13 +12,12 @@ use crate::types::Key;
 pub(crate) type KeyOperations = Vec<(Key, Action)>;
 
 /// The plan for executing a Redis command on one partition. A plan consists of operations that run
-/// atomically, and a function. The function turns the result of the operations into the reply or a
-/// follow-up plan.
+/// atomically, and a function that turns their result into either the reply or a follow-up plan.
 pub(crate) struct CommandPlan {
     pub(crate) operations: KeyOperations,
     /// Whether all of the plan's operations are known in advance. If true, `operations` can be
     /// submitted in one transaction together with other plans. If false, `operations` is a read,
-    /// and `then` decides what to write from its result.
+    /// and `then` uses the result of that read to decide what to write.
     pub(crate) is_known_in_advance: bool,
     /// Takes the result of the first operation and returns either a follow-up plan or the final
     /// reply.

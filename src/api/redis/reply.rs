@@ -87,7 +87,8 @@ impl RespValue {
         RespValue::error(format!("ERR unknown subcommand '{name:.64}' of {command}"))
     }
 
-    /// Encodes the value in RESP3, or in RESP2, where sets and maps become arrays.
+    /// Appends the encoded value to `out`, in RESP3 if `is_resp3` is true and in RESP2 otherwise.
+    /// RESP2 has no sets or maps, so it encodes both as arrays.
     pub(crate) fn write(&self, is_resp3: bool, out: &mut Vec<u8>) {
         match self {
             RespValue::Simple(word) => write_line('+', word, out),

@@ -38,13 +38,13 @@ impl ScanCursors {
     ///
     /// `from` is the integer cursor that the client just sent. It stays valid so that the client
     /// can retry after a lost reply, but the cursor before it is removed. A scan of any length thus
-    /// uses two entries.
+    /// uses two entries. `random` determines the integer cursor when no cursors are stored yet.
     fn store_next_cursor(&self, from: u64, text: Option<String>, random: u64) -> u64 {
         let mut stored = self.0.lock();
         let previous = stored.get(&from).map_or(0, |(_, previous)| *previous);
         stored.remove(&previous);
         let Some(text) = text else { return 0 };
-        // Keep cursors below 2^53, the largest integer that some client languages represent
+        // Keep cursors below 2^53, because some client languages cannot represent larger integers
         // exactly. Never issue 0, because a client sends 0 to start a new scan.
         let number = stored.last_key_value().map_or(random >> 12, |(newest, _)| *newest) + 1;
         stored.insert(number, (text, from));
@@ -160,9 +160,9 @@ fn literal_prefix(pattern: &Bytes) -> Bytes {
 
 /// Returns whether `text` matches a glob pattern with `*`, `?`, `[a-c]`, `[^a]` and `\`.
 ///
-/// Only the most recent `*` is backtracked, because earlier ones never need to match more. The
-/// running time is therefore bounded by the product of the two lengths, even for a malicious
-/// pattern.
+/// After a mismatch, the search backtracks only to the most recent `*`, because that `*` can
+/// consume any extra bytes that an earlier one could. The running time is therefore proportional to
+/// at most the pattern length times the text length, even for a malicious pattern.
 pub(crate) fn glob_match(pattern: &[u8], text: &[u8]) -> bool {
     let mut rest = pattern;
     let mut input = text;

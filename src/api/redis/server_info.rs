@@ -34,9 +34,9 @@ const EMULATED_REDIS_SETTINGS: [(&str, &str); 5] = [
 /// ones the client requested.
 pub(crate) fn info_reply(node: &Node) -> RespValue {
     let (connected, _) = node.clients.open_and_idle_counts();
-    // Report `cluster_enabled:1`, which cluster-aware clients check. Still report
-    // `redis_mode:standalone`: in cluster mode, other clients would disable `SELECT`, which Coterie
-    // uses to switch keyspaces.
+    // Report `cluster_enabled:1`, because cluster-aware clients require it. Nevertheless, report
+    // `redis_mode:standalone`, because some other clients disable `SELECT` if the mode is
+    // `cluster`, and Coterie uses `SELECT` to switch keyspaces.
     RespValue::bulk(format!(
         "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\ncoterie_version:{}\r\n\
          tcp_port:{}\r\n\r\n# Clients\r\nconnected_clients:{connected}\r\nmaxclients:{}\r\n\r\n\
@@ -71,8 +71,8 @@ pub(crate) fn config_reply(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
 }
 
 /// Returns the reply to the Redis `WAIT` command, without waiting. The reply is the keyspace's
-/// write quorum minus one. By the time a write is acknowledged, that many additional replicas have
-/// already stored it.
+/// write quorum minus one, because Redis does not count the primary. There is no need to wait,
+/// because a write quorum has already stored each acknowledged write.
 pub(crate) fn wait_command_reply(node: &Node, keyspace: &str) -> RespValue {
     let state = node.system_state();
     let keyspace = state.as_ref().and_then(|state| state.keyspace_named(keyspace));

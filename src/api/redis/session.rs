@@ -27,9 +27,9 @@ const MAX_QUEUE_BYTES: usize = 64 << 20;
 /// when `EXEC` runs the transaction.
 const QUEUED_ARGUMENT_BYTES: usize = 128;
 
-/// Maximum memory of the arguments of a command that the session executes itself, such as `AUTH` or
-/// `SELECT`. These arguments are short names that may be stored or echoed. `WATCH` is exempt,
-/// because its arguments are keys.
+/// Maximum total memory used by the arguments of a command that the session executes itself, such
+/// as `AUTH` or `SELECT`. The limit is small because such arguments are normally short names, which
+/// the session may store or repeat in a reply. `WATCH` is exempt, because its arguments are keys.
 const MAX_SESSION_COMMAND_BYTES: usize = 4 << 10;
 
 /// The state of one Redis client: its identity, selected keyspace, protocol version and open
@@ -63,8 +63,9 @@ struct QueuedTransaction {
     /// The queued commands, each with the function that parses it. They are parsed only at `EXEC`,
     /// so that their TTLs start when the transaction runs.
     commands: Vec<(PlanCommandFn, CommandArguments)>,
+    /// Estimated memory needed to store and execute `commands`, in bytes.
     bytes: usize,
-    /// Whether a command was rejected, which makes `EXEC` fail.
+    /// Whether a command failed validation after `MULTI`. If so, `EXEC` fails.
     is_aborted: bool,
 }
 
@@ -93,8 +94,8 @@ impl RedisSession {
     }
 
     /// Returns whether this client may send commands: its connection is within the connection
-    /// limit, the node is not drained, and the client is authenticated if the node requires it.
-    /// Other clients get only a small memory budget.
+    /// limit, the node is not drained, and the client is authenticated if the node requires it. A
+    /// client that may not send commands gets only a small memory budget.
     pub(crate) fn may_send_commands(&self) -> bool {
         self.denial.is_none()
     }

@@ -13,6 +13,7 @@ pub(crate) struct CommandSpec {
     name: &'static str,
     /// Number of arguments including the name. A negative value `-n` means at least `n`.
     arity: i64,
+    /// The command's Redis flags, separated by spaces.
     flags: &'static str,
     /// Positions of the first and last key, and the step between keys. Negative positions count
     /// from the end.
@@ -54,6 +55,8 @@ const DELETES: &str = "write fast";
 const OTHER: &str = "fast";
 const NO_AUTH: &str = "fast no_auth";
 
+/// Values for `CommandSpec::keys`. A command has no keys (`NO_KEY`), only its first argument is a
+/// key (`ONE`), all arguments are keys (`ALL`), or keys and values alternate (`PAIRS`).
 const NO_KEY: [i64; 3] = [0, 0, 0];
 const ONE: [i64; 3] = [1, 1, 1];
 const ALL: [i64; 3] = [1, -1, 1];

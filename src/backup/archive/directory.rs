@@ -1,8 +1,8 @@
 //! A backup destination in a local or shared directory.
 //!
-//! An object is written to a temporary file in the same directory, whose name starts with a dot,
-//! and then renamed atomically. A crash may leave the temporary file behind, but it is never
-//! listed.
+//! Each object is written to a temporary file in its final directory and then renamed atomically. A
+//! crash may leave the temporary file behind, but listings skip that file because its name starts
+//! with a dot.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -51,8 +51,9 @@ impl ObjectStore for DirectoryStore {
 }
 
 impl DirectoryStore {
-    /// Checks that the root directory exists. It is never created automatically: if its file system
-    /// is not mounted, the backup would silently go to another disk.
+    /// Checks that the root directory exists. A missing directory may mean that its file system is
+    /// not mounted. The directory is therefore never created automatically, which would silently
+    /// put the backup on the wrong disk.
     fn check_root_exists(&self) -> Result<(), String> {
         let problem = "directory does not exist; create it or mount its file system";
         if self.0.is_dir() { Ok(()) } else { Err(format!("{}: {problem}", self.0.display())) }
@@ -81,9 +82,9 @@ impl DirectoryStore {
                 opened => break opened?,
             }
         };
-        // Use a positioned write (`pwrite`), which the `coterie` binary splits into small writes
-        // (see `chunked_writes.rs` and decision 0014). One large write could occupy a core in the
-        // kernel for milliseconds and delay client requests.
+        // Use a positioned write (`pwrite`), because the `coterie` binary intercepts that call and
+        // splits it into small writes (see `chunked_writes.rs` and design decision 0014). One large
+        // write could occupy a core in the kernel for milliseconds and delay client requests.
         let written = file.write_all_at(bytes, 0).and_then(|()| file.sync_all());
         if let Err(error) = written.and_then(|()| fs::rename(&temp_path, path)) {
             let _best_effort = fs::remove_file(&temp_path);

@@ -1,7 +1,7 @@
 //! A backup destination in an S3-compatible bucket.
 //!
-//! Requests use presigned URLs. Anyone could use such a URL until it expires, so errors never
-//! include one.
+//! Requests use presigned URLs. Anyone could use such a URL until it expires, so error messages
+//! never include the URL.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -33,8 +33,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a whole request, including the response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-/// Delay before the first retry of a failed S3 request. The delay doubles with each retry up to
-/// `MAX_BACKOFF`, which adds up to about 13 s.
+/// Delay before the first retry of a failed S3 request. The delay doubles with each retry, and the
+/// last retry waits for `MAX_BACKOFF`. All delays together add up to about 13 s.
 const MIN_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_BACKOFF: Duration = Duration::from_millis(6400);
 
@@ -54,8 +54,8 @@ pub(super) struct S3Store {
 }
 
 impl S3Store {
-    /// Opens `BUCKET/PREFIX`. `env_var` looks up the environment variables that configure the
-    /// client.
+    /// Opens the destination `path`, which has the form `BUCKET/PREFIX`. `env_var` looks up the
+    /// environment variables that configure the S3 client.
     pub(super) fn open(
         path: &str,
         env_var: impl Fn(&str) -> Option<String>,
@@ -70,9 +70,9 @@ impl S3Store {
         }
         let AwsSettings { credentials, region, endpoint, ca } = AwsSettings::load(env_var)?;
         let style = match endpoint {
-            // On Amazon S3, put the bucket name in the host name, unless it contains a dot.
-            // Amazon's wildcard TLS certificates cover only one label, so a name such as `a.bucket`
-            // must go in the URL path instead.
+            // On Amazon S3, put the bucket name in the host name, unless the bucket name contains a
+            // dot. Amazon's wildcard TLS certificates cover only one DNS label, so a name such as
+            // `a.bucket` must go in the URL path instead.
             None if !name.contains('.') => UrlStyle::VirtualHost,
             _ => UrlStyle::Path,
         };
@@ -195,7 +195,8 @@ impl ObjectStore for S3Store {
             let Some(token) = page.next_continuation_token else { break };
             action.with_continuation_token(token);
         }
-        // Some servers list directory by directory, which puts `a/b` before `a-b`.
+        // Sort the names here, because some servers list directory by directory. They return `a/b`
+        // before `a-b`, which is not byte order.
         names.sort_unstable();
         Ok(names)
     }

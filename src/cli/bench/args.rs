@@ -21,9 +21,11 @@ use crate::node::context::env::{Env, SystemEnv};
 use crate::protocol::system::keyspace::Mode;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-/// Default concurrency of a closed-loop benchmark.
+/// Default number of workers in a closed-loop benchmark, in which each worker starts an operation
+/// as soon as its previous one completes.
 const DEFAULT_CLOSED_LOOP_CONCURRENCY: usize = 64;
-/// Default limit on in-flight operations in an open-loop benchmark (`--rate`).
+/// Default limit on in-flight operations in an open-loop benchmark, which starts operations at a
+/// fixed rate (`--rate`).
 const DEFAULT_OPEN_LOOP_CONCURRENCY: usize = 512;
 
 #[derive(Debug, clap::Args)]
@@ -197,8 +199,8 @@ async fn run_in_temporary_keyspace(
     report
 }
 
-/// Runs the benchmark and updates the progress bar. A stop signal ends it early, with a partial
-/// report.
+/// Runs the benchmark and updates the progress bar. A stop signal, such as Ctrl-C, ends the
+/// benchmark early. The report then covers only the operations completed so far.
 async fn run_in_keyspace(
     plan: &BenchPlan,
     nodes: &[String],

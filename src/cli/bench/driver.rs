@@ -24,8 +24,9 @@ use crate::types::Moment;
 const MAX_LATENESS: Duration = Duration::from_secs(1);
 /// The resolution of Tokio's timers.
 ///
-/// A worker wakes this long before an operation's scheduled time, so the operation can start
-/// slightly early. In that case its latency is measured from the actual start.
+/// A timer can fire up to this much too late, so a worker sets its timer this much before an
+/// operation's scheduled time. If the operation starts early as a result, its latency is measured
+/// from the actual start.
 const TIMER_TICK: Duration = Duration::from_millis(1);
 
 /// Runs `plan` against `target` and returns the results of the measurement stage.
@@ -107,8 +108,12 @@ struct OperationSchedule {
     clock: Arc<SystemEnv>,
     start: Moment,
     deadline: Option<Moment>,
+    /// The number of operations after which the stage ends. `None` if it ends at `deadline`
+    /// instead.
     operations: Option<u64>,
-    /// Interval between operations in an open loop, in microseconds. `None` in a closed loop.
+    /// Interval between operation starts, in microseconds, if they start at a fixed rate (open
+    /// loop). `None` if each worker starts an operation when its previous one completes (closed
+    /// loop).
     interval_us: Option<f64>,
     /// The sequence number of the next operation.
     next_sequence: AtomicU64,
@@ -208,14 +213,17 @@ impl BenchWorker {
             }
         }
         let now = clock.now();
-        // Measure a late operation from its scheduled time to avoid coordinated omission.
+        // Measure a late operation from its scheduled time, so that its latency includes the time
+        // it spent waiting for a free worker. Omitting that time is the error known as coordinated
+        // omission.
         (now.since(scheduled_at) <= MAX_LATENESS).then(|| now.min(scheduled_at))
     }
 }
 
 /// Chooses keys from `0..keys`.
 ///
-/// Created once and copied to all workers, because the Zipfian constants take O(keys) to compute.
+/// Each stage creates one chooser and copies it to all workers, because computing the constants of
+/// a Zipfian distribution takes time proportional to the number of keys.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KeyChooser {
     keys: u64,
@@ -240,6 +248,9 @@ impl KeyChooser {
 
 /// Generates Zipf-distributed ranks with the algorithm that YCSB uses: Gray et al., "Quickly
 /// generating billion-record synthetic databases" (SIGMOD 1994).
+///
+/// `theta` is the skew. `zeta`, `alpha` and `eta` are constants derived from `theta` and `keys`,
+/// named as in the paper.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ZipfianGenerator {
     keys: u64,

@@ -1,9 +1,9 @@
 //! A [`BenchTarget`] that sends requests to a cluster with the generated gRPC client.
 //!
-//! Each benchmark worker has its own client, and client `i` starts on node `i % nodes`. If a
-//! client's connection fails, it switches to the next node and stays there, like an application
-//! with a list of endpoints. The interrupted operation counts as failed unless `--retry-elsewhere`
-//! is set.
+//! Each benchmark worker has its own client, and the clients are initially assigned to the nodes in
+//! round-robin order. If a client's connection fails, the client switches to the next node and
+//! stays there, as an application with a list of endpoints would. The interrupted operation counts
+//! as failed, unless `--retry-elsewhere` is set and the retry succeeds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +27,9 @@ use crate::protocol::quorum::level::Level;
 /// stalling.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-/// Number of extra bytes in the shared buffer of random data. Each written value is a slice of that
-/// buffer. The slice starts at a random offset below this number, so that values differ.
+/// Number of bytes by which the shared buffer of random data is longer than one value. Each written
+/// value is a slice of that buffer. The slice starts at a random offset below this number, so that
+/// values differ.
 const MAX_VALUE_OFFSET: usize = 4096;
 
 /// Options that apply to every request of a benchmark.
@@ -69,6 +70,7 @@ pub struct ClusterTarget {
     /// The gRPC clients. `clients[n][c]` uses connection `c` to node `n`.
     clients: Arc<[Vec<KvClient<Channel>>]>,
     options: Arc<RequestOptions>,
+    /// A buffer of random bytes. Each written value is a slice of it.
     values: Bytes,
 }
 
@@ -98,8 +100,8 @@ impl ClusterTarget {
 }
 
 /// Creates `count` gRPC clients for one node, each with its own connection. If the node is
-/// unreachable, the clients connect on first use, and the connection error is returned along with
-/// them.
+/// unreachable, this still succeeds: it returns clients that connect on first use, together with
+/// the connection error.
 async fn connect_to_node(
     node: &str,
     count: usize,

@@ -13,7 +13,8 @@ use crate::cli::output::format_table;
 use crate::config::units::human_size;
 use crate::types::Moment;
 
-/// Precision of the latency histograms. Three digits bound the error at 0.1%.
+/// Precision of the latency histograms. With three significant digits, a reported latency is within
+/// 0.1% of the measured one.
 const SIGNIFICANT_DIGITS: u8 = 3;
 /// Latencies are clamped to ten minutes.
 const MAX_LATENCY_US: u64 = 600 * 1_000_000;
@@ -145,6 +146,7 @@ pub(super) struct WorkerStats {
     put: LatencyHistogram,
     get: LatencyHistogram,
     pub(super) report: BenchReport,
+    /// The time at which the last recorded operation completed.
     last_end: Moment,
     /// Successful operations that completed before the measurement deadline.
     completed_in_time: u64,
@@ -249,8 +251,9 @@ impl WorkerStats {
 
     /// Builds the report of a measurement that began at `start`.
     ///
-    /// With a deadline, throughput counts only the operations that completed before it. Without
-    /// one, it counts all operations, over the time until the last one completed.
+    /// With a deadline, throughput is the number of operations that succeeded by the deadline,
+    /// divided by the time until the deadline. Without a deadline, it is the number of all
+    /// successful operations, divided by the time until the last operation completed.
     pub(super) fn into_report(self, start: Moment, deadline: Option<Moment>) -> BenchReport {
         let put = self.put.to_report();
         let get = self.get.to_report();

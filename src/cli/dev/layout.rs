@@ -90,7 +90,7 @@ impl DevLayout {
     /// # Errors
     ///
     /// Fails if a directory cannot be created, if the previous run had more nodes, or if the
-    /// bootstrap node's directory is missing.
+    /// previous run left directories for other nodes but none for the bootstrap node.
     pub(super) fn create_node_dirs(&self) -> Result<()> {
         let existing = self.existing_node_dirs()?;
         let is_expected =

@@ -116,7 +116,8 @@ async fn run_cluster(
     result
 }
 
-/// Returns node credentials that grant full access, or `None` if the cluster uses plaintext.
+/// Returns the options that authenticate with a node's certificate, which grants full access.
+/// Returns `None` if the cluster uses plaintext.
 fn admin_credentials(
     args: &DevArgs,
     layout: &DevLayout,
@@ -141,8 +142,8 @@ fn admin_credentials(
     Ok(is_secure.then(|| SecurityArgs::for_data_dir(&bootstrap_dir)))
 }
 
-/// Prepends flags that give each node an equal share of the cores and memory, unless those settings
-/// are already configured.
+/// Prepends `--worker-threads` and `--memory` flags that give each node an equal share of the
+/// machine's cores and memory. A flag is omitted if the user has already configured that setting.
 fn prepend_resource_limit_flags(
     serve_args: &[String],
     nodes: u16,
@@ -177,7 +178,8 @@ struct LocalCluster<'a> {
 }
 
 impl LocalCluster<'_> {
-    /// Starts the nodes and reports each one that exits. Returns an error when none is left.
+    /// Starts the nodes and reports each one that exits. Runs until all nodes have exited, and then
+    /// returns an error.
     async fn supervise(&mut self, layout: &DevLayout, serve_args: &[String]) -> Result<()> {
         self.start_nodes(layout, serve_args).await?;
         while !self.nodes.is_empty() {
@@ -202,8 +204,9 @@ impl LocalCluster<'_> {
     }
 
     async fn start_nodes(&mut self, layout: &DevLayout, serve_args: &[String]) -> Result<()> {
-        // A join token is needed only with the built-in CA, in which case `as_node` is set. Nodes
-        // with operator-provided certificates, or without TLS, join through a seed address.
+        // Nodes need a join token only if the cluster uses the built-in CA, and `as_node` is set
+        // only in that case. Nodes with operator-provided certificates, or without TLS, join
+        // through a seed address.
         let uses_join_token =
             self.credentials.as_ref().is_some_and(|credentials| credentials.as_node.is_some());
         let secure_flag = self.args.secure.then(|| "--secure".to_owned());
@@ -307,7 +310,8 @@ fn describe_cluster_as_json(nodes: &[NodeProcess], layout: &DevLayout) -> Value 
 }
 
 /// Returns the command name to print in the example commands: `argv0` if it is a path, and
-/// `coterie` otherwise. A binary that was invoked by its path may not be in `PATH`.
+/// `coterie` otherwise. The path is kept because a binary that was invoked that way may not be in
+/// `PATH`.
 fn binary_name(argv0: Option<String>) -> String {
     argv0.filter(|argv0| argv0.contains('/')).unwrap_or_else(|| String::from("coterie"))
 }

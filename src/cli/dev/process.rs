@@ -14,7 +14,8 @@ use crate::cli::failure::{Failure, Result};
 use crate::cli::signal;
 use crate::proto::v1;
 
-/// How long to wait for a node to stop before killing it. Exceeds the node's own shutdown timeout.
+/// How long to wait for a node to stop before killing it. This is longer than the node's own
+/// shutdown timeout, so that a graceful shutdown is not cut short.
 const STOP_TIMEOUT: Duration = Duration::from_secs(35);
 /// Environment variables that nodes must not inherit, because each node needs its own value.
 pub(super) const PER_NODE_ENV_VARS: [&str; 4] =
@@ -32,6 +33,7 @@ pub(super) struct NodeProcess {
     /// The node's command line, shown to the user for a manual restart.
     pub(super) command: String,
     child: Child,
+    /// The byte offset in the log file at which `read_new_log_lines` continues.
     log_position: u64,
 }
 
@@ -139,7 +141,8 @@ fn describe_exit_status(status: ExitStatus) -> String {
     }
 }
 
-/// Reads part of a node's log. Errors yield an empty string, because the log is only displayed.
+/// Reads up to `max_bytes` of a node's log, starting at byte offset `position`. Returns an empty
+/// string on error, because the log is only read for display.
 fn read_log(layout: &NodeLayout, position: u64, max_bytes: u64) -> String {
     let read = || -> std::io::Result<Vec<u8>> {
         let mut log = File::open(&layout.log)?;

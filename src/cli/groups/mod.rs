@@ -1,7 +1,7 @@
 //! `coterie raft status` and `coterie leader transfer`.
 //!
-//! No single node has a replica of every Raft group, so these commands query all members and
-//! combine the responses.
+//! A node reports only the Raft groups of which it has a replica, so these commands query all
+//! members and combine the responses.
 
 pub(crate) mod recovery;
 pub(crate) mod view;
@@ -31,8 +31,8 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of polls to wait before repeating a leadership transfer request, if the leader accepted
 /// the request but is still the leader.
 ///
-/// The request must be repeated for two reasons. The leader may have aborted the transfer after an
-/// election timeout, or leader balancing may have moved the leadership back.
+/// An accepted request may have to be repeated because the leader aborted the transfer after an
+/// election timeout, or because automatic leader balancing moved the leadership back.
 const POLLS_BEFORE_RESEND: u32 = 20;
 
 /// Runs `coterie raft status`.
@@ -89,7 +89,8 @@ struct LeaderTransfer {
 }
 
 impl LeaderTransfer {
-    /// Polls the group and sends transfer requests until `to` is the leader. Returns that member.
+    /// Polls the group and sends transfer requests until the node with the name or ID `to` is the
+    /// leader. Returns that node's member record.
     async fn run(
         &mut self,
         cluster: &ClusterEndpoints,
@@ -146,8 +147,8 @@ impl LeaderTransfer {
     }
 }
 
-/// Returns whether `leader` still leads the group. A node may reject a transfer because it has just
-/// lost leadership.
+/// Returns whether `leader` still leads the group. The caller uses this to recognize a transfer
+/// that was rejected only because the node had just lost leadership.
 async fn is_still_leader(cluster: &ClusterEndpoints, group: u32, leader: &v1::Member) -> bool {
     let snapshot = fetch_raft_groups(cluster, Some(group)).await;
     snapshot.is_ok_and(|snapshot| {

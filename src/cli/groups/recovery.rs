@@ -3,10 +3,10 @@
 //!
 //! Each group restarts from one surviving replica: the one with the most up-to-date log, compared
 //! by term and then by index. That replica has every entry that any survivor knows to be committed.
-//! Every live node must therefore respond before a plan is made.
+//! Because it could be on any live node, every live node must respond before a plan is made.
 //!
-//! If no current member of a group survives, nodes may still hold stale rows from before the
-//! partition moved. Those rows are ignored, and the group restarts empty.
+//! If no current member of a group survives, the group restarts empty. Nodes that stored the
+//! partition before it moved may still have stale rows, but those rows are ignored.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ pub(crate) async fn run_forced_recovery(
     yes: bool,
     out: OutputFormat,
 ) -> Result<()> {
-    // Send one request directly, so that a permission error is reported as such.
+    // Send one request directly, so that missing permissions are reported as a permission error.
     // `fetch_raft_groups` would instead list each node that denies the request as unreachable.
     cluster.call(v1::GroupsRequest { group: Some(SYSTEM_GROUP) }).await?;
     let snapshot = fetch_raft_groups(cluster, None).await?;
@@ -196,8 +196,8 @@ fn plan_group_recovery(snapshot: &GroupsSnapshot, group: &GroupView) -> Option<R
 /// Returns whether a replica is a member of its Raft group. `group` is the replica's status report,
 /// and the check uses the member list in that report. Always `true` for the system group.
 ///
-/// If the replica is not a member, its data is stale: an earlier replica on the same node left the
-/// data behind.
+/// If the replica is not a member, its data is stale: the data was left behind by an earlier
+/// replica on the same node.
 fn is_group_member(group: &v1::Group) -> bool {
     group.group == SYSTEM_GROUP
         || group.replicas.iter().any(|replica| replica.replica == group.replica)

@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 use crate::cli::output::{self, columns, fields, json_array};
 use crate::proto::v1;
 
-/// The group number that identifies the system group in the API.
+/// The group number that identifies the system group (the Raft group that stores the cluster's
+/// metadata) in the API.
 pub(crate) const SYSTEM_GROUP: u32 = 65_535;
 
 /// The state of a group as reported by one node.
@@ -38,6 +39,8 @@ pub(crate) struct GroupsSnapshot {
 }
 
 impl GroupsSnapshot {
+    /// Combines the members' `reports`, each of which lists the Raft groups on one member, into one
+    /// view per group.
     pub(crate) fn new(
         names: BTreeMap<String, String>,
         mut reports: Vec<(v1::Member, Vec<v1::Group>)>,
@@ -75,8 +78,8 @@ impl GroupView {
         self.views.iter().find(is_leader)
     }
 
-    /// Returns the most up-to-date report: the leader's, or the one with the highest term and
-    /// commit index.
+    /// Returns the most up-to-date report. That is the leader's report if there is one, and
+    /// otherwise the report with the highest term and commit index.
     fn most_recent(&self) -> &ReplicaView {
         let highest = || self.views.iter().max_by_key(|view| (view.group.term, view.group.commit));
         self.leader_report()
@@ -110,8 +113,8 @@ pub(crate) fn parse_group(text: &str) -> Result<u32, String> {
     number.ok_or_else(|| String::from("expected a partition number or \"system\""))
 }
 
-/// The largest replication lag, in Raft log entries, that `coterie raft status` does not point out.
-/// Some lag is normal under load.
+/// The largest replication lag, in Raft log entries, that `coterie raft status` treats as normal
+/// under load. A larger lag is shown in the NOTES column.
 const MAX_NORMAL_LAG: u64 = 64;
 
 /// Formats the output of `coterie raft status`.

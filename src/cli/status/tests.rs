@@ -7,6 +7,8 @@ fn strip_colors(output: &str) -> String {
     strip_ansi_codes(output).into_owned()
 }
 
+/// Returns the overview of a five-node cluster in which `n4` and `n5` are down, so that seven of
+/// its eight partitions are unavailable.
 fn overview_with_outage() -> Overview {
     let mut overview = healthy_cluster_overview(5);
     for node in &mut overview.nodes {

@@ -63,11 +63,13 @@ struct FakeClusterState {
     executed_writes: usize,
     scripts: Vec<VecDeque<ScriptedBehavior>>,
     addresses: Vec<String>,
+    /// The index of the node that acts as the leader. If `None`, every node serves key requests.
     leader: Option<usize>,
     /// Whether the nodes act as an old version that does not support pipelining.
     is_old_version: bool,
     /// Whether every response on a pipeline stream asks the client to close that stream.
     is_closing: bool,
+    /// Descriptions of requests whose sequence number was outside their session's window.
     violations: Vec<String>,
 }
 
@@ -150,8 +152,8 @@ impl FakeCluster {
         store.expired_sessions.extend(expired.into_keys());
     }
 
-    /// Returns the key requests received so far. Panics if any request violated the session
-    /// protocol.
+    /// Returns the key requests received so far. Panics if the sequence number of any request was
+    /// outside its session's window.
     pub(super) fn recorded_requests(&self) -> Vec<RecordedRequest> {
         let store = self.store.lock();
         assert_eq!(store.violations, Vec::<String>::new());
@@ -181,7 +183,7 @@ impl Drop for FakeCluster {
 }
 
 /// Returns a socket bound to `address` with `SO_REUSEADDR`. The option lets a second socket bind to
-/// the same address, as long as the first one is not listening.
+/// the same address, as long as the first socket is not listening.
 fn bind_reusable(address: SocketAddr) -> TcpSocket {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();
@@ -217,6 +219,7 @@ pub(super) fn status_with_trailers(code: Code, error_code: &str, outcome: &str) 
 /// The gRPC service of one node in a `FakeCluster`.
 #[derive(Clone)]
 struct FakeNode {
+    /// The node's index in the cluster.
     number: usize,
     store: Arc<Mutex<FakeClusterState>>,
 }
@@ -280,8 +283,8 @@ impl FakeNode {
         response
     }
 
-    /// Runs `handler`, unless the request repeats a sequence number that its session has already
-    /// used.
+    /// Runs `handler` for a request. If the request is a retry, which means that its session has
+    /// already used the sequence number, the store is left unchanged.
     fn execute_deduplicated<A>(
         &self,
         session: Option<&v1::Session>,

@@ -226,9 +226,9 @@ async fn client_survives_loss_of_seed_node() {
     keyspace.put("k", "x").await.expect("a response");
     cluster.stop(0);
     for _ in 0..10 {
-        // The client may send the write on its broken connection to node 0. It cannot know whether
-        // such a write was applied, so it retries on another node only if the write is marked
-        // idempotent.
+        // The client may send the write on its broken connection to node 0. The client cannot know
+        // whether such a write was applied, so it retries on another node only if the write is
+        // marked idempotent.
         keyspace.put("k", "y").idempotent(true).await.expect("a response from another node");
         assert!(keyspace.get("k").await.expect("a response").is_some());
     }
@@ -387,7 +387,7 @@ async fn condition_failed_error_includes_current_value() {
     let strong = connect_client(&cluster).keyspace("strong");
     strong.compare_and_set("k", Condition::Absent).put("set").await.expect("the key is absent");
     // The first attempt is rejected, and the response to the second is lost. The third attempt must
-    // still return the failed condition with the key's current value.
+    // still return a `ConditionFailed` error that includes the key's current value.
     cluster.script_behaviors(
         0,
         [
@@ -497,6 +497,7 @@ async fn unconnectable_node() -> (String, (tokio::net::TcpListener, Vec<tokio::n
     (address.to_string(), (listener, backlog))
 }
 
+/// Returns a strict client, which sends requests only to `nodes` and not to other cluster members.
 fn client_restricted_to_nodes(nodes: impl IntoIterator<Item = String>) -> Client {
     Client::builder().nodes(nodes).strict().connect().expect("nodes")
 }
@@ -527,7 +528,7 @@ async fn strict_client_tries_only_seed_nodes_once() {
 async fn read_fails_over_from_frozen_node_but_write_does_not() {
     let cluster = FakeCluster::start(1);
     // Simulate a frozen node with a listener that never reads. The kernel still accepts connections
-    // for it, as it does for a stopped process.
+    // for the listener, just as it would for a process that was paused with `SIGSTOP`.
     let frozen = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let frozen = (frozen.local_addr().expect("bound").to_string(), frozen);
     let keyspace =

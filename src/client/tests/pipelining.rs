@@ -70,7 +70,8 @@ async fn graceful_stream_close_loses_no_calls() {
     let cluster = FakeCluster::start(1);
     cluster.close_streams_after_each_response();
     let keyspace = connect_client(&cluster).keyspace("default");
-    // These writes are not idempotent, so a lost one would fail instead of being retried.
+    // These writes are not marked idempotent, so the client would not retry a write that was lost
+    // when its stream closed. Such a write would fail the test.
     let writes = (0..300).map(|number| tokio::spawn(keyspace.put(number.to_string(), "x").send()));
     for write in writes.collect::<Vec<_>>() {
         write.await.expect("no panic").expect("a response");

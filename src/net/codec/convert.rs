@@ -2,7 +2,8 @@
 //! implement it.
 //!
 //! Each mapping is declared once and generates both directions. Use `messages!` if the protobuf
-//! message has the same fields as the value, and `forms!` if the shapes differ or for a `oneof`.
+//! message has the same fields as the Rust struct. Use `forms!` if the two types have different
+//! shapes, or if the protobuf type is a `oneof`.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -112,7 +113,8 @@ macro_rules! messages {
 pub(super) use messages;
 
 /// Checks that all columns (parallel repeated fields) of a protobuf message have the same length as
-/// the first column. Returns a [`ConversionError`] from the enclosing function if they do not.
+/// the first column. If they do not, the function that invokes the macro returns a
+/// [`ConversionError`].
 macro_rules! check_columns {
     ($message:ident, $form:ident: $first:ident $($other:ident)*) => {
         let message = stringify!($message);

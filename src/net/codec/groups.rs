@@ -1,7 +1,7 @@
 //! Protobuf encoding of Raft messages: log entries, votes, snapshots and heartbeats.
 //!
-//! The heartbeats in a frame are stored in columns, with one packed list per field, so each takes
-//! only about 10 bytes.
+//! The heartbeats in a frame are stored in columns, with one packed list per field, so each
+//! heartbeat takes only about 10 bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -129,8 +129,8 @@ fn encode_heartbeat(envelope: RaftEnvelope, beat: Heartbeat, columns: &mut wire:
     columns.round.push(round);
     // Encode two fields as differences, which are usually small and so have short varints:
     //
-    // * The leader's own commit index (`fresh_commit`) is relative to the commit index for this
-    //   follower (`commit`).
+    // * The leader's own commit index (`fresh_commit`) is relative to the index up to which the
+    //   receiving follower may commit (`commit`).
     // * The follower's last acknowledged heartbeat round (`confirmed_round`) is relative to the
     //   current heartbeat round.
     columns.commit_ahead.push(fresh_commit.0.wrapping_sub(commit.0));

@@ -30,9 +30,9 @@ messages! {
     OpaqueMessage { request, body }
 }
 
-/// Converts one page of a key listing from a quorum keyspace. Pages from strong keyspaces are
-/// converted in the `forward` module. They have an additional field that marks which values are
-/// sets.
+/// Converts one page of a key listing from a quorum keyspace. The protobuf field `sets`, which
+/// identifies the keys whose values are sets, is left empty. It is only used for pages from strong
+/// keyspaces, which are converted in the `forward` module.
 impl Wire<wire::ListPage> for ListPage {
     fn into_wire(self) -> wire::ListPage {
         let rows = self.rows.into_wire();

@@ -229,8 +229,8 @@ fn message_strategy() -> impl Strategy<Value = Message> {
     ]
 }
 
-/// Returns a label that distinguishes messages of the same `Message` variant. Such messages may be
-/// stored in different fields of a frame, as heartbeats and other Raft messages are. The label is
+/// Returns a label that distinguishes messages that belong to the same `Message` variant but are
+/// stored in different fields of a frame, such as heartbeats and other Raft messages. The label is
 /// empty if no distinction is needed.
 fn frame_field_label(message: &Message) -> &'static str {
     match message {

@@ -1,5 +1,6 @@
-//! The accept loop of a port. Detects TLS and the protocol of each connection, and passes requests
-//! to a [`ConnectionHandler`].
+//! The accept loop of a port. For each connection, it detects whether the client uses TLS and
+//! whether it speaks HTTP or the Redis protocol (RESP). It then passes the requests to a
+//! [`ConnectionHandler`].
 
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
@@ -87,7 +88,7 @@ pub(crate) struct RedisClient {
 }
 
 /// Serves a port until `shutdown` resolves, then waits up to `max_drain_time` for in-flight
-/// requests.
+/// requests to complete.
 pub(crate) async fn serve(
     listener: TcpListener,
     connections: &Arc<PortConnections>,
@@ -151,7 +152,8 @@ fn log_task_panic(result: Result<(), JoinError>) {
     }
 }
 
-/// Serves one connection: performs the TLS handshake if there is one, then runs RESP or HTTP.
+/// Serves one connection: performs the TLS handshake if the client starts one, then serves RESP or
+/// HTTP, depending on the first application byte.
 async fn serve_connection(
     stream: TcpStream,
     protocol: HttpServerBuilder,
@@ -234,6 +236,9 @@ async fn negotiate_tls(
 
 /// Polls a connection until it completes. If the server shuts down or the connection is evicted,
 /// calls `finish` to start a graceful close, and lets in-flight requests complete.
+///
+/// Returns `None` if an evicted connection is dropped before it completes, because it never had a
+/// request or did not close in time.
 async fn drive_connection<F: Future>(
     mut connection: Pin<&mut F>,
     finish: impl FnOnce(Pin<&mut F>),

@@ -2,8 +2,10 @@
 //!
 //! Chitchat encodes node updates as compressed blocks, and decompresses all of them, up to 64 KiB
 //! each, before parsing any. One datagram can hold 4,600 blocks, which expand to 300 MB, and to
-//! several times that once parsed. This module counts the compressed blocks first. Members send
-//! only a few.
+//! several times that once parsed. This module counts the compressed blocks before chitchat sees
+//! the datagram. A legitimate message from a cluster member contains only a few.
+//!
+//! A chitchat message has the following format, in which the digest is the list of known nodes:
 //!
 //! ```text
 //! magic u16 | version u8 | kind u8 | digest, unless the kind is ACK | blocks
@@ -11,11 +13,11 @@
 //! block: type u8 (0 end, 1 compressed, 2 uncompressed) | length u16 | bytes
 //! ```
 //!
-//! In version 1, which members do not use, the digest also consists of blocks.
+//! Cluster members use version 0 of this format. In version 1, the digest also consists of blocks.
 
 /// Maximum number of compressed blocks accepted in a gossip message. Cluster members put 16 KiB in
-/// each block, so this is enough for updates about 1,000 nodes. A larger cluster could not gossip
-/// anyway, because the per-node version list in each message would not fit in a datagram.
+/// each block, so this is enough to carry the updates of 1,000 nodes. A larger cluster could not
+/// gossip anyway, because a message's digest, which lists every node, would not fit in a datagram.
 const MAX_COMPRESSED_BLOCKS: usize = 32;
 
 const ACK_MESSAGE_KIND: u8 = 2;
@@ -59,7 +61,7 @@ fn skip_digest(rest: &mut &[u8]) -> Option<()> {
 }
 
 /// Advances `rest` past one sequence of blocks, and adds the number of compressed ones to
-/// `compressed`. Returns `None` if it is malformed.
+/// `compressed`. Returns `None` if the sequence is malformed.
 fn count_compressed_blocks(rest: &mut &[u8], compressed: &mut usize) -> Option<()> {
     loop {
         match *rest.split_off_first()? {

@@ -24,6 +24,7 @@ const SEED_INTERVAL_ALONE: Duration = Duration::from_secs(1);
 /// network partition heals, this lets its two sides discover each other again.
 const SEED_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Timeout for resolving the host name of one seed.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often to check whether a node that has missed heartbeats has been silent for long enough to
@@ -37,8 +38,8 @@ const RESTART_DELAY: Duration = Duration::from_millis(250);
 const STABLE_AFTER_RESTART: Duration = Duration::from_secs(5);
 
 /// Number of consecutive crashes and failed starts of the gossip server after which the node's
-/// health status reports a problem. With [`RESTART_DELAY`] between attempts, reaching it takes
-/// about 2 s.
+/// health status reports a problem. With [`RESTART_DELAY`] between attempts, this number is reached
+/// after about 2 s.
 const FAILURE_REPORT_THRESHOLD: u32 = 8;
 
 /// The background task that supervises the chitchat server, publishes this node's metadata and
@@ -232,8 +233,8 @@ impl GossipDriver {
         }
     }
 
-    /// Returns how long to wait between attempts to contact the seeds. It depends on whether any
-    /// other node is alive.
+    /// Returns how long to wait between attempts to contact the seeds. The interval is shorter
+    /// while this node sees no other live node.
     fn seed_contact_interval(&self) -> Duration {
         let alive = self.discovered.borrow().iter().filter(|node| node.alive).count();
         if alive <= 1 { SEED_INTERVAL_ALONE } else { SEED_INTERVAL }
@@ -296,7 +297,7 @@ fn interval_skipping_missed_ticks(period: Duration) -> Interval {
 }
 
 /// Parses a node's metadata from its gossip state. Returns `None` if the node's heartbeat has
-/// arrived but its metadata has not yet.
+/// arrived but its metadata has not arrived yet.
 fn parse_node_metadata(id: &ChitchatId, state: &NodeState) -> Result<Option<NodeMetadata>, String> {
     let Some(json) = state.get(METADATA_KEY) else { return Ok(None) };
     let metadata: NodeMetadata = serde_json::from_str(json).map_err(|error| error.to_string())?;

@@ -35,8 +35,8 @@ pub(crate) enum Liveness {
     Leaving,
 }
 
-/// The suspected nodes: flagged by the failure detector, but not yet declared dead. Each has the
-/// number of timer ticks since it was flagged.
+/// The suspected nodes: flagged by the failure detector, but not yet declared dead. Stores, for
+/// each node, the number of timer ticks since it was flagged.
 #[derive(Debug, Default)]
 pub(crate) struct SuspectedNodes {
     silent: BTreeMap<NodeId, u32>,
@@ -63,8 +63,10 @@ impl SuspectedNodes {
         previous: &[DiscoveredNode],
     ) -> Vec<DiscoveredNode> {
         let mut latest: BTreeMap<NodeId, NodeGossipState> = BTreeMap::new();
-        // A restarted gossip server knows no nodes. If a node was alive in the previous result,
-        // treat it as silent, so that it is first suspected instead of being declared dead at once.
+        // A restarted gossip server knows no nodes, so `states` may lack nodes that were alive in
+        // the previous result. Treat such a node as silent, so that it is first suspected instead
+        // of being declared dead at once. Generation 0 ensures that any entry for the node in
+        // `states` takes precedence.
         let known = previous.iter().filter(|node| node.alive).map(|node| NodeGossipState {
             generation: 0,
             metadata: node.metadata.clone(),
@@ -80,8 +82,8 @@ impl SuspectedNodes {
         latest.into_values().map(|state| self.evaluate_node_liveness(state, previous)).collect()
     }
 
-    /// Decides whether one node is alive. A silent node that was alive stays alive for
-    /// `SUSPICION_TICKS` ticks.
+    /// Decides whether one node is alive. A silent node that was alive in `previous` is still
+    /// reported as alive for `SUSPICION_TICKS` ticks.
     fn evaluate_node_liveness(
         &mut self,
         state: NodeGossipState,

@@ -7,8 +7,8 @@
 //! To detect replays, a receiver remembers the highest counter from each sender. A process that has
 //! just started remembers none, so it may accept a replayed datagram if the encryption key is still
 //! valid. Such a datagram cannot overwrite newer state, because chitchat's heartbeats and versions
-//! only increase, and state from an earlier run of a node is ignored. At worst, a dead node appears
-//! alive in gossip for a while, although there is no connection to it.
+//! only increase, and state from an earlier run of a node is ignored. At worst, gossip reports a
+//! dead node as alive for a while, even though this node has no peer connection to it.
 
 use std::collections::BTreeMap;
 
@@ -48,6 +48,7 @@ struct SealerState {
     /// The cluster's gossip encryption keys, or `None` until this node has received them. While
     /// this is `None`, the node neither sends nor accepts datagrams.
     keys: Option<GossipKeys>,
+    /// The number of encrypted datagrams produced so far, which is used as the counter in nonces.
     sent: u64,
     /// The highest datagram counter received from each sender ID, used to detect replays.
     last_counters: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -110,7 +111,8 @@ impl GossipSealer {
         message
     }
 
-    /// Returns the number of rejected datagrams, and a warning if all recent ones were rejected.
+    /// Returns the total number of rejected datagrams. Also returns a warning if at least the last
+    /// `REJECTION_REPORT_THRESHOLD` datagrams were all rejected.
     pub(super) fn rejected_datagram_count_and_warning(&self) -> (u64, Option<String>) {
         let state = self.state.lock();
         let problem = (state.consecutive_rejections >= REJECTION_REPORT_THRESHOLD).then(|| {

@@ -4,14 +4,13 @@
 //! its own UDP socket type. As a workaround, one such socket (the codec) is bound to a loopback
 //! port and paired with a plain UDP socket (the relay):
 //!
-//! * To send, the codec sends the message to the relay. The bytes that the relay receives are
-//!   encrypted and sent to the network.
-//! * To receive, a datagram from the network is decrypted, and the relay sends it to the codec,
-//!   which decodes it.
+//! * For an outgoing message, the codec sends the message to the relay. The bytes that the relay
+//!   receives are encrypted and sent to the network.
+//! * An incoming datagram is decrypted, and the relay sends it to the codec, which decodes it.
 //!
 //! Limitation: other local processes can reach the codec's port. Their messages are ignored, but
-//! only after being decoded, so at worst they can crash the gossip server, which is then restarted,
-//! or exhaust memory.
+//! only after being decoded. At worst, such a message can exhaust memory or crash the gossip
+//! server. After a crash, the server is restarted.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -42,8 +41,11 @@ pub(super) struct EncryptedGossipTransport(pub(super) Arc<GossipSealer>);
 /// ones.
 struct EncryptedGossipSocket {
     sealer: Arc<GossipSealer>,
+    /// The socket that exchanges datagrams with other nodes.
     external: UdpSocket,
+    /// Chitchat's own socket, on loopback. It serializes and deserializes messages.
     codec: Codec,
+    /// The loopback socket that exchanges serialized messages with `codec`.
     relay: UdpSocket,
     relay_address: SocketAddr,
     buffer: Vec<u8>,

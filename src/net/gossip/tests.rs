@@ -15,7 +15,8 @@ use crate::types::{Incarnation, NodeId};
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout for detecting that a killed node is down. Detection was measured to take 2.4 to 3.8 s,
-/// but a busy machine may exceed the documented 5 s.
+/// and is documented to take at most 5 s. The timeout is longer because a busy test machine may
+/// exceed that.
 const FAILURE_DETECTION_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Upper bound on waits in these tests. It is only reached when a test fails.
@@ -44,7 +45,8 @@ pub(crate) fn test_node_metadata(node: u64) -> NodeMetadata {
     }
 }
 
-/// Ports outside the ephemeral range, so that the OS does not assign one before the node binds it.
+/// The ports that test nodes listen on. They are outside the ephemeral range, so that the OS does
+/// not assign a chosen port to another socket before the node binds it.
 const PORTS: std::ops::Range<u32> = 28_000..32_000;
 
 /// Returns an address whose port is free for both TCP and UDP.
@@ -259,8 +261,8 @@ fn send_datagram(datagram: &[u8], to: SocketAddr) {
     assert_eq!(socket.send_to(datagram, to).unwrap(), datagram.len());
 }
 
-/// Sets the `members_digest` field of every node's metadata to a marker value, and waits until each
-/// node sees all nodes alive with that value.
+/// Sets the `members_digest` field of every node's metadata to the given value, which only serves
+/// as a marker. Then waits until each node sees all nodes alive with that value.
 async fn wait_for_metadata_propagation(nodes: &[ChitchatDiscovery], members_digest: u64) {
     for (node, number) in nodes.iter().zip(1..) {
         node.publish_metadata(NodeMetadata { members_digest, ..test_node_metadata(number) });
@@ -276,7 +278,8 @@ async fn wait_for_metadata_propagation(nodes: &[ChitchatDiscovery], members_dige
     }
 }
 
-/// Waits until a node's gossip server has restarted and updates propagate between all nodes again.
+/// Waits until the gossip server of `nodes[restarted]` has restarted and updates propagate between
+/// all nodes again.
 async fn wait_for_gossip_restart(nodes: &[ChitchatDiscovery], restarted: usize) {
     let mut health = nodes[restarted].health.clone();
     let restart = health.wait_for(|health| health.restarts > 0);
@@ -326,8 +329,8 @@ fn valid_gossip_message() -> Vec<u8> {
 async fn gossip_restarts_after_a_datagram_crashes_it() {
     let (nodes, addresses) = start_three_nodes(0).await;
     wait_for_nodes(&nodes[0], &ALL_ALIVE, TIMEOUT).await;
-    // Make chitchat panic by sending it the state of a fake node with an unreachable address and a
-    // version number that decreases.
+    // Make chitchat panic by sending it the state of a fake node in which the version number
+    // decreases. The fake node's address is unreachable.
     let fake = encode_node_id(9, SocketAddr::from((std::net::Ipv6Addr::LOCALHOST, 9)));
     let decreasing =
         [&encode_key_update(&fake, "key", 10)[..], &[2], &5_u64.to_le_bytes()].concat();

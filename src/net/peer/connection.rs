@@ -57,8 +57,8 @@ impl FrameSender {
             // because a frame with many messages costs little more than a frame with one.
             //
             // Use `yield_now`, which resumes this task after the thread has run its other ready
-            // tasks. Calling this task's waker directly would instead wake another worker thread,
-            // which was measured to triple the cost of sending a single message.
+            // tasks. Yielding by calling this task's waker directly would wake another worker
+            // thread, which was measured to triple the cost of sending a single message.
             tokio::task::yield_now().await;
             outbox.drain_one_frame(&mut self.batch);
         }

@@ -68,6 +68,7 @@ pub(crate) struct PeerDialer {
     /// * It is closed when the peer is removed from the peer list.
     address: watch::Receiver<SocketAddr>,
     backoff: Backoff,
+    /// The backoff used after a rejected handshake. `backoff` is used after all other failures.
     rejection_backoff: Backoff,
 }
 
@@ -77,8 +78,9 @@ impl PeerDialer {
         peer: NodeId,
         address: watch::Receiver<SocketAddr>,
     ) -> Self {
-        // Seed the backoff jitter from both node IDs. If several nodes lose the same peer at the
-        // same time, they then do not all reconnect at once. The seed need not be random for that.
+        // Seed the backoff jitter from both node IDs, so that several nodes that lose the same peer
+        // at the same time do not all reconnect at once. The seeds only have to differ between
+        // nodes, so they need not be random.
         let seed = registry.local.node_id.0 ^ peer.0.rotate_left(32);
         let backoff = Backoff::new(MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY, seed);
         let rejection_backoff = Backoff::new(REJECTED_RETRY_DELAY, REJECTED_RETRY_DELAY, seed);
@@ -222,7 +224,8 @@ async fn wait_until_peer_is_removed(mut address: watch::Receiver<SocketAddr>) {
 
 /// The outcome of a connection attempt.
 enum DialOutcome {
-    /// A stream was established and has since closed.
+    /// A stream was established and has since closed. `was_stable` is true if it stayed up for at
+    /// least `STABLE_AFTER`.
     Closed { was_stable: bool },
     /// One of the two nodes rejected the other, for example because their cluster IDs or protocol
     /// versions are incompatible.

@@ -34,9 +34,10 @@ pub(crate) enum EnrollError {
     Unavailable(String),
 }
 
-/// Requests a certificate from `member`.
+/// Requests a certificate from the cluster member at the address `member`.
 ///
 /// # Errors
+///
 /// Returns [`EnrollError`] if the member rejects the request or does not respond.
 pub(crate) async fn request_certificate(
     member: SocketAddr,

@@ -117,7 +117,8 @@ fn check_hello_compatibility(local: &PeerInfo, hello: &Hello) -> Result<PeerInfo
 /// Returns a warning that lists the settings in which `peer` differs from this node, or `None` if
 /// there are none. Peers that run an older version send no settings, so they cause no warning.
 ///
-/// A difference does not fail the handshake, because settings are changed one node at a time.
+/// A difference does not fail the handshake, because operators change a setting one node at a time,
+/// so nodes must be able to connect while their values differ.
 pub(crate) fn settings_mismatch_warning(local: &PeerInfo, peer: &PeerInfo) -> Option<String> {
     let differences = local.settings.iter().filter_map(|(setting, ours)| {
         let theirs = peer.settings.get(setting).filter(|theirs| *theirs != ours)?;

@@ -18,7 +18,8 @@ use crate::protocol::system::keyspace::check_replication;
 use crate::tls::NodeTls;
 use crate::types::{ClusterId, NodeId};
 
-/// The cluster information returned to a joining node, or to one that is verifying its membership.
+/// The cluster information that a seed returns to a joining node, or to an existing member that is
+/// checking whether it still belongs to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ClusterInfo {
     /// The node ID of the responding node, and its startup counter, which increases each time that
@@ -27,6 +28,7 @@ pub(crate) struct ClusterInfo {
     /// The settings fixed when the cluster was bootstrapped.
     pub(crate) cluster: ClusterSettings,
     pub(crate) members: MemberSet,
+    /// The protocol version that the cluster currently uses.
     pub(crate) version: ProtocolVersion,
     /// The secret keys that protect gossip messages. `None` if the responding node does not have
     /// the keys, or withholds them because the requesting node was removed from the cluster.
@@ -35,12 +37,14 @@ pub(crate) struct ClusterInfo {
 
 /// Requests the cluster settings and members from a seed, given as `host:port`.
 ///
-/// The name is resolved on every call and its addresses are tried in turn, all within `timeout`. A
-/// node that already belongs to a cluster passes its own address as `caller`.
+/// The host name is resolved on every call, and its addresses are tried in turn, all within
+/// `timeout`. `caller` is this node's own address if it already belongs to a cluster, and `None` if
+/// it wants to join one.
 ///
 /// # Errors
-/// Fails if the seed is unreachable, has no cluster, or returns an incompatible or malformed
-/// response.
+///
+/// Fails if the seed is unreachable, has not joined a cluster, or returns an incompatible or
+/// malformed response.
 pub(crate) async fn fetch_cluster_info(
     tls: &NodeTls,
     seed: &str,

@@ -22,7 +22,8 @@ pub(crate) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 /// The HTTP/2 flow control window of a connection.
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
-/// Maximum size of an HTTP/2 DATA frame. Most peer protocol frames fit in one.
+/// Maximum size of an HTTP/2 DATA frame. It is large enough that most peer protocol frames (batches
+/// of messages) fit in a single HTTP/2 frame.
 pub(crate) const HTTP2_FRAME_BYTES: u32 = 256 << 10;
 
 /// Maximum size of an incoming peer protocol frame (a batch of messages). The limit keeps a faulty
@@ -40,7 +41,8 @@ pub(crate) struct PeerInfo {
     pub(crate) node_id: NodeId,
     pub(crate) incarnation: Incarnation,
     pub(crate) name: String,
-    /// The partition count (Q). Nodes with different counts must not connect.
+    /// The number of partitions in the ring. Nodes with different partition counts must not
+    /// connect.
     pub(crate) partitions: u32,
     /// The configuration settings that should be the same on all nodes, as a map from setting name
     /// to value.

@@ -52,8 +52,9 @@ const STOP_GRACE: Duration = Duration::from_millis(500);
 /// [`Transport`] over gRPC streams. Incoming streams are accepted by `server::PeerServer`.
 pub(crate) struct PeerTransport {
     registry: Arc<PeerRegistry>,
-    /// The current peer list. For each peer that this node dials, the value is a channel that
-    /// passes address updates to the dialer task. Dropping the sender stops that task.
+    /// The current peer list. For each peer that this node dials, the value is the sender of a
+    /// channel that passes address updates to the dialer task. Dropping the sender stops that task.
+    /// The value is `None` for a peer that dials this node.
     listed_peers: Mutex<BTreeMap<NodeId, Option<watch::Sender<SocketAddr>>>>,
     /// An interceptor that sees every outgoing message. It is set only if distributed tracing is
     /// enabled.
@@ -76,8 +77,8 @@ impl PeerTransport {
         })
     }
 
-    /// Flushes the queues for up to [`STOP_GRACE`], closes all connections and joins all tasks. The
-    /// inbox is not called after this returns.
+    /// Stops the transport. Sends the queued messages for up to [`STOP_GRACE`], then closes all
+    /// connections and joins all tasks. No inbox method is called after this function returns.
     pub(crate) async fn stop(&self) {
         let mut tasks = self.registry.tasks.start_shutdown();
         for connection in self.registry.open_connections() {

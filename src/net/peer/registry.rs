@@ -27,8 +27,11 @@ use crate::types::NodeId;
 /// The open peer connections and other shared state. Used by the transport, its dialer tasks
 /// (outgoing connections) and the peer server (incoming connections).
 pub(crate) struct PeerRegistry {
+    /// This node's handshake information at startup. `local_info` returns it with the current
+    /// protocol version.
     pub(crate) local: PeerInfo,
     pub(crate) tls: Arc<NodeTls>,
+    /// The protocol version that this node currently uses and announces in handshakes.
     pub(crate) active_version: Mutex<ProtocolVersion>,
     pub(crate) tasks: TransportTasks,
     pub(crate) rejections: PeerRejectionLog,
@@ -39,8 +42,8 @@ pub(crate) struct PeerRegistry {
     /// Held while notifying the inbox of a connect or disconnect, so that these two notifications
     /// strictly alternate for each peer.
     notify_lock: Mutex<()>,
-    /// Traffic counters, kept only for nodes in the current peer list. Anyone can connect with a
-    /// made-up node ID, and such a connection must not leave an entry behind.
+    /// Traffic counters, kept only for nodes in the current peer list. Other nodes get no entry,
+    /// because connections with made-up node IDs could otherwise grow this map without bound.
     pub(crate) counters: Mutex<BTreeMap<NodeId, Arc<Mutex<PeerStats>>>>,
     /// The nodes whose connections are rejected, each with the reason: the node was removed from
     /// the cluster, or is on the deny list.
@@ -71,9 +74,10 @@ impl PeerRegistry {
     }
 
     pub(crate) fn open_connections(&self) -> Vec<Arc<Connection>> {
-        // Take `notify_lock` to avoid a race with `attach` during shutdown. If a concurrent
-        // `attach` finishes first, its connection is in the returned list. If it runs afterward, it
-        // sees that the transport is stopping and does not register its connection.
+        // Take `notify_lock` to avoid a race with `register_connection` during shutdown. If a
+        // concurrent registration finishes first, its connection is in the returned list. If the
+        // registration runs afterward, it sees that the transport is stopping and does not add its
+        // connection.
         let _guard = self.notify_lock.lock();
         self.live_connections.read().values().map(Arc::clone).collect()
     }
@@ -177,8 +181,8 @@ impl PeerRegistry {
         connection.close();
         let _guard = self.notify_lock.lock();
         let mut live_connections = self.live_connections.write();
-        // Report the disconnect only if this is still the peer's current connection. If a newer
-        // connection replaced it, `attach` has already reported the disconnect.
+        // Report the disconnect only if `connection` is still the peer's current connection. If a
+        // newer connection replaced it, `register_connection` has already reported the disconnect.
         let current = live_connections.get(&connection.peer);
         if current.is_some_and(|current| Arc::ptr_eq(current, connection)) {
             live_connections.remove(&connection.peer);

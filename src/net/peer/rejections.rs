@@ -10,7 +10,8 @@ use tokio::time::Instant;
 use crate::types::NodeId;
 
 /// How long a connection rejection stays in the node's status after it last occurred. A rejected
-/// node reconnects every few seconds, so a rejection whose cause persists does not expire.
+/// node retries every few seconds, so a rejection stays in the status for as long as its cause
+/// persists.
 const REJECTION_TTL: Duration = Duration::from_secs(30);
 
 /// Maximum number of peers whose rejections are remembered. The limit is needed because non-members

@@ -113,13 +113,14 @@ impl PeerServer {
         let _ = self.transport.set(transport);
     }
 
-    /// Redacts a response, removing any cluster information that the requesting `node` is not
-    /// allowed to see. If `node` was removed from the cluster, it learns only that fact, and gets
-    /// no member list and no gossip keys.
+    /// Removes from `introduction` the information that the requesting `node` is not allowed to
+    /// see. A node that was removed from the cluster learns of its own removal, but receives no
+    /// member list and no gossip keys.
     ///
     /// # Errors
     ///
-    /// Fails if the cluster has not registered the public key in `certificate` for `node`.
+    /// Fails if `node` was not removed and the public key in `certificate` is not registered for
+    /// it.
     fn redact_cluster_info(
         &self,
         introduction: &mut ClusterInfo,
@@ -147,7 +148,8 @@ impl PeerServer {
 
 /// Serves the peer port until `shutdown` resolves, then waits up to 2 s for connections to close.
 ///
-/// Streams close only when their transport stops, so stop the transport first or at the same time.
+/// Peer streams stay open until their transport stops, so stop the transport before or at the same
+/// time as the server.
 pub(crate) async fn serve(
     listener: TcpListener,
     server: Arc<PeerServer>,
@@ -208,8 +210,8 @@ fn wrong_port_response(
     error_response(headers, Status::unimplemented(message), StatusCode::MISDIRECTED_REQUEST)
 }
 
-/// Routes HTTP requests to the peer gRPC service. The size and duration of a request body are
-/// limited until the peer has sent its Hello.
+/// Routes HTTP requests to the peer gRPC service. Until the peer has sent its handshake message
+/// (`Hello`), the size of the request body and the time allowed to receive it are limited.
 struct PeerHandler {
     service: PeerService<PeerServer>,
     info_provider: Arc<dyn ClusterInfoProvider>,

@@ -28,16 +28,19 @@ use crate::node::raft::startup::GroupHandles;
 use crate::node::replica::ownership_check::OwnershipCheckedReplica;
 use crate::types::KeyspaceId;
 
+/// The error returned when a node with an encrypted data directory must write a backup but has no
+/// backup encryption key.
 const MISSING_KEY_ERROR: &str = "this node encrypts its data directory and will not write an unencrypted backup; give all \
      nodes a key with --backup-key-file";
 
-/// Maximum number of backup parts (one partition of one keyspace) that a node processes
-/// concurrently, across all backups. Processing a part holds a whole chunk file in memory, and
-/// briefly several copies of it.
+/// Maximum number of backup parts that a node processes concurrently, across all backups. A part is
+/// the backup of one partition of one keyspace. The limit bounds memory use: processing a part
+/// keeps a whole chunk file in memory, and briefly several copies of that file.
 pub(crate) const MAX_CONCURRENT_PARTS: usize = 2;
 
 /// Executes backup and restore tasks on this node.
 pub(crate) struct BackupWorker {
+    /// The local replica. It also provides the node's ID, topology and runtime environment.
     pub(crate) ownership: Arc<OwnershipCheckedReplica>,
     pub(crate) coordinator: Arc<Coordinator>,
     pub(crate) lists: Arc<ListService>,
@@ -68,7 +71,8 @@ pub(crate) enum BackupJob {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub(crate) enum BackupFileJob {
-    /// Checks that this node's backup encryption keys have the fingerprint `keys`.
+    /// Checks that the fingerprint of this node's backup encryption keys equals the fingerprint
+    /// given in `keys`.
     #[serde(rename = "compare")]
     CheckKeyFingerprint { keys: String },
     /// Lists the backups.
@@ -96,7 +100,7 @@ impl BackupWorker {
     }
 
     /// Returns the encryption keys for writing a backup. Fails if the data directory is encrypted
-    /// but no backup key is configured.
+    /// but no backup key is configured, because the backup would then expose the data in plaintext.
     pub(crate) async fn encryption_keys_for_writing(&self) -> Result<BackupKeys, String> {
         let keys = self.read_encryption_keys().await?;
         match keys.0.is_empty() && self.config.encryption_key_file.is_some() {
@@ -154,8 +158,8 @@ impl BackupWorker {
     /// keyspaces in `into`.
     ///
     /// If the node that coordinates a restore fails, another node may restart or finish the
-    /// restore. Jobs of the old attempt must then stop. Otherwise, in a strong keyspace, their rows
-    /// would overwrite newer rows and client writes.
+    /// restore. Jobs of the old attempt must then stop. Otherwise, in a strong keyspace, they would
+    /// overwrite rows that the new attempt or a client has written since.
     pub(crate) async fn run_unless_superseded<T>(
         &self,
         into: &[KeyspaceId],
@@ -181,8 +185,8 @@ impl BackupWorker {
 
     /// Returns whether `run` is still the current restore attempt for the keyspaces in `into`.
     ///
-    /// This node's copy of the system state may be older than the start of the attempt, so the
-    /// state is read from the system group. Returns true if the system group does not respond.
+    /// The cluster metadata is read from the system Raft group, because this node's own copy may
+    /// predate the start of the attempt. Returns true if the system group does not respond.
     async fn is_current_restore_attempt(&self, into: &[KeyspaceId], run: u64) -> bool {
         let Some(state) = self.groups.system.read_committed_state().await else { return true };
         into.iter().all(|id| state.backups().is_current_restore_attempt(*id, run))

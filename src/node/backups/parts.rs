@@ -1,15 +1,16 @@
 //! Backs up and restores one partition of one keyspace. The backup of one partition is called a
 //! *part*.
 //!
-//! **Quorum keyspaces** are read page by page from read quorums, like a list request. For each key,
-//! the backup therefore contains the last write that was acknowledged before the backup started, or
-//! a newer write. A restore writes each row with its original version. Replicas accept a restored
-//! row however old that version is, but keep their own row if it is newer.
+//! **Quorum keyspaces** are read one page at a time, each page from a read quorum, as in a list
+//! request. For each key, the backup therefore contains the last write that was acknowledged before
+//! the backup started, or a newer write. A restore writes each row with its original version. A
+//! replica accepts a restored row regardless of its age, unless the replica already has a newer
+//! version of that key.
 //!
 //! **Strong keyspaces** are read by the leader of the partition's Raft group, as a consistent
 //! snapshot of the partition (see `node::raft::outgoing`). A row that changed while the backup ran
-//! appears in the files twice, and the later entry must win. A restore therefore writes the rows in
-//! file order, using transactions.
+//! can appear in the files more than once, and the last entry must win. A restore therefore writes
+//! the rows in file order, using transactions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -64,16 +65,20 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Maximum number of concurrent row writes while restoring into a quorum keyspace.
 const MAX_ROWS_IN_FLIGHT: usize = 256;
+/// Maximum total size of the row writes in flight while restoring into a quorum keyspace.
 const MAX_BYTES_IN_FLIGHT: usize = 8 << 20;
 
 /// Maximum number of rows in one restore transaction. Transactions are kept small, because other
 /// Raft groups wait while one is applied.
 const TRANSACTION_ROWS: usize = 500;
+/// Maximum total size of the keys and values in one restore transaction. A single larger row gets a
+/// transaction of its own.
 const TRANSACTION_BYTES: usize = 512 << 10;
 
 /// A request to back up one partition of a keyspace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PartitionBackupRequest {
+    /// The name of the backup that the partition is written to.
     pub(crate) backup: String,
     pub(crate) keyspace: String,
     #[serde(rename = "place")]
@@ -137,8 +142,8 @@ impl BackupWorker {
         }
     }
 
-    /// Copies a partition's rows to `writer`. `base` is the previous backup of the partition, if
-    /// this one is incremental.
+    /// Copies a partition's rows to `writer`. For an incremental backup, `base` is the previous
+    /// backup of the partition. For a full backup it is `None`.
     async fn copy_partition(
         &self,
         keyspace: &Keyspace,
@@ -149,8 +154,8 @@ impl BackupWorker {
             Mode::Quorum => self.copy_quorum_partition(keyspace, base, writer).await?,
             Mode::Strong => self.copy_strong_partition(keyspace.id, base, writer).await?,
         }
-        // If the keyspace was dropped during the copy, the scan ended early without an error. Check
-        // that the keyspace still exists.
+        // Check that the keyspace still exists. If it was dropped during the copy, the scan ended
+        // early without an error, and the copy is incomplete.
         if self.fetch_system_state().await?.keyspace(keyspace.id).is_none() {
             return Err(format!("keyspace {:?} was dropped during the backup", keyspace.name));
         }
@@ -242,9 +247,10 @@ impl BackupWorker {
         // acknowledged writes, so the scan below sees them.
         self.read_as_leader(group, keyspace, Key::default()).await.map_err(to_error)?;
         let mut copy = gateway.start_keyspace_copy(group, keyspace).await.map_err(to_error)?;
-        // Identify the group's last forced recovery (a rebuild from one surviving replica after the
-        // majority was lost) by that replica's ID. It is `None` if there was none. The backup
-        // stores this value as its `generation`.
+        // A forced recovery rebuilds a Raft group from one surviving replica after the majority was
+        // lost. `generation` is the ID of the replica that the group was last recovered from, or
+        // `None` if the group was never recovered. Comparing it between two backups shows whether a
+        // recovery happened in between.
         let generation =
             gateway.durable_system_state().and_then(|state| state.groups().get(&group)?.survivor);
         // An incremental backup is possible only if no forced recovery has happened since the base
@@ -268,8 +274,8 @@ impl BackupWorker {
                     "cannot back up partition {group}: the stored record of {key:?} is corrupt \
                      on this node"
                 );
-                // Read the corrupt key through the Raft group. The group then detects the
-                // corruption too, and transfers leadership to another replica.
+                // Read the corrupt key through the Raft group, so that the group's local replica
+                // also detects the corruption and transfers leadership to another replica.
                 let _result = self.read_as_leader(group, keyspace, key).await;
                 return Err(error_message);
             }
@@ -313,8 +319,9 @@ impl BackupWorker {
         self.groups.client.send_once(route, group, request, deadline).await.map(drop)
     }
 
-    /// Waits until the node's client load and the backup rate limit allow reading another page of
-    /// rows. Returns the maximum size of that page in bytes.
+    /// Waits until a backup may read another page of rows: the node must not be too busy with
+    /// client requests, and the backup rate limit must allow it. Returns the maximum size of that
+    /// page in bytes.
     async fn wait_for_page_budget(&self) -> u32 {
         self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
         self.rate.wait_until_ready().await;
@@ -347,8 +354,9 @@ impl BackupWorker {
     }
 
     /// Restores the rows of one backed-up partition and returns the number of rows written. The
-    /// target keyspace must have the same mode and merge strategy as the backup. The cluster's
-    /// partition count may differ from the backup's.
+    /// target keyspace must have the same mode and merge strategy as the keyspace that was backed
+    /// up. The cluster's partition count may differ from that of the cluster where the backup was
+    /// taken.
     ///
     /// After an error, some rows may have been written. The call is safe to retry.
     pub(crate) async fn restore_partition_backup(
@@ -382,9 +390,9 @@ impl BackupWorker {
     ///
     /// Tombstones and expired rows are skipped when restoring a full backup. When restoring an
     /// incremental backup they must be written, because they may delete a row that was restored
-    /// from the base backup. They are written to all replicas instead of a quorum: repair does not
-    /// propagate tombstones that are old enough to be purged, so a replica that missed one would
-    /// keep the deleted row.
+    /// from the base backup. Such a write waits for all replicas instead of a quorum. The reason is
+    /// that repair does not propagate tombstones that are old enough to be purged, so a replica
+    /// that missed one would keep the deleted row.
     async fn restore_quorum_rows(
         &self,
         rows: Vec<(Key, Record)>,
@@ -489,8 +497,9 @@ impl BackupWorker {
     }
 
     /// Writes restored rows in a series of transactions. Each element of `rows` holds the
-    /// operations that recreate one row. They stay in one transaction, because a value that is
-    /// written without its expiry would never expire.
+    /// operations that recreate one row. The operations of one row always go into the same
+    /// transaction. Otherwise a failure could leave a value written without its expiry time, and
+    /// the value would never expire.
     async fn write_in_transactions(
         &self,
         strong: &StrongKeyspaceCoordinator<'_>,
@@ -548,8 +557,8 @@ struct PartitionBackupWriter<'b> {
 impl PartitionBackupWriter<'_> {
     async fn add_rows(&mut self, rows: Vec<(Key, Record)>) -> Result<(), String> {
         // Each chunk file is compressed, hashed and synced in one blocking job, which can delay
-        // client requests. Scale the file size by the throttle factor, so that a busy node writes
-        // smaller files.
+        // client requests. Scale the file size by the factor that currently throttles background
+        // work, so that a busy node writes smaller files.
         let full_bytes = self.backups.rate.scale_batch_size(TARGET_CHUNK_BYTES);
         for (key, record) in rows {
             self.chunk.add_row(&key, &record);
@@ -587,14 +596,14 @@ impl PartitionBackupWriter<'_> {
 ///
 /// A row can reach a replica up to `reap_after` later than its timestamp, through a hint or from a
 /// node with a slow clock. The base backup may lack such rows, so the start is `through -
-/// reap_after`.
+/// reap_after`. If `reap_after` is zero, there is no such bound on the delay, and the result is
+/// `None`.
 ///
 /// An incremental backup must also contain the tombstone of every delete that the base backup
-/// lacks, or a restore would resurrect the deleted row. Such a delete is newer than the base backup
-/// or was still stored as a hint, so its timestamp is after `through - hint_window`. `floor` is the
-/// timestamp up to which tombstones have been purged. If it is later than `through - hint_window`,
-/// a required tombstone may be gone, and the result is `None`. The result is also `None` if
-/// `reap_after` is zero.
+/// lacks, or a restore would resurrect the deleted row. Such a delete either happened after the
+/// base backup or was still an undelivered hint at that time, so its timestamp is after `through -
+/// hint_window`. `floor` is the timestamp up to which tombstones have been purged. If `floor` is
+/// later than `through - hint_window`, a required tombstone may be gone, and the result is `None`.
 fn incremental_start_timestamp(
     through: Timestamp,
     floor: Timestamp,

@@ -2,13 +2,14 @@
 //!
 //! * Requests never wait for the disk. Lines are queued in memory and written by a dedicated
 //!   thread. If the queue is full, lines are dropped and a `lines_lost` event reports how many.
-//! * Any client can trigger rejections, so they are rate limited per user, with one shared limit
-//!   for unauthenticated clients. A `rejections_suppressed` event reports how many were omitted.
-//!   Admin calls have a separate limit, so that a flood of other requests cannot hide them.
-//! * If the file is moved away, for example by log rotation, it is created again.
+//! * Any client can trigger rejections, so the logging of rejections is rate limited per user, with
+//!   one shared limit for unauthenticated clients. A `rejections_suppressed` event reports how many
+//!   were omitted. Admin calls have a separate limit, so that a flood of other requests cannot hide
+//!   them.
+//! * If the log file is moved away, for example by log rotation, a new file is created.
 //!
 //! The log contains no secrets: a [`Caller`](crate::protocol::access::Caller) holds only the hash
-//! of its token, and values are never logged.
+//! of its token, and stored values are never logged.
 
 #[cfg(test)]
 mod tests;
@@ -44,9 +45,9 @@ const MAX_QUEUE_BYTES: usize = 8 << 20;
 /// together. Admin calls and other requests are counted separately.
 const MAX_REJECTIONS_PER_SECOND: u64 = 10;
 
-/// The RPCs that need no authentication. For rate limiting, their rejections are not counted as
-/// admin calls. Otherwise an anonymous client could flood these RPCs to use up the limit, and
-/// rejected admin calls would go unlogged.
+/// The RPCs that need no authentication. Their rejections count against the log rate limit for
+/// ordinary requests, not the one for admin calls. Otherwise an anonymous client could flood these
+/// RPCs to use up the admin limit, and rejected admin calls would go unlogged.
 const UNAUTHENTICATED_CALLS: [&str; 2] = ["Enroll", "LogIn"];
 
 /// How often the writer thread checks for dropped lines that it has not reported yet, and retries a
@@ -59,15 +60,16 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The value of the audit log path that means "write to stderr instead of a file".
 const STDERR: &str = "stderr";
 
-/// The largest write to a pipe that is atomic (`PIPE_BUF` on Linux). Stderr is shared with the
-/// server log, so larger writes could be interleaved with it.
+/// The largest write to a pipe that is atomic (`PIPE_BUF` on Linux). If the audit log shares stderr
+/// with the server log, a larger write could be interleaved with server log lines.
 const MAX_WRITE_BYTES: usize = 4096;
 
 /// Outcome of a successful request.
 pub(crate) const OUTCOME_DONE: &str = "done";
 /// The logged outcome of a rejected request or connection that has no more specific error code.
 pub(crate) const OUTCOME_REJECTED: &str = "rejected";
-/// Outcome of a request whose client went away before the response.
+/// The logged outcome of a request that was canceled before it finished, for example because its
+/// client disconnected.
 const OUTCOME_UNKNOWN: &str = "unknown";
 /// The outcomes that count as rejections and are rate limited.
 const REJECTION_OUTCOMES: [&str; 3] = [OUTCOME_REJECTED, "unauthenticated", "permission_denied"];
@@ -233,6 +235,7 @@ struct AuditQueue {
     /// and by whether the request was an admin call. Unauthenticated clients share the empty user
     /// name.
     rejections: (u64, BTreeMap<(String, bool), u64>),
+    /// The error of the last write to the audit log, or `None` if that write succeeded.
     failure: Option<String>,
     is_closed: bool,
 }
@@ -337,8 +340,8 @@ impl AuditLog {
                     return;
                 }
                 drop(queue);
-                // Sleep instead of waiting on the condvar: a new line should not trigger an early
-                // retry.
+                // Wait before retrying. Sleep instead of waiting on the condvar, because a newly
+                // queued line should not trigger an early retry.
                 std::thread::park_timeout(POLL_INTERVAL);
             }
             self.queue.lock().failure = None;
@@ -409,7 +412,8 @@ impl AuditFile {
             *offset = line_end(&lines[..*offset]).map_or(0, |end| end + 1);
         }
         while *offset < lines.len() {
-            // Write complete lines where possible, at most one atomic pipe write at a time.
+            // Write at most `MAX_WRITE_BYTES` at a time, so that a write to a pipe is atomic. End
+            // each write at a line boundary where possible.
             let chunk = &lines[*offset..lines.len().min(*offset + MAX_WRITE_BYTES)];
             let complete_lines = line_end(chunk).map_or(chunk, |end| &chunk[..=end]);
             match self.file.write(complete_lines) {

@@ -1,9 +1,9 @@
-//! Limits the reads that are offloaded to the blocking pool.
+//! Limits the reads that are offloaded to the blocking thread pool.
 //!
-//! Most reads find their row in memory and run inline. A read may block on the disk if the data is
-//! larger than memory, or while sled has unflushed changes
-//! ([`Engine::lookup_may_block`](crate::storage::engine::Engine::lookup_may_block)). Such reads are
-//! queued here, so that they do not stall the async workers.
+//! Most reads find their row in memory and run directly on an async worker thread. A read may block
+//! on the disk if the data set is larger than memory, or if the sled storage engine has unflushed
+//! changes ([`Engine::lookup_may_block`](crate::storage::engine::Engine::lookup_may_block)). Such
+//! reads are queued here, so that they do not stall the async workers.
 
 use std::sync::Arc;
 
@@ -45,8 +45,8 @@ impl BlockingReadLimiter {
     /// Spawns `work`, which starts as soon as fewer than the maximum number of blocking reads are
     /// running.
     ///
-    /// `queue_permit` comes from [`BlockingReadLimiter::try_reserve`]. The rare work that must run
-    /// even if the queue is full passes `None`.
+    /// `queue_permit` comes from [`BlockingReadLimiter::try_reserve`]. Pass `None` for work that
+    /// must run even if the queue is full.
     pub(crate) fn spawn(
         self: &Arc<Self>,
         queue_permit: Option<OwnedSemaphorePermit>,

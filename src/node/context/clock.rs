@@ -64,7 +64,8 @@ impl Clock {
         self.hlc.lock().next_timestamp_for_client_write(self.corrected_wall_ms(), above)
     }
 
-    /// Advances the HLC to a remote timestamp, unless that is too far in the future.
+    /// Advances the HLC to a timestamp received from another node, unless the timestamp is too far
+    /// in the future.
     pub(crate) fn observe_remote_timestamp(&self, remote: Timestamp) {
         self.hlc.lock().observe(self.corrected_wall_ms(), remote);
     }
@@ -88,7 +89,7 @@ impl Clock {
     }
 
     /// Records a wall clock reading received from `peer`. If the message shows that the peer has no
-    /// reading from this node yet, sends one immediately.
+    /// reading from this node yet, immediately sends this node's reading to the peer.
     pub(crate) fn on_peer_clock_reading(
         &self,
         transport: &dyn Transport,

@@ -15,7 +15,8 @@ use parking_lot::Mutex;
 use crate::protocol::message::ReplicaRejection;
 use crate::types::NodeId;
 
-/// Maximum number of distinct peers for which a warning about protocol violations is reported.
+/// Maximum number of distinct peers whose protocol violations produce a warning in the node's
+/// status.
 const MAX_REPORTED_PEERS: usize = 16;
 
 /// How much free space the disk has.
@@ -33,6 +34,7 @@ pub(crate) enum DiskSpace {
 pub(crate) struct NodeHealth {
     /// The current [`DiskSpace`] state, stored as its integer discriminant.
     disk_space: AtomicU8,
+    /// Whether the node has failed or has been disabled. In both cases it rejects writes.
     failed: AtomicBool,
     rebuilding: AtomicBool,
     failure: Mutex<Option<String>>,
@@ -70,8 +72,8 @@ impl NodeHealth {
 
     /// Disables the node until it is restarted.
     ///
-    /// Writes are rejected as after a failure, but no failure is reported, because nothing is
-    /// broken.
+    /// A disabled node rejects writes in the same way as a failed node. It does not report a
+    /// failure, however, because its storage is still intact.
     pub(crate) fn disable(&self, reason: &str) {
         if self.disabled_reason.set(reason.to_owned()).is_ok() {
             self.failed.store(true, Ordering::Release);
@@ -89,6 +91,7 @@ impl NodeHealth {
         self.failure.lock().clone()
     }
 
+    /// Returns whether the node has failed or has been disabled.
     pub(crate) fn is_failed(&self) -> bool {
         self.failed.load(Ordering::Acquire)
     }
@@ -116,7 +119,8 @@ impl NodeHealth {
     }
 
     /// Returns whether the node is still rebuilding its data by copying its partitions from other
-    /// nodes. Rows may be missing until then, so its responses must not count toward a read quorum.
+    /// nodes. Rows may be missing until the rebuild finishes, so the node's responses must not
+    /// count toward a read quorum.
     pub(crate) fn is_rebuilding(&self) -> bool {
         self.rebuilding.load(Ordering::Acquire)
     }
@@ -163,8 +167,10 @@ impl NodeHealth {
     }
 }
 
+/// The warning for a full disk whose reserved space is still available for deletes.
 const DISK_FULL: &str = "disk is full: writes are rejected, reads and deletes still work; delete keys or drop \
      keyspaces";
+/// The warning for a full disk whose reserved space has also been used up.
 const RESERVE_EXHAUSTED: &str = "disk is full: writes and deletes are rejected, reads still work; free space on the disk \
      outside the data directory";
 

@@ -8,8 +8,8 @@ use crate::protocol::hot_keys::{HotKeyTracker, WINDOW};
 use crate::protocol::rng::SplitMix64;
 use crate::types::{Key, KeyspaceId, Moment};
 
-/// One request in this many is sampled. Recording a sample costs about 64 key comparisons, which at
-/// this rate is well under 1% of the cost of a request.
+/// One request in this many is sampled. Recording a sample costs about 64 key comparisons. Averaged
+/// over all requests, that adds well under 1% to the cost of a request.
 const SAMPLE_ONE_IN: u64 = 64;
 
 /// Maximum number of hot keys in a report.
@@ -38,7 +38,7 @@ impl HotKeySampler {
         if !should_sample_request(number) {
             return;
         }
-        // Skip the sample if the lock is contended. One missing sample does not affect the
+        // Skip the sample if the lock is contended. One missing sample has little effect on the
         // estimate.
         if let Some(mut keys) = self.keys.try_lock() {
             keys.record_request(keyspace, key, now());
@@ -62,8 +62,9 @@ impl HotKeySampler {
     }
 }
 
-/// Decides whether to sample the request with this sequence number. The choice is pseudorandom, to
-/// avoid aliasing with periodic access patterns, but deterministic.
+/// Decides whether to sample the request with this sequence number. The choice is deterministic but
+/// pseudorandom. Sampling at a fixed interval would give a biased result for periodic access
+/// patterns.
 fn should_sample_request(number: u64) -> bool {
     SplitMix64(number).random_below(SAMPLE_ONE_IN) == 0
 }

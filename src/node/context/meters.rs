@@ -45,7 +45,8 @@ impl KeyspaceRateLimiters {
         }
     }
 
-    /// Charges completed work to the keyspace's rate limit.
+    /// Charges work that has already been done to the keyspace's rate limit, even if the limit is
+    /// exhausted.
     pub(crate) fn charge_completed_work(
         &self,
         keyspace: KeyspaceId,

@@ -1,10 +1,11 @@
 //! Adaptive throttling of background work.
 //!
-//! While background work copies rows, the node samples scheduler lag. [`crate::protocol::pacing`]
-//! turns the samples into a throttle factor, which scales the configured transfer rates.
+//! While background work copies rows, the node samples scheduler lag, which is how late a timer
+//! fires. [`crate::protocol::pacing`] turns the samples into a throttle factor, which scales the
+//! configured transfer rates.
 //!
-//! Sampling runs on demand: each read of the factor keeps it active for [`IDLE_TIMEOUT`]. An idle
-//! node sets no timers.
+//! Sampling runs on demand: each read of the throttle factor keeps the sampling active for
+//! [`IDLE_TIMEOUT`]. A node without background work sets no sampling timers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,8 +23,8 @@ use crate::types::Moment;
 /// How long the node keeps sampling scheduler lag after the throttle factor was last read.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The burst size of a rate limit, as a duration: a burst may contain as many bytes as the full
-/// rate allows in this time.
+/// The burst size of a rate limit, expressed as a duration. A burst may contain as many bytes as
+/// the configured rate allows in this duration.
 const BURST: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
@@ -54,8 +55,8 @@ impl BackgroundPacer {
     pub(crate) fn throttle_factor(&self) -> ThrottleFactor {
         let now = self.env.now();
         let mut state = self.state.lock();
-        // Scheduler lag has not been sampled recently, so the stored throttle factor is out of
-        // date. Reset it and restart the sampling.
+        // If scheduler lag has not been sampled recently, the stored throttle factor is out of
+        // date. Reset the factor and restart the sampling.
         if state.active_until < now {
             state.factor = ThrottleFactor::default();
             self.wakeup.notify_one();

@@ -39,13 +39,14 @@ pub struct Readiness {
 }
 
 /// How many partitions have enough reachable replicas for reads and for writes. A partition is
-/// readable if at least R of its replicas are reachable, and writable if at least W are. In both
-/// cases, at least a majority must be reachable.
+/// readable if a read quorum (R) of its replicas is reachable, and writable if a write quorum (W)
+/// is reachable. In both cases, a majority of its replicas must also be reachable.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct QuorumAvailability {
     pub partitions: u32,
     pub readable: u32,
     pub writable: u32,
+    /// The names of the replicas that are unreachable or are rebuilding their data.
     pub missing: Vec<String>,
 }
 
@@ -92,10 +93,13 @@ pub struct MemberStatus {
     pub partitions: u32,
     pub hint_bytes: u64,
     pub load_per_second: u64,
+    /// Whether the member holds all of its data. False while it is rebuilding after data loss.
     pub complete: bool,
+    /// Whether the member has the same member list as this node.
     pub agrees: bool,
     pub read_latency_us: u64,
     pub write_latency_us: u64,
+    /// Whether the member is much slower than the fastest other replica.
     pub slow: bool,
     pub ring_state: &'static str,
 }
@@ -107,6 +111,7 @@ pub struct RingSummary {
     pub partitions: u32,
     pub vnodes: u32,
     pub digest: String,
+    /// The number of partitions that have yet to reach their target owners.
     pub moving: u32,
 }
 
@@ -126,9 +131,12 @@ pub struct ReplicationStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct RaftStatus {
     pub groups: u64,
+    /// The number of groups that this node leads.
     pub led: u64,
     pub leaderless: u64,
+    /// The number of requests that are waiting for a group on this node.
     pub waiting: u64,
+    /// The number of replicas that are installing a snapshot.
     pub installing: u64,
     pub system_leader: Option<NodeId>,
     pub snapshots_sent: u64,
@@ -191,12 +199,17 @@ pub struct PreferenceListEntryView {
 #[derive(Clone, Debug, Serialize)]
 pub struct RingChangePreview {
     pub epoch: Epoch,
+    /// The number of partitions whose owners would change.
     pub partitions: usize,
+    /// The number of partition replicas that would be created.
     pub copies: usize,
     pub bytes_estimated: u64,
+    /// The number of Raft groups that would get a new replica.
     pub groups: usize,
+    /// The partitions gained and lost, per node.
     pub shares: Vec<NodePartitionChangeView>,
     pub moves: Vec<PartitionMoveView>,
+    /// Descriptions of the data that may be lost, per keyspace.
     pub at_risk: Vec<String>,
 }
 
@@ -216,6 +229,7 @@ pub struct PartitionMoveView {
     pub to: Vec<NodeId>,
     pub from: Vec<NodeId>,
     pub phase: &'static str,
+    /// The new owners that have not finished copying the partition.
     pub waiting: Vec<NodeId>,
 }
 
@@ -223,10 +237,13 @@ pub struct PartitionMoveView {
 #[derive(Clone, Debug, Serialize)]
 pub struct TransfersView {
     pub epoch: Epoch,
+    /// Whether every partition is on its target owners.
     pub settled: bool,
     pub partitions: u32,
+    /// The number of partitions whose transfer has not started.
     pub pending: usize,
     pub moves: Vec<PartitionMoveView>,
+    /// The number of Raft groups whose replicas are not yet on their target nodes.
     pub groups: usize,
     pub members: Vec<MemberTransitionView>,
     pub bytes_received: u64,
@@ -238,5 +255,6 @@ pub struct MemberTransitionView {
     pub node_id: NodeId,
     pub name: String,
     pub ring_state: &'static str,
+    /// For a leaving member, a description of what it must still transfer to other nodes.
     pub holds: String,
 }

@@ -4,10 +4,11 @@
 //! and below each of those a span recorded by the replica. A node without `--otlp-endpoint` has no
 //! [`Tracer`] and adds no trace context to its messages.
 //!
-//! Coordinators are mostly unaware of tracing. A traced request runs inside
-//! [`RequestSpan::instrument`], and the tracer intercepts the transport: it starts a span when the
-//! request sends a message, and ends it when the reply arrives. A [`Message::Trace`] sent just
-//! before the message passes the trace context to the peer, whose tracer records the server side.
+//! The code that coordinates requests is mostly unaware of tracing. A traced request runs inside
+//! [`RequestSpan::instrument`], and the tracer intercepts peer messages: it starts a span when the
+//! request sends a message, and ends the span when the reply arrives. Just before each such
+//! message, the tracer sends a [`Message::Trace`] that passes the trace context to the peer. The
+//! peer's tracer then records the server-side span.
 
 pub(crate) mod export;
 
@@ -36,8 +37,8 @@ const MAX_OPEN_SPANS: usize = 16 << 10;
 /// Maximum length of a keyspace name in a span. Clients can send names of any length.
 const MAX_NAME_BYTES: usize = 128;
 
-/// A peer sends a [`Message::Trace`] just before a traced request. This is how long the receiver
-/// keeps the span open while it waits for that request.
+/// How long a span that was started by a peer's [`Message::Trace`] stays open while this node waits
+/// for the traced request. The peer sends that request immediately after the `Trace` message.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 tokio::task_local! {
@@ -77,7 +78,8 @@ enum RequestSide {
     Server,
 }
 
-/// A span in progress. It is exported on drop, with a "no response" error unless it was ended.
+/// A span in progress. It is exported when dropped. A span that is dropped without having been
+/// ended explicitly gets the error "no response".
 pub(crate) struct Span {
     queue: Arc<SpanQueue>,
     started: Moment,
@@ -172,9 +174,9 @@ impl Tracer {
         self.end_open_span((RequestSide::Client, self.local_id, request), rejection);
     }
 
-    /// Returns the trace context of the client request that caused the replica request `request`,
-    /// if the client request is traced. The context is remembered until `deadline`, because other
-    /// tasks may need it to send messages with the same request ID.
+    /// Returns the trace context of the client request that caused the replica request with ID
+    /// `request`, or `None` if the client request is not traced. The context is remembered until
+    /// `deadline`, because other tasks may need it to send messages with the same request ID.
     pub(crate) fn trace_parent_for_request(
         &self,
         request: RequestId,

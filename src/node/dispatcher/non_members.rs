@@ -1,5 +1,5 @@
-//! Filters messages from non-members. A node is a non-member if it is missing from this node's
-//! member list, or if it did not present a key that the cluster has recorded for it.
+//! Filters messages from non-members. A sender is a non-member if it is missing from this node's
+//! member list, or if it did not present a public key that the cluster has recorded for it.
 //!
 //! A join token is enough to get a certificate, and therefore a connection. A node could thus
 //! connect without ever becoming a member. This filter prevents such a node from accessing data.
@@ -8,8 +8,8 @@
 //! * This node may learn of a new member late. Until then it rejects that member's requests with a
 //!   "not serving" error, and the sender retries or tries another node.
 //! * After downtime, this node may not know that the current system group leader is a member, and
-//!   would reject the leader's messages. So as long as this node receives nothing from a leader, it
-//!   fetches the member list from the members that it does know.
+//!   would reject the leader's messages. To recover from this, a node that receives nothing from a
+//!   leader fetches the member list from the members that it does know.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,8 +22,8 @@ use crate::protocol::raft::message::Body;
 use crate::protocol::system::{SystemCommand, SystemRequest, SystemState};
 use crate::types::{GroupId, Moment, NodeId};
 
-/// How long this node may go without a message from the system group leader before it suspects that
-/// its member list is outdated. The timeout is longer than a Raft election takes.
+/// How long this node may go without a message from the system group leader before this node
+/// suspects that its own member list is outdated. The timeout is longer than a Raft election takes.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Minimum interval between log messages about rejected non-members.
@@ -83,8 +83,8 @@ pub(crate) struct MemberFilter {
 
 impl MemberFilter {
     /// Creates a member filter that treats `now` as the last contact with the system group leader.
-    /// This gives a starting node `LEADER_TIMEOUT` to connect before it considers the leader
-    /// silent.
+    /// A starting node therefore has `LEADER_TIMEOUT` to connect before it suspects that its member
+    /// list is outdated.
     pub(crate) fn new(now: Moment) -> MemberFilter {
         let last_leader_contact = AtomicU64::new(now.0);
         MemberFilter {

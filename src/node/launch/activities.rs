@@ -87,10 +87,13 @@ impl Node {
         }
     }
 
-    /// Records that this node has finished copying its partitions back after data loss. The node
-    /// then counts toward quorums again.
+    /// Records that this node has finished its refill, that is, copying its partitions back from
+    /// other replicas after data loss. The node then counts toward quorums again.
     fn on_rebuild_finished(&self) {
         let Some(attached) = self.dispatcher.attached.get() else { return };
+        // The refilled data lacks the tombstones that other replicas have already purged. Raise the
+        // reap fence (the timestamp at or below which this node rejects writes), so that a delayed
+        // write cannot restore a deleted key.
         attached.reaper.raise_fence_to_highest_floor();
         if let Err(error) = self.local.identity.update(|identity| identity.rebuilding = false) {
             tracing::error!(%error, "failed to persist refill completion; the node will refill again after a restart");

@@ -261,10 +261,12 @@ impl Node {
         }
     }
 
-    /// Returns the initial system state if this node should bootstrap the cluster.
+    /// Returns the initial system state if this node should bootstrap the cluster, and `None`
+    /// otherwise.
     ///
-    /// A bootstrap node does so on its first start. It does so again after a restart if it had
-    /// stopped before the initial state was durable and no other node had joined.
+    /// A bootstrap node creates this state on its first start. The state is also returned after a
+    /// restart for as long as no other node has joined, in case the node stopped before the state
+    /// was durable.
     fn system_state_for_bootstrap(
         &self,
         settings: &ClusterSettings,
@@ -321,7 +323,7 @@ impl Node {
 /// `incarnation` and its start count, `generation`. Whenever this node coordinates a write, the
 /// number becomes part of the write's version.
 ///
-/// If a coordinator does not replicate a key, it does not persist the timestamps that it issues for
+/// A coordinator that is not a replica of a key does not persist the timestamps that it issues for
 /// that key. After a restart with its clock set back, it can therefore issue the same timestamp
 /// twice. A distinct incarnation for each run keeps the two versions distinct.
 fn incarnation_for_process_run(incarnation: Incarnation, generation: u64) -> Incarnation {

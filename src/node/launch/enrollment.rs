@@ -1,9 +1,10 @@
 //! Automatic certificate enrollment and renewal for nodes.
 //!
-//! The bootstrap node creates a CA and signs its own certificate. Other nodes present a join token
-//! to a member, which they authenticate by the CA fingerprint in the token. A node that already has
-//! a certificate keeps it and ignores any token. A node that is known to belong to a secure cluster
-//! never falls back to plaintext.
+//! The bootstrap node creates a CA and signs its own certificate. Every other node requests its
+//! certificate by presenting a join token to a member. The joining node authenticates that member
+//! using the CA fingerprint in the token. A node that already has a certificate keeps it and
+//! ignores any token. A node that is known to belong to a secure cluster never falls back to
+//! plaintext.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -36,21 +37,23 @@ const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Number of consecutive rejections after which the retry delay doubles.
 const REJECTIONS_PER_BACKOFF_STEP: u32 = 10;
 
-/// How often a node checks whether it needs a new certificate or the CA key, and whether the CA
-/// must be rotated.
+/// How often a node checks whether it needs a new certificate or a copy of the CA's private key,
+/// and whether the CA must be rotated.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How a new node obtains its certificate, if it uses one at all, when the operator has not
-/// provided one.
+/// How a new node obtains a certificate when the operator has not provided one.
 #[derive(Debug, PartialEq, Eq)]
 enum EnrollmentMode {
+    /// The node runs without a certificate.
     Plaintext,
+    /// The node creates a CA and signs its own certificate.
     Bootstrap,
+    /// The node requests a certificate from a member, using a join token.
     Join,
 }
 
-/// Sets the TLS options in `config` to the node's certificate, enrolling the node first if it is
-/// new and needs one.
+/// Points the TLS options in `config` at the node's certificate. A new node that needs a
+/// certificate is enrolled first.
 pub(super) async fn ensure_certificate(
     config: &mut Config,
     identity: Option<&NodeIdentity>,
@@ -246,18 +249,19 @@ fn bootstrap_ca(
     Ok(())
 }
 
-/// Returns the retry delay after `rejections` consecutive rejected requests. The delay grows
-/// because each rejection adds a line to the audit log of the member that rejected the request.
+/// Returns the retry delay after `rejections` consecutive rejected requests. The delay grows in
+/// order to limit audit log noise: each rejection adds a line to the audit log of the member that
+/// rejected the request.
 fn enrollment_backoff(base: Duration, rejections: u32) -> Duration {
     (base * (1_u32 << (rejections / REJECTIONS_PER_BACKOFF_STEP).min(6))).min(MAX_RETRY_INTERVAL)
 }
 
 /// Requests a node certificate from the cluster's members with a join token, retrying until one of
-/// them issues it.
+/// them issues the certificate.
 ///
-/// If the token was given with `--join-token`, this fails when all members reject it. If the token
-/// comes from a file, it keeps retrying and reads the file again each time, because the file may be
-/// replaced.
+/// If the token was given with `--join-token`, fails once all members reject the token. If the
+/// token comes from a file, keeps retrying and reads the file again each time, because the file may
+/// be replaced.
 async fn enroll_with_retries(
     key_dir: &KeyDir,
     node: NodeId,
@@ -279,8 +283,8 @@ async fn enroll_with_retries(
         let texts: BTreeSet<String> = errors.iter().map(ToString::to_string).collect();
         let reason = texts.into_iter().collect::<Vec<_>>().join("; ");
         let is_rejection = |error: &EnrollError| matches!(error, EnrollError::Rejected(_));
-        // Give up only if every member rejected the token. An unreachable member may know a token
-        // that has not replicated to the others yet.
+        // Give up only if every member rejected the token. A newly created token may so far be
+        // known only to a member that is currently unreachable.
         if join_token.is_some() && errors.iter().all(is_rejection) {
             return Err(reason);
         }
@@ -330,8 +334,8 @@ async fn enroll_with_token(
     Err(errors)
 }
 
-/// Periodically renews a certificate issued by the cluster's built-in CA, and rotates the CA when
-/// necessary.
+/// Periodically renews this node's certificate if the cluster's built-in CA issued it, and rotates
+/// the CA when necessary.
 pub(super) async fn run_certificate_renewal(node: Weak<Node>) {
     let mut last_logged = String::new();
     let mut failures = 0;

@@ -22,8 +22,9 @@ const ROTATION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Creates the `GossipSealer` that protects a node's gossip datagrams with the cluster's gossip
 /// keys.
 ///
-/// A node that accepts plaintext connections can gossip immediately, because its cluster has no
-/// keys yet. Any other node waits until it has received the keys.
+/// A node that accepts plaintext connections can gossip immediately, because gossip keys exist only
+/// in clusters that enforce authentication, and those require TLS. Any other node cannot gossip
+/// until it has received the keys.
 pub(super) fn new_gossip_sealer(node: &Node, cluster_id: ClusterId) -> Arc<GossipSealer> {
     let random = [node.local.env.random(), node.local.env.random()];
     let sealer = GossipSealer::new(cluster_id, random);

@@ -11,15 +11,15 @@
 //!
 //! The check therefore uses the unary RPC that returns a node's cluster settings and member list
 //! (`ClusterInfo`). It queries every disconnected member, and every address at which other nodes
-//! list this node. If this node is the only member of its cluster, it also queries its seeds and
-//! the nodes that recently queried it.
+//! list this node. If this node is the only member of its cluster, the check also queries the seeds
+//! and the nodes that recently queried this node.
 //!
 //! The same RPC is used to recover the gossip keys. A node that has been down for days has no valid
 //! gossip key. It would normally get the keys from the system group, but if the members' addresses
-//! have changed, it needs gossip to find them. So while any member is disconnected, the node
-//! fetches the keys from its seeds and the other members in turn. It ignores the member lists in
-//! those responses, because a seed could be a removed node that claims that every member was
-//! removed.
+//! have changed, it cannot find the members without gossip. So while any member is disconnected,
+//! the node fetches the keys from its seeds and the other members in turn. It ignores the member
+//! lists in those responses, because a seed could be a removed node that claims that every member
+//! was removed.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -78,8 +78,8 @@ impl RemovalCheck {
     /// Runs the membership check once at startup. If the check finds a problem, disables the node
     /// and returns false.
     ///
-    /// The check runs before the node starts to gossip and connect to peers. The node must do
-    /// neither if another process is using its node ID.
+    /// The check runs before the node starts to gossip and connect to peers, because the node must
+    /// do neither if another process is using its node ID.
     pub(crate) async fn verify_at_startup(&self, node: &Node) -> bool {
         let known = node.local.identity.get().members;
         let is_alone = known.iter().all(|(member, _)| member == self.node);
@@ -142,7 +142,7 @@ impl RemovalCheck {
     }
 
     /// Returns the peer addresses that the membership check should query, and whether this node is
-    /// the only member. They are the addresses of disconnected members, plus the address that the
+    /// the only member. The addresses are those of the disconnected members, plus the one that the
     /// cluster has on record for this node.
     fn addresses_to_check(&self, attached: &ClusterComponents) -> (BTreeSet<String>, bool) {
         let others = attached.members.other_members();
@@ -207,8 +207,8 @@ impl RemovalCheck {
                 if let Some(problem) = self.find_membership_problem(address, response, is_alone) {
                     return Some(problem);
                 }
-                // If the cluster knows this node at another address, a duplicate may be running
-                // there.
+                // If the cluster lists this node at another address, a second process with the same
+                // node ID may be running there. Query that address too.
                 if response.cluster.cluster_id == self.cluster {
                     next.extend(
                         response.members.get(self.node).map(|member| text(member.peer_address)),

@@ -7,10 +7,10 @@
 //!
 //! Several exchanges run concurrently, because an exchange may pause to confirm a difference. In
 //! each pair, the replica with the lower node ID starts an exchange once per interval. Either
-//! replica can start one on demand, or after losing a hint for the other.
+//! replica can start an exchange on demand, or after it has lost a hint for the other replica.
 //!
-//! Partitions that are being transferred and replicas that are refilling are skipped, because those
-//! processes copy all rows anyway.
+//! Partitions that are being transferred are skipped, and so are replicas that are refilling
+//! (copying their partitions back after data loss). Transfers and refills copy all rows anyway.
 
 mod runs;
 pub(crate) mod serving;
@@ -46,8 +46,8 @@ use crate::protocol::version::merging::is_valid_record;
 use crate::types::{Epoch, Key, Moment, NodeId, Record, Row, Timestamp};
 
 /// The maximum number of concurrent anti-entropy exchanges. When an exchange finds a difference, it
-/// waits to rule out an in-flight write as the cause. That wait takes most of its time, so several
-/// exchanges run at once.
+/// waits to rule out an in-flight write as the cause. Exchanges spend most of their time in that
+/// wait, so several run at once.
 const MAX_CONCURRENT_EXCHANGES: usize = 16;
 
 /// The timeout for a hash tree query, which may require the peer to scan a partition.
@@ -116,6 +116,7 @@ struct ExchangeStats {
 
 /// Runs anti-entropy exchanges and serves the queries of peers.
 pub(crate) struct AntiEntropy {
+    /// The local replica, wrapped so that each access is checked for partition ownership.
     gate: Arc<OwnershipCheckedReplica>,
     calls: Arc<PeerCalls>,
     /// Limits the number of peer queries that are served concurrently.
@@ -159,7 +160,7 @@ impl AntiEntropy {
         })
     }
 
-    /// Runs exchanges as the schedule makes them due.
+    /// Runs each exchange when it becomes due according to the schedule.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut last_topology = None;
         loop {
@@ -220,9 +221,8 @@ impl AntiEntropy {
 
     /// Returns the next time to check the exchange schedule.
     ///
-    /// An exchange can be overdue because it is waiting for this node to finish refilling after
-    /// data loss. A deadline that has already passed is therefore ignored, since waking for it
-    /// would busy-loop.
+    /// A deadline that has already passed is ignored. While this node is refilling after data loss,
+    /// exchanges stay overdue but cannot run, so waking for their deadlines would busy-loop.
     fn next_wakeup_time(&self) -> Moment {
         let latest = self.gate.env.now() + POLL_INTERVAL;
         let deadline =
@@ -293,8 +293,9 @@ impl AntiEntropy {
         }
         // Use the same ring epoch for the whole exchange. The reap floor (the timestamp up to which
         // tombstones may be purged) can rise during the exchange. If a row was read before the
-        // floor rose, copying it could resurrect a deleted value. Raising the floor also advances
-        // the ring epoch, so such a copy carries an outdated epoch and is rejected.
+        // floor rose, the tombstone that supersedes it may since have been purged, so copying the
+        // row could resurrect a deleted value. Raising the floor also advances the ring epoch, so
+        // such a copy carries an outdated epoch and is rejected.
         let epoch = self.gate.topology.load().epoch;
         let time_ms = self.gate.replica.clock.corrected_wall_ms();
         // Writes with a timestamp after `delivered_before` may still be in flight to one of the
@@ -356,8 +357,8 @@ impl AntiEntropy {
         query: TreeQuery,
     ) -> Result<(TreeResult, TreeResult, Timestamp), ExchangeError> {
         let ReplicaPair { keyspace, partition, peer } = pair;
-        // Raise the reap fence, which rejects new writes at or below its timestamp, before reading
-        // the hash tree. The tree then contains every write up to that timestamp.
+        // Raise the reap fence before reading the hash tree. Writes at or below the fence are
+        // rejected from then on, so the tree reflects a fixed set of writes up to that timestamp.
         let local_fence = self.raise_reap_fence_if_root_query(&query).await?;
         let peer_query = query.clone();
         // Send the query to the peer before running it locally, so that both replicas compute their
@@ -407,8 +408,8 @@ impl AntiEntropy {
         Ok(into_record(found).map(|record| Row { keyspace, key: key.clone(), record }))
     }
 
-    /// Sends the local rows for `keys` to the peer, and returns how many were sent once the peer
-    /// has made them durable.
+    /// Sends the local rows for `keys` to the peer, waits until the peer has made them durable, and
+    /// returns the number of rows sent.
     ///
     /// Each row is sent as soon as it has been read. Its timeout starts only when the previous row
     /// is acknowledged, because large rows may queue behind each other on a slow connection.
@@ -457,8 +458,8 @@ impl AntiEntropy {
         self.gate.replica.metrics.anti_entropy_row_bytes.inc_by(row.cost_bytes() as u64);
     }
 
-    /// Fetches the rows that the peer has for `keys`, and returns their number once they are
-    /// durable locally.
+    /// Fetches the rows that the peer has for `keys`, waits until they are durable locally, and
+    /// returns the number of rows fetched.
     async fn fetch_rows(
         &self,
         pair: ReplicaPair,
@@ -484,8 +485,8 @@ impl AntiEntropy {
             else {
                 return Err(ExchangeError::InvalidResponse(UnexpectedResponse));
             };
-            // Skip a record from the peer that is invalid for this keyspace. Read repair fixes such
-            // a record later, because it also sees the other replicas.
+            // Skip a record from the peer that is invalid for this keyspace. Read repair can fix
+            // such a record later because, unlike an exchange, it is not limited to two replicas.
             let is_valid = |record: &Record| is_valid_record(keyspace.merge_strategy(), record);
             let Some(record) = into_record(reply.outcome?).filter(is_valid) else { continue };
             let row = Row { keyspace, key: key.clone(), record };

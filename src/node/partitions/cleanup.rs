@@ -51,9 +51,9 @@ async fn drop_unowned_partitions(gate: &OwnershipCheckedReplica) {
 
 /// Queues a WAL record that drops the partition, unless this node owns the partition again.
 ///
-/// No ring change can happen between the ownership check and the queuing of the record. Writes are
-/// accepted only for owned partitions. So if the partition later returns to this node, any new
-/// write comes after the drop and is not discarded.
+/// The ownership check and the queuing of the record run inside `with_current`, so no ring change
+/// can happen between them. Writes are accepted only for owned partitions. So if the partition
+/// later returns to this node, any new write comes after the drop in the WAL and is not discarded.
 fn queue_partition_drop(gate: &OwnershipCheckedReplica, partition_key: KeyspacePartition) {
     let (keyspace, partition) = partition_key;
     gate.topology.with_current(|topology| {

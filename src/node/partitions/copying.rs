@@ -2,10 +2,11 @@
 //! ([`crate::node::partitions::refill`]) or to receive a transfer
 //! ([`crate::node::partitions::transfers`]).
 //!
-//! A partition is copied from one source at a time. The copy is complete when the finished sources
-//! overlap every default write quorum of the keyspace, so that they include every acknowledged
-//! write. A source that is refilling or has corrupt rows does not count toward that. If all sources
-//! have been copied, the copy is complete regardless, because no other node has more data.
+//! A partition is copied from one source node at a time. The copy is complete when the set of fully
+//! copied sources overlaps every possible write quorum of the keyspace's default size, because
+//! those sources then hold every acknowledged write between them. A source that is refilling or has
+//! corrupt rows does not count toward that set. If all sources have been copied, the copy is
+//! complete regardless, because no other node has more data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -58,8 +59,8 @@ pub(crate) enum CopyReason {
     /// The partition is being transferred to this node.
     ///
     /// Each request includes a digest of the local rows in a range, and the source returns rows
-    /// only if its digest differs. The first source thus sends the data, later sources send almost
-    /// nothing, and an interrupted copy effectively resumes.
+    /// only if its own digest differs. The first source therefore sends the data, and later sources
+    /// send almost nothing. An interrupted copy also skips the ranges that it has already stored.
     Transfer,
 }
 
@@ -115,8 +116,8 @@ impl PartitionCopier {
         self.wakeup.notify_one();
     }
 
-    /// Copies a partition from each connected source that has not been copied yet. A source that
-    /// fails is added to `failed_sources` and skipped from then on.
+    /// Copies a partition from each connected source from which it has not been copied yet. A
+    /// source that fails is added to `failed_sources` and skipped from then on.
     pub(super) async fn copy_from_sources(
         &self,
         partition_key: KeyspacePartition,
@@ -230,11 +231,11 @@ impl PartitionCopier {
                 false => (page.rows.last().map(|(key, _)| key.clone()), page.done),
             };
             // If this node owned the partition in the past, it may still have rows that have since
-            // been deleted. The source may already have purged their tombstones, if those are at or
-            // below the reap floor (a timestamp). The deleted rows would then reappear. Therefore,
-            // delete a local row if it is at or below the floor and the source does not have it.
-            // Skip this if the source is refilling, because the source may then lack rows that were
-            // never deleted.
+            // been deleted elsewhere. The source may already have purged their tombstones, if the
+            // tombstones were at or below the reap floor (a timestamp). The deleted rows would then
+            // reappear. Therefore, delete a local row if its timestamp is at or below the floor and
+            // the source does not have the row. Skip this if the source is refilling, because the
+            // source may then lack rows that were never deleted.
             if !page.same && reply.complete && has_rows && floor.at > Timestamp::default() {
                 self.delete_leftover_rows(partition_key, floor, after.clone(), &page).await?;
             }
@@ -436,8 +437,9 @@ impl PartitionCopier {
     }
 }
 
-/// Returns the digest of a local page, or `None` if it is empty. Comparing with an empty range
-/// would make the source scan all of its remaining rows for every page, only to find a mismatch.
+/// Returns the digest of a local page, or `None` if the page is empty. An empty page is not
+/// compared, because its range would extend to the end of the partition: for every page request,
+/// the source would scan all of its remaining rows only to find a mismatch.
 fn page_digest(local: &ScanPage) -> Option<RangeDigest> {
     let (last, _) = local.rows.last()?;
     let mut digest = Digest::default();

@@ -1,9 +1,10 @@
-//! Scans the strong partitions that this node leads for values with an expiry.
+//! Finds values with a TTL by scanning the strong keyspace partitions that this node leads.
 //!
 //! A leader expires the values in its [`ExpiryIndex`](crate::protocol::group::expiry::ExpiryIndex)
-//! on time. That index lacks rows that the node did not apply itself, because they predate its
-//! start or arrived in a snapshot. A partition is therefore scanned the first time this node leads
-//! it after a start or a snapshot, not on every leader change.
+//! on time. That index lacks rows that the running process did not apply from the Raft log, either
+//! because they were written before the process started or because they arrived in a snapshot. A
+//! partition is therefore scanned the first time this node leads it after a start or a snapshot,
+//! not on every leader change.
 //!
 //! If there are very many expiries, the index keeps only the earliest ones. The partition is
 //! scanned again when the first omitted expiry is reached.
@@ -48,8 +49,8 @@ pub(crate) async fn run(gate: Arc<OwnershipCheckedReplica>, groups: GroupHandles
             if gateway.known_leader_of(group) != Some(gate.local_id) {
                 continue;
             }
-            // Report the start of the scan to the Raft driver before reading any rows. If a
-            // snapshot is then installed during the scan, it triggers another scan.
+            // Report the start of the scan to the Raft driver before reading any rows, so that a
+            // snapshot that is installed during the scan triggers another scan.
             gateway.push_event(DriverEvent::ExpiryScan(group, ExpiryScanEvent::Started));
             if !scan_partition(&gate, &groups, group).await {
                 gateway.push_event(DriverEvent::ExpiryScan(group, ExpiryScanEvent::Failed));

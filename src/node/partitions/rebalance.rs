@@ -1,14 +1,17 @@
-//! Drives partition transfers and protocol upgrades, and retires this node when it leaves.
+//! Drives partition transfers and protocol upgrades. If this node is leaving the cluster, this
+//! module also retires it, which means removing it from the member list once it is no longer
+//! needed.
 //!
-//! Every node runs this task, but only the leader of the system group proposes steps. Each proposal
-//! carries the epoch that it is based on, so if two nodes consider themselves leader, the later
-//! proposal is rejected.
+//! Every node runs this task, but only the leader of the system group proposes transfer and upgrade
+//! steps. Each transfer step carries the epoch that it is based on, so if two nodes consider
+//! themselves leader, the later proposal is rejected.
 //!
-//! A leaving node without replicas may still receive requests that were routed with an older ring
-//! or outdated leader information. It retires once all live members have reported, by gossip, that
-//! they have the ring without it and no earlier request in flight. A fixed wait does not work well:
-//! `max_request_timeout` (one minute) would make every leave slow, and the usual request timeout
-//! would break the few requests that take longer.
+//! A leaving node that holds no more replicas may still receive requests that were routed with an
+//! older ring or outdated leader information. The node therefore retires only after all live
+//! members have reported, by gossip, that they have a ring in which it holds no replicas, and that
+//! none of their earlier requests is still in flight. A fixed wait does not work well: waiting for
+//! `max_request_timeout` (one minute) would make every leave slow, and waiting for only the default
+//! request timeout would break the few requests that take longer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,8 +34,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for a proposal to the system group.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a leaving node waits for the new ring to propagate. In that ring the node holds no
-/// replicas, and all live members must report that they have received it.
+/// The maximum time that a leaving node waits for all live members to report that they have
+/// received the ring in which it holds no replicas.
 const RING_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The background task that advances partition transfers, node departures and protocol upgrades by
@@ -105,8 +108,8 @@ impl Rebalancer {
         let local = state.members().get(&self.gate.local_id);
         let is_leaving = local.is_some_and(|local| local.ring_state == RingState::Leaving);
         let is_unneeded = is_leaving && state.reason_cannot_retire(self.gate.local_id).is_none();
-        // A leaving node must deliver all its hints before it retires, because a hint may be the
-        // only copy of a write.
+        // A leaving node must deliver all its hints before it is removed from the member list,
+        // because a hint may be the only copy of a write.
         let has_no_hints = || self.handoff.is_empty() || planted(PlantedBug::LeavesWithHints);
         if !is_unneeded {
             *progress = LeaveProgress::default();
@@ -126,8 +129,8 @@ impl Rebalancer {
             .or_else(|| next().map(|version| SystemCommand::Activate { version }))
     }
 
-    /// Returns true once no member can send requests to this node: all have the ring without it,
-    /// and their earlier requests have finished.
+    /// Returns true once no member is expected to send more requests to this node: all members have
+    /// a ring in which this node holds no replicas, and their earlier requests have finished.
     fn have_requests_drained(&self, state: &SystemState, progress: &mut LeaveProgress) -> bool {
         let now = self.gate.env.now();
         let (since, seen_at) = *progress.unneeded.get_or_insert((state.epoch(), now));
@@ -158,9 +161,9 @@ impl Rebalancer {
         progress.propagated_at.is_some_and(is_drained) || planted(PlantedBug::LeavesAsVoter)
     }
 
-    /// Proposes this node's final removal from the cluster, unless it is still a voter in the
-    /// system group. It must stop being a voter first. Otherwise several nodes that leave together
-    /// could cost the group its majority.
+    /// Proposes this node's final removal from the cluster, unless this node is still a voter in
+    /// the system group. If voters could be removed, several nodes that leave together could cost
+    /// the group its majority.
     async fn propose_own_removal(&self) {
         let groups = self.groups.gateway.group_statuses().await;
         let is_voter =

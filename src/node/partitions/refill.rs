@@ -1,17 +1,19 @@
-//! Refills a node that has lost its data.
+//! Refills a node that has lost its data, by copying its partitions back from other nodes.
 //!
 //! The node refills each quorum keyspace partition for which it is a primary. It copies rows from
 //! the other primaries, and from the nodes that would be primaries without it. Its responses count
-//! toward read quorums only after it has copied enough sources. Together, those sources must hold
-//! every write that a default write quorum acknowledged.
+//! toward read quorums only after it has copied from enough of these sources. Together, the copied
+//! sources must hold every write that was acknowledged with the keyspace's default write quorum
+//! (W).
 //!
-//! The node may have been part of those write quorums itself. A write may thus survive on only W -
-//! 1 replicas, so the node must copy one more primary than a quorum read would need.
+//! The node may itself have been one of the W replicas that acknowledged a write. Such a write
+//! survives on one replica fewer, so the node must copy from one more primary than a quorum read
+//! would need.
 //!
 //! The node learns the keyspaces from the system group, so the refill cannot complete before the
-//! group has admitted the node's new incarnation. A keyspace created after that includes this node
-//! from the start. Partitions that move to the node are handled by
-//! [`crate::node::partitions::transfers`].
+//! group has admitted the node's new incarnation. A keyspace created after that needs no refill,
+//! because this node receives its writes from the start. Partitions that move to the node are
+//! handled by [`crate::node::partitions::transfers`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -45,8 +47,8 @@ impl PartitionCopier {
         }
     }
 
-    /// Returns the finished and the total number of copy tasks, for status output. A task is one
-    /// source of one partition.
+    /// Returns the number of finished copy tasks and the total number of copy tasks, for status
+    /// output. A task copies one partition from one source.
     pub(crate) fn refill_progress(&self) -> (usize, usize) {
         let plan = plan_refill(&self.gate.topology.load(), self.gate.local_id);
         let copied = self.copied.lock();

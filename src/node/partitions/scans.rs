@@ -1,9 +1,10 @@
 //! Serves partition scans to peers, outside the message dispatch path and with limited concurrency.
 //!
 //! In a transfer, the receiving node sends the ring epoch in which the partition started to move.
-//! This node returns no rows until two conditions hold: it has that ring, and all its previously
-//! accepted writes are visible. From then on, every write that this node accepts also goes to the
-//! new owners, so they miss nothing.
+//! This node returns no rows until two conditions hold: it has that ring, and all writes that it
+//! accepted earlier are visible to scans. From then on, every write that this node accepts also
+//! goes to the new owners. Each write thus reaches the new owners either through the scan or
+//! directly.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +42,9 @@ const MIN_PAGE_BYTES: u32 = 32 << 10;
 pub(crate) struct ScanService {
     gate: Arc<OwnershipCheckedReplica>,
     calls: Arc<PeerCalls>,
+    /// Limits how many pages are read concurrently.
     slots: Semaphore,
+    /// Limits how many page requests are being served or are waiting.
     queue: Arc<Semaphore>,
     rate: PacedRateLimiter,
 }
@@ -103,8 +106,8 @@ impl ScanService {
         }
         let max_page_bytes = self.rate.scale_batch_size(scan.max_page_bytes).max(MIN_PAGE_BYTES);
         let scan = Scan { max_page_bytes: max_page_bytes.min(scan.max_page_bytes), ..scan };
-        // Before the first page of a transfer, wait until writes accepted under the old ring are
-        // visible.
+        // Before the first page of a transfer, wait until the writes that were accepted under the
+        // old ring have been committed, so that the scan sees them.
         let starts_transfer = scan.epoch > Epoch(0) && scan.after.is_none();
         if starts_transfer && let Err(rejection) = self.gate.replica.wait_for_queued_commits().await
         {

@@ -3,11 +3,11 @@
 //! The storage engines cannot provide these numbers, because a write does not check whether its key
 //! is new. A background task therefore scans all local partitions repeatedly. One full pass is
 //! called a round, and is split into slices of a few megabytes with pauses between them. On a small
-//! node a single slice covers all the data, while on a large node a round may take hours. Keys are
-//! evenly distributed, so partitions that the round has not reached are assumed to have grown as
-//! much as the others.
+//! node a single slice covers all the data, whereas on a large node a round may take hours. Keys
+//! are evenly distributed, so each partition that the round has not reached yet is assumed to have
+//! grown as much as the average partition that it has counted.
 //!
-//! The task uses at most about 1% of a core, and is mostly idle while there are no writes.
+//! The task uses at most about 1% of a core, and is mostly idle when there are no writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -115,7 +115,8 @@ impl SizeEstimator {
         }
     }
 
-    /// Returns the number of local partitions and their estimated total size for each keyspace.
+    /// Returns, for each keyspace, the number of its partitions on this node and their estimated
+    /// total size.
     pub(crate) fn sizes_by_keyspace(&self) -> BTreeMap<KeyspaceId, (u32, DataSize)> {
         let mut grouped = BTreeMap::<KeyspaceId, Vec<PartitionCount>>::new();
         for ((keyspace, _), count) in &self.counts.lock().by_partition {

@@ -12,14 +12,14 @@
 //! 4. The node hides the tombstones at or below the floor, and then deletes them.
 //!
 //! This task also detects a data directory that was rolled back, for example to an old disk image.
-//! Such a directory may contain deleted rows whose tombstones are gone, and serving them would
-//! resurrect them. The node therefore drops all rows and stops serving. At its next start, it
-//! copies its partitions from the other owners.
+//! Such a directory may contain rows that were deleted later and whose tombstones the other owners
+//! have already reaped. Serving those rows would undo the deletes, so the node drops all of its
+//! rows and stops serving. At its next start, it copies its partitions from the other owners.
 //!
 //! A floor is committed only after every owner has raised its fence that far, so a stored fence
 //! below a committed floor indicates a rollback. This check needs the latest floors. At startup,
-//! the node's data therefore counts as unverified (the fence is "closed") until the node has seen
-//! everything that the system group committed before the node started.
+//! the node's data therefore counts as unverified, and its fence may not be raised, until the node
+//! has seen everything that the system group committed before the node started.
 //!
 //! Strong keyspaces have no reap floors, because their Raft logs determine the state of each row.
 
@@ -57,8 +57,8 @@ const REPORT_INTERVAL_BOUNDS: (Duration, Duration) =
 /// The number of rows that the tombstone sweep scans in one blocking task.
 const SWEEP_BATCH_ROWS: usize = 1024;
 
-/// The burst allowance of the tombstone sweep's rate limiter. The sweep may read at once as many
-/// bytes as its rate allows in this time.
+/// The burst allowance of the tombstone sweep's rate limiter, as a duration. One burst may read
+/// this much time's worth of bytes at the configured rate.
 const SWEEP_BURST: Duration = Duration::from_millis(100);
 
 /// The error that a node reports when its data directory was rolled back to a state from before
@@ -94,6 +94,8 @@ struct TombstoneSweep {
 
 /// The tombstone GC task of a node.
 pub(crate) struct TombstoneGc {
+    /// The local replica, wrapped in the partition ownership checks. Also gives access to the
+    /// topology and the reap fence.
     pub(crate) gate: Arc<OwnershipCheckedReplica>,
     pub(crate) anti_entropy: Arc<AntiEntropy>,
     pub(crate) groups: GroupHandles,
@@ -162,10 +164,10 @@ impl TombstoneGc {
     }
 
     /// Raises this node's reap fence (the timestamp at or below which it rejects writes) to the
-    /// highest reap floor of any partition, and persists the fence. Blocks on the disk.
+    /// highest reap floor of any partition, and persists the fence. Blocks on disk I/O.
     ///
-    /// Afterward, the node rejects any write that is older than an already purged tombstone. This
-    /// also holds for partitions that the node copied from other owners.
+    /// Afterward, the node rejects any write that is older than an already purged tombstone, even
+    /// in partitions that the node copied from other owners.
     pub(crate) fn raise_fence_to_highest_floor(&self) {
         let topology = self.gate.topology.load();
         let floors = partition_ids(topology.ring.partition_count())
@@ -202,7 +204,11 @@ impl TombstoneGc {
     /// The check compares the committed reap floors (up to which tombstones may be purged) with
     /// this node's reap fence (up to which it rejects writes). It runs at startup, once the node
     /// has caught up with the system group. If a floor is above the fence, the data directory was
-    /// rolled back, and all rows are dropped. Otherwise `fence.open()` marks the data as verified.
+    /// rolled back, and all rows are dropped. Otherwise `fence.allow_raising()` marks the data as
+    /// verified.
+    ///
+    /// After the data is verified, later calls only raise the fence to the floors of newly received
+    /// partitions.
     async fn check_for_rollback(&self, topology: &Topology) {
         let fence = &self.gate.fence;
         let owned = topology.partitions_owned_by(self.gate.local_id);
@@ -236,8 +242,9 @@ impl TombstoneGc {
     /// Returns whether this node has seen everything that the system group committed before the
     /// node started.
     ///
-    /// That is the case once the node's own member entry in the system state reflects the current
-    /// startup.
+    /// That is the case once the node's own member entry in the system state has the node's current
+    /// incarnation and startup count. That entry can only have been committed after the node
+    /// started.
     fn is_caught_up_with_system_group(&self) -> bool {
         let Some(state) = self.groups.gateway.durable_system_state() else { return false };
         let record = state.members().get(&self.gate.local_id);
@@ -334,9 +341,9 @@ impl TombstoneGc {
         Ok(reports)
     }
 
-    /// Deletes reaped rows as far as the rate limit allows, starting with the partitions that were
-    /// swept longest ago. If work remains, returns the time at which the rate limit allows the
-    /// sweep to continue.
+    /// Deletes the tombstones and expired rows at or below the reap floors, as far as the rate
+    /// limit allows. Starts with the partitions that were swept longest ago. If work remains,
+    /// returns the time at which the rate limit allows the sweep to continue.
     async fn sweep_pending_partitions(&self, sweep: &mut TombstoneSweep) -> Option<Moment> {
         let waiting: Vec<(KeyspacePartition, ReapFloor)> = {
             let gc_state = self.gc_state.lock();

@@ -1,14 +1,14 @@
 //! Receives the partitions that are being transferred to this node.
 //!
 //! For each such partition and each quorum keyspace, the node copies the rows of the current owners
-//! ([`crate::node::partitions::copying`]). It reports the partition as synced to the system group
-//! once it has copied from enough owners. These must include every reachable owner and every owner
-//! that will drop the partition. If an owner that will drop the partition is down, the transfer
-//! waits until that owner returns or is removed.
+//! ([`crate::node::partitions::copying`]). Once it has copied from enough owners, it reports to the
+//! system group that the partition is synced. The copied owners must include every reachable owner
+//! and every owner that will drop the partition. If an owner that will drop the partition is down,
+//! the transfer waits until that owner returns or is removed.
 //!
 //! An owner serves the copy only after it has learned about the transfer. From then on it rejects
-//! writes that go only to the old owners, so each write that it stores is either in the copy or
-//! also sent to this node.
+//! writes that their coordinator sent only to the old owners. Each write that the owner stores is
+//! therefore either in the copy or also sent to this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -117,12 +117,12 @@ impl TransferReceiver {
             return;
         }
         // Before becoming an owner, durably raise this node's reap fence to the highest reap floor
-        // of the partitions. The node rejects writes at or below its fence, and tombstones up to
-        // the floor may have been purged.
+        // of the partitions. Tombstones up to the floor may have been purged, and the node rejects
+        // writes at or below its fence.
         //
-        // With a lower fence, the node could accept a write even though a purged tombstone had
-        // deleted it. After a restart, a fence below the floor would also be mistaken for a
-        // rolled-back data directory.
+        // With a lower fence, the node could accept a delayed write of a value that was deleted
+        // later, and no tombstone would remain to supersede it. After a restart, a fence below the
+        // floor would also be mistaken for a rolled-back data directory.
         let topology = gate.topology.load();
         let floors = partitions.keys().map(|partition| topology.reap_floor(*partition).at);
         if let Err(rejection) =
@@ -154,7 +154,8 @@ impl TransferReceiver {
         }
     }
 
-    /// Copies a partition for all keyspaces. Returns true if the copy is complete.
+    /// Copies a partition for all quorum keyspaces. `since` is the ring epoch in which the transfer
+    /// was prepared. Returns `true` if the copy is complete.
     async fn receive_partition(&self, partition: PartitionId, since: Epoch) -> bool {
         let gate = &self.copier.gate;
         for (partition_key, copy_sources) in
@@ -201,12 +202,13 @@ fn incoming_partitions(state: &SystemState, local_id: NodeId) -> IncomingPartiti
 }
 
 /// Returns the nodes from which this node copies a transferred partition: the current owners other
-/// than this node.
+/// than this node. Owners that were removed from the cluster are excluded.
 ///
-/// The result's `required` field is the number of sources that must be copied so that at least one
-/// of them belongs to every default write quorum. Owners that were removed from the cluster are
-/// excluded. There are no sources if the keyspace's owners do not change or do not include this
-/// node.
+/// The result's `required` field is the number of sources that must be copied so that the copied
+/// sources overlap every default write quorum.
+///
+/// There are no sources if the transfer changes neither the partition's owners in this keyspace nor
+/// its replication factor, or if this node is not among the new owners.
 fn sources_for_transfer(
     placement: &Placement,
     partition: PartitionId,

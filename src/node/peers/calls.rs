@@ -13,13 +13,15 @@ use crate::types::NodeId;
 
 /// The entry for a request in flight, through which the peer's reply reaches the waiting task.
 struct PendingCall {
+    /// The peer that was called. A reply from any other node is ignored.
     from: NodeId,
     /// The channel that delivers the peer's reply to the waiting task. `None` once the reply has
     /// been delivered.
     reply: Option<oneshot::Sender<Message>>,
 }
 
-/// A request to a peer that is waiting for its reply. Dropping it discards the reply.
+/// A request to a peer for which the reply is still outstanding. If this handle is dropped, the
+/// reply is discarded when it arrives.
 pub(crate) struct PeerCall<'c> {
     calls: &'c PendingOperations<PendingCall>,
     call_id: u64,
@@ -99,6 +101,7 @@ impl PeerCalls {
         }
     }
 
+    /// Returns the number of calls in flight.
     pub(crate) fn len(&self) -> usize {
         self.calls.len()
     }

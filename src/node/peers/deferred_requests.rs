@@ -1,10 +1,10 @@
 //! Defers peer requests for keyspaces that this node does not know yet.
 //!
-//! The node that created a keyspace learns about it up to one heartbeat before the other nodes, and
-//! may already send them requests for it. The other nodes defer those requests briefly instead of
-//! rejecting them, so that a client can write to a new keyspace immediately. A request is deferred
-//! only until its deadline or until its connection closes, and its size counts toward the pending
-//! bytes budget.
+//! The node that created a keyspace learns about it up to one Raft heartbeat before the other
+//! nodes, and may already send them requests for it. The other nodes defer those requests briefly
+//! instead of rejecting them, so that a client can write to a new keyspace immediately. A request
+//! is deferred only until its deadline or until its connection closes. Its size counts toward the
+//! node's memory budget for pending requests.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,12 +26,14 @@ struct DeferredRequest {
     from: NodeId,
     message: Message,
     deadline: Moment,
+    /// Reserves the request's size in the byte budget until the request leaves the queue.
     _share: ByteReservation,
 }
 
 /// A bounded queue of peer requests that this node cannot handle yet.
 pub(crate) struct DeferredRequests {
     env: Arc<dyn Env>,
+    /// The memory budget for pending requests, to which deferred requests are charged.
     pending: Arc<ByteBudget>,
     waiting: Mutex<VecDeque<DeferredRequest>>,
 }

@@ -55,8 +55,8 @@ impl RequestKind {
     }
 }
 
-/// A concurrent table of in-flight operations, indexed by operation ID. A lock gives one task at a
-/// time access to an operation.
+/// A concurrent table of in-flight operations, indexed by operation ID. Only one task at a time can
+/// access a given operation.
 pub(crate) struct PendingOperations<T> {
     stripes: Vec<Mutex<HashMap<u64, T>>>,
     next: AtomicU64,
@@ -120,7 +120,7 @@ impl<T> PendingOperations<T> {
 }
 
 /// Returns the first operation ID for this process. It is in the lower half of the ID space, so
-/// that IDs never run out.
+/// that counting up from it never exhausts that space in practice.
 pub(crate) fn first_op_id(random: u64) -> u64 {
     random & (OP_ID_COUNT / 2 - 1)
 }

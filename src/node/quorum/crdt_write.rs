@@ -1,4 +1,4 @@
-//! Coordinates writes to siblings, counter and set keyspaces.
+//! Coordinates writes to keyspaces whose merge strategy is `siblings`, `counter` or `set`.
 //!
 //! A write has two phases. First, one owner of the key assigns a dot (the unique ID of the write)
 //! and applies the update to its own row. Then the coordinator, which need not be an owner,
@@ -61,8 +61,8 @@ impl Coordinator {
         // the context.
         let latest = context.as_ref().and_then(Context::latest_timestamp);
         self.verify_context(key_request, latest, context.clone()).await?;
-        // A removal can only remove values that are known to exist, so first read the key from a
-        // read quorum.
+        // An update that removes values can only remove those that are known to exist, so first
+        // read the key from a read quorum.
         let (context, known) = match change.requires_prior_read(context.is_some()) {
             true => self.read_context_for_removal(key_request, context).await?,
             false => (context, None),
@@ -91,8 +91,8 @@ impl Coordinator {
         Ok((siblings, Receipt { siblings: count, context, ..receipt }))
     }
 
-    /// Reads the key at a read quorum in preparation for a removal. Returns the causal context that
-    /// the removal should use, and the row that was read.
+    /// Reads the key at a read quorum in preparation for an update that removes values. Returns the
+    /// causal context that the update should use, and the row that was read.
     ///
     /// If the client gave a context, the returned context is restricted to the writes that the row
     /// includes. Otherwise it is the row's full context.
@@ -117,9 +117,9 @@ impl Coordinator {
     /// Applies the CRDT update on one of the key's owners, and returns the updated row once that
     /// owner has stored it durably.
     ///
-    /// `known` is the row that the coordinator read before a removal, if any. If the owners reject
-    /// the update because they have not seen that row, it is replicated to them and the update is
-    /// retried.
+    /// `known` is the row that the coordinator read beforehand, if the update removes values. If
+    /// the owners reject the update because they have not seen that row, the row is replicated to
+    /// them and the update is retried.
     async fn apply_on_any_owner(
         &self,
         key_request: &KeyRequest<'_>,
@@ -186,7 +186,8 @@ impl Coordinator {
         }
     }
 
-    /// Returns the reachable current owners, in the order to try them.
+    /// Returns the key's reachable owners, in the order in which to try them. During a partition
+    /// transfer, only the current owners are included, not the future ones.
     fn candidate_owners(
         &self,
         setup: WriteParams,

@@ -12,8 +12,9 @@ use crate::node::context::env::Env;
 use crate::node::context::tasks::StopSignal;
 use crate::types::Moment;
 
-/// The minimum sleep time, so that nearby deadlines fire together. Hedge delays and timeouts are
-/// tens of milliseconds or more, so a wakeup for each one is not worth its cost.
+/// The minimum sleep time, so that nearby deadlines fire together. The deadlines are timeouts and
+/// delays before hedged requests. Both are tens of milliseconds or more, so a separate wakeup for
+/// each one is not worth its cost.
 const GRANULARITY: Duration = Duration::from_millis(2);
 
 /// A queue of deadlines, each with a caller-defined tag.

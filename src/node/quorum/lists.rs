@@ -1,8 +1,9 @@
 //! Listing of quorum keyspaces: serves pages of local partitions and coordinates quorum page reads.
 //!
-//! Pages are read outside the message dispatch path, with limited concurrency and a bounded queue.
-//! Ownership of the partition is checked both before and after the read. A ring change during the
-//! read could move rows away, and those rows would be missing from the page.
+//! Pages are read in background tasks, so that they do not delay the handling of other messages.
+//! Their concurrency and queue length are limited. Ownership of the partition is checked both
+//! before and after the read, because a ring change during the read could move rows away, and those
+//! rows would be missing from the page.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,8 +35,9 @@ const MAX_PENDING_PAGES: usize = 256;
 /// The maximum number of concurrent client list requests.
 const MAX_LISTINGS: usize = 64;
 
-/// Handles the pages of list (scan) requests in quorum keyspaces. As a replica, it reads pages from
-/// the local store. As a coordinator, it requests pages from a read quorum and merges them.
+/// Serves list (scan) requests in quorum keyspaces, one page at a time. As a replica, it reads
+/// pages from the local store. As a coordinator, it requests pages from a read quorum and merges
+/// them.
 pub(crate) struct ListService {
     gate: Arc<OwnershipCheckedReplica>,
     calls: Arc<PeerCalls>,

@@ -3,9 +3,9 @@
 //!
 //! Each operation is stored in a [`PendingOperations`] table under the ID that its messages carry.
 //! The task that receives an event (a reply, a commit, a disconnect or a deadline) steps the state
-//! machine under a short lock, and executes the effects after releasing it. The client's task only
-//! waits for the result. The operation may keep running after that, to receive late replies, store
-//! hints and repair replicas.
+//! machine under a short lock, and executes the effects after releasing the lock. The task that
+//! serves the client only waits for the result. The operation may keep running after the client has
+//! its result, to receive late replies, store hints and repair replicas.
 
 mod crdt_write;
 pub(crate) mod deadlines;
@@ -43,9 +43,10 @@ use crate::types::{
 /// Limits how many requests may keep waiting for slow replicas after the client has received its
 /// response. The limit is this factor times `max_requests_in_flight`.
 ///
-/// Each such request keeps a table entry and its row until the last replica replies. Suppose that
-/// one replica is unresponsive, so each request waits for the default timeout of two seconds. The
-/// default limit is then enough for 8,000 requests per second.
+/// Each such request keeps its row and its entry in the table of pending operations until the last
+/// replica replies. If one replica is unresponsive, every request waits until it times out, which
+/// takes two seconds by default. With the default settings, the limit is then reached at about
+/// 8,000 requests per second.
 const AWAITING_REPLICAS_FACTOR: usize = 4;
 
 /// Coordinates reads and writes of quorum keyspaces.
@@ -54,6 +55,7 @@ pub(crate) struct Coordinator {
     pub(crate) weak_self: Weak<Coordinator>,
     pub(crate) incarnation: Incarnation,
     pub(crate) max_request_timeout: Duration,
+    /// Whether writes use a sloppy quorum if the request does not specify it.
     pub(crate) sloppy: bool,
     pub(crate) gate: Arc<OwnershipCheckedReplica>,
     pub(crate) handoff: Arc<HintedHandoff>,
@@ -225,8 +227,8 @@ impl Coordinator {
         self.gate.replica.metrics.replica_waits_abandoned.inc_by(u64::from(abandoned));
     }
 
-    /// Appends the `owners` that are not yet in `primaries`, in preference order, with their
-    /// current reachability.
+    /// Appends each of `owners` that is not yet in `primaries`, and records whether it is currently
+    /// reachable. The order of `owners` is preserved.
     fn append_missing_owners(
         &self,
         primaries: &mut Vec<PrimaryReplica>,
@@ -272,7 +274,8 @@ impl Coordinator {
         requested.unwrap_or_else(default).min(self.max_request_timeout)
     }
 
-    /// Adds the partition's unreachable replicas to a [`RequestError::QuorumUnavailable`].
+    /// If `error` is [`RequestError::QuorumUnavailable`], adds the names of the partition's
+    /// unreachable replicas to it. Other errors are returned unchanged.
     fn with_unreachable_replicas(
         &self,
         mut error: RequestError,
@@ -296,8 +299,8 @@ impl Coordinator {
         error
     }
 
-    /// Updates the error metrics. Fills in the elapsed time of a timeout, and the names of the
-    /// nodes that rejected the request.
+    /// Counts `error` in the metrics, and returns it with details filled in: the elapsed time if it
+    /// is a timeout, and the names of any nodes that rejected the request.
     fn record_error(&self, mut error: RequestError, started: Moment) -> RequestError {
         if let RequestError::Timeout { waited_ms, .. } = &mut error {
             self.gate.replica.metrics.quorum_timeouts.inc();

@@ -1,5 +1,5 @@
-//! Coordinates quorum reads: selects replicas, sends the requests and read repairs, and hedges slow
-//! replicas.
+//! Coordinates quorum reads: selects replicas, sends the read requests and read repairs, and sends
+//! a hedged request to another replica if one is slow.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -31,15 +31,19 @@ type ReadResult = Result<ReadSuccess, RequestError>;
 
 /// A quorum read in flight.
 pub(crate) struct ReadOperation {
+    /// The state machine of the read, which performs no I/O.
     core: ReadQuorum,
     /// The key lookup to send to replicas. Its `want` field, which selects what a replica returns,
     /// is set separately for each request.
     lookup: KeyLookup,
+    /// The channel that delivers the result to the client's task. `None` once the client has its
+    /// result.
     client: Option<oneshot::Sender<ReadResult>>,
 }
 
 impl Coordinator {
-    /// Reads a key at a read quorum. If `one` is set, a key with several siblings is an error.
+    /// Reads a key at a read quorum. If `one` is true, the client expects a single value, so a key
+    /// with several siblings is an error.
     pub(super) async fn read(
         &self,
         key_request: &KeyRequest<'_>,
@@ -61,7 +65,8 @@ impl Coordinator {
         }
     }
 
-    /// Reads the record of a key at a read quorum, and retries if the ring changes.
+    /// Reads the record of a key at a read quorum, and retries if the ring changes. `seen` is the
+    /// client's causal context in a CRDT keyspace: the writes that the result must include.
     pub(super) async fn read_row(
         &self,
         key_request: &KeyRequest<'_>,
@@ -81,9 +86,9 @@ impl Coordinator {
             let lookup = KeyLookup { keyspace, partition, key, want, epoch, deadline };
             let setup = self.plan_read(&topology, placement, partition, required, key_request);
             // The read waits until replicas have the writes named in the client's causal context.
-            // Exclude writes at or below the reap floor (the timestamp up to which tombstones may
-            // have been purged). All owners have already received them, and if their rows were
-            // purged, the wait would never succeed.
+            // Do not wait for writes at or below the reap floor (the timestamp up to which
+            // tombstones may have been purged). All owners have already received those writes, and
+            // if their rows were purged, the wait would never succeed.
             let seen = seen
                 .clone()
                 .map(|seen| seen.retain_entries_later_than(topology.reap_floor(partition).at));
@@ -125,8 +130,8 @@ impl Coordinator {
         let hedge_after = self.order_replicas(&mut primaries, required, started);
         // During a transfer, the partition has an old and a new set of owners. This read queries
         // one set, but a later read may query the other. A majority read must therefore also make
-        // sure that its result is stored on a quorum of the other set. Otherwise majority reads
-        // could go back in time.
+        // sure that its result is stored on a quorum of the other set. Otherwise a later majority
+        // read could return an older value than this one.
         let is_majority = required >= majority_size(ring.replicas_per_partition());
         let other = placement.write_only_ring(partition).filter(|_| is_majority);
         let second_owners = other.map(|other| {
@@ -184,8 +189,9 @@ impl Coordinator {
 
     /// Runs one attempt of a read.
     ///
-    /// The local replica is read inline before anything is registered or sent. If this node is a
-    /// replica, a read at level `one` therefore normally completes here.
+    /// The local replica is read inline, before the read is registered as pending and before any
+    /// message is sent. If this node is a replica, a read at consistency level `one` therefore
+    /// normally completes without either step.
     async fn run_read_attempt(
         &self,
         setup: ReadParams,
@@ -200,8 +206,8 @@ impl Coordinator {
             match effect {
                 ReadEffect::SendRequest { to, want } if to == self.gate.local_id => {
                     match self.read_local(&lookup, want) {
-                        // `None` means that the local read may block on the disk. Postpone it until
-                        // the operation is registered.
+                        // `read_local` returns `None` if the read may block on the disk. In that
+                        // case, postpone the local read until the operation is registered.
                         Some(outcome) => apply_replica_response(&mut core, to, outcome, started),
                         None => effects.push(effect),
                     }
@@ -301,8 +307,8 @@ impl Coordinator {
         }
     }
 
-    /// Records how long each unresponsive replica has kept this read waiting as a latency sample,
-    /// so that later reads prefer faster replicas.
+    /// Records a latency sample for each unresponsive replica, so that later reads prefer faster
+    /// replicas. The sample is the time that this read has waited for the replica so far.
     fn record_unresponsive_replicas(&self, unresponsive: Vec<(NodeId, Moment)>) {
         let now = self.gate.env.now();
         let mut latencies = self.latencies.reads.lock();
@@ -358,7 +364,8 @@ impl Coordinator {
         }
     }
 
-    /// Reads the local replica. Returns `None` if the read may block on the disk.
+    /// Reads the local replica. Returns `None` without a result if the read could block on the
+    /// disk.
     fn read_local(
         &self,
         lookup: &KeyLookup,
@@ -424,7 +431,8 @@ impl Coordinator {
         }
     }
 
-    /// Sends a read repair. A blocking repair has client priority, because the client waits for it.
+    /// Sends a read repair. If `blocking` is set, the client's read waits for the repair, so the
+    /// repair has the same priority as client traffic.
     fn send_read_repair(
         &self,
         op_id: u64,

@@ -1,5 +1,5 @@
 //! Coordinates quorum writes: assigns a version, sends the row to all replicas, responds after W
-//! acknowledgments, and stores hints for replicas that miss it.
+//! acknowledgments, and stores hints for replicas that miss the write.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -41,13 +41,14 @@ pub(super) struct WritePlan {
 
 /// A quorum write in flight.
 pub(crate) struct WriteOperation {
+    /// The state machine of the write, which performs no I/O.
     core: WriteQuorum,
     /// The kind that is encoded in the request IDs sent to replicas. It distinguishes new writes
     /// from rows restored from a backup.
     kind: RequestKind,
-    /// The template of the write message for the replicas. The request ID, the remaining time and
-    /// the hint target (the primary that a fallback replica replaces) are filled in for each
-    /// replica.
+    /// The template of the write message for the replicas. Three fields are filled in for each
+    /// replica: the request ID, the remaining time, and `hint_for` (set if the replica is a
+    /// fallback for an unavailable primary).
     write: Write,
     /// The versions of concurrent writes to the key: versions that replicas had stored and that the
     /// client had not seen.
@@ -55,6 +56,8 @@ pub(crate) struct WriteOperation {
     partition: PartitionId,
     started: Moment,
     deadline: Moment,
+    /// The channel that delivers the result to the client's task. `None` once the client has its
+    /// result.
     client: Option<oneshot::Sender<WriteResult>>,
     /// The primaries for which no hint could be stored. The write's receipt must not list them as
     /// hinted.
@@ -351,7 +354,8 @@ impl Coordinator {
         }
     }
 
-    /// Returns a new version with a timestamp later than `above`.
+    /// Returns a new version. If `above` is set, the version's timestamp is later than that
+    /// timestamp.
     fn new_version_after(&self, above: Option<Timestamp>) -> Version {
         Version {
             timestamp: self.gate.replica.clock.timestamp_for_client_write(above),

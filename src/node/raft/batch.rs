@@ -2,9 +2,9 @@
 //!
 //! Raft cannot make progress until log entries, votes and snapshot chunks are durable. It does not
 //! wait for the row changes that result from applied entries. These changes therefore do not
-//! trigger a sync right away, which would delay the next log entries. They are written together
-//! with the next log entries, or after one tick. A crash before then loses nothing, because the
-//! applied entries are durable and are applied again at startup.
+//! trigger a sync right away, because that sync would delay the next log entries. They are written
+//! together with the next log entries, or after one tick at the latest. A crash before then loses
+//! nothing, because the applied entries are durable and are applied again at startup.
 //!
 //! Invariant: the row changes of applied entries precede all other records in a batch. This order
 //! is safe, because an entry is applied only after an earlier batch has made it durable. The order
@@ -59,8 +59,9 @@ pub(crate) struct AppliedChanges {
 impl WalBatch {
     /// Adds the changes from a group's next applied entries.
     ///
-    /// The new changes are merged with the group's previous changes, so that both share one WAL
-    /// record and one applied-state row. They are not merged if the record would become too large.
+    /// The new changes are merged with the group's previous changes in this batch, so that both
+    /// share one WAL record and one `applied_row`. They are not merged if the record would become
+    /// too large.
     pub(crate) fn add_applied_changes(
         &mut self,
         incoming: AppliedChanges,
@@ -99,7 +100,8 @@ impl WalBatch {
             || self.applied_bytes >= CHANGES_FLUSH_BYTES
     }
 
-    /// Returns whether the batch contains rows of `group`, from any replica or snapshot.
+    /// Returns whether the batch contains rows of `group`, either as changes from applied entries
+    /// or as part of a snapshot.
     pub(crate) fn has_rows_of(&self, group: GroupId) -> bool {
         let belongs_to_group = |record: &WalRecord| match record {
             WalRecord::Rows(rows) => {

@@ -3,10 +3,10 @@
 //! The leader is either local or one hop away. If this node has no connection to the leader,
 //! another node relays the request, at most once.
 //!
-//! A node that is not the leader responds with a leader hint, which the client follows. A request
-//! that was certainly not started is retried until the deadline. A request that may have been
-//! started is retried only if it is idempotent: a read, or a command with a session that detects
-//! duplicates.
+//! A node that is not the leader responds with a leader hint, and the next attempt goes to the node
+//! named there. A request whose execution certainly did not start is retried until the deadline. A
+//! request that may have started is retried only if it is idempotent: a read, or a command that
+//! belongs to a client session, which lets the group detect duplicates.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,6 +40,7 @@ pub(crate) struct GroupCallResult {
     /// Whether an earlier attempt may have been started. If so, a rejection of the last attempt
     /// does not prove that the request had no effect.
     pub(crate) earlier_attempt_in_doubt: bool,
+    /// The total time spent on all attempts, in milliseconds.
     pub(crate) waited_ms: u64,
 }
 
@@ -73,12 +74,12 @@ struct LeaderSearch {
 
 impl GroupClient {
     /// Sends a request to the group's leader, retrying until the deadline. An `idempotent` request
-    /// is retried even if an attempt may have been started.
+    /// is retried even if an earlier attempt may have started executing.
     ///
     /// # Errors
-    /// [`RequestError::OutcomeUnknown`] if an attempt timed out or its target was lost: the request
-    /// may have taken effect, or may still do so. After any other error, the request was not
-    /// started.
+    /// Returns [`RequestError::OutcomeUnknown`] if an attempt timed out or the connection to its
+    /// target was lost. The request may then have taken effect, or may still do so. After any other
+    /// error, the request was not started.
     pub(crate) async fn send(
         &self,
         group: GroupId,
@@ -189,8 +190,8 @@ impl GroupClient {
         }
     }
 
-    /// Waits for the retry delay. Returns early, with the new leader, if the leader changes from
-    /// `known_leader`.
+    /// Waits for the retry delay, and then returns `None`. If the group gets a leader other than
+    /// `known_leader` during the wait, returns that leader immediately.
     async fn back_off(
         &self,
         group: GroupId,
@@ -272,9 +273,10 @@ impl GroupClient {
         }
     }
 
-    /// Chooses the target of the next attempt: the presumed leader, or otherwise each candidate in
-    /// turn, starting with this node. If the leader is unreachable, the other nodes are asked to
-    /// relay.
+    /// Chooses the target of the next attempt: the presumed leader if there is one, and otherwise
+    /// each candidate in turn, starting with this node. If the presumed leader is unreachable, the
+    /// route goes to another node, which relays the request. Returns `None` if no candidate is
+    /// usable.
     fn next_route(&self, search: &LeaderSearch) -> Option<GroupRoute> {
         let usable =
             |node: &NodeId| !search.non_replicas.contains(node) && self.is_reachable(*node);

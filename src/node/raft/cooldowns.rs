@@ -15,7 +15,8 @@ pub(super) const MANUAL_TRANSFER_COOLDOWN: Duration = Duration::from_secs(300);
 /// attempt.
 ///
 /// The cooldown applies on both the old and the new leader. The new leader may not know yet why the
-/// old one gave up leadership, and could otherwise transfer it straight back.
+/// old one gave up leadership, so without a cooldown it could transfer the leadership straight
+/// back.
 pub(super) const AUTO_TRANSFER_COOLDOWN: Duration = Duration::from_secs(5);
 
 /// The groups that the leader balancer must not move, with the tick at which each cooldown ends.

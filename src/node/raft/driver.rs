@@ -4,10 +4,11 @@
 //! submits at most one batch to the WAL.
 //!
 //! Batches from different drivers reach the WAL in any order. A driver therefore acts on a change
-//! of the system state only once that change is durable, unless it runs the system group itself.
-//! Otherwise a crash could lose the change that created a replica but keep the replica's own
-//! records. The replica would then be removed as obsolete, and later be recreated without the votes
-//! that it had cast.
+//! of the system state (the cluster metadata) only once that change is durable. Otherwise a crash
+//! could lose the change that created a replica but keep the replica's own records. The replica
+//! would then be removed as obsolete, and later be recreated without the votes that it had cast.
+//! The driver that runs the system group need not wait, because its own batches reach the WAL in
+//! order.
 //!
 //! The driver of the system group also performs the work that is needed only once per node.
 
@@ -79,8 +80,8 @@ pub(crate) struct RaftDriver {
     pub(super) system_in_flight: Option<Arc<SystemState>>,
     /// Keyspaces whose drop record has been queued for the WAL.
     pub(super) dropping_keyspaces: BTreeSet<KeyspaceId>,
-    /// For each node, the number of consecutive runs of the driver's periodic housekeeping in which
-    /// the node was up.
+    /// For each node, the number of consecutive housekeeping runs of this driver in which the node
+    /// was up.
     pub(super) rounds_up: BTreeMap<NodeId, u32>,
     pub(super) transfer_cooldowns: TransferCooldowns,
     pub(super) leaderless: LeaderlessTracker,
@@ -91,6 +92,7 @@ pub(crate) struct RaftDriver {
     /// Completes when the batch in flight is durable or has failed.
     pending_wal_write: Option<oneshot::Receiver<Result<(), ReplicaRejection>>>,
     retry_at: Option<Moment>,
+    /// Decides how long a WAL batch is held back under load, so that more entries share one sync.
     group_commit: BatchTimer,
     /// The next WAL batch is held back until this time, so that more entries can join it.
     batch_deadline: Option<Moment>,
@@ -128,8 +130,8 @@ impl RaftDriver {
         }
     }
 
-    /// Returns whether `group` belongs to this driver's shard, whether or not it has a replica
-    /// here.
+    /// Returns whether `group` belongs to this driver's shard, even if this node has no replica of
+    /// the group.
     pub(super) fn owns_group(&self, group: GroupId) -> bool {
         driver_index_of(group, self.gateway.driver_count()) == self.index
     }
@@ -164,8 +166,9 @@ impl RaftDriver {
 
     /// Waits for an event, a timer or the completion of the batch in flight.
     async fn wait_for_work(&mut self, stop: &mut StopSignal) {
-        // Applied row changes have their own write deadline. Ignore that deadline when a batch is
-        // being held back to collect entries, because the changes will be written with that batch.
+        // Applied row changes have their own write deadline. Ignore that deadline while a batch is
+        // being held back to collect more entries, because the changes will be written with that
+        // batch.
         let changes_deadline = self
             .host
             .deadline_for_writing_applied_changes()
@@ -239,7 +242,7 @@ impl RaftDriver {
                 self.on_snapshot_page(key, transfer, page)
             }
             DriverEvent::RecoverSystem => self.system_recovery_requested = true,
-            // Ignore send errors: the requester may be gone.
+            // In the arms below, ignore a failure to send the reply: the requester may be gone.
             DriverEvent::StartCopy(group, keyspace, reply) => {
                 _ = reply.send(self.start_keyspace_copy(group, keyspace));
             }
@@ -317,9 +320,9 @@ impl RaftDriver {
     ) {
         let local = Arc::clone(&self.deps.local);
         let gateway = Arc::clone(&self.gateway);
-        // The queue of blocking reads needs no limit here, because it is already bounded: there is
-        // at most one disk read per pending client read, one per Raft group and one per outgoing
-        // snapshot.
+        // Pass no limit for the queue of blocking reads, because the number of these reads is
+        // already bounded: there is at most one per pending client read, one per Raft group and one
+        // per outgoing snapshot.
         self.deps.blocking_reads.spawn(None, async move {
             let store = Arc::clone(&local.store);
             let fetched = run_blocking(&*local.env, move || read(&store)).await;
@@ -443,7 +446,7 @@ impl RaftDriver {
     }
 }
 
-/// Closes the inbox however the driver exits, so that no requester waits forever.
+/// Closes the inbox no matter how the driver exits, so that no requester waits forever.
 impl Drop for RaftDriver {
     fn drop(&mut self) {
         self.gateway.inbox(self.index).close();

@@ -3,12 +3,13 @@
 //! Many groups share one driver task, and a read from the storage engine can block for the duration
 //! of a segment flush ([`crate::node::context::blocking_reads`]). Whenever engine reads may block,
 //! data is fetched on the blocking pool unless the memtables can serve it. This applies to rows for
-//! commands, rows for client reads and listings, and snapshot pages. The driver keeps running. A
-//! group waits only if its next command needs a missing row.
+//! commands, rows for client reads and listings, and snapshot pages. The driver keeps running
+//! during a fetch. A group waits only if its next command needs a row that has not been fetched
+//! yet.
 //!
-//! If a group applies rows during a fetch, they stay in its overlay (the in-memory map of recently
-//! applied rows) until the fetch completes. The overlay and the fetched rows together therefore
-//! always give the current state, no matter when the store was read.
+//! If a group changes rows during a fetch, the changed rows stay in its overlay (the in-memory map
+//! of recently applied rows) until the fetch completes. The overlay and the fetched rows together
+//! therefore always give the current state, no matter when the store was read.
 
 use std::collections::BTreeMap;
 
@@ -46,9 +47,9 @@ pub(crate) struct FetchedRows {
     /// Whether some rows that the next command needs were discarded, because `MAX_FETCHED_BYTES`
     /// was reached.
     ///
-    /// Reading the discarded rows has loaded them into the storage engine's cache, where the
-    /// command finds them. The size limit bounds memory use when many groups hold fetched rows at
-    /// the same time.
+    /// The discarded rows were still read, which loaded them into the storage engine's cache, so
+    /// the command can read them again from there. The size limit bounds memory use when many
+    /// groups hold fetched rows at the same time.
     is_truncated: bool,
 }
 
@@ -59,7 +60,7 @@ pub(crate) struct RowFetch {
     pub(crate) request: FetchRequest,
 }
 
-/// The rows that a Raft replica needs to have read from disk.
+/// Describes which rows a Raft replica needs from disk.
 pub(crate) enum FetchRequest {
     /// The rows that the next commands need.
     Rows(FetchStartState, KeysToFetch),
@@ -169,8 +170,8 @@ pub(crate) struct FetchTracker {
     /// because a snapshot was installed.
     in_flight: usize,
     /// Reference counts that keep rows in the overlay (the in-memory map of recently applied rows).
-    /// Each key is the state at which some fetches started. The value counts how many of those
-    /// fetches are still active. A fetch is active as long as it is in flight or its rows are held.
+    /// For each start state, this map counts the active fetches that began in that state. A fetch
+    /// is active as long as it is in flight or its rows are held.
     pins: BTreeMap<FetchStartState, usize>,
     /// Whether a fetch for the next commands is in flight.
     command_fetch_in_flight: bool,
@@ -235,8 +236,8 @@ impl FetchTracker {
         self.fetched.as_ref()?.1.rows.get(&(keyspace, key.clone()))
     }
 
-    /// Returns whether the size limit kept the last fetch from holding all rows that the next
-    /// command needs. If so, the command must read the missing rows directly from the store.
+    /// Returns whether the last fetch discarded rows that the next command needs, because of the
+    /// size limit. If so, the command must read the missing rows directly from the store.
     pub(super) fn is_last_fetch_truncated(&self) -> bool {
         self.fetched.as_ref().is_some_and(|(_, fetched)| fetched.is_truncated)
     }

@@ -36,6 +36,7 @@ const MAX_QUEUED_MESSAGES: usize = 65_536;
 pub(crate) enum DriverEvent {
     /// A Raft message from a replica on another node.
     Message(NodeId, GroupMessage),
+    /// A chunk of an incoming snapshot, with the node that sent it.
     Snapshot(NodeId, SnapshotChunk),
     /// A peer's reply to a snapshot chunk.
     SnapshotReply(SnapshotReply),
@@ -50,6 +51,7 @@ pub(crate) enum DriverEvent {
     /// Forces recovery of the system group from this node, after the permanent loss of its
     /// majority.
     RecoverSystem,
+    /// Transfers the leadership of a group to the given node.
     Transfer(GroupId, NodeId, oneshot::Sender<Result<(), RequestError>>),
     /// Transfers the leadership of this node's groups to other nodes, because this node is being
     /// drained.
@@ -67,13 +69,14 @@ pub(crate) enum DriverEvent {
     TakeChanges(GroupId, u64, oneshot::Sender<Result<ChangedRows, ForwardRejection>>),
     /// Progress of the task that scans a group's rows for values with a TTL.
     ExpiryScan(GroupId, ExpiryScanEvent),
+    /// Requests the status of each of the driver's groups.
     Report(oneshot::Sender<Vec<GroupStatus>>),
 }
 
 impl DriverEvent {
-    /// Returns the Raft group that this event is for. The group determines which driver receives
-    /// the event. For an event that is broadcast to all drivers, the result is the system group and
-    /// is ignored.
+    /// Returns the Raft group that this event is for, which determines the driver that receives the
+    /// event. An event that is broadcast to all drivers has no group. For such an event this method
+    /// returns the system group as a placeholder.
     fn group(&self) -> GroupId {
         match self {
             DriverEvent::Message(_, message) => message.group,
@@ -99,8 +102,8 @@ impl DriverEvent {
 /// Returns the index of the driver that runs `group`. Driver 0 runs the system group.
 ///
 /// Taking the group ID modulo the number of drivers would balance poorly. A group's preferred
-/// leader is also chosen from its ID with a modulo, so one driver could end up with all the groups
-/// that its node leads. Fibonacci hashing (Knuth, "The Art of Computer Programming", vol. 3,
+/// leader is also chosen from its ID with a modulo, so all the groups that a node leads could end
+/// up on one of its drivers. Fibonacci hashing (Knuth, "The Art of Computer Programming", vol. 3,
 /// section 6.4) avoids that correlation.
 pub(super) fn driver_index_of(group: GroupId, drivers: usize) -> usize {
     let hash = u32::from(group.0).wrapping_mul(0x9e37_79b9);
@@ -211,8 +214,8 @@ impl RaftGateway {
         self.system.subscribe()
     }
 
-    /// Wakes all subscribers to the system state without changing that state. They then recheck
-    /// permissions, which is needed after a change to this node's deny list.
+    /// Wakes all subscribers to the system state without changing that state. Call this after a
+    /// change to this node's deny list, so that the subscribers recheck permissions.
     pub(crate) fn notify_system_state_subscribers(&self) {
         self.system.send_modify(|_| {});
     }
@@ -261,7 +264,7 @@ impl RaftGateway {
     }
 
     /// Records the leader of `group` as reported by another node. The report is ignored while this
-    /// node leads the group, because it may be outdated.
+    /// node leads the group, because the report may be outdated.
     pub(crate) fn record_leader_hint(&self, group: GroupId, leader: Option<NodeId>) {
         if !self.led.read().contains(&group) {
             self.set_leader(group, leader);
@@ -366,7 +369,8 @@ impl RaftGateway {
         }
     }
 
-    /// Queues an event on a best-effort basis.
+    /// Queues an event for its group's driver. The event is dropped if the queue is full or the
+    /// driver has exited.
     pub(crate) fn push_event(&self, event: DriverEvent) {
         if self.try_push_event(event) == Err(ForwardRejection::Overloaded) {
             tracing::debug!("Raft driver queue is full; dropped a message");

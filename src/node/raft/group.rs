@@ -41,7 +41,8 @@ pub(crate) const MAX_UNCOMMITTED_BYTES: usize = 16 << 20;
 /// because all Raft logs are held in memory and are rewritten at each WAL checkpoint.
 const RETAINED_LOG_BYTES: usize = 128 << 10;
 
-/// Size of the applied entries that a leader retains for a lagging follower.
+/// Maximum total size of the applied entries that a leader retains so that a lagging follower can
+/// catch up from the log.
 const FOLLOWER_RETAINED_BYTES: usize = 4 << 20;
 
 /// Maximum number of replica-to-node mappings that a replica remembers from incoming messages. It
@@ -93,8 +94,8 @@ pub(crate) struct GroupReplica {
     backlog: ApplyBacklog,
     fetches: FetchTracker,
     pub(super) pending: PendingRequests,
-    /// The node of each replica that has sent a message to this one. It is used to reply to
-    /// replicas that are not in the local Raft membership yet.
+    /// Maps each replica from which this replica has received a message to the node that hosts it.
+    /// The map is used to reply to replicas that are not in the local Raft membership yet.
     learned_nodes: BTreeMap<ReplicaId, NodeId>,
     /// The index of the last applied entry whose row changes have been added to a WAL batch.
     logged: LogIndex,
@@ -103,6 +104,8 @@ pub(crate) struct GroupReplica {
     /// Size of the entries that became durable since the log was last checked for size-based
     /// compaction.
     bytes_since_size_check: usize,
+    /// The term and leader as of the last call to `handle_ready`, used to detect a change of
+    /// either.
     previous_leader: (Term, Option<ReplicaId>),
     /// Whether the local rows are inconsistent because a snapshot is being installed. No entries
     /// are applied in the meantime.
@@ -172,8 +175,8 @@ impl GroupReplica {
         if !self.raft.is_valid_message(&message) {
             return false;
         }
-        // Drop appends while the apply backlog is full. The leader retransmits them like lost
-        // messages.
+        // Drop append messages while the backlog of committed but unapplied entries is full. The
+        // leader retransmits them as if the network had lost them.
         let is_overloaded = matches!(message.body, Body::Append(_)) && self.backlog.is_full();
         if message.to == self.replica && !is_overloaded {
             if self.learned_nodes.len() >= MAX_LEARNED_REPLICAS
@@ -321,8 +324,8 @@ impl GroupReplica {
             compact_to = LogIndex(self.durable.0 - limits.retained_log_entries);
         }
         // Also compact the log by size. This normally keeps `RETAINED_LOG_BYTES` of applied
-        // entries. If a follower still needs older entries, a leader keeps up to
-        // `FOLLOWER_RETAINED_BYTES`.
+        // entries. If a follower still needs older entries, the leader keeps up to
+        // `FOLLOWER_RETAINED_BYTES` instead.
         if self.bytes_since_size_check >= RETAINED_LOG_BYTES / 2 {
             self.bytes_since_size_check = 0;
             let matched = self.raft.follower_progress().map(|(_, follower)| follower.matched);
@@ -405,7 +408,9 @@ impl GroupReplica {
 
     /// Resets the Raft log to continue after the last index of a snapshot that is now durable.
     ///
-    /// Returns responses for the proposals that the snapshot covers, whose outcome is unknown.
+    /// Returns responses for the pending proposals whose log positions the snapshot covers. The
+    /// responses report an unknown outcome, because the snapshot does not show which entries were
+    /// committed at those positions.
     pub(crate) fn restart_log_after_snapshot(
         &mut self,
         start: LogStart,
@@ -443,7 +448,8 @@ impl GroupReplica {
         self.pending.len() + self.fetches.in_flight_count()
     }
 
-    /// Returns a follower's match index. Only known on the leader.
+    /// Returns a follower's match index, or `None` if this replica is not the leader or `replica`
+    /// is not one of its followers.
     pub(crate) fn match_index_of(&self, replica: ReplicaId) -> Option<LogIndex> {
         let mut all = self.raft.follower_progress();
         all.find(|(other, _)| *other == replica).map(|(_, progress)| progress.matched)
@@ -456,8 +462,8 @@ impl GroupReplica {
         WalRecord::Group(GroupRecord { group, replica, change: GroupChange::Start(start) })
     }
 
-    /// Returns the status of the group. `is_alive` reports whether a replica is running on the
-    /// given node.
+    /// Returns the status of the group. `is_alive` reports whether the given replica is running on
+    /// the given node.
     pub(super) fn status(&self, is_alive: impl Fn(ReplicaId, NodeId) -> bool) -> GroupStatus {
         let log = self.raft.log();
         let commit = self.raft.commit_index();

@@ -3,16 +3,17 @@
 //!
 //! At most one batch of records is being written to the WAL at a time. Writes made in the meantime
 //! accumulate in the next batch, so one sync serves many groups. If a batch fails on a full disk,
-//! it is retried before any other, so batches become durable in creation order. Some batches have
-//! no Raft log records and contain only rows changed by applied entries. These batches are delayed,
-//! so that at most one of them is written per tick.
+//! it is retried before any other, so batches become durable in creation order. A batch that has no
+//! Raft log records, and contains only rows changed by applied entries, is not urgent. Such batches
+//! are delayed, so that at most one of them is written per tick.
 //!
-//! A small command, such as an append, can rewrite a large row. To bound memory, groups stop
-//! applying entries when too many bytes of changed rows are waiting for the WAL or the storage
-//! engine. When there is capacity again, the throttled groups are stepped first.
+//! A small command, such as an append, can rewrite a large row. To bound memory, groups are
+//! throttled: they stop applying entries when too many bytes of changed rows are waiting for the
+//! WAL or the storage engine. When there is capacity again, the throttled groups are stepped first.
 //!
-//! A fatal error stops only the affected group. The group's replica sends no messages until the
-//! node restarts, because it may have acknowledged state that exists only in memory.
+//! A fatal error stops only the affected group. The group's local replica then sends no messages
+//! until the node restarts, because its in-memory state can no longer be trusted, and an empty
+//! replacement would forget the votes and entries that the replica has acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -56,7 +57,8 @@ pub(crate) struct GroupHost {
     pub(super) timers: GroupTimers,
     pub(super) watches: WatchPolls,
     pub(super) value_budget: ValueBudget,
-    /// The bytes waiting to be flushed to the engine, and their limit.
+    /// The number of bytes waiting to be flushed to the storage engine, and the limit on that
+    /// number.
     pub(super) flush_backlog: Utilization,
     /// The groups that need to be stepped.
     dirty: BTreeSet<GroupId>,
@@ -69,6 +71,7 @@ pub(crate) struct GroupHost {
     pub(super) next_batch: WalBatch,
     /// The tick at which the previous batch was handed to the WAL.
     last_batch_tick: u64,
+    /// The current time, in ticks.
     pub(super) now: u64,
     seed: u64,
     /// The observer that the simulation attaches to check every step of every group. `None` in
@@ -123,8 +126,8 @@ impl GroupHost {
         self.dirty.insert(id);
     }
 
-    /// Removes a group. Returns it with the responses for its pending requests, which the caller
-    /// must send.
+    /// Removes a group. Returns the group's local replica and the responses to its pending
+    /// requests. The caller must send these responses.
     pub(crate) fn remove_group(
         &mut self,
         id: GroupId,
@@ -241,8 +244,8 @@ impl GroupHost {
         }
     }
 
-    /// Returns whether the flush backlog is so large that the group must reject proposals and
-    /// snapshots.
+    /// Returns whether the flush backlog is over its limit, so that group `id` must reject
+    /// proposals and snapshots. Always `false` for the system group.
     pub(super) fn is_engine_behind(&self, id: GroupId) -> bool {
         id != GroupId::SYSTEM && self.flush_backlog.used > self.flush_backlog.max
     }
@@ -250,8 +253,8 @@ impl GroupHost {
     /// Returns whether the flush backlog exceeds 1.5 times its limit. At that point, groups stop
     /// accepting entries from their leader and stop applying entries.
     ///
-    /// Leaders already reject new proposals at a smaller backlog (`is_engine_behind`), so that
-    /// clients slow down before a follower has to drop entries.
+    /// Leaders start to reject new proposals at a smaller backlog (see `is_engine_behind`). The two
+    /// thresholds differ so that clients slow down before a follower has to drop entries.
     fn is_engine_far_behind(&self) -> bool {
         self.flush_backlog.used / 3 > self.flush_backlog.max / 2
     }
@@ -325,8 +328,9 @@ impl GroupHost {
             return Some((read.requester, Err(ForwardRejection::NotReplica)));
         };
         let response = group.on_fetch_completed(data);
-        // If the fetch failed, do not schedule the group now. It retries the fetch on its next
-        // event, which avoids a busy loop.
+        // If the fetch failed, do not schedule the group now, because an immediate retry could
+        // become a busy loop. The group retries the fetch when the next event causes it to be
+        // stepped.
         if !has_failed {
             self.dirty.insert(id);
         }
@@ -405,9 +409,9 @@ impl GroupHost {
         Some(self.in_flight.insert(batch))
     }
 
-    /// Returns the deadline, as a tick, for writing applied changes to the WAL. These are the rows
-    /// changed by applied entries, and they must be written by then even if there are no other
-    /// records. Returns `None` if there are no such rows or a batch is in flight.
+    /// Returns the tick by which the rows changed by applied entries must be written to the WAL,
+    /// even if the batch has no other records by then. Returns `None` if there are no such rows or
+    /// a batch is in flight.
     pub(crate) fn deadline_for_writing_applied_changes(&self) -> Option<u64> {
         let is_waiting = self.in_flight.is_none() && !self.next_batch.applied_changes.is_empty();
         is_waiting.then_some(self.last_batch_tick + 1)
@@ -419,8 +423,9 @@ impl GroupHost {
         }
     }
 
-    /// Completes the batch in flight, which is now durable and visible in the store. Returns the
-    /// snapshot chunks that it contained, each with its sender.
+    /// Completes the in-flight batch. Call this once the batch is durable and its rows are visible
+    /// in the store. Returns the snapshot chunks that the batch contained, each with the node that
+    /// sent it.
     pub(crate) fn on_wal_batch_written(&mut self) -> Vec<(NodeId, SnapshotChunk)> {
         let Some(batch) = self.in_flight.take() else { return Vec::new() };
         let limits = self.limits;

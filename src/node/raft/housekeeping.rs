@@ -36,8 +36,8 @@ use crate::types::{GroupId, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, T
 /// A learner can be promoted once it is at most this many entries behind.
 const MAX_CATCH_UP_ENTRIES: u64 = 64;
 
-/// Maximum number of groups that a node proposes to move to other nodes in each run of the periodic
-/// housekeeping. The same limit applies separately to maintenance commands.
+/// Maximum number of group moves (reassignments of a group's replicas to other nodes) that a node
+/// proposes in one housekeeping round. The same limit applies separately to maintenance commands.
 const MAX_PROPOSALS_PER_ROUND: usize = 16;
 
 /// Timeout for a proposal that is forwarded to the system group.
@@ -71,11 +71,11 @@ impl RaftDriver {
     }
 
     /// Handles a newly applied version of the system state (the cluster metadata). Starts the
-    /// replicas that it assigns to this node, and queues it to be made visible to the rest of the
-    /// node.
+    /// replicas that the new state assigns to this node, and queues the state for publication to
+    /// the rest of the node.
     ///
-    /// It becomes visible only once it is durable. Otherwise the node could acknowledge writes that
-    /// were routed by a new hash ring, crash, and restart with the old ring.
+    /// The state is published only once it is durable. Otherwise the node could acknowledge writes
+    /// that were routed by a new hash ring, crash, and restart with the old ring.
     pub(super) fn on_system_state_applied(&mut self) {
         let Some(state) = self.host.system_state() else { return };
         if self.latest_system_state().is_some_and(|previous| Arc::ptr_eq(&previous, state)) {
@@ -90,8 +90,8 @@ impl RaftDriver {
 
     /// Returns the latest applied system state, even if it is not durable yet.
     ///
-    /// The rest of the node sees only durable versions. The driver must use this newer version,
-    /// because it has already started replicas based on it.
+    /// The rest of the node sees only durable versions. The driver must use the latest version,
+    /// because the driver has already started the replicas that this version assigns to the node.
     pub(super) fn latest_system_state(&self) -> Option<Arc<SystemState>> {
         self.pending_system.clone().or_else(|| self.gateway.durable_system_state())
     }
@@ -106,8 +106,11 @@ impl RaftDriver {
         self.gateway.publish_system_state(state);
     }
 
-    /// Starts the replicas that `state` assigns to this node. Only this driver's groups are
-    /// considered.
+    /// Creates the keyspaces that `state` lists, and starts the replicas that it assigns to this
+    /// node.
+    ///
+    /// Each driver starts only the replicas of its own groups. Only the driver that runs the system
+    /// group creates the keyspaces.
     pub(crate) fn create_keyspaces_and_start_replicas(&mut self, state: &SystemState) {
         if self.owns_group(GroupId::SYSTEM) {
             self.create_keyspaces_and_update_limits(state);
@@ -119,9 +122,9 @@ impl RaftDriver {
             // to this node keeps running until its group has removed it, because its vote may be
             // needed to commit that removal.
             //
-            // If a group is being forcibly recovered from this node, do not start its new replica
-            // here. `advance_forced_recoveries` starts it once the previous local replica has
-            // applied its whole log.
+            // Skip a group that is undergoing a forced recovery with this node's replica as the
+            // survivor. `advance_forced_recoveries` starts the group's new replica once the
+            // previous local replica has applied its whole log.
             if let Some(assigned) = state.local_replica(*group, local_id, incarnation)
                 && placement.survivor != Some(assigned)
                 && self.owns_group(*group)
@@ -207,8 +210,10 @@ impl RaftDriver {
     }
 
     /// Requests a snapshot from the leader for each local replica that has corrupt or partly
-    /// installed rows. Skips replicas that are already receiving a snapshot. Before that, discards
-    /// any transfer that its sender has abandoned.
+    /// installed rows.
+    ///
+    /// A replica that is already receiving a snapshot is skipped, unless the sender has abandoned
+    /// that transfer. An abandoned transfer is discarded.
     fn request_snapshots_for_damaged_replicas(&mut self) {
         let now = self.host.now;
         for group in self.host.groups.values_mut() {
@@ -282,8 +287,8 @@ impl RaftDriver {
     /// groups led by this node are considered.
     ///
     /// A group gets a new placement only after its Raft membership matches its current placement.
-    /// When a node is assigned a new replica of a group, the node drops its old replica. That is
-    /// safe only if the old replica is no longer a voter.
+    /// The reason is that a node drops its old replica of a group when it is assigned a new one,
+    /// which is safe only if the old replica is no longer a voter.
     fn propose_group_moves(&mut self, state: &SystemState) {
         let leads_any = self
             .host
@@ -334,8 +339,9 @@ impl RaftDriver {
         }
     }
 
-    /// Proposes a command to the system group without waiting for the result. If the leader is
-    /// unreachable, a random connected node relays it.
+    /// Proposes a command to the system group without waiting for the result. If the group's leader
+    /// is unknown or unreachable, the command is sent to a random connected node, which relays it
+    /// to the leader.
     fn propose_to_system_group(&mut self, command: SystemCommand) {
         let request_id = self.deps.local.env.random();
         let command = Bytes::from(SystemRequest { request_id, command }.encode());
@@ -419,8 +425,8 @@ impl RaftDriver {
         }
     }
 
-    /// Proposes the removal of expired values in the groups that this node leads. Otherwise a watch
-    /// would see an expiry only when the key is next accessed.
+    /// Proposes the removal of expired values in the groups that this node leads. Without these
+    /// proposals, a watch would report that a value has expired only when its key is next accessed.
     fn propose_expiry_in_led_groups(&mut self) {
         let now_ms = self.deps.local.clock.corrected_wall_ms();
         let is_due = |group: &GroupReplica| {
@@ -456,9 +462,9 @@ impl RaftDriver {
     /// Returns whether the rows of a dropped keyspace can be deleted because no local Raft group
     /// needs them anymore.
     ///
-    /// Each group commits the drop in its own log. Until the local replica has applied that entry,
-    /// it may still apply earlier commands on the keyspace, and it needs the rows to compute the
-    /// same results as the other replicas.
+    /// Each group commits the drop as an entry in its own log. Until the local replica has applied
+    /// that entry, the replica may still apply earlier commands on the keyspace. For those
+    /// commands, it needs the rows to compute the same results as the other replicas.
     fn can_delete_keyspace_rows(&self, keyspace: KeyspaceId, state: &SystemState) -> bool {
         let has_released = |group: &GroupReplica| match &group.machine {
             GroupStateMachine::Strong(machine) => {
@@ -473,13 +479,13 @@ impl RaftDriver {
                 && self.have_other_drivers_applied_drop(keyspace, state)
     }
 
-    /// Returns whether the Raft groups of this node's other drivers are finished with the rows of a
+    /// Returns whether the Raft groups of this node's other drivers no longer need the rows of a
     /// dropped keyspace.
     ///
-    /// Each of those groups must have applied the drop and made that fact durable. Otherwise the
-    /// rows could be deleted first, and after a crash the group would reapply earlier commands
-    /// without the rows. A replica also needs the rows if it is assigned to this node but has not
-    /// started yet, because it may still receive entries that precede the drop.
+    /// Each of those groups must have applied the drop, and its applied state must be durable.
+    /// Otherwise the rows could be deleted first, and after a crash the group would reapply earlier
+    /// commands without the rows. A replica also needs the rows if it is assigned to this node but
+    /// has not started yet, because it may still receive entries that precede the drop.
     fn have_other_drivers_applied_drop(&self, keyspace: KeyspaceId, state: &SystemState) -> bool {
         let local_id = self.deps.local_id;
         let incarnation = self.deps.incarnation;
@@ -514,8 +520,8 @@ impl GroupReplica {
     /// Proposes commands that remove the values that have expired by `now_ms`.
     pub(super) fn propose_removal_of_expired_values(&mut self, now_ms: u64) {
         let mut expired = self.expiry_index.expired_entries(now_ms);
-        // Use one command per keyspace, so that a dropped keyspace does not prevent expiry in the
-        // others. A command is rejected as a whole if one of its keyspaces has been dropped.
+        // A command is rejected as a whole if one of its keyspaces has been dropped. So use one
+        // command per keyspace, to keep a dropped keyspace from preventing expiry in the others.
         expired.sort_by_key(|(_, keyspace, _)| *keyspace);
         for expiries in expired.chunk_by(|(_, one, _), (_, other, _)| one == other) {
             // Remove each value by proposing a read of its key, because any access to an expired
@@ -568,7 +574,8 @@ fn next_maintenance_command(
     (oldest < Revision(idle_since.0)).then_some(Operation::ExpireSessions { idle_since })
 }
 
-/// Returns whether a replica is within [`MAX_CATCH_UP_ENTRIES`] of the leader's log.
+/// Returns whether `replica` is at most [`MAX_CATCH_UP_ENTRIES`] entries behind the end of the
+/// leader's log. `group` is the leader's replica.
 pub(super) fn is_caught_up(group: &GroupReplica, replica: Option<ReplicaId>) -> bool {
     let matched = replica.and_then(|replica| group.match_index_of(replica)).unwrap_or(LogIndex(0));
     matched.0 + MAX_CATCH_UP_ENTRIES >= group.raft.log().last_index().0 && matched > LogIndex(0)

@@ -2,14 +2,14 @@
 //!
 //! Rows are merged into the store chunk by chunk, so the replica's rows are inconsistent until the
 //! last chunk is written. In the meantime the replica applies no entries and serves no reads. A
-//! special row, the install marker, records that a snapshot is incomplete, so that the replica
-//! still knows this after a crash.
+//! special row, the install marker, records that the snapshot is incomplete, so that the replica
+//! does not use the inconsistent rows after a crash.
 //!
 //! During the transfer, the replica keeps its log and continues to vote. It normally cannot be
 //! elected, because its log lacks a committed entry (leader completeness, Ongaro 2014, section
-//! 3.6.3). However, a later leader may bring its log up to date before the snapshot is complete,
-//! and it may then be the only replica that can win an election. It therefore accepts leadership,
-//! and transfers it as soon as another replica has caught up.
+//! 3.6.3). However, a later leader may bring the replica's log up to date before the snapshot is
+//! complete. The replica may then be the only one that can win an election. It therefore accepts
+//! leadership, and transfers the leadership as soon as another replica has caught up.
 
 use crate::node::replica::group_rows::snapshot_install_marker_row;
 use crate::protocol::message::{SnapshotChunk, SnapshotRejection};
@@ -25,6 +25,7 @@ const ABANDON_TICKS: u64 = 4 * RESEND_TICKS;
 /// The state of a snapshot that is being received.
 #[derive(Debug)]
 pub(crate) struct IncomingSnapshot {
+    /// The ID of the transfer, as given in its chunks.
     transfer: u64,
     from: ReplicaId,
     next_chunk_number: u32,
@@ -92,11 +93,12 @@ impl IncomingSnapshot {
     }
 }
 
-/// Splits a snapshot chunk's rows into WAL records of at most `max_record_bytes`. A larger row gets
-/// a record of its own.
+/// Splits a snapshot chunk's rows into WAL records of at most `max_record_bytes`. A row that
+/// exceeds this limit by itself gets a record of its own.
 ///
 /// The install marker, a row that flags the snapshot as incomplete, is set before the rows of the
-/// first chunk and cleared after the rows of the last chunk.
+/// first chunk and cleared after the rows of the last chunk. `set_at` and `cleared_at` are the
+/// timestamps of these two writes.
 pub(crate) fn split_chunk_into_wal_records(
     chunk: &SnapshotChunk,
     set_at: Timestamp,

@@ -78,9 +78,9 @@ impl RaftDriver {
 
     /// Starts a batch of leadership transfers away from this drained node.
     ///
-    /// Returns how many groups this node still leads and could hand over. A group can be handed
-    /// over if one of its voters is on a node that can accept leadership. A voter counts even if it
-    /// must catch up first.
+    /// Returns the number of groups that this node still leads and whose leadership it could
+    /// transfer. A group is counted if one of its voters is on a node that can accept leadership,
+    /// even if that voter must catch up first.
     pub(super) fn drain_leadership(&mut self) -> usize {
         let eligible_nodes = self.nodes_eligible_for_leadership();
         let can_transfer = |group: &GroupReplica| {
@@ -141,8 +141,9 @@ impl RaftDriver {
     }
 
     /// Returns the node that should lead the group. This is the first node in the group's
-    /// preference order that has a voter and is not drained. Unless it is this node, it must also
-    /// have been up for [`MIN_UP_ROUNDS`] and have an up-to-date log.
+    /// preference order that hosts a voter and is not drained. A node other than the local node
+    /// qualifies only if it has also been up for [`MIN_UP_ROUNDS`] housekeeping rounds and its log
+    /// is up to date.
     fn preferred_leader(&self, group: &GroupReplica, placement: &GroupPlacement) -> Option<NodeId> {
         let local_id = self.deps.local_id;
         let topology = self.deps.topology.load();
@@ -153,9 +154,9 @@ impl RaftDriver {
             let is_voter = |replica: &ReplicaId| log.membership().voters.contains(replica);
             let Some(replica) = replica.filter(is_voter) else { return false };
             let is_stable = self.rounds_up.get(node).is_some_and(|rounds| *rounds >= MIN_UP_ROUNDS);
-            // Require the replica to have stored a log entry from the current term. This excludes a
-            // replica whose disk is full, because it has accepted no entries since this leader was
-            // elected.
+            // Require the replica to have stored a log entry from the current term. This check
+            // excludes a replica whose disk has been full since before this leader was elected,
+            // because such a replica cannot have accepted any of this leader's entries.
             let term = group.match_index_of(replica).and_then(|matched| log.term_at(matched));
             let is_replicating =
                 term == Some(group.raft.term()) && self.is_replica_up_to_date(group, replica);
@@ -170,8 +171,8 @@ impl RaftDriver {
             && !self.outgoing_snapshots.contains_key(&(group.id, replica))
     }
 
-    /// Starts a leadership transfer. `is_manual` is set if an operator requested it, which gives
-    /// the new leader a longer cooldown.
+    /// Starts a leadership transfer. `is_manual` is set if an operator requested the transfer. In
+    /// that case, the balancer waits longer before it moves the group's leadership again.
     pub(super) fn transfer_leadership(
         &mut self,
         id: GroupId,

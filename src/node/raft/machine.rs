@@ -36,8 +36,8 @@ type ApplyOutput = (Option<Bytes>, Vec<Row>);
 
 /// Validates a command from a peer before it enters the log.
 ///
-/// Returns the encoded rejection if the command is malformed or is reserved for the leader, and
-/// `None` if it may be proposed.
+/// Returns the encoded rejection if the command is malformed, or if it is a maintenance command
+/// that only the leader itself may create. Returns `None` if the command may be proposed.
 pub(crate) fn validate_command(group: GroupId, command: &[u8]) -> Option<Bytes> {
     if group == GroupId::SYSTEM {
         return Some(encode_system_command_outcome(&Err(SystemRequest::decode(command).err()?)));
@@ -119,9 +119,11 @@ impl GroupStateMachine {
         }
     }
 
-    /// Resets the group's membership to `voters` after a forced recovery, which starts a new
-    /// history (generation) of the group. For the system group, `state` replaces the system state.
-    /// Other groups ignore `state`.
+    /// Resets the group's membership to `voters` after a forced recovery, in which an operator
+    /// restarts a group that has lost its quorum. The recovery starts a new history (generation) of
+    /// the group.
+    ///
+    /// For the system group, `state` replaces the system state. Other groups ignore `state`.
     pub(crate) fn start_next_generation(
         &mut self,
         voters: BTreeMap<ReplicaId, NodeId>,

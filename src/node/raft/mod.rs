@@ -1,9 +1,12 @@
 //! Runs this node's Raft groups (multi-Raft).
 //!
-//! The groups are sharded across driver tasks, one for every two worker threads. A driver
-//! (`driver`) drains its inbox, steps the Raft state machines, and performs the resulting I/O. Its
-//! `host` holds the groups and steps only those with pending work. `group` is one replica of one
-//! group.
+//! The groups are sharded across driver tasks, one for every two worker threads. The main modules
+//! are:
+//!
+//! * `driver`: the task that drains its inbox, steps the Raft state machines, and performs the
+//!   resulting I/O.
+//! * `host`: holds the groups of one driver, and steps only those with pending work.
+//! * `group`: one replica of one group.
 //!
 //! The groups of a driver share one WAL batch. All groups share one connection per peer and one
 //! tick clock.

@@ -24,9 +24,9 @@ const PAGE_BYTES: usize = 256 * 1024;
 
 /// Restores all Raft groups that have a log in the WAL.
 ///
-/// Returns two lists. The first has the initial state of each restored replica. The second has the
-/// WAL records that remove the other replicas, which could not be restored because their rows are
-/// lost.
+/// Returns two lists. The first has the initial state of each restored replica. The second has a
+/// WAL record for each replica that could not be restored because its rows are lost. Writing that
+/// record removes the replica.
 pub(crate) fn open_groups(
     logs: &GroupLogs,
     store: &Store,
@@ -70,8 +70,8 @@ fn open_group(
         has_other_voters(replica, [&start.membership, &applied.membership], &entries);
     let mut restored =
         RestoredState { hard_state, start, entries, applied: applied.position.index };
-    // If the stored rows reflect entries beyond the end of the Raft log, discard the log and
-    // restart it at the last applied entry.
+    // If the stored rows reflect entries beyond the end of the Raft log, discard the log's entries
+    // and make the log start at the last applied entry.
     if applied.position.index > last {
         restored.start = log_start_of(&applied);
         restored.entries.clear();
@@ -174,7 +174,7 @@ pub(crate) fn initial_state_for_new_replica(
 }
 
 /// Creates the system group of a new cluster. Also returns the WAL records that must be durable
-/// before it starts.
+/// before the group starts.
 pub(crate) fn bootstrap_system_group(state: SystemState) -> (ReplicaInitialState, Vec<WalRecord>) {
     let target =
         state.bootstrap_membership().expect("invariant: the bootstrap node is the only member");
@@ -183,8 +183,8 @@ pub(crate) fn bootstrap_system_group(state: SystemState) -> (ReplicaInitialState
     let first = LogIndex(1);
     let position = LogPosition { index: first, term: Term(1) };
     // Treat the initial system state as the result of applying entry 1, but do not put that entry
-    // in the log. A new replica then cannot catch up from the log alone. This forces the leader to
-    // send it a snapshot, which contains the initial state.
+    // in the log. A new replica then cannot catch up from the log alone, so the leader must send
+    // the replica a snapshot. That snapshot is how the replica receives the initial state.
     let applied = AppliedState {
         position,
         revision: Revision(first.0),

@@ -3,15 +3,15 @@
 //! backup.
 //!
 //! The partition is read page by page, and commands continue to be applied during the read. The
-//! changed keys are tracked, and their rows are sent again after the last page. No command is
-//! applied while the final chunk is being built, and that chunk names the last applied entry. All
-//! chunks together are therefore exactly the state at that entry.
+//! keys that these commands change are tracked, and their rows are sent again after the last page.
+//! No command is applied while the final chunk is being built, and that chunk names the last
+//! applied entry. All chunks together are therefore exactly the state at that entry.
 //!
 //! The order of the chunks does not matter, because the receiver keeps the highest revision of each
 //! row, and deletions are sent as tombstone rows.
 //!
-//! For a keyspace copy, the local task itself reads the pages from the store. This keeps the work
-//! off the Raft driver. If the local task sees a row twice, it keeps the later version.
+//! For a keyspace copy, the local task itself reads the pages from the store, so that the Raft
+//! driver does not have to. If the local task sees a row twice, it keeps the later version.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -25,8 +25,8 @@ use crate::protocol::message::{ChunkRoute, ScanPage, SnapshotChunk};
 use crate::storage::store::Store;
 use crate::types::{GroupId, Key, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Row, Term};
 
-/// Maximum number of changed rows in the final chunk of a snapshot or keyspace copy. While more
-/// changed rows remain, they are sent in ordinary chunks.
+/// Maximum number of changed rows in the final chunk of a snapshot or keyspace copy. As long as
+/// more than this many changed rows remain, they are sent in non-final chunks.
 const MAX_FINAL_ROWS: usize = 512;
 
 /// Maximum bytes of changed rows that the driver returns per request during a keyspace copy, such
@@ -42,7 +42,9 @@ pub(crate) struct OutgoingSnapshot {
     pub(crate) keyspaces: VecDeque<KeyspaceId>,
     /// Target size of a chunk.
     pub(crate) chunk_bytes: usize,
+    /// The last key read from the current keyspace. The next page starts after this key.
     pub(crate) after: Option<Key>,
+    /// Whether the next page is being fetched from the store in the background.
     pub(crate) page_in_flight: bool,
     /// The next page of rows, if it has already been fetched from the store. Rows that changed
     /// during the fetch are in `changed` and are sent again later.
@@ -150,8 +152,8 @@ impl OutgoingSnapshot {
     }
 }
 
-/// A batch of rows, including tombstones, that must be copied again. They changed while a snapshot
-/// or keyspace copy was being read.
+/// A batch of rows, including tombstones, that must be copied again because they changed during a
+/// snapshot transfer or keyspace copy.
 #[derive(Debug)]
 pub(crate) struct ChangedRows {
     pub(crate) rows: Vec<Row>,
@@ -195,8 +197,8 @@ pub(crate) struct KeyspaceCopyHandle {
 }
 
 impl KeyspaceCopyHandle {
-    /// Returns whether this node has led the group since the copy started, as of the driver's last
-    /// check.
+    /// Returns whether this node has led the group without interruption since the copy started, as
+    /// of the driver's last check.
     pub(crate) fn is_still_leader(&mut self) -> bool {
         self.leadership.try_recv() != Err(TryRecvError::Closed)
     }
@@ -207,8 +209,8 @@ pub(super) struct KeyspaceCopyTracker {
     pub(super) group: GroupId,
     keyspace: KeyspaceId,
     /// The Raft term in which the copy started, with this node as the leader. The copy is invalid
-    /// once the term changes, because the replica may since have installed a snapshot, which
-    /// changes rows without tracking them.
+    /// once the term changes, because the replica may since have installed a snapshot, and rows
+    /// that a snapshot changes are not recorded in `changed`.
     term: Term,
     changed: BTreeSet<(KeyspaceId, Key)>,
     /// A channel that stays open for as long as the copying task holds its [`KeyspaceCopyHandle`].
@@ -239,8 +241,8 @@ impl KeyspaceCopyTracker {
         self.changed.extend(rows.map(|row| (row.keyspace, row.key.clone())));
     }
 
-    /// Returns whether the local task is still copying the keyspace, and this node has led the
-    /// group since the copy started.
+    /// Returns whether the copy is still valid and in use: the local task still holds its handle,
+    /// and this node has led the group since the copy started.
     pub(super) fn is_active(&self, group: Option<&GroupReplica>) -> bool {
         let is_still_leader =
             |group: &GroupReplica| group.raft.is_leader() && group.raft.term() == self.term;

@@ -2,8 +2,8 @@
 //! yet because their WAL write is still pending.
 //!
 //! A command must see the effects of earlier commands, and a read must see every acknowledged
-//! write. The overlay lets both proceed without waiting for that WAL write. This is safe because
-//! the commands that produced the rows are already durable on a quorum.
+//! write. The overlay lets commands and reads see these rows without waiting for the WAL write.
+//! This is safe because the commands that produced the rows are already durable on a quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,9 @@ use crate::types::{Key, KeyspaceId, PartitionId, Record, Revision, Row};
 #[derive(Debug)]
 pub(crate) struct RowOverlay {
     rows: BTreeMap<(KeyspaceId, Key), Record>,
+    /// The revision up to which the group's rows have been written to the store.
     pub(super) published: Revision,
+    /// The revision up to which rows have been removed from the overlay.
     trimmed: Revision,
 }
 
@@ -55,12 +57,12 @@ impl RowOverlay {
         self.rows.keys().cloned().collect()
     }
 
-    /// Merges the overlay's rows into `stored`, a page of rows listed from the store. Returns the
-    /// keys in that page that have a value as of `revision`.
+    /// Merges the overlay's rows into `stored`, a page of rows listed from the store. Returns a
+    /// list response with those rows of the merged page that have a value as of `revision`.
     ///
-    /// The Raft driver task calls this while no command is being applied, so the page never shows
-    /// part of a command. Pages are kept small because the driver's other groups cannot make
-    /// progress while it reads or merges one.
+    /// The Raft driver task calls this method only between commands, so the page never shows a
+    /// partly applied command. Pages are kept small because the driver's other groups cannot make
+    /// progress while the driver reads or merges a page.
     pub(super) fn merge_into_list_page(
         &self,
         keyspace: KeyspaceId,
@@ -106,7 +108,7 @@ pub(crate) struct GroupRows<'a> {
 }
 
 impl GroupRows<'_> {
-    /// Returns the record of a key, including a tombstone. May block on the disk.
+    /// Returns the record of a key, which may be a tombstone. May block on disk I/O.
     pub(crate) fn read_record(
         &self,
         keyspace: KeyspaceId,
@@ -118,7 +120,7 @@ impl GroupRows<'_> {
         }
     }
 
-    /// Returns the record of a key, including a tombstone. Returns `Ok(None)` if reading the key
+    /// Returns the record of a key, which may be a tombstone. Returns `Ok(None)` if reading the key
     /// from the store could block, and `Ok(Some(None))` if the key has no record.
     pub(crate) fn try_read_record(
         &self,

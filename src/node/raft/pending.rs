@@ -74,13 +74,14 @@ pub(crate) struct PendingRequests {
     /// Proposals by their log position.
     pub(super) proposals: BTreeMap<LogPosition, Requester>,
     /// The term of the last applied entry. `proposals` contains no proposal from an earlier term,
-    /// because those can no longer commit and have already been failed.
+    /// because such proposals can no longer commit, and their requesters have already received an
+    /// error.
     term: Term,
     /// Reads whose read index is not known yet, keyed by the token that identifies each read to the
     /// Raft core.
     pub(super) reads: BTreeMap<u64, PendingRead>,
-    /// Reads that are waiting for their read index to be applied. The key is that index plus a
-    /// unique token, which distinguishes reads with the same index.
+    /// Reads that are waiting until the log has been applied up to their read index. The key is a
+    /// pair of the read index and a unique token, which distinguishes reads with the same index.
     awaiting_apply: BTreeMap<(LogIndex, u64), PendingRead>,
     next_token: u64,
 }
@@ -159,8 +160,8 @@ impl PendingRequests {
     }
 
     /// Fails the proposals with an index up to `through`, after a snapshot has replaced that part
-    /// of the log. Their outcome is unknown, because a snapshot does not show which entries were
-    /// committed.
+    /// of the log. Their outcome is unknown, because a snapshot contains only the resulting state
+    /// and does not show whether these proposals were among the committed entries.
     pub(crate) fn fail_proposals_replaced_by_snapshot(
         &mut self,
         through: LogIndex,

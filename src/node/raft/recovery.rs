@@ -1,10 +1,10 @@
 //! Forced recovery of Raft groups that have permanently lost their majority.
 //!
 //! The group is restarted from one surviving replica. That replica first applies its entire log,
-//! because any entry in it may have been acknowledged. It is then replaced by a new replica on the
-//! same node, which is the group's only voter. This starts a new generation of the group (see
-//! [`crate::protocol::raft`], module `recovery`). The other replicas join it as they would join any
-//! leader.
+//! because any entry in the log may have been acknowledged to a client. The survivor is then
+//! replaced by a new replica on the same node, and the new replica is the group's only voter. This
+//! starts a new generation of the group (see [`crate::protocol::raft`], module `recovery`). Other
+//! replicas then join the recovered group in the usual way.
 //!
 //! For a partition's group, the system group (the Raft group that stores cluster metadata) records
 //! which node has the surviving replica. When the system group itself has lost its majority, it
@@ -101,8 +101,10 @@ impl RaftDriver {
         // Insert the metadata rows before the records that remove the previous replica and start
         // the new one.
         //
-        // The rows store the applied index. After the previous replica's log is removed, they are
-        // the only copy of that index, and the new replica's log must not start beyond it.
+        // The metadata rows must come first because they store the applied index. After the
+        // previous replica's log is removed, they are the only copy of that index. The new
+        // replica's log starts at that index, and a log that starts beyond the stored applied index
+        // would be discarded on restart.
         drop(self.host.next_batch.records.splice(insert_at..insert_at, records));
         self.host.queue_wal_records(vec![open::first_wal_record_of_replica(&init)]);
         self.host.add_group(init);
@@ -114,11 +116,11 @@ impl RaftDriver {
     }
 
     /// Discards stale rows when a group is forcibly recovered on a node that was no longer one of
-    /// its members.
+    /// the group's members.
     ///
-    /// The rows on such a node are left over from its earlier membership. This removes them from
-    /// `init` and returns the WAL records that delete them from the store. Returns no records if
-    /// the node was still a member, or for the system group.
+    /// The rows on such a node are left over from the time when it was a member. This method
+    /// removes them from `init` and returns the WAL records that delete them from the store. It
+    /// returns no records if the node was still a member, or for the system group.
     ///
     /// The applied log position is kept, so that the recovered group can be distinguished from any
     /// older state left on other nodes.
@@ -129,8 +131,9 @@ impl RaftDriver {
     ) -> Vec<WalRecord> {
         let id = init.id;
         let applied = init.machine.applied_state().clone();
-        // Check the new replica's ID as well as the previous one's. If an earlier recovery attempt
-        // crashed, the stored membership may already contain the new replica.
+        // The node counts as a member if the stored membership contains either its previous replica
+        // or its new one. The membership may already contain the new replica if an earlier recovery
+        // attempt crashed.
         let mut local_replicas = previous.into_iter().chain([init.replica]);
         if id == GroupId::SYSTEM
             || local_replicas.any(|replica| applied.membership.contains(replica))
@@ -179,11 +182,12 @@ impl RaftDriver {
     /// snapshot taken after such a recovery.
     ///
     /// The local rows must be deleted because they may contain writes that the recovered replica
-    /// never had. Merging the snapshot would not remove those writes.
+    /// never had. Merging the snapshot into the local rows would not remove those writes.
     ///
     /// A crash may persist only a prefix of the records, so the first record sets the install
-    /// marker, a row that flags the group's rows as incomplete. The chunk's own records also set
-    /// that marker, and `marker_timestamp` must be the timestamp that they use.
+    /// marker, a row that flags the group's rows as incomplete. The WAL records that store the
+    /// chunk's rows set that marker again. `marker_timestamp` must be the same timestamp that those
+    /// records use for the marker.
     pub(super) fn wal_records_to_drop_previous_generation(
         &self,
         chunk: &SnapshotChunk,

@@ -43,8 +43,9 @@ pub struct GroupStatus {
 }
 
 impl GroupStatus {
-    /// Returns whether this replica may count toward the group's majority: it is a voter, or a
-    /// membership change is still in progress.
+    /// Returns whether this replica may count toward the group's majority. That is the case if the
+    /// replica is a voter, or if a membership change is still in progress, so that the set of
+    /// voters is not final.
     pub fn may_vote(&self) -> bool {
         let is_voter =
             self.replicas.iter().any(|(id, _, is_voter)| *id == self.replica && *is_voter);
@@ -60,7 +61,7 @@ pub(crate) const LEADERLESS_WARNING_DELAY: Duration = Duration::from_secs(10);
 /// the periodic housekeeping of each Raft driver.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GroupStats {
-    /// The groups that have had no known leader for [`LEADERLESS_WARNING_DELAY`].
+    /// The groups that have had no known leader for at least [`LEADERLESS_WARNING_DELAY`].
     pub(crate) leaderless_long: Vec<GroupId>,
     /// The number of replicas that are installing a snapshot.
     pub(crate) installing: u64,

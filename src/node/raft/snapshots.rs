@@ -37,9 +37,10 @@ impl RaftDriver {
         let Some(node) = replica.node_of(to) else { return };
         let is_full = self.outgoing_snapshots.len() >= self.share_of_limit(MAX_OUTGOING_SNAPSHOTS);
         if is_full || replica.installing || self.outgoing_snapshots.contains_key(&(group, to)) {
-            // Do not send a snapshot now: too many are in progress, one is already being sent to
-            // this replica, or the local rows are inconsistent and must not be sent. The Raft core
-            // requests the snapshot again when it next receives a message from the replica.
+            // Do not send a snapshot now, for one of these reasons: too many snapshots are in
+            // progress, one is already being sent to this replica, or the local rows are
+            // inconsistent. The Raft core requests the snapshot again when it next receives a
+            // message from the replica.
             if let Some(replica) = self.host.group_mut(group) {
                 replica.raft.on_snapshot_transfer_finished(to, None);
             }
@@ -66,8 +67,8 @@ impl RaftDriver {
         self.send_chunk((group, to));
     }
 
-    /// Records that a group has changed `rows`. Any outgoing snapshot or keyspace copy in progress
-    /// for the group will send those rows again.
+    /// Records that a group has changed `rows`, so that any outgoing snapshot or keyspace copy of
+    /// the group that is in progress sends those rows again.
     pub(super) fn record_changed_rows(&mut self, group: GroupId, rows: &[Row]) {
         let group_range = (group, ReplicaId(0))..=(group, ReplicaId(u64::MAX));
         for (_, outgoing) in self.outgoing_snapshots.range_mut(group_range) {
@@ -194,7 +195,8 @@ impl RaftDriver {
         }
     }
 
-    /// Adds an accepted chunk to the WAL batch. It is acknowledged once it is durable.
+    /// Adds an accepted chunk to the next WAL batch. The chunk is acknowledged once that batch is
+    /// durable.
     fn accept_chunk(&mut self, from: NodeId, chunk: SnapshotChunk) {
         let group = chunk.group;
         let clock = &self.deps.local.clock;
@@ -241,11 +243,11 @@ impl RaftDriver {
         }
     }
 
-    /// Finishes installing a snapshot: restarts the Raft log at the snapshot's last entry, and
+    /// Finishes installing a snapshot: makes the Raft log start at the snapshot's last entry, and
     /// loads the state machine from the received rows.
     ///
-    /// If an earlier transfer left rows that are newer than this snapshot, the rows are still
-    /// inconsistent, and the replica waits for a more recent snapshot.
+    /// If an earlier transfer left rows that are newer than this snapshot, the group's rows are
+    /// still inconsistent. The replica then waits for a more recent snapshot.
     fn install_snapshot(&mut self, group: GroupId, start: LogStart) {
         let position = start.position;
         let Some(replica) = self.host.group_mut(group) else { return };
@@ -343,15 +345,16 @@ impl RaftDriver {
         }
     }
 
-    /// Cancels a snapshot whose rows cannot be read. If they are corrupt, also transfers leadership
-    /// so that another replica sends the snapshot.
+    /// Cancels a snapshot whose rows cannot be read. If the rows are corrupt, also transfers
+    /// leadership so that another replica sends the snapshot.
     fn cancel_unreadable_snapshot(&mut self, key: OutgoingSnapshotKey, error: &GroupError) {
         let (group, _) = key;
         tracing::error!(%group, %error,
             "cannot send a Raft snapshot to another replica because its rows cannot be read");
         if error.is_corruption() {
-            // Transfer leadership before removing the outgoing snapshot. While the snapshot is
-            // still registered, its recipient cannot be chosen as the new leader.
+            // Transfer leadership before removing the outgoing snapshot. As long as the snapshot is
+            // registered, its recipient cannot be chosen as the new leader, which is intended
+            // because the recipient still lacks the data.
             self.transfer_leadership_to_any_voter(group);
         }
         self.end_outgoing_snapshot(key, None);
@@ -360,8 +363,8 @@ impl RaftDriver {
     /// Repairs local replicas that have corrupt rows, by marking them as needing a snapshot from
     /// their leader. A marked replica serves no requests until the snapshot is installed.
     ///
-    /// A replica that is itself the leader first transfers leadership. Until that transfer
-    /// completes, it keeps serving the requests that it can.
+    /// A replica that is itself the leader first transfers leadership. It is not marked until that
+    /// transfer completes, so in the meantime it still serves requests where possible.
     pub(super) fn repair_corrupt_replicas(&mut self) {
         if planted(PlantedBug::CorruptReplicaKept) {
             return;
@@ -391,6 +394,9 @@ impl RaftDriver {
         self.host.queue_wal_records(vec![WalRecord::Rows(marker)]);
     }
 
+    /// Removes an outgoing snapshot and reports the result to the Raft core. `through` is the last
+    /// log index that the snapshot covers if the transfer succeeded, or `None` if it failed or was
+    /// canceled.
     fn end_outgoing_snapshot(&mut self, key: OutgoingSnapshotKey, through: Option<LogIndex>) {
         let (group, to) = key;
         self.outgoing_snapshots.remove(&key);
@@ -402,9 +408,9 @@ impl RaftDriver {
     /// Returns the keyspaces in which a group may have local rows.
     ///
     /// The list comes from the store instead of the system state, because a group's log can be
-    /// ahead of or behind this node's system state. The group may have applied writes to a keyspace
-    /// that this node does not know yet. It also needs the rows of a dropped keyspace until it
-    /// applies the drop.
+    /// ahead of or behind this node's system state. If the log is ahead, the group may have applied
+    /// writes to a keyspace that this node does not know yet. If the log is behind, the group may
+    /// still need the rows of a dropped keyspace, because it has not applied the drop yet.
     pub(super) fn keyspaces_of_group(&self, group: GroupId) -> VecDeque<KeyspaceId> {
         if group == GroupId::SYSTEM {
             return VecDeque::new();

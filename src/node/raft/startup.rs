@@ -32,10 +32,11 @@ pub(crate) struct GroupHandles {
     pub(crate) system: Arc<SystemClient>,
 }
 
-/// Opens the groups in the WAL and creates their drivers, one for every two worker threads.
+/// Opens the Raft groups that have a log in the WAL and creates their drivers, one for every two
+/// worker threads.
 ///
 /// The bootstrap node passes the initial system state in `bootstrap_state`. The system group is
-/// created from it unless it already exists.
+/// created from that state, unless the group already exists.
 pub(crate) fn start_groups(
     local: &Arc<LocalNode>,
     local_id: NodeId,

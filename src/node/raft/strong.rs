@@ -30,11 +30,11 @@ use crate::protocol::system::keyspace::Keyspace;
 use crate::protocol::ttl::expiry_from_ttl;
 use crate::types::{GroupId, Key, LogIndex, Moment, NodeId, PartitionId, Record, Revision};
 
-/// Rejects operations that need disk space while this node's disk is full.
+/// Rejects operations that need disk space if this node's disk is full.
 ///
-/// The check must happen before the operations are proposed. Committed entries are always written
-/// to the WAL, so they would use up the disk space that is reserved for deleting keys and dropping
-/// keyspaces.
+/// The check must happen before the operations are proposed, because an entry cannot be rejected
+/// once it is committed. Its rows are written to the WAL regardless, and would use up the disk
+/// space that is reserved for deleting keys and dropping keyspaces.
 pub(crate) fn check_disk_space(
     operations: &[(Key, Action)],
     health: &NodeHealth,
@@ -54,11 +54,12 @@ pub(crate) fn check_disk_space(
 /// message between nodes.
 pub(crate) const MAX_TRANSACTION_BYTES: usize = MAX_ROW_BYTES / 2;
 
-/// Rejects a transaction whose resulting rows could be too large for one WAL record.
+/// Rejects a transaction whose resulting rows could exceed `max` bytes and therefore be too large
+/// for one WAL record.
 ///
 /// The result of an append is not known in advance, so it is assumed to have the maximum value
-/// size. An operation that only sets an expiry keeps the size estimated for earlier operations on
-/// the same key.
+/// size. An operation that only sets an expiry does not change the value, so the size estimated
+/// from earlier operations on the same key still applies.
 pub(crate) fn check_result_size(
     operations: &[(Key, Action)],
     max_value_bytes: usize,
@@ -182,8 +183,8 @@ impl StrongKeyspaceCoordinator<'_> {
     }
 
     /// Rejects operations that need a newer protocol version than the cluster has activated,
-    /// because some members could not decode them. Before rejecting, it converts set updates to
-    /// their older format and checks again.
+    /// because some members would be unable to decode them. If the first check fails, this method
+    /// converts set updates to their older format and checks again.
     fn check_protocol_version(&self, operations: &mut [(Key, Action)]) -> Result<(), RequestError> {
         let check = |operations: &[(Key, Action)]| {
             let required = operations.iter().map(|(_, action)| action.min_protocol_version()).max();
@@ -208,9 +209,9 @@ impl StrongKeyspaceCoordinator<'_> {
         let keyspace = self.keyspace.id;
         let to_operation = |(key, action)| TxnOp { keyspace, key, action };
         Command {
-            // A write must be ordered after everything that the client has seen. Here the Raft log
-            // provides that order, so the timestamp does not need to exceed the client's causal
-            // context.
+            // A write must be ordered after everything that the client has seen. In a strong
+            // keyspace, the Raft log provides that order, so the timestamp does not need to exceed
+            // the client's causal context.
             timestamp: self.clock.next_timestamp(None),
             max_value_bytes: u32::try_from(self.limits.max_value_bytes).unwrap_or(u32::MAX),
             session,
@@ -276,8 +277,8 @@ impl StrongKeyspaceCoordinator<'_> {
     /// Advances the Raft group's logical clock to this node's time, by committing a command that
     /// contains `operations`.
     ///
-    /// This must happen before an expired value is reported as absent. Otherwise a node with a
-    /// slower clock could still read the value afterwards.
+    /// This must happen before an expired value is reported as absent. Otherwise a later read
+    /// through a node with a slower clock could still return the value.
     async fn advance_group_clock(
         &self,
         group: GroupId,
@@ -345,8 +346,9 @@ impl StrongKeyspaceCoordinator<'_> {
 
     /// Returns the current position in the Raft log of a partition.
     ///
-    /// Every write that was acknowledged before this call has at most the returned index. Every
-    /// write that starts after this call returns has a higher index.
+    /// The returned index divides the writes. A write that was acknowledged before this method was
+    /// called has at most that index. A write that starts after this method has returned has a
+    /// higher index.
     pub(crate) async fn current_log_position(
         &self,
         partition: PartitionId,
@@ -422,8 +424,8 @@ fn decode_write_result(
     let GroupResponse::Proposed(reply) = &call_result.response else { return Err(unknown()) };
     match GroupReply::decode(reply).map_err(|_| unknown())? {
         GroupReply::Written { revision, results } => Ok((revision, results)),
-        // The session was rejected, but an earlier attempt of this write may have been applied
-        // before the session expired. The outcome is therefore unknown.
+        // The group rejected the client's session, but an earlier attempt of this write may have
+        // been applied before the session expired. The outcome is therefore unknown.
         GroupReply::Rejected(WriteRejection::Session(_))
             if call_result.earlier_attempt_in_doubt =>
         {
@@ -493,8 +495,8 @@ mod tests {
     }
 
     /// If an earlier attempt of a write may have been applied, a session rejection must be reported
-    /// as an unknown outcome. After a definite session failure, the client would open a new session
-    /// and resend the write. The write could then be applied twice.
+    /// as an unknown outcome. If it were reported as a definite failure, the client would open a
+    /// new session and resend the write. The write could then be applied twice.
     #[test]
     fn session_error_after_retry_has_unknown_outcome() {
         let proposed = |reply: &GroupReply| GroupResponse::Proposed(reply.encode());

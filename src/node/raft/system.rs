@@ -19,13 +19,13 @@ use crate::types::{GroupId, KeyspaceId, NodeId};
 /// Timeout for a proposal to the system group.
 pub(crate) const SYSTEM_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Timeout for reading the system state. It is needed because the read would never complete while
-/// the system group has no majority.
+/// Timeout for reading the system state. Without a timeout, a read would hang for as long as the
+/// system group has no majority.
 pub(crate) const SYSTEM_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The maximum accepted staleness of another node's copy of the system state. The limit is high
-/// because reads of such a copy must work even when the system group has no leader. No copy is
-/// refreshed during that time.
+/// The maximum accepted staleness when reading another node's copy of the system state. The limit
+/// is high because such reads must work even when the system group has no leader, and without a
+/// leader every copy keeps getting staler.
 const MAX_PEER_STATE_AGE: Duration = Duration::from_secs(24 * 3600);
 
 /// Maximum number of callers that wait for a read of the system state.
@@ -42,8 +42,10 @@ pub(crate) struct SystemClient {
 }
 
 /// The result of the most recent linearizable read of the system state, cached so that concurrent
-/// callers can share it. Only one read runs at a time. Callers that arrive while it runs wait for
-/// the next read and share that result.
+/// callers can share it.
+///
+/// Only one read runs at a time. A caller that arrives during a read cannot use its result, which
+/// may predate the call. All such callers wait for the next read and share its result.
 #[derive(Default)]
 struct SharedSystemStateRead {
     /// The sequence number of this read.
@@ -74,7 +76,8 @@ impl SystemClient {
         last.state.clone()
     }
 
-    /// Reads another node's copy of the system state. This works without a leader.
+    /// Reads another node's copy of the system state, which may be stale. This works even if the
+    /// system group has no leader.
     pub(crate) async fn read_state_from_node(&self, node: NodeId) -> Option<SystemState> {
         let keyspace = KeyspaceId::GROUP;
         let key = SystemStateMachine::system_state_key();

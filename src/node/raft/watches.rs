@@ -18,9 +18,9 @@ use crate::types::{GroupId, LogIndex, Row};
 
 /// Maximum number of watch polls (long-poll requests for changes) waiting on one Raft driver.
 ///
-/// A watch has one poll for each Raft group that it covers, and a prefix watch covers every
-/// partition. At the default partition count, the limit allows 256 prefix watches, whose polls use
-/// about 20 MiB.
+/// A watch has one poll for each Raft group that it covers, and a prefix watch covers the groups of
+/// all partitions. At the default partition count, the limit therefore allows 256 prefix watches.
+/// Their polls use about 20 MiB in total.
 const MAX_WAITING_POLLS: usize = 65_536;
 
 /// The change history and the waiting polls of one driver's groups.
@@ -171,8 +171,11 @@ enum PollAction {
     Wait { through: LogIndex },
 }
 
-/// Decides whether a poll gets a response or keeps waiting. `is_live` is whether this replica is
-/// receiving committed entries.
+/// Decides whether a poll gets a response or keeps waiting.
+///
+/// `page` holds the changes since the poll's position, or is `None` if this node has no change
+/// history for the group. `is_live` is whether this replica is still receiving newly committed
+/// entries.
 fn decide_poll_action(page: Option<WatchPage>, timed_out: bool, is_live: bool) -> PollAction {
     match page {
         None => PollAction::Respond(Err(ForwardRejection::NotReplica)),

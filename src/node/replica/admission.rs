@@ -1,8 +1,13 @@
 //! Admission control: limits client requests and defers background work under load.
 //!
 //! [`crate::protocol::admission`] defines the policy, and this module measures the load. The
-//! following background work checks here before it starts: incoming hints and repairs, non-blocking
-//! read repairs, hint delivery, copying data back after data loss, and scans for other nodes.
+//! following kinds of background work must be admitted by this module before they start:
+//!
+//! * incoming hints and repairs
+//! * non-blocking read repairs
+//! * hint delivery
+//! * copying data back after data loss
+//! * scans for other nodes
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -44,7 +49,8 @@ impl AdmissionControl {
     /// Returns whether work of the traffic class `class` may start under the current load. If not,
     /// increments the metric for deferred work.
     pub(crate) fn may_start_work(&self, class: TrafficClass) -> bool {
-        // Fast path: most calls are for client writes, which are always admitted.
+        // Fast path: most calls are for client writes, which this check always admits. The number
+        // of client requests is limited separately, by `admit_request`.
         let admitted =
             class == TrafficClass::Client || is_admitted_at_load(class, &self.current_load());
         if !admitted {
@@ -61,10 +67,10 @@ impl AdmissionControl {
         }
     }
 
-    /// Admits a client request, unless `max_requests_in_flight` is reached.
+    /// Admits a client request, unless `max_requests_in_flight` requests are already in flight.
     ///
-    /// The permit is held until the client has its response. The node may keep waiting for slow
-    /// replicas after that, but such waits have a separate limit.
+    /// The permit is held until the response is ready for the client. After that, the node may keep
+    /// waiting for responses from slow replicas, but the number of such waits has a separate limit.
     pub(crate) fn admit_request(&self) -> Result<RequestPermit<'_>, RequestError> {
         let limit = "--max-requests-in-flight";
         let max = self.max_requests.get();
@@ -79,8 +85,8 @@ impl AdmissionControl {
         self.requests.load(Relaxed)
     }
 
-    /// Returns a status entry that describes the load and the traffic classes that are being
-    /// deferred.
+    /// Returns a status entry that describes the current load and how often work of each traffic
+    /// class has been deferred.
     pub(crate) fn activity_status(&self) -> ActivityStatus {
         let load = self.current_load();
         let deferred: Vec<String> = TrafficClass::ALL

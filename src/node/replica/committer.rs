@@ -1,12 +1,13 @@
-//! Group commit. Queued writes are made durable with one `fdatasync`, then visible, then
-//! acknowledged, in that order.
+//! Group commit. Queued writes are first made durable with one `fdatasync`, then made visible to
+//! reads, and finally acknowledged.
 //!
 //! At a low write rate, each write is committed immediately. At a high rate, a commit waits up to
-//! `group_commit_interval` for more writes, which adds a little latency and saves most syncs. Raft
+//! `group_commit_interval` for more writes, which adds a little latency and avoids most syncs. Raft
 //! records do not wait, because the Raft driver has already batched them.
 //!
-//! A failed WAL write or sync is fatal. The WAL may have lost acknowledged data, so the node
-//! acknowledges nothing more (see PostgreSQL's 2018 fsync findings).
+//! A failed WAL write or sync is fatal. After such a failure, the WAL may have lost acknowledged
+//! data (as PostgreSQL found in 2018 for failed `fsync` calls), so the node acknowledges no further
+//! writes.
 
 pub(crate) mod batching;
 mod conflict_detection;
@@ -50,7 +51,7 @@ const MAX_BACKLOG_MEMTABLES: usize = 4;
 /// The minimum value of the limit that [`Committer::unflushed_bytes_utilization_for_raft`] returns.
 ///
 /// Raft groups stop accepting writes when the unflushed memtable data reaches that limit. A single
-/// batch of Raft writes can be this large, so the limit must not be lower.
+/// batch of Raft writes can be as large as this constant, so the limit must not be lower.
 const MIN_GROUP_BACKLOG_BYTES: usize = 16 << 20;
 
 /// The number of memtables in normal operation: one active and one being flushed.
@@ -58,7 +59,8 @@ const NORMAL_MEMTABLES: usize = 2;
 
 /// Receives the outcome of each write that was submitted to the commit queue.
 pub(crate) trait CommitListener: Send + Sync {
-    /// Delivers an outcome to `reply_to`: the submission is durable and visible, or was rejected.
+    /// Delivers the outcome of a write to `reply_to`. `Ok` means that the write is durable and
+    /// visible to reads, and `Err` gives the reason why it failed.
     fn on_committed(&self, reply_to: ReplyTo, outcome: Result<CommittedWrite, ReplicaRejection>);
 }
 
@@ -69,8 +71,8 @@ pub(crate) struct Committer {
     pub(crate) wal: Arc<Mutex<Wal>>,
     /// The WAL statistics as of the last commit.
     wal_stats: Arc<Mutex<WalStats>>,
-    /// The Raft logs of this node's groups. If both locks are needed, acquire `wal` before this
-    /// one.
+    /// The logs of this node's Raft groups. If both locks are needed, acquire `wal` before
+    /// `group_logs`.
     pub(crate) group_logs: Arc<Mutex<GroupLogs>>,
     pub(super) store: Arc<Store>,
     dot_generator: Arc<DotGenerator>,
@@ -78,6 +80,7 @@ pub(crate) struct Committer {
     pub(super) health: Arc<NodeHealth>,
     pub(super) metrics: Arc<Metrics>,
     queue: Mutex<CommitQueue>,
+    /// Wakes the commit task when the queue becomes non-empty or holds a complete batch.
     queued: Notify,
     /// Wakes the flusher when the active memtable reaches its size limit.
     pub(crate) memtable_full: Notify,
@@ -142,8 +145,8 @@ impl Committer {
             queue.records += 1;
             queue.waiting.push(QueueEntry::Row(submission));
         }
-        // A nearly full disk accepts only deletes. If any of the new rows is not a delete, remove
-        // all of them from the queue again.
+        // When the disk is nearly full, the node accepts only deletes. In that case, if any of the
+        // new rows is not a delete, remove all of the new rows from the queue.
         if let Err(rejection) = self.health.check_writable()
             && !queue.waiting[waiting..].iter().all(QueueEntry::is_allowed_when_disk_full)
         {
@@ -160,14 +163,14 @@ impl Committer {
     /// commit. `records` must not contain [`WalRecord::Row`], which is queued with
     /// [`Committer::submit`].
     ///
-    /// A crash may persist only a prefix of the records. The queue's size limit does not apply,
-    /// because Raft groups bound their own writes in flight and respect
-    /// [`Committer::unflushed_bytes_utilization_for_raft`].
+    /// After a crash, the WAL may contain only a prefix of the records. The queue's size limit does
+    /// not apply, because Raft groups limit their own writes in flight, and stop accepting writes
+    /// at the limit that [`Committer::unflushed_bytes_utilization_for_raft`] returns.
     ///
     /// # Errors
     /// Returns [`ReplicaRejection::LogFailed`] if the WAL has failed, or
-    /// [`ReplicaRejection::NotServing`] after shutdown. Nothing is queued and `reply_to` is not
-    /// notified.
+    /// [`ReplicaRejection::NotServing`] after shutdown. In both cases, nothing is queued and
+    /// `reply_to` is not notified.
     pub(crate) fn submit_raft_records(
         &self,
         records: Vec<WalRecord>,
@@ -194,7 +197,8 @@ impl Committer {
     }
 
     /// Releases the queue lock, and wakes the commit task if the queue was empty or the batch has
-    /// just become ready. `before` is the previous number of queued records.
+    /// just become ready. `before` is the number of records that were in the queue before the
+    /// caller added its own.
     fn wake_commit_task(&self, queue: MutexGuard<'_, CommitQueue>, before: usize) {
         let is_batch_ready = before < TARGET_BATCH_WRITES && is_batch_ready(&queue);
         drop(queue);
@@ -284,8 +288,8 @@ impl Committer {
         until.filter(|until| self.env.now() < *until)
     }
 
-    /// Closes the queue if it is empty, and returns whether it did. Later submissions are rejected,
-    /// because they would otherwise wait forever.
+    /// Closes the queue if it is empty, and returns whether the queue is now closed. A closed queue
+    /// rejects submissions, because the commit task has exited and would never commit them.
     fn close_queue_if_empty(&self) -> bool {
         let mut queue = self.queue.lock();
         queue.closed = queue.waiting.is_empty();
@@ -310,8 +314,9 @@ impl Committer {
         }
     }
 
-    /// Returns the WAL statistics. If a commit holds the WAL lock, returns the statistics of the
-    /// previous commit instead of waiting, because the disk may hang.
+    /// Returns the WAL statistics. If a commit holds the WAL lock, returns the statistics saved by
+    /// the previous commit instead of waiting, because a hung disk could keep the lock held
+    /// indefinitely.
     pub(crate) fn wal_stats(&self) -> WalStats {
         self.wal.try_lock().map_or_else(|| *self.wal_stats.lock(), |wal| wal.stats())
     }
@@ -398,7 +403,7 @@ impl Committer {
     /// Makes durable records visible to reads by adding them to the store.
     ///
     /// Returns a [`VersionRank`] for each write that is not known to be the newest version of its
-    /// key. The map's keys are indexes into the batch's `replies`.
+    /// key. The returned map is keyed by the write's index in the batch's `replies`.
     async fn apply_to_store(
         &self,
         last_lsn: Lsn,
@@ -428,8 +433,8 @@ impl Committer {
         if self.store.active_memtable_bytes() >= self.options.max_memtable_bytes {
             self.memtable_full.notify_one();
         }
-        // Determine whether each row is the newest version of its key. The memtable answers this
-        // for most rows. The others need a storage engine lookup, which may block.
+        // Determine whether each row is the newest version of its key. For most rows, checking the
+        // memtable is sufficient. The remaining rows need a storage engine lookup, which may block.
         let (unresolved, mut ranked) =
             ranking::rank_versions_using_memtable(candidates, superseded);
         if !unresolved.is_empty() {
@@ -467,8 +472,8 @@ impl Committer {
 
 /// Returns true if the commit should not wait for more writes.
 ///
-/// The Raft driver submits its next batch only after the previous one is durable, so waiting with
-/// Raft records queued would not save a sync.
+/// A queue that contains Raft records is always ready. The Raft driver submits its next batch only
+/// after the previous one is durable, so no more Raft records can arrive during a wait.
 fn is_batch_ready(queue: &CommitQueue) -> bool {
     queue.has_raft_records || queue.records >= TARGET_BATCH_WRITES
 }

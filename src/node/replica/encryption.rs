@@ -1,7 +1,8 @@
 //! Encrypts existing plaintext data in the background, and rotates the data keys.
 //!
-//! New data is encrypted when it is written. This module rewrites the engine's older rows.
-//! Plaintext WAL segments are deleted after the next flush, and plaintext hints once they are
+//! New data is encrypted when it is written. This module rewrites the rows that were stored in the
+//! engine before encryption was enabled. WAL segments and hints are not rewritten: plaintext WAL
+//! segments are deleted after the next flush, and plaintext hints are deleted once they are
 //! delivered or expire.
 
 use std::path::PathBuf;
@@ -66,7 +67,8 @@ impl LocalNode {
         }
     }
 
-    /// Rotates the data keys when they are too old or the key file changes, until shutdown.
+    /// Runs until shutdown, and rotates the data keys whenever they are too old or the key file
+    /// changes.
     pub(crate) async fn run_key_rotation(self: Arc<Self>, key_file: PathBuf, mut stop: StopSignal) {
         while stop.run_until_stopped(wait_for_next_check()).await.is_some() {
             let this = Arc::clone(&self);
@@ -100,8 +102,8 @@ impl LocalNode {
         ActivityStatus { name: "encryption at rest", state, detail }
     }
 
-    /// Rewrites every row in the storage engine, which encrypts it. Works in small batches of rows
-    /// and pauses between them to leave capacity for client requests.
+    /// Rewrites every row in the storage engine, so that all rows are stored encrypted. Works in
+    /// small batches of rows and pauses between batches to leave capacity for client requests.
     async fn encrypt_plaintext_rows(&self) -> Result<(), StoreError> {
         let partitions = self.identity.get().cluster.map_or(0, |cluster| cluster.partitions);
         let partitions = partition_ids(partitions).chain([GroupId::SYSTEM.partition()]);

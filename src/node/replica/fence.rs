@@ -19,10 +19,12 @@ pub(crate) struct ReapFence {
     replica: Arc<LocalNode>,
     /// The age at which tombstones may be reaped. Zero disables reaping.
     pub(crate) reap_after: Duration,
-    /// The fence timestamp that this node enforces: it rejects new writes at or below it.
+    /// The fence timestamp that this node enforces. New writes with this or an earlier timestamp
+    /// are rejected.
     enforced: AtomicU64,
     /// The highest fence timestamp that is safe to report to other nodes. A timestamp is safe once
-    /// it has been persisted, and all writes accepted before it was enforced are visible to reads.
+    /// it has been persisted, and every write that was accepted before the fence reached that
+    /// timestamp is visible to reads.
     confirmed: AtomicU64,
     /// Whether the reap fence may be raised. This is false until the node has verified that its
     /// data directory was not rolled back to an earlier state.
@@ -55,9 +57,9 @@ impl ReapFence {
         self.may_be_raised.store(true, Ordering::Release);
     }
 
-    /// Raises the reap fence, below which this node accepts no new writes, to the current time
-    /// minus `reap_after`. Returns the new fence timestamp once all previously accepted writes are
-    /// visible.
+    /// Raises the reap fence to the current time minus `reap_after`, so that this node accepts no
+    /// new writes at or below that timestamp. Waits until all previously accepted writes are
+    /// visible, and then returns the new fence timestamp.
     ///
     /// Returns [`ReplicaRejection::NotServing`] until the node has verified that its data directory
     /// was not rolled back to an earlier state.

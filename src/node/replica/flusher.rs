@@ -15,8 +15,8 @@ use crate::storage::store::StoreError;
 use crate::storage::wal::WalError;
 use crate::types::Moment;
 
-/// The number of rows that one blocking task flushes to the storage engine. Such a slice of a flush
-/// takes a few milliseconds, so other work is not starved.
+/// The number of rows that one blocking task flushes to the storage engine. A memtable is flushed
+/// in slices of this size. Each slice takes only a few milliseconds, so other work is not starved.
 pub(super) const FLUSH_SLICE_ROWS: usize = 32;
 
 /// The longest pause between two slices of a throttled memtable flush. The fill level of the active
@@ -101,10 +101,11 @@ impl LocalNode {
         }
     }
 
-    /// Returns true in any of these cases:
+    /// Returns whether a flush should start. Unless the node has failed, a flush is needed in any
+    /// of these cases:
     ///
     /// - The memtable is too large or too old.
-    /// - A flush is unfinished.
+    /// - An earlier flush is unfinished.
     /// - Plaintext WAL segments are waiting for a flush so that they can be deleted.
     fn needs_flush(&self) -> bool {
         let aged = self.store.oldest_write_at().is_some_and(|oldest| {
@@ -144,8 +145,8 @@ impl LocalNode {
     /// Checkpoints the storage engine once it has held non-durable changes for `CHECKPOINT_DELAY`.
     ///
     /// This covers changes that are made outside a memtable flush, such as the removal of
-    /// tombstones. They must not stay non-durable for long, because reads may have to wait for
-    /// them.
+    /// tombstones. Such changes must not stay non-durable for long, because some reads have to wait
+    /// until the changes are durable.
     async fn checkpoint_if_dirty_too_long(&self, dirty_since: &mut Option<Moment>) {
         if !self.store.is_dirty()
             || self.health.is_failed()
@@ -176,8 +177,8 @@ impl LocalNode {
     fn handle_background_result(&self, context: &str, outcome: Result<(), FlushError>) {
         match outcome {
             Ok(()) => {}
-            // Persisting the clock's lower bound in the identity file failed. No data is lost: the
-            // WAL keeps its segments, and the next checkpoint retries.
+            // The node could not persist its latest timestamp in the identity file. No data is
+            // lost, because the WAL is not truncated in this case. The next checkpoint tries again.
             Err(FlushError::Identity(error)) => {
                 tracing::warn!(%error,
                     "cannot truncate the WAL until a later checkpoint succeeds: failed to \
@@ -194,8 +195,8 @@ impl LocalNode {
         }
     }
 
-    /// Flushes one memtable and checkpoints the engine. The flush is throttled until
-    /// `throttle_until` fires, and runs at full speed if it is `None`.
+    /// Flushes one memtable and checkpoints the engine. If `throttle_until` is given, the flush is
+    /// throttled until that stop signal fires. Otherwise, the flush runs at full speed.
     async fn try_flush_and_checkpoint(
         &self,
         mut throttle_until: Option<StopSignal>,
@@ -225,8 +226,8 @@ impl LocalNode {
     /// Pauses after a slice of background work that took `elapsed`, to leave CPU time for other
     /// tasks.
     ///
-    /// The pause grows with the node's load, and shrinks to zero as the active memtable becomes
-    /// half full.
+    /// The pause grows with the node's load. It shrinks as the active memtable fills up, and is
+    /// zero once the memtable is half full, so that flushing keeps up with writes.
     pub(super) async fn pause_after_work(&self, elapsed: Duration) {
         let needed = ThrottleFactor::from_ratio(
             self.store.active_memtable_bytes(),
@@ -244,7 +245,8 @@ impl LocalNode {
         }
     }
 
-    /// Makes the engine durable and deletes the WAL segments that it covers.
+    /// Makes the engine's contents durable, and deletes the WAL segments whose rows the engine now
+    /// holds.
     async fn checkpoint_engine_and_trim_wal(&self) -> Result<(), FlushError> {
         let committer = Arc::clone(&self.committer);
         let identity = Arc::clone(&self.identity);
@@ -275,11 +277,12 @@ impl LocalNode {
 /// `unflushed` is the size of the memtables, all in bytes.
 ///
 /// Ordinary writes must leave `reserve` bytes free, after allowing for unflushed rows to take twice
-/// their size on disk. Deletes and memtable flushes may continue until half of the reserve is left.
-/// They stop there because the engine must never hit a full disk.
+/// their size on disk. Deletes and memtable flushes may continue until only half of the reserve is
+/// left. They stop at that point because the engine must never run out of disk space.
 ///
-/// If the engine has a lot of reusable space, its files barely grow, so the thresholds are lowered.
-/// They never drop to zero, because the engine cannot actually reuse all the space that it reports.
+/// If the engine has a lot of reusable space, its files barely grow, so both thresholds are
+/// lowered. The thresholds never drop to zero, because the engine cannot actually reuse all the
+/// space that it reports.
 fn classify_disk_space(free: u64, reusable: u64, unflushed: u64, reserve: u64) -> DiskSpace {
     let has_some = reusable > 2 * unflushed;
     let has_much = reusable >= reserve.saturating_add(2 * unflushed);

@@ -1,5 +1,5 @@
-//! Raft group state that is stored in rows: the applied position, and a marker for rows that do not
-//! form a consistent snapshot.
+//! Raft group state that is stored in rows: the position of the last applied log entry, and a
+//! marker that is set while the group's rows do not form a consistent snapshot.
 
 use std::collections::BTreeSet;
 
@@ -28,14 +28,14 @@ pub(crate) enum GroupError {
     /// The rows that store the Raft group's own state, such as its applied position, are invalid.
     #[error("the stored state of Raft group {group} is invalid: {detail}")]
     Rows { group: GroupId, detail: String },
-    /// A required row is corrupt. `key` is the first such row.
+    /// A required row is corrupt. `key` is the key of the first corrupt row that was found.
     #[error("the stored record of {key:?} in keyspace {} is corrupt", keyspace.0)]
     Corrupt { keyspace: KeyspaceId, key: Key },
     /// The row is not in memory and reading it may block on the disk, so the caller must prefetch
     /// it and try again.
     #[error("the row is not in memory and must be prefetched")]
     NeedsPrefetch,
-    /// A value that was read for a client exceeds the memory budget.
+    /// Reading the value for a client would exceed the node's memory budget.
     #[error(transparent)]
     OverBudget(#[from] ValueBudgetExceeded),
     /// The Raft log entry to apply does not directly follow the last applied entry.

@@ -66,22 +66,23 @@ impl LocalNode {
             .map_err(|error| StartError::new("cannot read the storage engine", &error))?;
         let mut recovered = replay_wal(config, &identity, &files, &store, &*env)?;
         if let Some(lost) = engine_lost.or_else(|| recovered.describe_data_loss(&identity)) {
-            // Remove this node's Raft replicas before persisting its new incarnation (the random ID
-            // that changes whenever the node loses data). In the opposite order, a crash between
-            // the two steps would leave a node that looks healthy but runs Raft replicas with
-            // missing rows.
+            // Remove this node's Raft replicas before persisting the node's new incarnation (the
+            // random ID that changes whenever the node loses data). In the opposite order, a crash
+            // between the two steps would leave a node that looks healthy but runs Raft replicas
+            // with missing rows.
             recovered.remove_raft_replicas(&identity, &store, &*env)?;
             store.remove_memtable_rows_up_to(identity.reap_fence, env.now());
-            // A node that has lost rows starts a new incarnation, and must copy its partitions from
-            // other replicas (refill) before its reads count toward a quorum. A node that has not
-            // joined a cluster had no rows to lose.
+            // A node that has lost rows starts a new incarnation. It must also rebuild, by copying
+            // its partitions from other replicas, before its reads count toward a quorum. A node
+            // that has not joined a cluster had no rows to lose, so it does not need to rebuild.
             identity.incarnation = Incarnation(env.random());
             identity.rebuilding = identity.cluster.is_some();
             identity.outdated = false;
             health.add_operator_notice(lost);
         }
         health.set_rebuilding(identity.rebuilding);
-        // Start the clock above every timestamp that was replayed or checkpointed.
+        // Start the clock above every timestamp that was replayed from the WAL or saved at a
+        // checkpoint.
         let floor = recovered.max_timestamp.max(identity.clock_floor);
         let hint_log = open_hint_log(&files, &health)?;
         let identity = IdentityStore::new(Arc::clone(&files), identity)
@@ -132,8 +133,9 @@ impl LocalNode {
 
 /// The maximum random increase of the gossip generation number at startup.
 ///
-/// The generation must increase at every start, and is normally set to the wall-clock time. The
-/// random increase matters only if the stored generation is ahead of the clock.
+/// The generation must increase at every start. The new generation is the later of two values: the
+/// wall-clock time, and the stored generation plus a random increase. The random increase therefore
+/// matters only if the stored generation is close to or ahead of the clock.
 const MAX_GENERATION_STEP: u64 = 10_000;
 
 /// Loads or creates the node's identity, and increases its generation number, which distinguishes
@@ -172,9 +174,8 @@ fn load_or_create_identity(
     }
     identity.certified |= certificate_id.is_some();
     // Use at least the wall-clock time, so that the generation exceeds earlier ones even if the
-    // identity file was lost. The random increase matters if the stored generation is ahead of the
-    // clock. It ensures that two nodes get different generations even if they start from copies of
-    // one data directory.
+    // identity file was lost. If the stored generation is ahead of the clock, the random increase
+    // gives two nodes different generations even if they start from copies of one data directory.
     let next = identity.generation + 1 + env.random() % MAX_GENERATION_STEP;
     identity.generation = next.max(env.wall_ms());
     Ok(identity)
@@ -262,9 +263,9 @@ fn replay_wal(
     group_logs.finish_recovery().map_err(|error| match recovery.first_segment {
         0 | 1 => StartError::new("cannot recover the logs of the Raft groups", &error),
         // Before a WAL segment is deleted, the Raft state in it is copied to a newer segment. Here
-        // the recovered Raft state is incomplete and earlier segments are gone, so one of them was
-        // lost and not deleted normally. Report the segment just before the first existing one as
-        // missing.
+        // the recovered Raft state is incomplete and earlier segments are gone, so one of those
+        // segments must have been lost rather than deleted by the node. Report that the segment
+        // just before the first existing one is missing.
         first => {
             let reason = format!("the file is missing: {error}");
             let lost = WalError::Corrupt { segment: first - 1, offset: 0, reason };

@@ -3,9 +3,9 @@
 //! A request that was routed with an older ring is rejected if serving it would be unsafe. A
 //! request that was routed with a newer ring waits until this node has that ring.
 //!
-//! The ring cannot change between checking a write and queuing it. Partition transfers rely on
-//! this. Once a node has learned of a transfer and committed the writes in its queue, no further
-//! write that was accepted under the old set of owners can appear on that node.
+//! The ring cannot change between checking a write and queuing it. Partition transfers rely on this
+//! guarantee: once a node has learned of a transfer and committed the writes in its queue, every
+//! later write on that node has been checked against the new ring.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,8 +28,8 @@ use crate::protocol::reaping::ReapFloor;
 use crate::types::{Epoch, NodeId, PartitionId, Record, Row, Version};
 
 /// The entry point to the local replica. It rejects a request if this node does not own the
-/// partition. It also rejects a write that is old enough to resurrect a key whose tombstone was
-/// removed.
+/// partition. It also rejects a write that is old enough to resurrect a deleted key whose tombstone
+/// has been reaped (purged).
 pub(crate) struct OwnershipCheckedReplica {
     pub(crate) local_id: NodeId,
     pub(crate) topology: Arc<TopologyCell>,
@@ -41,7 +41,7 @@ pub(crate) struct OwnershipCheckedReplica {
 }
 
 impl OwnershipCheckedReplica {
-    /// Creates the check for `replica`. Tombstones may be reaped once they are older than
+    /// Wraps `replica` in the ownership check. Tombstones may be reaped once they are older than
     /// `reap_after`.
     pub(crate) fn new(
         topology: &Arc<TopologyCell>,
@@ -70,7 +70,7 @@ impl OwnershipCheckedReplica {
         time_left: Duration,
         reply_to: ReplyTo,
     ) -> Result<(), RejectReason> {
-        // Hold the topology until the row is queued, so that the ring cannot change after the
+        // Hold the topology lock until the row is queued, so that the ring cannot change after the
         // check.
         self.topology.with_current(|topology| {
             let partition_key = (row.keyspace, partition);
@@ -84,9 +84,9 @@ impl OwnershipCheckedReplica {
             let floor = topology.reap_floor(partition);
             self.check_cannot_resurrect_key(floor, &row.record, epoch, is_client_write)?;
             // A hinted write at or below the reap floor (the timestamp up to which tombstones may
-            // have been removed) could resurrect a deleted key. Acknowledge it without writing it.
-            // Nothing is lost, because the owners that agreed on the floor have this write or a
-            // newer one.
+            // have been removed) could resurrect a deleted key. Acknowledge the hint without
+            // storing its row. Nothing is lost, because the partition's owners, which agreed on the
+            // floor, already have this write or a newer one.
             let is_old =
                 || row.record.version.timestamp <= floor.at.max(self.fence.fence_timestamp());
             if class == TrafficClass::Hint && is_old() && !planted(PlantedBug::HintsIgnoreReapFloor)
@@ -101,7 +101,7 @@ impl OwnershipCheckedReplica {
     }
 
     /// Queues a row like [`OwnershipCheckedReplica::write`], and returns a receiver that resolves
-    /// once it is durable.
+    /// once the row is durable.
     pub(crate) fn write_with_ack(
         &self,
         row: Row,
@@ -126,8 +126,9 @@ impl OwnershipCheckedReplica {
         if !change.is_valid_for(keyspace.merge_strategy()) {
             return Err(RejectReason::Rejected(ReplicaRejection::NotServing));
         }
-        // This node accepts no new writes at or below the reap fence. Advance the clock past the
-        // fence, so that the update gets a later timestamp.
+        // This node accepts no new writes with a timestamp at or below its reap fence, because
+        // tombstones up to that timestamp may be purged. Advance the clock past the fence, so that
+        // the update gets a later timestamp.
         self.replica.clock.observe_remote_timestamp(self.fence.fence_timestamp());
         let row = Row { keyspace, key, record: Record::new(Version::NONE, None) };
         let update = committer::ClientCrdtUpdate { change, context };
@@ -238,8 +239,8 @@ impl OwnershipCheckedReplica {
         })
     }
 
-    /// Checks that this node can serve a list request: it must serve reads for the partition, and
-    /// must not still be copying its rows back from other replicas after data loss.
+    /// Checks that this node can serve a list request. The node must serve reads for the partition.
+    /// If it has lost data, it must also have finished copying its rows back from other replicas.
     pub(crate) fn check_can_serve_list(&self, list: &List) -> Result<(), RejectReason> {
         let List { keyspace, partition, epoch, .. } = *list;
         self.topology.with_current(|topology| {

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use crate::net::budget::{ByteBudget, ByteReservation};
 use crate::types::Record;
 
-/// Values up to this size are not counted against the memory budget, because
-/// `max_requests_in_flight` already bounds their total size.
+/// Values up to this size are not counted against the memory budget, because the limit on the
+/// number of requests (`max_requests_in_flight`) already bounds their total size.
 const MAX_UNCOUNTED_VALUE_BYTES: usize = 4 << 10;
 
 /// A node's memory budget for values in flight.
@@ -30,8 +30,8 @@ impl Default for ValueBudget {
 
 impl ValueBudget {
     /// Reserves `bytes` of the budget until the returned reservation is dropped. A reservation of
-    /// any size succeeds as long as some budget remains. Returns `None` for sizes too small to be
-    /// counted.
+    /// any size succeeds as long as some budget remains. Returns `None` if `bytes` is small enough
+    /// to be exempt from the budget.
     pub(crate) fn reserve(
         &self,
         bytes: usize,
@@ -39,19 +39,20 @@ impl ValueBudget {
         self.reserve_within_limit(self.0.max_bytes, bytes)
     }
 
-    /// Charges a value to the budget until its last reference is dropped.
+    /// Charges a value to the budget until the last reference to the value is dropped.
     pub(crate) fn track_value(&self, value: Bytes) -> Result<Bytes, ValueBudgetExceeded> {
         Ok(attach_reservation(self.reserve(value.len())?, value))
     }
 
-    /// Charges a record's value to the budget until its last reference is dropped.
+    /// Charges a record's value to the budget until the last reference to the value is dropped.
     pub(crate) fn track_record(&self, record: Record) -> Result<Record, ValueBudgetExceeded> {
         let value = record.value.map(|value| self.track_value(value)).transpose()?;
         Ok(Record { value, ..record })
     }
 
     /// Charges the reply to a completed write to the budget. The write has taken effect and the
-    /// client cannot simply retry it, so such replies are only rejected at twice the normal limit.
+    /// client cannot simply retry it, so such a reply is rejected only once usage has reached twice
+    /// the normal limit.
     pub(crate) fn track_write_reply(&self, reply: Bytes) -> Result<Bytes, ValueBudgetExceeded> {
         Ok(attach_reservation(
             self.reserve_within_limit(self.0.max_bytes.saturating_mul(2), reply.len())?,
@@ -76,8 +77,8 @@ impl ValueBudget {
     }
 }
 
-/// Ties a reservation to a value, so that it is released when the value's last reference is
-/// dropped.
+/// Ties a reservation to a value, so that the reservation is released when the last reference to
+/// the value is dropped.
 fn attach_reservation(reservation: Option<ByteReservation>, value: Bytes) -> Bytes {
     match reservation {
         Some(_reservation) => Bytes::from_owner(TrackedValue { value, _reservation }),

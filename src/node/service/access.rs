@@ -2,7 +2,8 @@
 //!
 //! Permissions are checked against the local copy of the system state. After a restart that copy
 //! may be stale: a token may have been revoked while the node was down. A restarted node therefore
-//! rejects all requests until it has caught up with the system group, or for at most ten seconds.
+//! rejects all requests until it has caught up with the system group or ten seconds have passed,
+//! whichever comes first.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -55,13 +56,15 @@ impl Node {
         caller: Option<&Caller>,
         required: RequiredAccess<'_>,
     ) -> Result<Option<String>, RequestError> {
-        // Check this before reading the system state: a restarted node's copy of the users and
-        // tokens may be stale until it has synced with the system group.
+        // Check that permissions are synced before reading the system state, because a restarted
+        // node's copy of the users and tokens may be stale until it has caught up with the system
+        // group.
         self.check_permissions_synced()?;
         let Some(state) = self.system_state() else {
             // This node has no cluster metadata yet, so it does not know the users. Calls that need
-            // the operate or admin permission are rejected, because the caller may turn out not to
-            // have it. Other calls are allowed: they can only reveal why the node is not serving.
+            // the `operate` or `admin` permission are rejected, because the node cannot verify that
+            // the caller has the permission. Other calls are allowed: they can only reveal why the
+            // node is not serving.
             if matches!(required, RequiredAccess::Cluster(Permission::Admin | Permission::Operate))
             {
                 self.require_cluster_components()?;
@@ -74,13 +77,15 @@ impl Node {
         Ok(user.map(str::to_owned))
     }
 
-    /// Adds a user, token or node to this node's deny list, or removes it if `allow` is set.
+    /// Adds a user, token or node to this node's deny list, or removes it from the list if `allow`
+    /// is set.
     ///
     /// The change is local. It needs no quorum and is not propagated to other nodes.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] if the name is unknown. [`RequestError::Rejected`] if the denial
-    /// would be ineffective or harmful, or cannot be persisted.
+    /// [`RequestError::Invalid`] if the name is unknown. [`RequestError::Rejected`] if a user or
+    /// token is denied while authentication is disabled, if the node would deny itself, or if the
+    /// list cannot be persisted.
     pub async fn update_deny_list(
         &self,
         kind: &str,
@@ -102,8 +107,8 @@ impl Node {
         };
         let rejected = |reason: &str| Err(RequestError::Rejected { reason: reason.to_owned() });
         match &denied {
-            // Never deny the local node: an administrator who has been denied uses this node's own
-            // certificate to regain access.
+            // Never deny the local node, because its certificate is the last resort with which an
+            // administrator who has been denied can regain access.
             DenyEntry::Node(node) if *node == attached.ownership.local_id => {
                 return rejected("a node cannot deny itself; stop it instead");
             }
@@ -128,8 +133,8 @@ impl Node {
         if let Err(error) = run_blocking(&*self.local.env, persist).await {
             return rejected(&error.to_string());
         }
-        // Wake up open connections and watches so that they check the deny list again. Those that
-        // are now denied close immediately.
+        // Wake up open connections and watches so that they check the deny list again. Any
+        // connection or watch whose caller is now denied closes immediately.
         attached.members.sync_transport_and_gossip();
         attached.groups.gateway.notify_system_state_subscribers();
         Ok(())
@@ -208,7 +213,7 @@ impl Node {
     }
 
     /// Returns whether authentication is enabled. Also returns true before the node has joined a
-    /// cluster, because it cannot know yet.
+    /// cluster, because the node cannot know yet whether that cluster requires authentication.
     pub(crate) fn requires_auth(&self) -> bool {
         let attached = self.dispatcher.attached.get();
         attached.is_none_or(|attached| attached.groups.gateway.requires_auth())
@@ -385,7 +390,8 @@ impl Node {
         Ok(NewToken { secret, hash, token })
     }
 
-    /// Returns the hash of the only access token or join token whose name starts with `name`.
+    /// Returns the hash of the only access token or join token whose hash, in hexadecimal, starts
+    /// with the prefix `name`.
     ///
     /// # Errors
     /// [`RequestError::Invalid`] if no token or more than one token matches.
@@ -407,8 +413,8 @@ impl Node {
         }
     }
 
-    /// Builds a grant on a key prefix in the named keyspace, or in all keyspaces if `name` is
-    /// empty.
+    /// Builds a grant of `permission` for the keys that start with `prefix` in the keyspace called
+    /// `name`, or in all keyspaces if `name` is empty.
     ///
     /// # Errors
     /// [`RequestError::UnknownKeyspace`] if the keyspace does not exist.

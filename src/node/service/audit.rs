@@ -15,8 +15,8 @@ use crate::types::{Key, Sha256};
 
 impl Node {
     /// Returns the name of the authenticated user, or of the node whose certificate the caller
-    /// presented. A node's name here starts with `node` and a space, so it cannot equal a user
-    /// name, which contains no spaces.
+    /// presented. The name returned for a node starts with `node` and a space. It cannot be
+    /// mistaken for a user name, because user names contain no spaces.
     pub(crate) fn caller_name(&self, caller: Option<&Caller>) -> Option<String> {
         if let Some(node) = caller.and_then(Caller::node_description) {
             return Some(node);
@@ -97,7 +97,7 @@ impl Node {
         audit_event.user = is_audited.then(|| self.caller_name(caller)).flatten();
         // If the keyspace is not audited or the caller is not authenticated, the request is logged
         // only if it is denied. An event without an outcome is not written, so clear the outcome
-        // here.
+        // here. It is set again later if the request is denied.
         if !is_audited || (requires_auth && audit_event.user.is_none()) {
             audit_event.outcome = None;
         }

@@ -1,13 +1,12 @@
 //! Creates, lists, verifies and deletes backups. The node that receives the request coordinates the
 //! operation.
 //!
-//! A backup is identified by its name, and any node can resume an interrupted one. If two nodes
+//! A backup is identified by its name, and any node can resume an interrupted backup. If two nodes
 //! coordinate the same backup, for example because the first was wrongly presumed dead, the first
-//! manifest written wins. If two nodes start different backups under one name, the one recorded in
-//! `begun.json` wins.
+//! manifest written wins. If two nodes start different backups under one name, only the backup that
+//! is recorded in the start file (`begun.json`) can complete.
 //!
-//! Failures are reported as [`RequestError::Unfinished`], which names the part that failed and the
-//! cause.
+//! Failures are reported as [`RequestError::Unfinished`], whose message states what failed and why.
 
 mod coordinator;
 mod restore;
@@ -71,8 +70,8 @@ impl Node {
         coordinator: &BackupCoordinator<'_>,
         request: &BackupRequest,
     ) -> Result<(), RequestError> {
-        // Read the committed state: the local copy may not include a keyspace that was just created
-        // or restored.
+        // Read the committed cluster metadata, because this node's copy may not include a keyspace
+        // that was just created or restored.
         let state = coordinator
             .attached
             .backups
@@ -89,8 +88,9 @@ impl Node {
         check_backup_name(&name)?;
         coordinator.progress.lock().name.clone_from(&name);
         let files = coordinator.list_files(&name).await.map_err(unfinished_backup_error)?;
-        // Check that the requested keyspaces exist only when starting a new backup. A resumed
-        // backup has already recorded its keyspaces, and some of them may have been dropped since.
+        // If this is a new backup, check that the requested keyspaces exist. A resumed backup skips
+        // the check, because it has already recorded its keyspaces, and some of them may have been
+        // dropped since.
         let is_started = files.contains_key(&object_name(&name, START_FILE));
         let is_unknown = |name: &&String| !is_started && state.keyspace_named(name).is_none();
         if let Some(name) = request.keyspaces.iter().find(is_unknown) {
@@ -229,8 +229,8 @@ impl BackupCoordinator<'_> {
         let files = self.list_files(name).await?;
         let manifest = object_name(name, MANIFEST_FILE);
         let is_complete = files.contains_key(&manifest);
-        // Each backup has a random ID. If the stored manifest or start file has a different one,
-        // another backup has taken this name.
+        // Each backup has a random ID. If the stored manifest, or the file that was written when
+        // the backup started, has a different ID, then another backup has taken this name.
         let latest_file =
             if is_complete { manifest.clone() } else { object_name(name, START_FILE) };
         if self.read_document::<Manifest>(&files, latest_file).await?.random_id
@@ -305,7 +305,7 @@ impl BackupCoordinator<'_> {
     }
 
     /// Returns the requests to write the backup's data: one for each partition of each keyspace in
-    /// `started`.
+    /// the initial manifest `started`.
     async fn build_partition_backup_requests(
         &self,
         started: &Manifest,
@@ -374,8 +374,9 @@ impl BackupCoordinator<'_> {
             let is_available =
                 nodes_with_part_files(files, &self.reachable_members(), &part_request.backup, part)
                     .is_ok();
-            // Another coordinator may have written this partition as an increment on a newer base
-            // backup. Reusing it would omit the changes between the two bases.
+            // Another coordinator may have written this partition as an incremental backup on top
+            // of a newer base backup than ours. Reusing that part would omit the changes between
+            // the two bases.
             is_available && part.since <= base_end
         });
         let written = match existing {
@@ -412,8 +413,8 @@ impl BackupCoordinator<'_> {
 
     /// Deletes all files of a backup.
     ///
-    /// The manifest is removed first, so an interrupted deletion leaves an incomplete backup that
-    /// can be deleted again.
+    /// The manifest is removed first, so an interrupted deletion leaves a backup that is listed as
+    /// incomplete. Repeating the deletion removes the remaining files.
     async fn delete_backup_files(&self, name: &str) -> Result<(), String> {
         let backups = self.list_backups().await?;
         if let Some(other) = backups.values().find(|backup| backup.base == name) {

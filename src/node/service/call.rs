@@ -1,10 +1,11 @@
-//! The path of a key-value request through its coordinator.
+//! The path of a key-value request through its coordinator (the node that received it from the
+//! client).
 //!
 //! The coordinator resolves the keyspace, checks permissions and limits, passes the request to the
 //! quorum or Raft layer, and records the result in the metrics and the audit log.
 //!
 //! Keyspace rate limits apply per node and are enforced before any replica is contacted. For a
-//! keyspace without limits, the check reads a single flag.
+//! keyspace without limits, the rate limit check costs only the read of a single flag.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,8 +79,8 @@ impl Node {
         self.authorize_keys(attached, &target, &request)?;
         let _reservation = self.admit_request(&target, &request)?;
         let reply = match target {
-            // Box the futures of both match arms to keep the future of `serve` small. It is moved
-            // several times before it is first polled, and each move copies it.
+            // Box the futures of both match arms to keep the future of this function small. That
+            // future is moved several times before it is first polled, and each move copies it.
             ResolvedKeyspace::Quorum(keyspace) => {
                 Box::pin(attached.coordinator.serve_request(keyspace, request)).await?
             }
@@ -219,14 +220,16 @@ impl Node {
     /// Resolves the keyspace that a request names. Also returns a guard that pins the current ring
     /// epoch.
     ///
-    /// Another node may have applied the creation of a keyspace slightly earlier than this one. An
-    /// unknown name is therefore checked with the system group, so that a client can use a new
-    /// keyspace on any node as soon as its creation returns. Each node has at most one such query
-    /// in flight, which bounds the load that nonexistent names put on the system group's leader.
-    /// Time spent on this query is deducted from the request's timeout.
+    /// Another node may have applied the creation of a keyspace slightly earlier than this node. If
+    /// the name is unknown locally, this node therefore queries the system group, so that a client
+    /// can use a new keyspace on any node as soon as the request that created it has returned. Each
+    /// node has at most one such query in flight, which bounds the load that nonexistent names put
+    /// on the system group's leader. Time spent on this query is deducted from the request's
+    /// timeout.
     ///
     /// The caller must hold the epoch guard until the request completes. A node that is leaving the
-    /// cluster waits for such guards to be dropped, because the requests may still be routed to it.
+    /// cluster waits for such guards to be dropped, because a request that uses an older ring may
+    /// still be routed to the leaving node.
     ///
     /// # Errors
     /// [`RequestError::UnknownKeyspace`] if the keyspace does not exist.

@@ -1,7 +1,8 @@
 //! Drains a node before shutdown or maintenance, so that other nodes lead its Raft groups and serve
 //! its clients.
 //!
-//! 1. The node reports that it is not ready, and announces that it accepts no leadership.
+//! 1. The node reports that it is not ready, and announces that it will not accept the leadership
+//!    of any Raft group.
 //! 2. It transfers leadership of its groups, and keeps serving clients in the meantime.
 //! 3. It rejects new client requests and ends watches, so that clients fail over to other nodes.
 //! 4. It waits for the requests in flight. Connections are closed as they become idle.
@@ -28,8 +29,8 @@ const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// * Busy clients receive a rejection before their connections are closed.
 /// * Other nodes may have forwarded proposals to this node while it was the leader. This node needs
-///   time to learn from the new leaders which of them were committed, and to respond. The pause is
-///   therefore longer than a Raft heartbeat interval.
+///   time to learn from the new leaders which of those proposals were committed, and to respond to
+///   the nodes that forwarded them. The pause is therefore longer than a Raft heartbeat interval.
 const REJECTION_GRACE: Duration = Duration::from_millis(300);
 
 /// How often a drain checks whether this node still leads Raft groups or has requests in flight.
@@ -87,7 +88,7 @@ impl Node {
     /// Starts or stops rejecting clients to match the node's current drain state.
     fn apply_drain_state(&self, attached: &ClusterComponents) {
         // Hold the topology lock while reading and applying the drain state. Otherwise, if a drain
-        // and a resume raced, an outdated state could be applied last.
+        // and a resume ran concurrently, an outdated state could be applied last.
         attached.topology.with_current(|topology| {
             let is_drained = topology.drained.contains(&attached.ownership.local_id);
             self.clients.draining.store(is_drained, Ordering::Relaxed);

@@ -3,13 +3,13 @@
 //!
 //! * A new node presents the secret of a join token. The system group tracks which nodes have used
 //!   the token.
-//! * The system group records the public key of each certificate before it is issued. A member is
-//!   authenticated by that recorded key, not just by the name in its certificate, because anyone
-//!   who holds the CA key could sign a certificate with a member's name.
+//! * The system group records the public key of each certificate before the certificate is issued.
+//!   A member is authenticated by that recorded key, not just by the name in its certificate,
+//!   because anyone who holds the CA key could sign a certificate with a member's name.
 //! * A member renews its certificate by presenting its current one. A voter of the system group
 //!   also receives the CA key when it renews. The CA key therefore survives the loss of the
-//!   bootstrap node without being stored in the replicated state or on learners. The system state
-//!   records which nodes hold the CA key.
+//!   bootstrap node, even though it is stored neither in the replicated state nor on learners. The
+//!   system state records which nodes hold the CA key.
 //! * A member without the CA key forwards a new node's request to the other members.
 //! * The leader of the system group rotates the CA when necessary.
 
@@ -43,11 +43,11 @@ const DEFAULT_TOKEN_USES: u32 = 2;
 const MAX_TOKEN_MEMBERS: usize = 5;
 
 impl Node {
-    /// Creates a join token that admits up to `nodes` nodes within 30 minutes. If `nodes` is 0, the
-    /// token admits two nodes.
+    /// Creates a join token that admits up to `nodes` nodes and expires after 30 minutes. If
+    /// `nodes` is 0, the token admits two nodes.
     ///
-    /// The token becomes invalid earlier if its creator loses the permission to create tokens. If
-    /// `caller` is `None`, this node is recorded as the creator.
+    /// The token becomes invalid before its expiry if its creator loses the permission to create
+    /// tokens. If `caller` is `None`, this node is recorded as the creator.
     ///
     /// # Errors
     /// [`RequestError::Rejected`] if the cluster has no built-in CA. Otherwise the same as
@@ -79,8 +79,8 @@ impl Node {
         Ok(JoinToken { ca_fingerprint, secret, members: members.take(MAX_TOKEN_MEMBERS).collect() })
     }
 
-    /// Returns whether a certificate identifies a cluster node, which has all permissions. Nodes
-    /// that were removed or are on the deny list do not qualify.
+    /// Returns whether a certificate identifies a cluster node, and therefore grants all
+    /// permissions. Nodes that were removed or are on the deny list do not qualify.
     pub(crate) fn is_node_certificate(&self, certificate: &PeerCertificate) -> bool {
         certificate.names.iter().any(|name| name == NODE_NAME)
             && match NodeDnsName::from_certificate_names(&certificate.names) {
@@ -122,12 +122,12 @@ impl Node {
         certificate.is_from_builtin_ca(|| state.access().ca_state().certificate_chain())
     }
 
-    /// Issues a certificate to a new node with a join token, or to a member that presented its
-    /// current certificate.
+    /// Issues a certificate, either to a new node that presented a join token or to a member that
+    /// presented its current certificate.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] and [`RequestError::Rejected`] are final. Other errors mean that
-    /// this node cannot handle the request right now.
+    /// [`RequestError::Invalid`] and [`RequestError::Rejected`] are permanent, so the request
+    /// should not be retried. Other errors mean that this node cannot handle the request right now.
     pub(crate) async fn issue_node_certificate(
         &self,
         request: CertificateRequest,
@@ -190,8 +190,8 @@ impl Node {
             None => AccessCommand::RedeemJoinToken { hash, node, now_ms, key },
         })
         .await?;
-        // If the requester is a voter of the system group, also give it the CA's private key. First
-        // record in the system state that it holds the key.
+        // If the requester is a voter of the system group, also give it the CA's private key.
+        // Before doing so, record in the system state that the requester holds the key.
         if is_member && self.is_system_voter(request.node).await {
             if let Some(next) = ca_state.with_key_holder(request.node) {
                 // This update fails if another voter was concurrently recorded as a holder of the
@@ -210,9 +210,9 @@ impl Node {
 
     /// Renews this node's certificate if necessary.
     ///
-    /// That is the case when less than a third of its validity remains, when the CAs or the node's
-    /// addresses have changed, or when the node is a voter of the system group but lacks the CA
-    /// key.
+    /// A renewal is necessary when less than a third of the certificate's validity period remains,
+    /// when the CAs or the node's addresses have changed, or when the node is a voter of the system
+    /// group but lacks the CA key.
     pub(crate) async fn renew_certificate_if_needed(&self) -> Result<(), RequestError> {
         let local_name = self.local_node_name()?;
         let time_left = self.tls.time_until_expiry().unwrap_or_default();
@@ -233,14 +233,16 @@ impl Node {
         // Postpone the renewal while any member is disconnected, unless the certificate is close to
         // expiring. A renewal replaces this node's key pair, and members authenticate each other by
         // the public keys in the system state. If all other nodes renewed while one member was
-        // down, that member would return with outdated keys and reject all of them.
+        // down, that member would know only their old public keys when it came back, and would
+        // reject all of those nodes.
         let can_wait = time_left >= NODE_CERT_VALIDITY / 6 && !self.is_connected_to_all_members();
         let addresses = self.config.certificate_addresses();
         let certificate = self.tls.local_certificate();
         let address_changed = !addresses.iter().all(|address| certificate.is_valid_for(*address));
         let is_due = time_left < NODE_CERT_VALIDITY / 3 || !is_current || address_changed;
         // A voter of the system group that lacks the CA key renews immediately to obtain it, even
-        // if a member is disconnected. The CA key would be lost if its only holder failed.
+        // if a member is disconnected. The CA key must reach more nodes quickly, because it would
+        // be lost if its only holder failed.
         let lacks_key = is_current && ca.is_none() && self.is_system_voter(local_name.node).await;
         if !lacks_key && (can_wait || !is_due) {
             return Ok(());
@@ -279,11 +281,11 @@ impl Node {
         .await
     }
 
-    /// Gossips that this node has switched to the current CA, once that CA has issued the node's
-    /// certificate.
+    /// Performs this node's part of a CA rotation. Once the current CA has issued the node's
+    /// certificate, the node announces through gossip that it has switched to that CA.
     ///
-    /// The leader of the system group also starts a CA rotation if one is due, or advances a
-    /// running rotation to its next phase.
+    /// If this node leads the system group, it also starts a CA rotation if one is due, or advances
+    /// a running rotation to its next phase.
     pub(crate) async fn advance_ca_rotation(&self) -> Result<(), RequestError> {
         let local_name = self.local_node_name()?;
         let attached = self.dispatcher.attached.get();

@@ -1,9 +1,9 @@
 //! Reads each replica's copy of a key, for `coterie inspect`.
 //!
-//! In a quorum keyspace, the copies are fetched with ordinary replica reads. These bypass the
-//! quorum coordinator and therefore trigger no read repair. In a strong keyspace, they are fetched
-//! with stale reads that have no staleness limit, so each replica responds from the Raft log
-//! entries that it has applied.
+//! In a quorum keyspace, the copies are fetched with ordinary replica reads. These reads bypass the
+//! quorum coordinator and therefore trigger no read repair. In a strong keyspace, the copies are
+//! fetched with stale reads that have no staleness limit, so each replica responds with the state
+//! that it has applied from its Raft log so far.
 
 use std::time::Duration;
 
@@ -42,6 +42,7 @@ pub(crate) struct KeyInspection {
 struct KeyReplicas {
     partition: PartitionId,
     owners: Vec<PreferenceListEntryView>,
+    /// Whether the partition's set of replicas is currently changing.
     is_moving: bool,
 }
 

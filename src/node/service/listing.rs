@@ -38,8 +38,8 @@ pub struct ListRequest {
 
 /// One page of a list response.
 ///
-/// A page also ends at 1 MiB, or when half of the timeout has elapsed. It can therefore be short or
-/// even empty although more rows follow.
+/// A page ends when it reaches the row limit or 1 MiB, or when half of the timeout has elapsed. It
+/// can therefore be short or even empty although more rows follow.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyPage {
     /// The keys that have a value, ordered by partition and then by key.
@@ -290,8 +290,8 @@ fn to_listed_row(
     if record.is_expired(wall_ms) {
         return None;
     }
-    // In a CRDT keyspace, skip a stored value that cannot be decoded as a set of siblings. A
-    // healthy replica never sends such a value.
+    // In a CRDT keyspace, skip a stored value that cannot be decoded as a set of siblings. This is
+    // only a safeguard, because a healthy replica never sends such a value.
     let merged = merge.is_crdt().then(|| Siblings::from_record(&record)).transpose().ok()?;
     let Record { version, value, expires_at } = record;
     let CrdtContent { value, siblings } = match merged {

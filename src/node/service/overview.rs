@@ -78,8 +78,8 @@ impl Node {
         overview
     }
 
-    /// Returns the overview entry for `member`. It combines this node's knowledge of the member
-    /// with the report that the member sends, if it responds.
+    /// Returns the overview entry for `member`. The entry combines what this node knows about the
+    /// member with the member's own report, if the member responds.
     async fn fetch_member_report(
         &self,
         attached: &ClusterComponents,
@@ -123,8 +123,8 @@ impl Node {
         }
     }
 
-    /// Builds this node's report. Never blocks on the disk, which may be the component that is
-    /// failing.
+    /// Builds this node's report. Never blocks on disk I/O, so that the node can still report when
+    /// its disk is failing.
     fn local_report(&self, with_history: bool) -> NodeReport {
         let local = &self.local;
         let serving = self.readiness();
@@ -219,8 +219,8 @@ impl Node {
         self.tasks.spawn_until_stop(Arc::clone(&self.sizes).run(Arc::clone(&attached.ownership)));
     }
 
-    /// Registers a backup operation so that the cluster overview shows its progress. The entry
-    /// disappears when the caller drops `progress`.
+    /// Registers a backup operation so that the cluster overview shows its progress. The operation
+    /// disappears from the overview when the caller drops `progress`.
     pub(crate) fn track_backup(&self, kind: &'static str, progress: &Arc<Mutex<BackupProgress>>) {
         self.backup_runs.lock().push((kind, Arc::downgrade(progress)));
     }
@@ -243,7 +243,8 @@ impl Node {
         tracker.record_samples(now, readings);
     }
 
-    /// Returns the progress of all long-running tasks.
+    /// Returns the progress of all long-running operations, such as partition transfers, repairs
+    /// and backups.
     fn task_progress(&self, attached: &ClusterComponents) -> Vec<TaskSample> {
         let metrics = &self.local.metrics;
         let topology = attached.topology.load();

@@ -14,8 +14,8 @@ impl Node {
     /// this node's replicas.
     ///
     /// Writes that reached only other nodes are lost, even if they were acknowledged. Run this on
-    /// the surviving node with the most up-to-date log. Returns once the recovery is committed,
-    /// which is before the groups serve requests again.
+    /// the surviving node with the most up-to-date Raft log. The call returns as soon as the
+    /// recovery is committed, and the groups resume serving requests only later.
     ///
     /// # Errors
     /// [`RequestError::Rejected`] if a group can still make progress, has no complete replica on

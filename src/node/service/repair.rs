@@ -9,9 +9,9 @@ use crate::protocol::system::keyspace::Mode;
 use crate::types::{KeyspaceId, PartitionId};
 
 impl Node {
-    /// Starts comparing this node's partitions with their other owners, ahead of scheduled
-    /// anti-entropy work. The repair can be restricted to one quorum keyspace, one partition, or
-    /// both.
+    /// Starts comparing this node's copy of each partition with the copies on the partition's other
+    /// owners. This repair takes priority over scheduled anti-entropy work. It can be restricted to
+    /// one quorum keyspace, one partition, or both.
     ///
     /// # Errors
     /// [`RequestError::Invalid`] for an unknown keyspace or partition, or for a strong keyspace.

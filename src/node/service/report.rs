@@ -326,6 +326,8 @@ fn client_activity_status(node: &Node) -> ActivityStatus {
     ActivityStatus { name: "clients", state, detail }
 }
 
+/// Returns the status of the refill, in which a node that lost its data copies it back from other
+/// replicas.
 fn refill_activity_status(node: &Node, attached: &ClusterComponents) -> ActivityStatus {
     let rows = node.local.metrics.refill_rows.get();
     let (state, detail) = if node.local.health.is_rebuilding() {
@@ -337,7 +339,8 @@ fn refill_activity_status(node: &Node, attached: &ClusterComponents) -> Activity
     ActivityStatus { name: "refill", state, detail }
 }
 
-/// Returns a warning if the replication flags differ from the default keyspace's actual settings.
+/// Returns a warning if the replication flags that this node was started with differ from the
+/// default keyspace's actual settings.
 pub(crate) fn replication_mismatch_warning(node: &Node) -> Option<String> {
     let actual = node.dispatcher.attached.get()?.topology.load().default_placement().replication;
     let configured = node.config.replication.filter(|configured| *configured != actual)?;

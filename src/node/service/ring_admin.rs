@@ -38,7 +38,7 @@ pub struct RingChange {
     pub replace: Vec<(String, String)>,
     /// Members that are permanently lost, and are removed without transferring their data.
     pub remove: Vec<String>,
-    /// Whether to remove members even if they are up or acknowledged writes may be lost.
+    /// Whether to remove members even if they are up, and even if acknowledged writes may be lost.
     pub force: bool,
     /// The ring epoch that the change was planned against. If set, the change is rejected unless
     /// the ring is still at this epoch.
@@ -79,8 +79,9 @@ impl Node {
                 Ok(SystemReply::RingChanged { epoch } | SystemReply::Removed { epoch }) => epoch,
                 Ok(_) => epoch,
                 Err(error) if committed == 0 => return Err(error),
-                // An earlier command of this change is already committed. Report an unknown
-                // outcome, because the original error could suggest that nothing changed.
+                // An earlier command of this change is already committed. Report an unknown outcome
+                // instead of this command's error, because that error could suggest that nothing
+                // has changed.
                 Err(_) => {
                     let waited_ms = self.local.env.now().since(started).as_millis() as u64;
                     return Err(RequestError::OutcomeUnknown { group: GroupId::SYSTEM, waited_ms });
@@ -96,7 +97,7 @@ impl Node {
         Ok(epoch)
     }
 
-    /// Returns the reason why this node, which is joining the cluster, is not ready yet. Returns
+    /// Returns the reason why this node is not ready yet while it is joining the cluster. Returns
     /// `None` once it has joined.
     ///
     /// A new node becomes ready only once it has received its partitions, so that it is not sent
@@ -163,7 +164,7 @@ impl Node {
 }
 
 /// Returns a suffix for the "joining the ring" message. The suffix names the members that are down,
-/// because they may block partition transfers. It is empty if all members are up.
+/// because such members may block partition transfers. The suffix is empty if all members are up.
 fn down_members_suffix(attached: &ClusterComponents) -> String {
     let set = attached.members.member_set();
     let down = set.iter().filter(|(node, _)| attached.members.liveness(*node) != Liveness::Up);
@@ -216,7 +217,7 @@ fn system_state(attached: &ClusterComponents) -> Result<std::sync::Arc<SystemSta
 ///
 /// Joins, leaves and replacements share one command, which is followed by one command per removal.
 /// If the removals came first, a removed node's partitions would be assigned to interim owners and
-/// then have to move again.
+/// would then have to move again when the other changes are applied.
 fn ring_change_commands(
     attached: &ClusterComponents,
     change: &RingChange,

@@ -1,12 +1,12 @@
 //! Serves one client's watch on a strong keyspace.
 //!
-//! The watch long-polls one replica of each partition for the changes after its current position,
-//! and merges the responses into a single stream.
+//! The watch long-polls one replica of each partition for the changes after the watch's current
+//! position in that partition, and merges the responses into a single stream.
 //!
 //! Each partition has at most one poll in flight, and the next poll starts only after the client
-//! has consumed the previous response. A slow client therefore blocks no other client and buffers
-//! at most one page per partition. [`crate::protocol::watch`] defines the requests and chooses the
-//! replica.
+//! has consumed the previous response. A slow client therefore blocks no other client, and the node
+//! buffers at most one page of changes per partition for it. [`crate::protocol::watch`] defines the
+//! requests and chooses the replica.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -58,7 +58,9 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// Target for the total size of the responses that one watch buffers. It is divided among the
 /// watched partitions to get the size limit for each poll response.
 const TOTAL_PAGE_BYTES: usize = 4 << 20;
+/// Lower bound of the size limit for a poll response.
 const MIN_PAGE_BYTES: usize = 16 << 10;
+/// Upper bound of the size limit for a poll response.
 const MAX_PAGE_BYTES: usize = 1 << 20;
 
 /// A client's request to watch keys.
@@ -134,8 +136,8 @@ impl WatchRegistry {
         self.open.lock().values().sum()
     }
 
-    /// Closes or reopens this node for watches. While it is closed, all open watches end, and newly
-    /// opened watches end immediately.
+    /// Sets whether this node is closed to watches. Closing it ends all open watches, and any watch
+    /// that is opened while it is closed ends immediately.
     pub(crate) fn set_closed(&self, closed: bool) {
         self.closing.send_replace(closed);
     }
@@ -148,8 +150,8 @@ impl WatchRegistry {
 
     /// Admits a new watch, unless the node's watch limit is reached.
     ///
-    /// A user's watch is also rejected if that user already holds at least as many watches as are
-    /// still available. One user therefore cannot use up the whole limit.
+    /// A user's watch is also rejected if the number of watches that the user already holds is at
+    /// least the number of free slots. One user therefore cannot use up the whole limit.
     fn acquire_permit(&self, user: Option<String>) -> Result<WatchPermit, RequestError> {
         let limit = "--max-watches";
         let max = self.max.get();
@@ -327,8 +329,8 @@ impl Watch {
         &self.positions
     }
 
-    /// Returns the next message, or `None` after the last. A message arrives at least every ten
-    /// seconds.
+    /// Returns the next message, or `None` after the last one. A message arrives at least every ten
+    /// seconds, because an idle watch produces progress messages.
     pub async fn next(&mut self) -> Option<WatchMessage> {
         if self.is_finished {
             return None;
@@ -387,8 +389,8 @@ impl Watch {
         }
     }
 
-    /// Collects the changes from `first` and from any other polls that have already completed, and
-    /// starts the next poll of each partition.
+    /// Collects the changes from the poll result `first` and from any other polls that have already
+    /// completed. Starts the next poll for each partition whose result was collected.
     fn collect_changes(&mut self, first: PollResult) -> Vec<LogEntryChanges> {
         let mut changes = Vec::new();
         let mut bytes = 0;
@@ -439,8 +441,8 @@ struct PollResult {
 type PollFuture = Pin<Box<dyn Future<Output = PollResult> + Send>>;
 
 impl WatchContext {
-    /// Checks that the keyspace still exists and that the caller may still read it. Both checks use
-    /// the local system state.
+    /// Checks that the keyspace still exists and that the caller may still read the watched keys.
+    /// Both checks use the local system state.
     fn check_keyspace_and_permission(&self, local: &LocalNode) -> Result<(), RequestError> {
         let Some(state) = self.client.gateway.durable_system_state() else { return Ok(()) };
         let WatchTarget { keyspace, selection } = &self.watched;
@@ -465,8 +467,8 @@ impl WatchContext {
 }
 
 /// Long-polls the replicas of a partition for the changes after the log index `after`. Completes
-/// when a replica returns a page of changes, which may be empty, or when all replicas report that
-/// they no longer retain that position.
+/// when a replica returns a (possibly empty) page of changes, or when all replicas report that they
+/// no longer retain that position.
 fn poll_partition(
     context: Arc<WatchContext>,
     partition: PartitionId,

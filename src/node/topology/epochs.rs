@@ -1,12 +1,12 @@
 //! Tracks the ring epochs (ring versions) of in-flight requests, so that a leaving node can wait
 //! for requests that may still be routed to it.
 //!
-//! A request uses the ring that was current when it started, or a newer one if it is retried. It
-//! therefore pins its starting epoch, which marks that epoch as in use, until the client receives
-//! the response.
+//! A request uses the ring that was current when it started, or a newer one if it is retried. The
+//! starting epoch is therefore the oldest one that the request can use. The request pins that epoch
+//! (marks it as in use) until the client receives the response.
 //!
-//! Work after the response, such as late replica replies and read repair, is not tracked, because a
-//! node that leaves cannot affect a response that has already been sent.
+//! Work after the response, such as late replica replies and read repair, is not tracked, because
+//! the departure of a node cannot affect a response that has already been sent.
 
 use std::sync::{Arc, Weak};
 

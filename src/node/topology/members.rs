@@ -2,11 +2,12 @@
 //!
 //! The system Raft group decides membership and the ring epoch. Gossip only reports which nodes are
 //! alive, and their addresses. A node with an open peer connection counts as alive even if gossip
-//! reports it as down, because keepalive pings close the connections of dead nodes within seconds.
+//! reports it as down, because the connection to a dead node would have been closed within seconds,
+//! when its keepalive pings failed.
 //!
-//! Until a node has received the system state, it uses the members that it persisted before it
-//! stopped, or those reported by a seed. Each node gossips a digest of its member set, so that
-//! nodes with an outdated member set can be detected.
+//! Until a node has received the system state, it uses the member set that it persisted before its
+//! last shutdown, or the one that a seed node reported. Each node gossips a digest of its member
+//! set, so that nodes with an outdated member set can be detected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -52,7 +53,9 @@ const MAX_JOINING_NODES: usize = 64;
 struct MembershipState {
     /// The members and their liveness.
     view: LivenessView,
+    /// The nodes that gossip has discovered, including non-members.
     discovered: BTreeMap<NodeId, DiscoveredNode>,
+    /// The metadata that this node gossips about itself.
     metadata: NodeMetadata,
     /// The latest system state.
     state: Arc<SystemState>,
@@ -151,8 +154,8 @@ impl MembershipTracker {
         Ok((MembershipTracker { deps, topology, epochs, inner, changed }, shared))
     }
 
-    /// Runs the membership task, which applies gossip updates and persists the member set until
-    /// gossip stops.
+    /// Runs the membership task, which applies gossip updates and persists the member set. The task
+    /// ends when gossip stops.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut discovered = self.deps.discovery.watch_discovered_nodes();
         self.sync_transport_and_gossip();
@@ -192,7 +195,7 @@ impl MembershipTracker {
         });
     }
 
-    /// Stops serving after this node has left the cluster on request.
+    /// Stops serving because this node has left the cluster at an operator's request.
     pub(crate) fn on_left(&self) {
         self.inner.lock().is_leaving = true;
         self.on_removed();
@@ -484,12 +487,13 @@ fn drained_nodes(inner: &MembershipState) -> BTreeSet<NodeId> {
         .collect()
 }
 
-/// Corrects the node liveness that gossip reports, using the peer streams that are open.
+/// Corrects the node liveness that gossip reports, based on which peer streams are open.
 ///
-/// A node with an open stream counts as alive, because keepalive pings close the stream to a dead
-/// node within seconds. If gossip no longer lists such a node, its entry from `previous` is kept.
-/// The correction is needed because gossip can be wrong: it accepts a leave message forged by
-/// another node, and it knows no nodes right after a restart.
+/// A node with an open stream counts as alive, because the stream to a dead node is closed within
+/// seconds, when its keepalive pings fail. If gossip no longer lists a node with an open stream,
+/// the node's entry from `previous` is kept. The correction is needed because gossip can be wrong:
+/// it accepts a leave message forged by another node, and it lists no nodes right after the gossip
+/// service restarts.
 fn correct_liveness_with_connections(
     gossiped: &[DiscoveredNode],
     previous: &BTreeMap<NodeId, DiscoveredNode>,

@@ -2,13 +2,13 @@
 //! rotation.
 //!
 //! The system group (the Raft group for cluster metadata) stores the CA certificates, and its
-//! voters hold the private keys. A removed node may have kept a key, so its removal triggers a
-//! rotation:
+//! voters hold the private keys. A removed node may have kept a CA key, so removing a node that
+//! held the key triggers a rotation:
 //!
-//! 1. The new CA starts signing immediately. The previous CA cross-signs it, so members that have
-//!    not yet learned about the new CA trust the certificates that it issues.
+//! 1. A new CA starts signing immediately. The previous CA cross-signs the new CA's certificate, so
+//!    that members that know only the previous CA also trust certificates from the new one.
 //! 2. Once every member has a certificate from the new CA, members stop trusting the previous CA.
-//!    Its key can then no longer be used to impersonate a member to other members.
+//!    The previous CA's key can then no longer be used to impersonate a member to other members.
 //! 3. Clients may know only the previous CA, so nodes keep presenting the cross-certificate for a
 //!    week. A client that fetches the CA certificates from a node in that time switches to the new
 //!    CA.
@@ -36,11 +36,12 @@ pub struct CaState {
     /// accepted only if its revision is exactly one above the current one.
     #[serde(rename = "number")]
     pub(crate) revision: u64,
-    /// The certificate of the CA that currently signs. Empty if the operator provides the
-    /// certificates.
+    /// The certificate of the CA that currently issues node certificates. Empty if the built-in CA
+    /// is not used because the operator provides the node certificates.
     #[serde(rename = "present")]
     pub(crate) current: String,
-    /// The certificate of the previous CA. Kept until every member has renewed its own certificate.
+    /// The certificate of the previous CA. It is kept until every member has a certificate from the
+    /// current CA, and is empty after that.
     #[serde(rename = "former")]
     previous: String,
     /// The cross-certificates, newest first. In each one, an older CA signs the certificate of a
@@ -78,8 +79,9 @@ impl CaState {
         format!("{}{}", self.current, self.previous)
     }
 
-    /// Returns the certificate chain that nodes present after their own certificate.
-    /// Cross-certificates come first, because OpenSSL uses the first matching certificate.
+    /// Returns the certificate chain that a node sends after its own certificate in a TLS
+    /// handshake. Cross-certificates come first, because OpenSSL uses the first certificate that
+    /// matches the issuer, and a client that trusts only an earlier CA needs the cross-signed one.
     pub(crate) fn certificate_chain(&self) -> String {
         format!("{}{}{}", self.cross_certs, self.current, self.earlier_certs)
     }
@@ -91,8 +93,9 @@ impl CaState {
         !self.current.is_empty() && !is_safe
     }
 
-    /// Returns how many more milliseconds clients that trust only an earlier CA can connect.
-    /// Returns `None` if there are no cross-certificates, because the last rotation is complete.
+    /// Returns the remaining time, in milliseconds, during which clients that trust only an earlier
+    /// CA can still connect. Returns `None` if no rotation is in progress, in which case there are
+    /// no cross-certificates.
     pub(crate) fn overlap_remaining_ms(&self, now_ms: u64) -> Option<u64> {
         // Use the absolute difference. Otherwise, if the clock were set back by years, the
         // cross-certificates would be kept for those years.
@@ -140,8 +143,8 @@ impl CaState {
         }
     }
 
-    /// Returns the state after the next phase of a rotation, or `None` if no phase can complete
-    /// yet.
+    /// Returns the state after the current phase of a rotation has completed. Returns `None` if
+    /// that phase cannot complete yet, or if no rotation is in progress.
     ///
     /// `all_renewed` is whether every member has a certificate from the current CA.
     pub(crate) fn advance_rotation(&self, all_renewed: bool, now_ms: u64) -> Option<CaState> {

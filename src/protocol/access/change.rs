@@ -1,4 +1,5 @@
-//! Commands that change users, roles and tokens, and how the system group applies them.
+//! Commands that change users, roles and tokens, and how the system group (the Raft group for
+//! cluster metadata) applies them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,15 +22,16 @@ const MAX_JOIN_TOKENS: usize = 64;
 
 /// How long the record of a join token is kept after it expires: one day.
 ///
-/// Old records are pruned when a new join token is added. The new token's expiry time is used in
-/// place of the current time.
+/// Old records are pruned when a new join token is added. That command does not carry the current
+/// time, so the new token's expiry time is used as an approximation of it.
 const JOIN_TOKEN_RETENTION_MS: u64 = 24 * 3600 * 1000;
 
 /// The number of recent request IDs that are kept to deduplicate retries.
 const MAX_RECENT_REQUESTS: usize = 64;
 
 /// Maximum number of certificate public keys that are recorded per node. Several are kept because
-/// the response to a renewal may be lost. The node then keeps using an earlier key.
+/// the response to a certificate renewal may be lost. The node then keeps using an earlier key,
+/// which must remain valid.
 const MAX_KEYS_PER_NODE: usize = 4;
 
 /// The maximum length of a grant's key prefix, in bytes.
@@ -92,8 +94,8 @@ pub enum AccessCommand {
         now_ms: u64,
         key: Sha256,
     },
-    /// Records the public key of a node's renewed certificate. The node must have authenticated
-    /// with a key that is already recorded (`presented`).
+    /// Records `key`, the public key of a node's renewed certificate. `presented` is the key that
+    /// the node authenticated with, and must already be recorded for that node.
     ChangeNodeKey {
         node: NodeId,
         #[serde(rename = "shown")]
@@ -121,7 +123,7 @@ impl AccessControl {
     /// enabled.
     ///
     /// The state has a single user, who is an administrator and has no token yet. Anyone with
-    /// access to a node's files can create the first login for that user.
+    /// access to a node's files can create the first login code for that user.
     pub(crate) fn bootstrap(ca_state: CaState) -> AccessControl {
         let admin = User { roles: [ADMIN_ROLE.to_owned()].into() };
         let users = [(INITIAL_USER.to_owned(), admin)].into();
@@ -339,20 +341,20 @@ impl AccessControl {
         keys.drain(..keys.len().saturating_sub(MAX_KEYS_PER_NODE));
     }
 
-    /// Invalidates the certificates of a removed node, and schedules a rotation of the gossip keys
-    /// that it knows.
+    /// Invalidates the certificates of a removed node. Also speeds up the rotation of the gossip
+    /// keys, because the removed node knows the current ones.
     pub(crate) fn remove_node(&mut self, node: NodeId) {
         self.node_keys.remove(&node);
         self.gossip_keys.on_node_removed();
     }
 
-    /// Revokes each join token whose creator is no longer an administrator (for a user) or no
-    /// longer a member (for a node). If `all` is set, revokes every join token.
+    /// Revokes each join token that was created by a user who is no longer an administrator, or by
+    /// a node that is no longer a member. If `all` is set, revokes every join token.
     ///
-    /// A node may have obtained a certificate with one of these tokens but not joined yet. Such
-    /// certificates are invalidated too. An empty entry for the node stays in `node_keys`. This
-    /// entry ensures that the node's join request is rejected, even if the member that forwards the
-    /// request has not applied this change yet.
+    /// A node may have obtained a certificate with a revoked token but not joined yet. Its
+    /// certificate is invalidated too, by emptying its entry in `node_keys`. The empty entry is
+    /// kept so that the node's join request is rejected, even if the member that forwards the
+    /// request has not applied the revocation yet.
     pub(crate) fn revoke_join_tokens(&mut self, all: bool, is_member: impl Fn(&NodeId) -> bool) {
         let mut join_tokens = std::mem::take(&mut self.join_tokens);
         join_tokens.retain(|_, JoinTokenRecord { creator, .. }| {

@@ -1,7 +1,8 @@
-//! A node's local deny list: users, tokens and nodes that it rejects regardless of the replicated
-//! access control state.
+//! A node's local deny list: the users, tokens and other nodes that this node rejects, regardless
+//! of the replicated access control state.
 //!
-//! An entry takes effect immediately, even while the system group has no quorum.
+//! The list is not replicated, so an entry takes effect immediately, even if the system group (the
+//! Raft group for cluster metadata) has no quorum.
 
 use std::collections::BTreeSet;
 
@@ -59,8 +60,8 @@ impl DenyEntry {
         let Some((caller, user)) = sender else { return Ok(()) };
         let is_denied = deny_list.contains(&DenyEntry::User(user.to_owned()))
             || caller.token.is_some_and(|token| deny_list.contains(&DenyEntry::Token(token)));
-        // A caller that authenticates as a cluster node is exempt from the deny list, so that
-        // administrators cannot lock themselves out.
+        // A caller that authenticates with a node's certificate is exempt from this check.
+        // Administrators can use such a certificate, so they cannot lock themselves out.
         if is_denied && caller.node_description().is_none() {
             return Err(AccessError::Blocked { user: user.to_owned() });
         }

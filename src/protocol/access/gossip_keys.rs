@@ -2,9 +2,9 @@
 //!
 //! Three keys are valid at a time: the previous, the current and the next. Nodes encrypt messages
 //! with the current key and decrypt them with any of the three, so nodes that are one rotation
-//! apart can still communicate. Initially all three keys are absent, which means plaintext.
-//! Ordinary rotations then replace them one at a time, so encryption is enabled without
-//! interrupting gossip.
+//! apart can still communicate. Initially all three keys are absent, and an absent key means that
+//! gossip is sent in plaintext. Each rotation then fills in one key, so encryption is enabled
+//! without interrupting gossip.
 //!
 //! A removed node knows all three keys, so a removal is followed by three rotations in quick
 //! succession.
@@ -53,8 +53,8 @@ pub struct GossipKeys {
 }
 
 impl GossipKeys {
-    /// Returns the number of keys created so far, including the next key. A higher number means
-    /// newer keys.
+    /// Returns the number of keys created so far, including the next key, which is not yet used for
+    /// encryption. A higher number means newer keys.
     pub fn generation(&self) -> u64 {
         self.generation
     }
@@ -85,8 +85,8 @@ impl GossipKeys {
 
     /// Adds `key` as the next gossip key and drops the oldest one.
     ///
-    /// `number` is the key's sequence number, starting at 1. The call is ignored unless it is
-    /// exactly one above the number of keys created so far, so a duplicate has no effect.
+    /// `number` is the key's sequence number, starting at 1. The call is ignored unless `number` is
+    /// exactly one above the number of keys created so far, so a duplicate call has no effect.
     pub(crate) fn add_next_key(&mut self, number: u64, key: GossipKey, created_ms: u64) {
         if number == self.generation + 1 {
             let [_, current, next] = self.valid;

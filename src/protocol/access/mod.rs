@@ -50,15 +50,15 @@ pub const INITIAL_USER: &str = "admin";
 /// The default TTL of join tokens and login codes, in milliseconds.
 pub const DEFAULT_JOIN_AND_LOGIN_TTL_MS: u64 = 30 * 60 * 1000;
 
-/// The protocol version from which join tokens are revoked automatically, when their creator loses
-/// its permissions or a node is removed.
+/// The first protocol version in which join tokens are revoked automatically. A token is revoked
+/// when its creator is no longer an administrator, or when a node is removed.
 ///
-/// Older binaries do not revoke them. All replicas must apply commands identically, so revocation
-/// starts only once this version is active.
+/// Older binaries do not revoke join tokens. All replicas must apply commands identically, so
+/// revocation starts only once this version is active in the whole cluster.
 pub(crate) const JOIN_TOKEN_REVOCATION_SINCE: ProtocolVersion = ProtocolVersion(10);
 
-/// Some fields hold either a node or a user name. This prefix marks the value as a node (`node
-/// <id>`). It is unambiguous because user names cannot contain spaces.
+/// The prefix that marks a node, as in `node <id>`, in fields that hold either a node ID or a user
+/// name. The prefix is unambiguous because user names cannot contain spaces.
 pub(crate) const NODE_PREFIX: &str = "node ";
 
 /// A class of operations that a grant allows.
@@ -150,6 +150,7 @@ pub struct JoinTokenRecord {
 /// The replicated access control state: users, roles, tokens, gossip keys and CA certificates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessControl {
+    /// Whether authentication and permission checks are enabled.
     #[serde(default)]
     enforced: bool,
     #[serde(default)]
@@ -166,8 +167,9 @@ pub struct AccessControl {
     #[serde(default)]
     #[serde(rename = "authorities")]
     ca_state: CaState,
-    /// For each node, the hashes of the public keys in its certificates from the built-in CA,
-    /// newest last. An empty list marks a node whose join token was revoked before it joined.
+    /// For each node, the hashes of the public keys in the certificates that the built-in CA issued
+    /// to it, newest last. An empty list marks a node that obtained a certificate with a join
+    /// token, but had not joined yet when that token was revoked.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     node_keys: BTreeMap<NodeId, Vec<Sha256>>,
     /// The number of changes applied so far.
@@ -193,13 +195,14 @@ pub struct Caller {
     /// Whether the request comes from the process that runs the node. Such a request has all
     /// permissions.
     pub is_in_process: bool,
-    /// The client certificate. Every permission check tests again whether the certificate
-    /// identifies a cluster node, because that node may be removed during a long-running request
-    /// such as a watch.
+    /// The client certificate. It is kept so that every permission check can test again whether it
+    /// identifies a cluster node. The result can change, because that node may be removed during a
+    /// long-running request such as a watch.
     pub certificate: Option<Arc<dyn NodeCertificate>>,
     /// The hash of the bearer token.
     pub token: Option<Sha256>,
-    /// The DNS names in the client certificate. One of them may be a user name.
+    /// The DNS names in the client certificate. If the caller has no token and one of these names
+    /// equals a user name, the caller is authenticated as that user.
     pub names: Arc<[String]>,
     /// The remote address.
     pub address: Option<SocketAddr>,
@@ -320,8 +323,8 @@ impl AccessControl {
         self.node_keys.get(&node).is_some_and(|keys| keys.contains(key))
     }
 
-    /// Returns whether the node's certificate was revoked before it joined, and it has not obtained
-    /// a new one.
+    /// Returns whether the node's certificate was revoked before the node joined the cluster.
+    /// Returns `false` again once the node obtains a new certificate.
     pub(crate) fn is_node_revoked(&self, node: NodeId) -> bool {
         self.node_keys.get(&node).is_some_and(Vec::is_empty)
     }
@@ -398,8 +401,8 @@ impl AccessControl {
 
     /// Describes the key prefixes that `user` may access, for a "permission denied" message.
     ///
-    /// Returns `None` if the request does not access keys, or if the user lacks the required
-    /// permission for every prefix in the keyspace.
+    /// Returns `None` if the request does not access keys, or if the user does not have the
+    /// required permission on any prefix in the keyspace.
     fn describe_allowed_prefixes(
         &self,
         user: &str,

@@ -1,9 +1,10 @@
 //! The schedule of anti-entropy exchanges.
 //!
 //! Each pair of replicas of a partition is compared once per interval. Only the replica with the
-//! lower node ID initiates, to avoid doing the work twice. A pair is *urgent*, and is compared
-//! before the others, if a repair was requested or a hint was lost. A failed exchange is retried
-//! soon and does not block other pairs.
+//! lower node ID starts these periodic exchanges, to avoid doing the work twice. A pair is
+//! *urgent*, and is compared before the others, if a repair was requested or a hint (a write kept
+//! for an unreachable replica) was lost. A failed exchange is retried soon and does not block other
+//! pairs.
 //!
 //! An exchange reads its entire partition. To limit the read rate, the schedule pauses after each
 //! batch of exchanges, in proportion to the data read. With a large data set, comparing all pairs
@@ -140,7 +141,8 @@ impl ExchangeSchedule {
         firsts.map(|(at, _)| *at).min().filter(|at| *at < NEVER)
     }
 
-    /// Schedules the next exchange for a pair that was compared, unless the pair has been removed.
+    /// Schedules the next exchange for a pair that has just been compared. Does nothing if the pair
+    /// is no longer in the schedule.
     pub(crate) fn on_exchange_completed(&mut self, pair: ReplicaPair, now: Moment) {
         if self.pairs.contains_key(&pair) {
             let deadline = self.interval_for(pair).map_or(NEVER, |interval| now + interval);

@@ -17,8 +17,8 @@ use crate::types::{Key, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Row, 
 /// Maximum number of dropped keyspace IDs that a Raft group remembers. The lowest IDs are forgotten
 /// first.
 ///
-/// The group remembers them so that it can reject writes proposed by a leader that has not yet
-/// learned that the keyspace was dropped.
+/// The group remembers dropped keyspaces so that it can reject writes to them. A leader may propose
+/// such a write if it has not yet learned that the keyspace was dropped.
 pub const MAX_DROPPED_KEYSPACES: usize = 256;
 
 /// The state machine's persistent state, other than user rows and sessions.
@@ -26,7 +26,8 @@ pub const MAX_DROPPED_KEYSPACES: usize = 256;
 pub struct AppliedState {
     /// The position of the last applied entry.
     pub position: LogPosition,
-    /// The revision (the version that is given to modified keys) of the last applied log entry.
+    /// The revision of the last applied log entry. An entry's revision becomes the version of every
+    /// key that the entry modifies.
     pub revision: Revision,
     /// The Raft group's membership as of the last applied log entry.
     pub membership: Membership,
@@ -48,7 +49,7 @@ impl AppliedState {
 
     /// Returns the state from which a Raft group restarts after a forced recovery from the loss of
     /// replicas. `voters` becomes the group's membership, and the log position moves to a new
-    /// generation of the group.
+    /// generation, which is a new Raft history of the group.
     ///
     /// The returned state's revision is at least `now`. It is therefore higher than any revision on
     /// the lost replicas, unless their clocks were ahead of `now`.

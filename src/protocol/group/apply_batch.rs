@@ -1,8 +1,8 @@
-//! Batches the rows that applied log entries write.
+//! Batches the rows that result from applying Raft log entries.
 //!
-//! An [`ApplyBatch`] combines the output of several entries into one WAL record and keeps only the
-//! last row of each key. Otherwise session rows, which every command rewrites, would make up most
-//! of the record.
+//! An [`ApplyBatch`] combines the rows of several entries into one WAL record and keeps only the
+//! last row of each key. Every command from a client session rewrites that session's row, so
+//! keeping every row would fill most of the record with session rows.
 
 use std::collections::BTreeMap;
 

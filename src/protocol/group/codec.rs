@@ -118,8 +118,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads length-prefixed bytes. They are copied, because a slice would keep the entire buffer
-    /// alive.
+    /// Reads length-prefixed bytes. They are copied, because a shared slice would keep the entire
+    /// input buffer in memory.
     pub(super) fn read_bytes(&mut self) -> Result<Bytes, DecodeError> {
         let length = self.read_u32()? as usize;
         let (data, remaining) =

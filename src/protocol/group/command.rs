@@ -1,7 +1,8 @@
-//! The commands in the Raft log of a strong partition, and their encoding.
+//! The commands in the Raft log of a strong keyspace's partition, and their encoding.
 //!
-//! A command's outcome also depends on the current time and the maximum value size. Both can differ
-//! between replicas, so the leader includes its own values in the command.
+//! A command's outcome depends not only on the stored data, but also on the current time and the
+//! maximum value size. These two can differ between replicas, so the leader includes its own values
+//! in the command.
 
 #[cfg(test)]
 mod tests;
@@ -22,8 +23,8 @@ pub struct Command {
     /// The leader's hybrid logical clock when it proposed the command. The command's revision is
     /// derived from it, so that revisions can be compared with the timestamps of other rows.
     pub timestamp: Timestamp,
-    /// The leader's maximum value size. Using each replica's own setting could make the replicas
-    /// diverge.
+    /// The leader's maximum value size, which all replicas use for this command. If each replica
+    /// used its own setting, the replicas could diverge.
     pub max_value_bytes: u32,
     /// The session and sequence number used for deduplication. Without them, a retry is executed
     /// again.
@@ -43,8 +44,8 @@ pub struct SessionTag {
     /// The highest sequence number whose reply the client no longer needs. The group may discard
     /// its cached replies up to and including this number.
     pub acknowledged: u64,
-    /// Whether this command may create its session even if the command's sequence number is not 1.
-    /// This applies when the Raft group has not seen the session before.
+    /// Whether this command may create its session, if the Raft group does not know the session
+    /// yet, even if the command's sequence number is not 1.
     ///
     /// This is `false` for commands in format version 1. The binaries that wrote that format
     /// created a session only at sequence number 1. A newer binary that replays such a command must
@@ -250,12 +251,12 @@ pub enum Precondition {
     Revision(Revision),
     /// The key has exactly this value.
     Value(Bytes),
-    /// The key has no value and was last modified at this revision, or was never written if the
-    /// revision is 0. Unlike `Absent`, this fails if a value was written and deleted again in the
-    /// meantime.
+    /// The key has no value, and it was deleted at this revision. Revision 0 means that the key
+    /// must never have been written. Unlike `Absent`, this condition fails if a value was written
+    /// and deleted again after that revision.
     ///
-    /// This is one reason why strong keyspaces keep their tombstones: without one, a deleted key
-    /// would look like a key that never existed.
+    /// This condition is one reason why strong keyspaces keep their tombstones: without a
+    /// tombstone, a deleted key would look like a key that never existed.
     AbsentSince(Revision),
 }
 

@@ -1,9 +1,10 @@
 //! An in-memory index of the values in a Raft group that expire next.
 //!
-//! The leader uses it to delete expired values promptly, even if no client accesses them. Every
-//! replica indexes the rows that it applies, so a new leader already has the index. Rows that the
-//! replica did not apply itself are found by scanning the store (see [`ExpiryScanEvent`]). Scan
-//! results may be stale, so the command that deletes a value must check its expiry again.
+//! The leader uses the index to delete expired values promptly, even if no client accesses them.
+//! Every replica indexes the rows that it applies, so a new leader already has the index. Rows that
+//! the replica did not apply itself, such as those from a snapshot, are found by scanning the store
+//! (see [`ExpiryScanEvent`]). Scan results may be stale, so the command that deletes a value must
+//! check the value's expiry again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,8 +44,9 @@ pub(crate) struct ExpiryIndex {
     /// proposed log entry. They stay in the index until that entry is applied, because the proposal
     /// may be lost.
     proposed_deletions: Vec<(LogPosition, ExpiryEntry)>,
-    /// Whether the store has been scanned for expiring values. The scan finds them in rows that
-    /// this replica did not apply itself, such as rows from a snapshot or from before a restart.
+    /// Whether the store has been scanned for expiring values. The scan is needed for rows that
+    /// this replica has not applied since it started, such as rows from a snapshot or from before a
+    /// restart.
     pub(crate) is_scanned: bool,
     /// The earliest and the latest expiry time of the entries that were evicted because the index
     /// was full. Covers only evictions since the start of the last store scan.
@@ -83,10 +85,10 @@ impl ExpiryIndex {
         match event {
             ExpiryScanEvent::Started => {
                 self.is_scanned = true;
-                // A scan can miss a row whose index entry was evicted, if that row is still being
-                // written to the store. So if the evicted entries have different expiry times, keep
-                // the latest one in `evicted_range`. This triggers one more scan when that time is
-                // reached.
+                // The new scan finds the evicted entries again, so `evicted_range` can normally be
+                // cleared. However, the scan can miss a row that is still being written to the
+                // store. So if the evicted entries have different expiry times, keep the latest
+                // time in `evicted_range`. This triggers one more scan when that time is reached.
                 let last = self.evicted_range.filter(|(first, last)| first < last);
                 self.evicted_range = last.map(|(_, last)| (last, last));
             }
@@ -98,18 +100,18 @@ impl ExpiryIndex {
     }
 
     /// Returns whether the store must be scanned for expiring values. That is the case if no scan
-    /// has run yet, or if an evicted value has reached its expiry time. Values are evicted from the
-    /// index when it is full.
+    /// has run yet or the last one failed. It is also the case if an entry that was evicted from
+    /// the full index has reached its expiry time.
     pub(crate) fn needs_scan(&self, now_ms: u64) -> bool {
         !self.is_scanned || self.evicted_range.is_some_and(|(first, _)| first.0 <= now_ms)
     }
 
-    /// Adds an entry to the index. If the key is already indexed, does nothing: `entry` then comes
-    /// from a scan of the store, and the existing entry is at least as recent.
+    /// Adds an entry to the index, unless its key is already indexed. That only happens if `entry`
+    /// comes from a scan of the store, in which case the existing entry is at least as recent.
     fn add(&mut self, entry: ExpiryEntry) {
         let (expiry, keyspace, key) = entry;
-        // Copy the key, because it may be a slice of a large message that it would otherwise keep
-        // in memory.
+        // Copy the key. It may be a slice of a large message, and storing that slice would keep the
+        // whole message in memory.
         let key = Key(Bytes::copy_from_slice(key.as_bytes()));
         if self.by_key.contains_key(&(keyspace, key.clone())) {
             return;

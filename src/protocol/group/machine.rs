@@ -7,13 +7,15 @@
 //! # Output rows
 //!
 //! Applying an entry produces output rows: one for each key that it changed, and one for its client
-//! session. All of them are versioned with the entry's revision. Revisions strictly increase, so
-//! merging rows by version (last write wins) yields the state after the latest entry, regardless of
-//! order or duplicates. Writing the output rows again after a crash is therefore idempotent, and
-//! the entry's conditions need not be evaluated a second time.
+//! session. All of them are versioned with the entry's revision, a number that strictly increases
+//! from one entry to the next. Merging rows by version (last write wins) therefore yields the state
+//! after the latest entry, regardless of order or duplicates. As a result, writing the output rows
+//! again after a crash is idempotent, and the entry's conditions need not be evaluated a second
+//! time.
 //!
-//! Applying an entry is not idempotent. It must never run against a state that includes its own
-//! output or that of later entries, because its conditions would see future values. The driver (the
+//! Applying an entry is not idempotent. An entry must never be applied to a state that includes its
+//! own output or that of later entries, because its conditions would see future values. The applied
+//! state is a row that records, among other things, which entry was applied last. The driver (the
 //! code that performs I/O for the state machine) must pass [`StateMachine::new`] an applied state
 //! that is at least as new as every other row. [`StateMachine::apply`] then accepts only the next
 //! entry.
@@ -21,10 +23,10 @@
 //! # Snapshots
 //!
 //! Merging by version also allows a snapshot to be taken while entries are being applied. The
-//! sender starts to read the rows one by one after entry A has been applied. When it is done, some
-//! later entry B has been applied. It then adds every row with a revision above that of A, and the
-//! applied state of B. Merged by version, these rows are the state after B, provided that none of
-//! them is newer than B.
+//! sender starts to read the rows one by one after entry A has been applied. By the time it is
+//! done, some later entry B has been applied. The sender then adds to the snapshot every row with a
+//! revision above that of A, and the applied state as of B. Merged by version, these rows are the
+//! state after B, provided that none of them is newer than B.
 //!
 //! # Driver responsibilities
 //!
@@ -33,7 +35,7 @@
 //! 2. Write the rows of a batch and [`AppliedState::to_row`] as one WAL record, before any later
 //!    batch. [`ApplyBatch`](crate::protocol::group::apply_batch::ApplyBatch) collects them. Rows of
 //!    the keyspaces in [`AppliedState::dropped`] may be removed at any time after that.
-//! 3. After an error, retry the same entry. The state machine is unchanged.
+//! 3. After an error, retry the same entry. An error leaves the state machine unchanged.
 
 #[cfg(test)]
 mod model;
@@ -73,6 +75,7 @@ pub(crate) enum ApplyError<E> {
     /// Reading rows from storage failed. The same log entry can be applied again.
     #[error("cannot apply Raft log entry {index}: reading from storage failed: {source}")]
     ReadFailed { index: LogIndex, source: E },
+    /// The entry does not directly follow the last applied entry.
     #[error("cannot apply Raft log entry {index}: entry {expected} must be applied next")]
     OutOfOrder { index: LogIndex, expected: LogIndex },
 }
@@ -208,7 +211,7 @@ impl StateMachine {
 
     /// Returns the reply if the command must not be executed, or `None` if it should be executed. A
     /// command is not executed if it accesses an internal keyspace, is a retry of an executed
-    /// command, or is rejected by its session.
+    /// command, or fails the session table's checks, for example because its session has expired.
     fn reply_without_executing<R: RowSource>(
         &self,
         command: &Command,
@@ -258,8 +261,8 @@ fn find_internal_keyspace(operation: &Operation) -> Option<KeyspaceId> {
 ///
 /// Returned values are limited because the reply must fit in one message between nodes. Sets are
 /// limited because updating a large set is slow and delays all Raft groups on the node. The limit
-/// affects which commands succeed, so it must be the same on all replicas and may only change with
-/// the command format version.
+/// affects which commands succeed, so it must be the same on all replicas and may only change
+/// together with the command format version.
 pub(crate) const MAX_TXN_RESULT_BYTES: u64 = 28 << 20;
 
 /// Executes a transaction against `rows` exactly as a replica would, but without a Raft group.
@@ -420,9 +423,9 @@ pub(crate) fn build_op_result(
     }
 }
 
-/// Returns whether the condition `expect` holds for a key. `before` is the key's unexpired value,
-/// if any. `last_modified` is the revision of the key's last change, which may have been a
-/// deletion.
+/// Returns whether the condition `expect` holds for a key. `before` is the key's current value, or
+/// `None` if it has no value or the value has expired. `last_modified` is the revision of the key's
+/// last change, which may have been a deletion.
 fn condition_holds(
     expect: &Precondition,
     before: Option<&StoredValue>,

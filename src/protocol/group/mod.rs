@@ -12,7 +12,7 @@
 //! * `expiry`: the index of values that expire next.
 //!
 //! The state machine does no I/O: its rows are kept in the node's storage. Decision 0005 in
-//! `docs/decisions` describes how they are made durable.
+//! `docs/decisions` describes how those rows are made durable.
 
 pub mod applied_state;
 pub mod apply_batch;

@@ -29,6 +29,8 @@ pub enum WriteRejection {
         "operation {op_index} would produce a value of {bytes} bytes; the limit is {max_bytes}"
     )]
     ValueTooLarge { op_index: usize, bytes: u64, max_bytes: u64 },
+    /// The operation cannot be applied to the key's current value, for example because the value
+    /// has the wrong type.
     #[error("operation {op_index} cannot be applied: {problem}")]
     WrongValue { op_index: usize, problem: ValueError },
     #[error("keyspace {} was dropped", keyspace.0)]
@@ -58,7 +60,8 @@ impl ValueError {
         [ValueError::IsSet, ValueError::NotASet, ValueError::NotAnInteger, ValueError::Overflow];
 }
 
-/// The reason why a command was rejected by the client session that deduplicates its retries.
+/// The reason why the state machine's deduplication check rejected a command. The check compares
+/// the command's sequence number with the state that the group keeps for the client's session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SessionError {
     #[error(
@@ -216,8 +219,8 @@ fn put_kind_and_numbers(kind: u8, numbers: &[u64], out: &mut Vec<u8>) {
     numbers.iter().for_each(|number| out.put_u64_le(*number));
 }
 
-/// Reads the value that a failed condition reports. `is_extended` is whether the encoding includes
-/// the value's attributes.
+/// Reads the value that a failed condition reports. `is_extended` is true if the encoding also
+/// includes the value's expiry time and whether the value is a set.
 fn read_current_value(
     reader: &mut Reader<'_>,
     is_extended: bool,

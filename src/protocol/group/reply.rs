@@ -17,9 +17,9 @@ use crate::types::{Expiry, Revision};
 pub enum CommandReply {
     /// The command was executed.
     Written {
-        /// The revision of the write. There is one exception: all writes of the command were set
-        /// updates, and none of them added or removed anything. This is then the latest revision at
-        /// which one of those sets was changed.
+        /// The revision of the write. The exception is a command whose only writes were set updates
+        /// that neither added nor removed anything. For such a command, this is the latest revision
+        /// at which one of those sets was changed.
         revision: Revision,
         /// One result per operation. Empty if this is the cached reply to a retry, and the results
         /// were too large to cache.
@@ -44,15 +44,16 @@ pub struct TxnOpResult {
     /// Whether the key's value is a set. For actions that return the previous value, this describes
     /// the previous value. For all other actions, it describes the new value.
     pub is_set: bool,
-    /// The new value after an increment, or the number of elements that a set update added or
-    /// removed.
+    /// For an increment, the resulting value. For a set update, the number of elements that were
+    /// added or removed. Zero for other actions.
     pub count: i64,
-    /// The number of elements after a set update.
+    /// The number of elements in the set after a set update.
     pub elements: u32,
     /// The expiry of the value after the operation, if any.
     pub expires_at: Option<Expiry>,
 }
 
+/// The format version of an encoded reply.
 const VERSION: u8 = 1;
 
 // The byte that identifies each kind of successful reply in the encoding. The numbers 2 to 8, 10,

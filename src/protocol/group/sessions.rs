@@ -1,27 +1,28 @@
 //! Client sessions, which deduplicate retried commands (Ongaro 2014, section 6.3).
 //!
-//! A session numbers its commands from 1, across all groups. Each group caches the replies to the
-//! commands that it executed until the client acknowledges them. A client may use at most
-//! [`SESSION_WINDOW`] sequence numbers above the acknowledged one. A group can therefore classify
-//! every sequence number:
+//! A client numbers the commands of a session from 1, in a single sequence across all Raft groups.
+//! Each group caches the replies to the commands that it executed until the client acknowledges
+//! them. A client may use at most [`SESSION_WINDOW`] sequence numbers above the acknowledged one. A
+//! group can therefore classify every sequence number:
 //!
-//! * Acknowledged: the command was executed or abandoned, and is never executed from now on.
+//! * Acknowledged: the command was executed or the client abandoned it. From now on, it is never
+//!   executed.
 //! * Unacknowledged, with a cached reply: the command was executed, and the reply is returned
 //!   again.
 //! * Unacknowledged, without a cached reply: the command was not executed yet.
 //!
-//! This requires that an unacknowledged reply is only ever discarded together with its session. To
-//! bound memory, a large reply is cached without its values or per-operation results, which the
-//! client can detect.
+//! This classification is only correct if an unacknowledged reply is never discarded unless its
+//! whole session is. To bound memory, a large reply is instead cached without its values or
+//! per-operation results. The client can detect that they are missing.
 //!
 //! The session table is replicated state and changes only through log entries. A session is opened
-//! by whichever of its commands reaches the group first. An expired session leaves a tombstone,
-//! which distinguishes its later commands from those of a new session. Clients choose a new ID for
-//! each session, and abandon a session after [`SessionError::Unknown`].
+//! by whichever of its commands reaches the group first. An expired session leaves a tombstone, so
+//! that its later commands are rejected instead of opening a new session. Clients choose a new ID
+//! for each session, and abandon a session after [`SessionError::Unknown`].
 //!
-//! With authentication enabled, sessions are scoped to a user, so another user that sends the same
-//! client ID cannot consume its sequence numbers. A reply is always cached with the fingerprint of
-//! its request, and is never returned for a different request.
+//! With authentication enabled, sessions are scoped to a user, so another user who sends the same
+//! client ID cannot use up the session's sequence numbers. A reply is always cached with the
+//! fingerprint (a hash) of its request, and is never returned for a different request.
 
 #[cfg(test)]
 mod tests;
@@ -45,7 +46,7 @@ pub(crate) const MAX_EXPIRED_PER_ENTRY: usize = 1000;
 /// Limits on the size of a Raft group's table of client sessions.
 ///
 /// The limits affect which commands are executed, so they must be the same on all replicas. Nodes
-/// use the defaults, which may only change with the command format version.
+/// use the defaults, which may only change together with the command format version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SessionLimits {
     /// The maximum number of sessions per group. The least recently used ones are evicted.
@@ -74,6 +75,7 @@ pub(crate) struct Session {
     pub(super) id: SessionId,
     opened: Revision,
     last_used: Revision,
+    /// The client has acknowledged the replies to all commands up to this sequence number.
     acknowledged: u64,
     /// The cached replies by sequence number, in the format of [`encode_cached_reply`].
     replies: BTreeMap<u64, Bytes>,
@@ -188,9 +190,9 @@ impl SessionTable {
     pub(super) fn check_command(&self, tag: SessionTag) -> Result<SessionDecision, SessionError> {
         let mut decisions =
             self.sessions_matching_tag(tag).map(|session| session.check_command(tag)).peekable();
-        // A client can have both an authenticated and an anonymous session, if its attempts arrived
-        // while authentication was being enabled. Execute the command only if every matching
-        // session allows that.
+        // The same client ID can have both an authenticated and an anonymous session, if the
+        // client's commands arrived while authentication was being enabled. Execute the command
+        // only if the check succeeds for every matching session.
         if decisions.peek().is_some() {
             let execute = Ok(SessionDecision::Execute);
             return decisions.find(|decision| *decision != execute).unwrap_or(execute);
@@ -248,8 +250,8 @@ impl SessionTable {
 
     /// Expires the sessions that were last used before `idle_since`, and returns their tombstones.
     ///
-    /// Expires at most [`MAX_EXPIRED_PER_ENTRY`] sessions. `revision` belongs to the log entry that
-    /// is being applied. If that entry used a session, the session is not expired.
+    /// Expires at most [`MAX_EXPIRED_PER_ENTRY`] sessions. `revision` is the revision of the log
+    /// entry that is being applied. If that entry used a session, the session is not expired.
     pub(super) fn expire_idle_sessions(
         &mut self,
         idle_since: Timestamp,

@@ -5,9 +5,9 @@
 //! little-endian) followed by the user's bytes. If the top bit of the creation revision is 1, the
 //! value is a set. A deleted key has a tombstone, as in a quorum keyspace.
 //!
-//! A value expires when the wall-clock part of the Raft group's revision reaches its expiry time.
-//! Revisions never decrease, so once a value has expired, it stays expired for every later log
-//! entry on every replica (decision 0025).
+//! A value expires when the wall-clock part of the Raft group's revision reaches the value's expiry
+//! time. Revisions never decrease, so once a value has expired, it stays expired for every later
+//! log entry on every replica (see decision 0025 in `docs/decisions`).
 
 use bytes::{Buf, BufMut, Bytes};
 

@@ -1,7 +1,8 @@
 //! The effect of each action on a value.
 //!
 //! A value is either a byte string or a set. Integers are stored as decimal strings. A set is
-//! stored as a JSON array sorted by bytes, which is also how quorum keyspaces return sets.
+//! stored as a JSON array whose elements are sorted by their bytes. Quorum keyspaces return sets in
+//! the same form.
 
 use std::borrow::Cow;
 
@@ -20,13 +21,16 @@ pub(crate) struct ActionOutcome {
     pub(crate) value: Option<Bytes>,
     pub(crate) is_set: bool,
     pub(crate) expires_at: Option<Expiry>,
+    /// For an increment, the resulting value. For a set update, the number of elements that were
+    /// added or removed.
     pub(crate) count: i64,
+    /// The number of elements in the set after a set update.
     pub(crate) elements: u32,
 }
 
 impl ActionOutcome {
-    /// Computes the effect of an action on the key's live value, if any. The caller must have
-    /// checked the action's condition.
+    /// Computes the effect of an action on a key. `current` is the key's value, or `None` if it has
+    /// no value or the value has expired. The caller must have checked the action's condition.
     pub(crate) fn for_action(
         action: &Action,
         current: Option<&StoredValue>,
@@ -104,8 +108,8 @@ fn string_value(current: Option<&StoredValue>) -> Result<&[u8], ValueError> {
     }
 }
 
-/// Parses the value as an integer. Only the canonical form is accepted, so "+1" and "01" are not
-/// integers.
+/// Parses the value as an integer. A missing value counts as 0. Only the canonical form is
+/// accepted, so "+1" and "01" are not integers.
 fn parse_integer_value(current: Option<&StoredValue>) -> Result<i64, ValueError> {
     if current.is_none() {
         return Ok(0);

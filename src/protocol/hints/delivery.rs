@@ -1,19 +1,24 @@
-//! State machine for delivering the hints of one target: fetching, rate limiting and retries.
+//! State machine for delivering the hints stored for one target node: fetching, rate limiting and
+//! retries.
 //!
-//! Hint IDs increase along the target's hint log. A **window** of hints is kept in memory. They are
-//! fetched in log order, sent at a limited byte rate, and acknowledged in any order. The finished
-//! prefix of the window is reported so that the log can be truncated. After a restart, finished
-//! hints beyond that prefix are sent again, which is harmless because writes are idempotent.
+//! Hint IDs increase along the target's hint log. A **window** of hints is kept in memory. The
+//! hints are fetched in log order, sent at a limited byte rate, and acknowledged by the target in
+//! any order. A hint is **finished** once it has been delivered or has expired. The finished prefix
+//! of the window is reported so that the log can be truncated. After a restart, finished hints
+//! beyond that prefix are sent again, which is harmless because writes are idempotent.
 //!
-//! The driver must:
+//! The driver (the code that performs I/O for this state machine) must:
+//!
 //! 1. Call `on_hint_queued` when the log has unfetched hints, including at startup.
-//! 2. On `Fetch`, read *every* hint after the given ID, in order and up to the limits, and pass
-//!    them to `on_hints_fetched`. Keep each row until it is acknowledged.
+//! 2. On `Fetch`, read the hints after the given ID, in order, without skipping any and up to the
+//!    limits. Pass them to `on_hints_fetched`. Keep each hint's row until an `Acknowledge` covers
+//!    it.
 //! 3. On `Send`, send the hint's row and report the result of every attempt.
 //! 4. On `Acknowledge`, drop the log and any buffered rows up to that ID.
-//! 5. Call `on_tick` at `next_deadline`, and call `poll` until it returns `None` after every event.
+//! 5. Call `on_tick` at `next_deadline`. After every event, call `poll` until it returns `None`.
 //!
-//! Delivery backs off when the target rejects a hint, so that it does not add to the target's load.
+//! Delivery backs off when the target rejects a hint, so that retries do not add to the target's
+//! load.
 
 #[cfg(test)]
 mod properties;
@@ -78,9 +83,8 @@ pub(crate) enum DeliveryEffect {
         /// Stop reading at this total size, but read at least one hint.
         max_bytes: u64,
     },
-    Send {
-        id: u64,
-    },
+    /// Send the hint with this ID to the target.
+    Send { id: u64 },
     /// All hints up to `up_to` have been delivered or have expired, and can be dropped from the
     /// hint log.
     Acknowledge {
@@ -113,12 +117,15 @@ pub(crate) struct HintDelivery {
     target_is_up: bool,
     /// The end of the current backoff. No hints are fetched or sent before this moment.
     paused_until: Moment,
+    /// Whether a `Fetch` effect has been returned and its result has not been reported yet.
     fetching: bool,
     more_in_log: bool,
+    /// The ID of the last hint that was fetched from the log.
     fetched_up_to: u64,
-    /// The highest ID such that this hint and all earlier ones have been delivered or have expired.
-    /// `None` if the driver has already been asked to drop those hints from the log.
+    /// The highest ID such that the hint with that ID and all earlier ones have been delivered or
+    /// have expired. `None` if the driver has already been asked to drop those hints from the log.
     finished_up_to: Option<u64>,
+    /// The number of delivered or expired hints that the next `Acknowledge` effect will cover.
     finished_count: usize,
     now: Moment,
 }
@@ -226,7 +233,8 @@ impl HintDelivery {
         self.throttle.set_rate(bytes_per_second, now);
     }
 
-    /// Returns the next effect. Call it until it returns `None` after each event.
+    /// Returns the next effect. After each event, call this method repeatedly until it returns
+    /// `None`.
     pub(crate) fn poll(&mut self) -> Option<DeliveryEffect> {
         if let Some(effect) = self.poll_send() {
             return Some(effect);
@@ -297,8 +305,8 @@ impl HintDelivery {
     /// Returns an `Acknowledge` effect that lets the driver drop the delivered and expired hints at
     /// the start of the log.
     ///
-    /// Truncating the log costs a disk write, so the effect is delayed until half of
-    /// `max_in_flight` hints can be dropped at once. It is not delayed if no hints are left in
+    /// Truncating the log costs a disk write, so the effect is delayed until at least
+    /// `max_in_flight / 2` hints can be dropped at once. It is not delayed if no hints are left in
     /// memory or the target is down.
     fn poll_acknowledge(&mut self) -> Option<DeliveryEffect> {
         let enough = self.finished_count >= self.config.max_in_flight.div_ceil(2);

@@ -1,8 +1,9 @@
-//! Hinted handoff: stores writes for an unreachable primary and delivers them when it returns.
+//! Hinted handoff: stores the writes that an unreachable primary replica missed, and delivers them
+//! when the replica is reachable again.
 //!
 //! See DeCandia et al., "Dynamo", 2007, section 4.6. [`HintPolicy`] limits the stored hints, so
-//! that an absent node has a bounded cost for the others (scylladb#7976). [`HintDelivery`] decides
-//! what to read from one target's hint log, what to send and what to drop.
+//! that an absent node imposes only a bounded cost on the other nodes (see ScyllaDB issue 7976).
+//! [`HintDelivery`] decides what to read from one target's hint log, what to send and what to drop.
 
 pub(crate) mod delivery;
 
@@ -34,12 +35,13 @@ pub(crate) enum HintRejection {
          for the target would exceed max_hint_size_per_node ({max_bytes_per_target} bytes)"
     )]
     SizeLimitExceeded { queued_bytes: u64, hint_bytes: u64, max_bytes_per_target: u64 },
-    /// The node that the hint is for is not a cluster member. The caller checks this;
-    /// [`HintPolicy::check_hint_allowed`] never returns it.
+    /// The node that the hint is for is not a cluster member. [`HintPolicy::check_hint_allowed`]
+    /// never returns this error, because its caller checks this condition.
     #[error("cannot store a hint: the target is not a member of the cluster")]
     UnknownTarget,
-    /// The local disk is full, storage has failed, or too many hints are waiting to be written. The
-    /// caller checks this; [`HintPolicy::check_hint_allowed`] never returns it.
+    /// The local disk is full, storage has failed, or too many hints are waiting to be written.
+    /// [`HintPolicy::check_hint_allowed`] never returns this error, because its caller checks these
+    /// conditions.
     #[error(
         "cannot store a hint: the local node is not accepting writes, because its disk is full, \
          failed or too slow"
@@ -48,10 +50,10 @@ pub(crate) enum HintRejection {
 }
 
 impl HintPolicy {
-    /// Checks whether a hint of `hint_bytes` may be stored.
+    /// Checks whether a hint whose size is `hint_bytes` may be stored.
     ///
-    /// `queued_bytes` is the size of the target's existing hints. `down_for` is `None` if the
-    /// target is up or has only just disconnected.
+    /// `queued_bytes` is the size of the target's existing hints. `down_for` is how long the target
+    /// has been down, or `None` if it is up or has only just disconnected.
     pub(crate) fn check_hint_allowed(
         &self,
         down_for: Option<Duration>,

@@ -48,8 +48,8 @@ pub enum RequestError {
     QuorumUnavailable {
         /// The quorum size (R or W).
         required: u32,
-        /// The number of replicas that are up and connected, including fallbacks if the request
-        /// allows them.
+        /// The number of replicas that are up and connected. If the request allows a sloppy quorum,
+        /// this includes the fallback nodes that can substitute for a replica.
         reachable: u32,
         /// The replicas that are down. It is `None` until the coordinator adds this information.
         outage: Option<ReplicaOutage>,
@@ -140,7 +140,7 @@ pub enum RequestError {
         /// The requested name.
         name: String,
     },
-    /// The operation or option is not supported in the keyspace's mode.
+    /// The operation or option is not supported in the keyspace's mode (quorum or strong).
     #[error("{}", feature.unsupported_message(keyspace, *merge))]
     NotAvailable {
         /// The unsupported operation or option.
@@ -190,8 +190,8 @@ pub enum RequestError {
         /// Which part did not complete, and why.
         reason: String,
     },
-    /// The write was rejected by its client session, which deduplicates retries in a strong
-    /// keyspace. This attempt had no effect.
+    /// The deduplication check of a strong keyspace rejected the write's session or sequence
+    /// number. This attempt had no effect.
     #[error("session: {0}")]
     Session(SessionError),
     /// No leader of the partition's Raft group could be reached before the deadline. The request
@@ -200,12 +200,12 @@ pub enum RequestError {
     NoLeader {
         /// The partition's Raft group.
         group: GroupId,
-        /// A description of the replicas that are down. If none are down, the error of the last
-        /// attempt to reach a leader.
+        /// A description of the replicas that are down or, if none are down, the error from the
+        /// last attempt to reach a leader.
         reason: String,
     },
-    /// The request was forwarded to the leader, and then it timed out or the leader was lost. A
-    /// write may or may not have been applied.
+    /// The request was forwarded to the leader, but it timed out or the leader was lost before a
+    /// response arrived. A write may or may not have been applied.
     #[error(
         "no response from {} after {waited_ms} ms: the request timed out or the leader was lost; \
          a write may or may not have been applied",
@@ -286,9 +286,9 @@ pub enum KeyspaceFeature {
     StrongOnly(&'static str),
     /// The named option, which applies only to quorum keyspaces.
     QuorumOption(&'static str),
-    /// The named option is valid only on writes to a strong keyspace, but was used on a read.
+    /// The named option, which is valid only on writes to a strong keyspace but was used on a read.
     WriteOption(&'static str),
-    /// The consistency of a read, which applies only to strong keyspaces.
+    /// The `consistency` option of a read, which applies only to strong keyspaces.
     Consistency,
     /// Writing a plain value.
     Put,
@@ -389,9 +389,9 @@ fn format_rejections(
     format!("rejected by {}", entries.join(", "))
 }
 
-/// Formats the position of the failed operation in a transaction, for an error message. Index 0
-/// gives an empty string, because a single conditional write also has index 0, and its caller did
-/// not send a transaction.
+/// Formats the position of the failed operation in a transaction, for an error message. Returns an
+/// empty string for index 0. A conditional write outside a transaction also has index 0, and
+/// mentioning an operation number would confuse its caller.
 fn format_condition_position(index: usize) -> String {
     if index == 0 { String::new() } else { format!(" at operation {index}") }
 }
@@ -414,12 +414,12 @@ fn format_current_state(current: Option<&StoredValue>) -> String {
     }
 }
 
-/// Suggested retry delay after an overload error. It is a few typical request latencies, so that
-/// some of the in-flight work has completed by then.
+/// Suggested retry delay after an overload error. It is a few times the latency of a typical
+/// request, so that some of the in-flight work has completed before the retry.
 const OVERLOAD_RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// Suggested retry delay after a disk-full error. Space is only freed by a checkpoint or by an
-/// operator.
+/// Suggested retry delay after a disk-full error. It is long because space is freed only by a
+/// storage checkpoint or by an operator.
 const DISK_FULL_RETRY_AFTER: Duration = Duration::from_secs(5);
 
 impl RequestError {

@@ -25,8 +25,9 @@ pub struct Reply {
     /// In a quorum keyspace this is the view of the replica that applied the update, so it may miss
     /// concurrent updates on other replicas.
     pub count: i64,
-    /// The result of each operation of a write to a strong keyspace. The list is empty if this is a
-    /// retry of an already applied write and the original result was too large to be cached.
+    /// The result of each operation in a write to a strong keyspace. The list is empty if the
+    /// request is a retry of an already applied write whose original results were too large to be
+    /// cached.
     pub results: Vec<TxnOpResult>,
     /// How the request was served, and with which guarantee.
     pub receipt: Receipt,
@@ -65,10 +66,11 @@ pub struct Receipt {
     pub replicas: u32,
     /// The nodes whose responses counted toward the quorum.
     pub acknowledged: Vec<NodeId>,
-    /// The primaries for which a hint had been stored when the reply was sent.
+    /// The primary replicas for which the write had been stored as a hint by the time the reply was
+    /// sent.
     pub hinted: Vec<NodeId>,
-    /// The fallback nodes in `acknowledged`. A fallback stored the write in place of an unavailable
-    /// primary. If there are any, the quorum was sloppy.
+    /// The fallback nodes in `acknowledged`. A fallback node stored the write in place of an
+    /// unavailable primary replica. If this list is not empty, the quorum was sloppy.
     pub fallbacks: Vec<NodeId>,
     /// The stale replicas that were repaired before the reply was sent.
     pub repaired: Vec<NodeId>,
@@ -78,8 +80,8 @@ pub struct Receipt {
     /// only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub consistency: Option<&'static str>,
-    /// The node that served the request for the Raft group. Clients should try it first next time.
-    /// Strong keyspaces only.
+    /// The node of the Raft group that served the request. Clients should send their next request
+    /// for this partition to that node first. Strong keyspaces only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub leader: Option<NodeId>,
     /// The expiry time of the value that was written or read. It is in the past if the value has
@@ -88,7 +90,8 @@ pub struct Receipt {
     pub expires_at: Option<Expiry>,
     /// The versions that are concurrent with this write: replicas held them, but the writer's
     /// causal context shows that the writer had not seen them. The higher version wins, so this
-    /// write replaced the versions below `version` and was superseded by any above it.
+    /// write replaced the listed versions that are lower than `version`, and was superseded by any
+    /// that are higher.
     #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "serialize_versions")]
     pub unseen: Vec<Version>,
     /// The number of siblings of the key on the replicas that responded. Only keyspaces that keep

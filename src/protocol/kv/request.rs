@@ -150,7 +150,8 @@ impl Request {
     ///
     /// A write also needs read permission if its result reveals stored state. This applies to
     /// conditional writes, increments, set updates and transactions. It also applies to a write
-    /// with a causal context, because its receipt lists the versions that the writer had not seen.
+    /// with a causal context, because the receipt of such a write lists the versions that the
+    /// writer had not seen.
     pub fn required_read_write_access(&self) -> (bool, bool) {
         let is_conditional =
             matches!(self.options.guarantee, Guarantee::StrongWrite { expect: Some(_), .. });
@@ -216,7 +217,8 @@ impl Operation {
 }
 
 impl Guarantee {
-    /// Builds the options for a quorum keyspace. Returns [`Guarantee::Default`] if neither is set.
+    /// Builds the options for a quorum keyspace. Returns [`Guarantee::Default`] if both arguments
+    /// are `None`.
     pub fn for_quorum(replicas: Option<QuorumSize>, sloppy: Option<bool>) -> Guarantee {
         match (replicas, sloppy) {
             (None, None) => Guarantee::Default,
@@ -224,8 +226,8 @@ impl Guarantee {
         }
     }
 
-    /// Builds the options for a write to a strong keyspace. Returns [`Guarantee::Default`] if
-    /// neither is set.
+    /// Builds the options for a write to a strong keyspace. Returns [`Guarantee::Default`] if both
+    /// arguments are `None`.
     pub fn for_strong_write(
         expect: Option<Precondition>,
         session: Option<SessionTag>,
@@ -236,11 +238,13 @@ impl Guarantee {
         }
     }
 
-    /// Combines two sets of consistency options that were parsed from different parts of a request.
+    /// Combines the quorum-keyspace options and the strong-keyspace options of a request, which are
+    /// parsed separately.
     ///
     /// # Errors
-    /// Returns [`RequestError::Invalid`] if both sets differ from the default. In that case the
-    /// request mixes options for quorum keyspaces and for strong keyspaces.
+    ///
+    /// Returns [`RequestError::Invalid`] if both differ from the default, because a request may use
+    /// the options of only one kind of keyspace.
     pub fn combine(self, other: Guarantee) -> Result<Guarantee, RequestError> {
         match (self, other) {
             (Guarantee::Default, one) | (one, Guarantee::Default) => Ok(one),
@@ -304,11 +308,12 @@ impl RequestOptions {
         self.keyspace.as_deref().unwrap_or(DEFAULT_KEYSPACE_NAME)
     }
 
-    /// Returns the version that the client last saw. For last-write-wins and strong keyspaces, in
-    /// which clients send a version as their context.
+    /// Returns the version that the client last saw. Used for last-write-wins and strong keyspaces,
+    /// where the causal token is a version.
     ///
     /// # Errors
-    /// Returns [`RequestError::Invalid`] if the client sent a causal context instead.
+    ///
+    /// Returns [`RequestError::Invalid`] if the client sent a causal context instead of a version.
     pub fn last_seen_version(&self) -> Result<Option<Version>, RequestError> {
         match &self.causal_token {
             None => Ok(None),

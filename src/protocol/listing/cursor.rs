@@ -4,9 +4,15 @@
 //! restarts and ring changes, because the partition of a key never changes. It is valid only for
 //! the keyspace and the prefix that it was issued for.
 //!
-//! A cursor is the hex encoding of these fields, with sizes in bytes: version (1), keyspace (4),
-//! CRC32C of the prefix (4), partition (2), whether a key follows (1), that key, and the CRC32C of
-//! all preceding bytes (4).
+//! A cursor is the hex encoding of these fields, in order:
+//!
+//! * the format version (1 byte)
+//! * the keyspace ID (4 bytes)
+//! * the CRC32C of the prefix (4 bytes)
+//! * the partition (2 bytes)
+//! * a flag that is set if a key follows (1 byte)
+//! * the key after which the listing continues, if any
+//! * the CRC32C of all preceding bytes (4 bytes)
 
 use bytes::{Buf, Bytes, TryGetError};
 

@@ -1,13 +1,13 @@
 //! Builds one page of a listing.
 //!
 //! A page is assembled from the rows of one or more partitions. The builder starts by reading one
-//! partition at a time. While partitions have too few matching rows to fill the page, it doubles
-//! the number of partitions that it reads concurrently. Otherwise a page could take one round trip
-//! per partition.
+//! partition at a time. As long as partitions have too few matching rows to fill the page, it keeps
+//! doubling the number of partitions that it reads concurrently. Otherwise a page could take one
+//! round trip per partition.
 //!
-//! Deleted and expired rows are scanned but not listed. Each time a response ends before the
-//! partition does, the builder therefore requests more rows from that partition. Otherwise a
-//! one-row page could take one round trip per tombstone.
+//! Deleted and expired rows count against a request's row limit, but are not listed. Whenever a
+//! response stops short of the end of its partition, the builder therefore raises the row limit for
+//! the next request. Otherwise a one-row page could take one round trip per tombstone.
 
 use crate::protocol::listing::{ListPosition, MAX_LIST_ROWS};
 use crate::types::{Key, PartitionId};
@@ -94,12 +94,13 @@ impl<T: PageRow> PageBuilder<T> {
         std::iter::once(position).chain(further).map(to_request).collect()
     }
 
-    /// Adds one partition's response, in the order of [`PageBuilder::next_requests`]. `reached` is
-    /// the last key that was scanned, or `None` if the scan reached the end of the partition.
+    /// Adds one partition's response to the page. Responses must be added in the order of
+    /// [`PageBuilder::next_requests`]. `reached` is the last key that was scanned, or `None` if the
+    /// scan reached the end of the partition.
     ///
-    /// Returns false if the caller must discard the responses of the later partitions that it
-    /// requested concurrently. That is the case if the page is full, or if this partition has more
-    /// rows, which must be listed first.
+    /// Returns false if the caller must discard the remaining responses of this round of requests.
+    /// That is the case if the page is full, or if this partition has more rows, which must be
+    /// listed before those of later partitions.
     pub(crate) fn add_rows(&mut self, rows: Vec<T>, reached: Option<Key>) -> bool {
         for row in rows {
             if self.is_full() {
@@ -135,8 +136,8 @@ impl<T: PageRow> PageBuilder<T> {
         self.rows_left == 0 || self.bytes_left == 0
     }
 
-    /// Resets the concurrency to one partition. Returns `false`, which tells the caller of
-    /// [`PageBuilder::add_rows`] that the round of requests is over.
+    /// Resets the concurrency to one partition. Always returns `false`, which
+    /// [`PageBuilder::add_rows`] returns to its caller to end the current round of requests.
     fn end_round(&mut self) -> bool {
         self.concurrency = 1;
         false

@@ -67,8 +67,8 @@ impl LivenessView {
         LivenessView { local_id, peers: BTreeMap::new(), members: MemberSet::default() }
     }
 
-    /// Updates the membership: adds new members as unseen and drops removed nodes. A node that
-    /// gossip reported before it became a member keeps its status.
+    /// Updates the membership: adds new members with the status `Unseen`, and drops removed nodes.
+    /// A node that gossip reported before it became a member keeps its status.
     pub(crate) fn on_members_changed(&mut self, members: &MemberSet, now: Moment) {
         self.members = members.clone();
         self.peers.retain(|node, _| !members.is_removed(*node));
@@ -121,8 +121,8 @@ impl LivenessView {
         self.liveness(node) == Liveness::Up
     }
 
-    /// Returns the time at which the node went down or, if it is unseen, when it became known.
-    /// Returns `None` if it is up or unknown.
+    /// Returns the time at which the node went down. For a node that has never been seen alive,
+    /// returns the time at which it became known. Returns `None` if the node is up or unknown.
     pub(crate) fn down_since(&self, node: NodeId) -> Option<Moment> {
         match self.peers.get(&node)? {
             PeerState::Up { .. } => None,

@@ -41,8 +41,8 @@ pub struct Member {
 pub struct MemberSet {
     /// The members by node ID.
     pub members: BTreeMap<NodeId, Member>,
-    /// The removed nodes, which can never rejoin. The set is never pruned, and costs 8 bytes per
-    /// node.
+    /// The removed nodes, which can never rejoin. The set is never pruned, because each entry takes
+    /// only 8 bytes.
     #[serde(default)]
     #[serde(rename = "forgotten")]
     pub removed: BTreeSet<NodeId>,

@@ -26,8 +26,8 @@ pub struct GroupMessage {
 
 /// A client request forwarded to the presumed leader of its group.
 ///
-/// If the receiver is not the leader, it rejects the request with a leader hint, unless `relay` is
-/// set.
+/// If the receiver is not the leader and `relay` is not set, the receiver rejects the request and
+/// names the leader, if it knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Forward {
     /// The ID of the request. The reply contains the same ID.
@@ -87,17 +87,19 @@ pub enum GroupResponse {
         /// The applied index that the result reflects.
         applied: LogIndex,
     },
-    /// A page of keys that have a value. The version of each key is the revision that the Raft
-    /// group assigned to its last change.
+    /// A page of the keys that have a value. The version of each key is the revision that the Raft
+    /// group assigned to the key's last change.
     Listed {
         page: ListPage,
         /// The keys in the page whose value is a set.
         sets: Vec<Key>,
     },
+    /// The changes found by a watch request.
     Watched(WatchPage),
 }
 
-/// The reason why a forwarded request failed. Except for `Unknown`, the request had no effect.
+/// The reason why a forwarded request failed. For every variant except `Unknown`, the request had
+/// no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ForwardRejection {
     #[error("the node is not the group's leader")]
@@ -115,7 +117,8 @@ pub enum ForwardRejection {
     /// The command was appended to the log, but its outcome is unknown. It may still be applied.
     #[error("the outcome is unknown; the command may still be applied")]
     Unknown,
-    /// A different entry was committed at the command's index, so it will never be applied.
+    /// A different entry was committed at the command's log index, so the command will never be
+    /// applied.
     #[error("the command was replaced in the Raft log and was not applied")]
     Lost,
     /// A storage error. The node's server log has the details.
@@ -156,11 +159,14 @@ pub struct SnapshotChunk {
     pub rows: Vec<Row>,
     /// The CRC32C of all other fields, computed by the sender.
     pub checksum: u32,
+    /// Whether this is the last chunk of the snapshot.
     pub last: bool,
 }
 
 impl SnapshotChunk {
-    /// Creates a chunk and computes its checksum. It is the last chunk if `start` is set.
+    /// Creates a chunk and computes its checksum. The chunk is marked as the last one if `start` is
+    /// set, because only the last chunk carries the position from which the receiver's log
+    /// continues.
     pub fn new(
         route: ChunkRoute,
         transfer: u64,

@@ -55,8 +55,8 @@ pub struct Write {
     /// If the receiver is a fallback node, the unavailable primary for which it must store the row
     /// as a hint.
     pub hint_for: Option<NodeId>,
-    /// The version of the key that the client last read, if it sent one. The receiver reports a
-    /// conflict if it finds a different version.
+    /// The version of the key that the client last read, if the client sent one. The receiver
+    /// reports a conflict if it finds a different version.
     pub seen: Option<Version>,
     /// The priority of the write. An overloaded receiver rejects lower priorities first.
     pub class: TrafficClass,
@@ -99,7 +99,8 @@ pub enum VersionRank {
     Unknown,
 }
 
-/// A request for an owner of a key to apply a CRDT update and assign it a dot (a unique write ID).
+/// A request that one of a key's owners apply a CRDT update and assign the update a dot (a unique
+/// write ID).
 ///
 /// The sender is responsible for replicating the resulting row to the other owners.
 #[derive(Clone, Debug, PartialEq)]
@@ -146,7 +147,7 @@ pub struct ReplicaReadResult {
     /// The record, or `None` if the replica has none for the key.
     pub record: Option<RecordOrVersion>,
     /// Whether the replica holds all of its data. It is false while the replica is still copying
-    /// lost data from other replicas, and the result must then not count toward a quorum.
+    /// lost data from other replicas. In that case the result must not count toward a quorum.
     pub complete: bool,
 }
 
@@ -175,10 +176,11 @@ pub struct Scan {
     pub request: RequestId,
     pub keyspace: KeyspaceId,
     pub partition: PartitionId,
+    /// The page starts after this key, or at the beginning of the partition if this is `None`.
     pub after: Option<Key>,
     /// The ring epoch (version of the ring) that the receiver must have reached before it serves
-    /// the scan. From then on, the receiver rejects writes that were routed with an older ring, so
-    /// the scan cannot miss such a write.
+    /// the scan. Once it has, the receiver rejects writes that were routed with an older ring, so
+    /// no such write can be stored after the scan and be missed by it.
     pub epoch: Epoch,
     /// A digest of the rows that the sender already has in this page's key range. If the receiver's
     /// rows have the same digest, it reports a match instead of returning them.
@@ -219,8 +221,9 @@ impl ScanPage {
 
     /// Returns the first key in `corrupt_keys` for which the page has no row.
     ///
-    /// A key can be in both lists if it was written again after the corrupt row. Such a key is not
-    /// missing, because versions only increase, so the intact row supersedes the corrupt one.
+    /// A key can be in both `corrupt_keys` and `rows` if it was written again after the corrupt row
+    /// was stored. Such a key is not missing: versions only increase, so the intact row supersedes
+    /// the corrupt one.
     pub fn first_corrupt_key_without_row(&self) -> Option<&Key> {
         let is_listed = |key: &&Key| self.rows.iter().any(|(listed, _)| listed == *key);
         self.corrupt_keys.iter().find(|key| !is_listed(key))
@@ -261,8 +264,9 @@ pub enum ReplicaRejection {
     Corrupt = 5,
     #[error("the deadline expired before the request was processed")]
     Expired = 6,
-    /// The fallback node cannot store the hint: the intended replica has been down for longer than
-    /// the hint window, its hints have reached the size limit, or it is unknown.
+    /// The fallback node cannot store the hint. The replica that the hint is meant for is unknown,
+    /// has been down for longer than the hint window, or already has as many bytes of hints as the
+    /// limit allows.
     #[error(
         "the fallback node cannot store a hint: the unavailable replica is not a known member, \
          has been down too long, or has too many hints waiting for it"
@@ -321,6 +325,7 @@ impl ReplicaRejection {
 pub struct ListRange {
     /// The required key prefix. Empty for all keys.
     pub prefix: Bytes,
+    /// The page starts after this key, or at the beginning of the range if this is `None`.
     pub after: Option<Key>,
     /// The maximum number of rows in the page, including tombstones.
     pub max_rows: u32,
@@ -400,7 +405,8 @@ pub struct TreeRequest {
     pub query: TreeQuery,
 }
 
-/// A query on a partition's Merkle tree. A replica runs each query both locally and on its peer.
+/// A query on a partition's Merkle tree. A replica runs each query both locally and on its peer,
+/// and compares the results.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TreeQuery {
     Root,
@@ -433,11 +439,11 @@ pub struct TreeReply {
     /// Whether the replica holds all of its data. It is false while the replica is still copying
     /// lost data from other replicas, and its Merkle tree must then not be compared.
     pub complete: bool,
-    /// For a query of the root hash, the replica's reap fence: the timestamp at or below which it
-    /// accepts no new writes. Zero for other queries.
+    /// For a query of the root hash, the replica's reap fence: the timestamp at or below which the
+    /// replica accepts no new writes. Zero for other queries.
     ///
     /// The Merkle tree includes every write at or below the fence that the replica has accepted.
-    /// Tombstone garbage collection uses this to establish the timestamp up to which replicas
-    /// agree.
+    /// Tombstone garbage collection relies on this guarantee to determine the timestamp up to which
+    /// the replicas agree.
     pub fence: Timestamp,
 }

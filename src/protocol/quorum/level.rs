@@ -32,8 +32,8 @@ impl Level {
     }
 }
 
-/// Returns the size of a majority: the smallest size at which any two subsets of `replicas`
-/// overlap.
+/// Returns the size of a majority of `replicas` nodes: the smallest size at which any two subsets
+/// of those nodes overlap.
 pub fn majority_size(replicas: u32) -> u32 {
     replicas / 2 + 1
 }
@@ -49,8 +49,9 @@ impl FromStr for Level {
 
 /// Returns the quorum size for a request that specifies none.
 ///
-/// This is the keyspace's configured `default`. If the cluster is too small for the replication
-/// factor (`replicas < factor`), it is a majority of `replicas` instead.
+/// This is normally `default`, the keyspace's configured quorum size. If the cluster is so small
+/// that a key has fewer `replicas` than the replication `factor`, it is a majority of those
+/// replicas instead.
 pub fn default_quorum_size(default: u32, factor: u32, replicas: u32) -> u32 {
     if replicas < factor { majority_size(replicas) } else { default }
 }
@@ -65,7 +66,7 @@ pub struct PrimaryReplica {
     pub reachable: bool,
 }
 
-/// The additional set of owners for a partition that is being transferred.
+/// The second of the two owner sets of a partition that is being transferred.
 ///
 /// During a transfer, the partition has an old and a new set of owners, and a request must reach a
 /// quorum in both.
@@ -74,10 +75,11 @@ pub struct TransferOwnerSet {
     /// The number of nodes in the first owner set. They are the first entries in the request's list
     /// of primaries.
     pub first_set_len: usize,
-    /// The second owner set. All of its nodes are among the primaries, and it may overlap the first
-    /// set.
+    /// The second owner set. All of its nodes are in the request's list of primaries, and it may
+    /// overlap the first set.
     pub owners: Vec<NodeId>,
-    /// The number of nodes in this set that must store the written or returned record. At least 1.
+    /// The number of nodes in the second set that must store the written or returned record. At
+    /// least 1.
     pub required: u32,
 }
 

@@ -1,4 +1,4 @@
-//! State machine for listing one page of a partition at a read quorum.
+//! State machine for listing one page of a partition at a read quorum (R).
 //!
 //! It requests the same key range from R replicas and merges their pages. Each replica ends its
 //! page when the page is full, so the pages may end at different keys. The merged page is complete
@@ -8,11 +8,12 @@
 //!
 //! If a replica rejects the request, disconnects, or does not respond within `hedge_after`, the
 //! next replica in the list is contacted. The state machine finishes when it responds to the
-//! client. Unlike a read, it does not repair replicas. It only reports the keys for which a replica
-//! is stale.
+//! client. Unlike a read, a listing does not repair replicas. It only reports the keys for which a
+//! replica is stale.
 //!
-//! Listings are not monotonic for unacknowledged writes: a later listing may return an older record
-//! if only the earlier listing contacted a replica that has the newer one.
+//! Listings are not monotonic for unacknowledged writes. Such a write may be stored on only one
+//! replica, so one listing can return it and a later listing that contacts other replicas can
+//! return an older record.
 
 #[cfg(test)]
 mod tests;
@@ -162,14 +163,15 @@ impl ListQuorum {
             let merged = merge_pages(self.setup.merge, std::mem::take(&mut self.pages));
             return self.respond_once(Ok(merged));
         }
-        // Stop relying on requests that are older than the hedge delay. They stay in flight, and a
-        // late page still counts.
+        // Stop counting on requests that are older than the hedge delay, so that other replicas are
+        // contacted below. These requests stay in flight, and a page that arrives late is still
+        // used.
         let hedge_after = self.setup.hedge_after;
         for (_, since) in &mut self.in_flight {
             since.take_if(|since| hedge_after.is_some_and(|after| now >= *since + after));
         }
-        // Contact one more replica for each of the R pages that has neither arrived nor been
-        // requested within the hedge delay.
+        // Contact enough additional replicas that the pages received, plus the requests that are
+        // still within the hedge delay, add up to R.
         let timely = self.in_flight.iter().filter(|(_, since)| since.is_some()).count();
         let missing = required.saturating_sub(self.pages.len() + timely);
         let uncontacted = &mut self.setup.primaries;
@@ -177,7 +179,8 @@ impl ListQuorum {
             self.in_flight.push((node, Some(now)));
             self.effects.push(ListEffect::SendRequest(node));
         }
-        // Fail early if R is out of reach even when every request in flight succeeds.
+        // Fail early if there would be fewer than R pages even if every request in flight
+        // succeeded.
         if self.pages.len() + self.in_flight.len() < required {
             let (required, received) = self.required_and_received_counts();
             let rejections = std::mem::take(&mut self.rejections);

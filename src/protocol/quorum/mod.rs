@@ -1,9 +1,10 @@
 //! State machines for quorum reads, writes and listings.
 //!
 //! [`write::WriteQuorum`] and [`read::ReadQuorum`] each handle one request (DeCandia et al.,
-//! "Dynamo", 2007, sections 4.5 and 4.6). They do no I/O. The coordinator passes events in and
-//! polls for effects: it sends the messages, stores the hints and responds to the client. The local
-//! replica is treated like any other [`PrimaryReplica`]. Errors are returned to the client.
+//! "Dynamo", 2007, sections 4.5 and 4.6). They do no I/O. The coordinator passes events in, polls
+//! for effects and performs them: it sends the messages, stores the hints and responds to the
+//! client. The local replica is treated like any other [`PrimaryReplica`]. The errors that the
+//! state machines produce are meant to be returned to the client.
 
 pub mod level;
 pub mod listing;

@@ -1,46 +1,50 @@
-//! State machine for a quorum read: queries R replicas, merges their records and repairs stale
-//! ones.
+//! State machine for a quorum read: queries a read quorum (R) of replicas, merges their records and
+//! repairs stale replicas.
 //!
 //! A record is a key's value or tombstone, with its version. The first replica returns its full
 //! record and the others return only versions. The result is always the newest record that any
-//! replica reported. If only its version is known, the value is fetched from a replica that has it.
-//! If a replica rejects the request, disconnects, or does not respond within `hedge_after`, the
-//! next replica in the list is contacted.
+//! replica reported. If only the version of that record is known, the value is fetched from a
+//! replica that has it. If a replica rejects the request, disconnects, or does not respond within
+//! `hedge_after`, the next replica in the list is contacted.
 //!
 //! # Read repair
 //!
 //! With `blocking_repair`, the response waits until `required` replicas have stored the record as
 //! the newest version of its key. A later quorum read then cannot return an older record. If a
-//! replica has a newer version by the time the repair arrives, it reports that version and the read
-//! returns it instead.
+//! replica has a newer version by the time the repair arrives, the replica reports that version,
+//! and the read returns the newer record instead.
 //!
-//! Blocking repair also protects against a write taking effect twice. A writer retries with a
-//! higher version if a majority reports its write as superseded. That cannot happen to a write that
-//! a read has returned, because a quorum has stored it as the newest version.
+//! Blocking repair also prevents a write from taking effect twice. If a majority of replicas report
+//! a write as superseded, the writer retries it with a higher version. Had a read already returned
+//! the first attempt, the value would then appear a second time. With blocking repair, a read
+//! returns a write only after a quorum has stored it as the newest version, so a majority can no
+//! longer report it as superseded.
 //!
 //! Without `blocking_repair`, stale replicas are repaired after the response. In both modes the
 //! state machine keeps running until every contacted replica has replied or the deadline passes, so
-//! that late replicas are repaired too.
+//! that replicas that reply late are repaired too.
 //!
 //! # Partition transfers
 //!
-//! While the key's partition is being transferred, only one of its two owner sets serves reads. A
-//! majority read also makes sure that a quorum of the other set stores the result
-//! ([`ReadParams::second_owners`]). Otherwise one read could return an unacknowledged write that
-//! reached only one set, and a later read from the other set could miss it.
+//! While the key's partition is being transferred, it has an old and a new set of owners, and only
+//! one of the two sets serves reads. A majority read also makes sure that a quorum of the other set
+//! stores the result ([`ReadParams::second_owners`]). Otherwise one read could return an
+//! unacknowledged write that reached only one set, and a later read from the other set could miss
+//! that write.
 //!
 //! # Minimum version
 //!
 //! A read with [`ReadParams::at_least`] starts as if a replica had already reported that version.
-//! More replicas are contacted, even at level `one`, until one has that version or a newer one. If
-//! none does, the read fails with [`RequestError::ContextNotReached`] instead of returning an older
-//! record.
+//! More replicas are contacted, even at level `one`, until a replica has that version or a newer
+//! one. If none does, the read fails with [`RequestError::ContextNotReached`] instead of returning
+//! an older record.
 //!
 //! # Refilling replicas
 //!
-//! A replica that has lost its data and is still copying it from other replicas
-//! (`ReplicaReadResult::complete` is false) never counts toward R. Its record is still merged.
-//! Because that record is durable, the replica does count toward the quorum of a blocking repair.
+//! A replica is *refilling* if it has lost its data and is still copying it from other replicas
+//! (`ReplicaReadResult::complete` is false). Its response never counts toward R, but its record is
+//! still merged into the result. Because that record is durable, the replica does count toward the
+//! quorum of a blocking repair.
 
 #[cfg(test)]
 mod properties;
@@ -107,7 +111,8 @@ pub enum ReadEffect {
         /// The newest record.
         record: Record,
         /// Whether the response to the client waits for this repair. Each replica has at most one
-        /// blocking repair in flight. Replies to non-blocking repairs need not be reported.
+        /// blocking repair in flight. The coordinator need not pass replies to non-blocking repairs
+        /// to the state machine.
         blocking: bool,
     },
     /// Respond to the client. Emitted exactly once.
@@ -230,7 +235,8 @@ impl ReadQuorum {
             && let Some(stored) = replica.record_repair_ack(rank)
             && !self.decided
         {
-            // The replica may have a newer version than the repair, which then becomes the result.
+            // The replica may have a newer version than the one in the repair. The read must then
+            // return that newer version.
             self.newest = self.newest.max(Some(stored));
         }
         self.reevaluate(now);
@@ -251,14 +257,16 @@ impl ReadQuorum {
         self.reevaluate(now);
     }
 
-    /// Returns the next effect. Call it until it returns `None`, after `new` and after each event.
+    /// Returns the next effect. After `new` and after each event, call this method until it returns
+    /// `None`.
     pub fn poll(&mut self) -> Option<ReadEffect> {
         if let Some((to, want)) = self.replicas.iter_mut().find_map(ReadReplicaState::poll_request)
         {
             return Some(ReadEffect::SendRequest { to, want });
         }
-        // Until the read's result is decided, send repairs as blocking repairs. Afterward, emit the
-        // client's response first and the repairs after it, so that they do not delay it.
+        // Until the read's result is decided, send repairs as blocking repairs. Once it is decided,
+        // emit the response to the client before any repairs, so that the repairs do not delay the
+        // response.
         if !self.decided
             && let Some(repair) = self.poll_repair(true)
         {
@@ -338,9 +346,9 @@ impl ReadQuorum {
         // version. Do this before considering replicas that have not been contacted yet.
         self.request_newest_value(now);
         if !self.decided {
-            // Contact more replicas until the responses that are expected would complete the read,
-            // or no replica is left. Do this before `set_result_if_known`, so that the read fails
-            // only if no other replica could help.
+            // Contact more replicas until the expected responses would be enough to complete the
+            // read, or until no replica is left. Do this before `set_result_if_known`, so that the
+            // read fails only if no other replica could help.
             while let Some(selector) = self.next_replica_selector()
                 && self.contact_replica(selector, now)
             {}
@@ -366,8 +374,8 @@ impl ReadQuorum {
         let newest = self.newest;
         let holders = self.replicas.iter_mut();
         let holders = holders.filter(|r| r.can_fetch_value() && r.version == newest);
-        // A replica sometimes returns an older version than it is known to store. Prefer the
-        // replica that has done so least often.
+        // A replica may return an older version than it is known to store, for example if its
+        // response predates a repair. Prefer the replica that has done so least often.
         if let Some(holder) = holders.min_by_key(|holder| holder.outdated_responses) {
             holder.request = RequestState::Queued { want: ReadMode::Value, since: now };
         }
@@ -398,8 +406,7 @@ impl ReadQuorum {
     }
 
     /// Returns whether the quorums of a blocking repair would be met if the replicas that match
-    /// `is_holder` stored the newest record. Always true if this read does not wait for read
-    /// repair.
+    /// `is_holder` stored the newest record. Always true if this read does not use blocking repair.
     fn would_meet_repair_quorums(&self, is_holder: impl Fn(&ReadReplicaState) -> bool) -> bool {
         !self.setup.blocking_repair
             || self.newest.is_none()
@@ -407,7 +414,7 @@ impl ReadQuorum {
     }
 
     /// Returns whether the newest record is stored on enough replicas to be returned to the client.
-    /// Always true if this read does not wait for read repair.
+    /// Always true if this read does not use blocking repair.
     fn is_newest_record_sufficiently_replicated(&self) -> bool {
         self.would_meet_repair_quorums(|replica| self.has_newest_version(replica))
     }
@@ -438,8 +445,8 @@ impl ReadQuorum {
         let is_pending =
             |r: &ReadReplicaState| r.response == ResponseState::None && r.has_pending_request();
         if !self.has_read_quorum() {
-            // Fewer than R replicas have responded so far. Fail if R cannot be reached even when
-            // all requests in flight succeed.
+            // Fewer than R replicas have responded so far. Fail if there would be fewer than R
+            // responses even if all requests in flight succeeded.
             if !self.has_quorum(ReadRole::Responder, |r| r.counts_toward_quorum() || is_pending(r))
             {
                 self.fail_read();
@@ -517,8 +524,9 @@ impl ReadQuorum {
         (required as u32, received as u32)
     }
 
-    /// Schedules a repair for every stale replica. Before the client has its response, repairs are
-    /// scheduled only if too few replicas store the newest record for it to be returned.
+    /// Schedules a repair for every stale replica. Before the read's result is decided, repairs are
+    /// scheduled only if a blocking repair is needed, that is, if too few replicas store the newest
+    /// record.
     fn plan_repairs(&mut self) {
         let needs_blocking_repair =
             self.has_read_quorum() && !self.is_newest_record_sufficiently_replicated();

@@ -1,44 +1,46 @@
-//! State machine for a quorum write: sends it to every primary, counts acknowledgments and stores
-//! hints for primaries that miss it.
+//! State machine for a quorum write. It sends the write to every primary, counts acknowledgments
+//! and stores hints for primaries that miss the write.
 //!
 //! The *primaries* are the key's N regular replicas, and the *fallbacks* are the nodes after them
-//! in the preference list. Each primary has one *slot*, which tracks its progress and counts toward
-//! the write quorum at most once: when the primary acknowledges the write or, in a sloppy quorum,
-//! when a fallback acknowledges that it stored a hint for that primary (DeCandia et al., "Dynamo",
-//! 2007, section 4.6). The client gets its response once W slots count. The state machine keeps
-//! running until every contacted node has replied or the deadline passes.
+//! in the preference list. Each primary has one *slot*, which tracks its progress. A slot counts
+//! toward the write quorum at most once: when the primary acknowledges the write or, in a sloppy
+//! quorum, when a fallback acknowledges that it stored a hint for that primary (DeCandia et al.,
+//! "Dynamo", 2007, section 4.6). The client gets its response once W slots count. The state machine
+//! keeps running until every contacted node has replied or the deadline passes.
 //!
 //! # Hints
 //!
 //! Hints never change the outcome of a write. They are held back until some node may have applied
 //! the write, meaning that a node has acknowledged it, has disconnected with it in flight, or has
 //! not replied by the deadline. A write that definitely failed thus leaves no hint that could apply
-//! it later, and every other write eventually reaches the primaries that missed it.
-//! [`WriteQuorum::poll`] emits pending hints before the response.
+//! it later. Any other write eventually reaches the primaries that missed it. [`WriteQuorum::poll`]
+//! emits pending hints before the response.
 //!
 //! A primary that rejects the write because it is overloaded gets no hint, because delivering the
 //! hint would add to its load.
 //!
 //! # Superseded writes
 //!
-//! Suppose that an earlier write went through a coordinator whose clock was ahead. It then has a
-//! higher timestamp than this write, and would hide this write although it finished first.
+//! Suppose that an earlier write went through a coordinator whose clock was ahead. The earlier
+//! write then has a higher timestamp than the current write and would hide it, even though the
+//! current write came later.
 //!
-//! To detect this, each replica reports whether this write is its newest version. If that is true
-//! on a majority, the write supersedes every write that a majority acknowledged earlier. Success
-//! therefore requires that W replicas store the write and that it was the newest version on min(W,
-//! majority) of them. Otherwise the write fails as [superseded](WriteError), and the coordinator
-//! retries it with a timestamp above the reported version.
+//! To detect this, each replica reports whether the current write is the newest version of the key
+//! on that replica. If that is true on a majority, the write supersedes every write that a majority
+//! acknowledged earlier. Success therefore requires that W replicas store the write and that it was
+//! the newest version on min(W, majority) of them. Otherwise the write fails as
+//! [superseded](WriteError), and the coordinator retries it with a timestamp above the reported
+//! version.
 //!
-//! The check never requires more than a majority, because an unnecessary retry can be harmful:
-//! another client may already have read this write and overwritten it, and the retry's higher
-//! timestamp would undo that later write.
+//! The check never requires more than a majority, because an unnecessary retry can be harmful.
+//! Another client may already have read the current write and overwritten it. The retry's higher
+//! timestamp would then undo that client's write.
 //!
 //! # Partition transfers
 //!
-//! While the key's partition is being transferred to other nodes, the write goes to both its
-//! current and its future (next) owners. It needs a quorum in each set, so that a read from either
-//! set sees it.
+//! While the key's partition is being transferred to other nodes, the write goes to both the
+//! partition's current owners and its future (next) owners. The write needs a quorum in each set,
+//! so that a read from either set sees it.
 
 #[cfg(test)]
 mod properties;
@@ -69,7 +71,8 @@ pub const SUPERSEDED_GRACE_PERIOD: Duration = Duration::from_millis(20);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriteParams {
     /// The replicas to write to: the first N distinct nodes of the key's preference list. If the
-    /// partition is being transferred, its future owners follow, unless they are already listed.
+    /// partition is being transferred, the list continues with those future owners that are not
+    /// among these N nodes.
     pub primaries: Vec<PrimaryReplica>,
     /// The reachable nodes that follow the first N in the preference list, in order. In a sloppy
     /// quorum, they store hints in place of unavailable primaries. Used only if `sloppy` is set.
@@ -97,8 +100,9 @@ pub struct WriteSuccess {
     pub fallbacks: Vec<NodeId>,
 }
 
-/// A failed write: the error and, if the write failed because a replica already had a newer
-/// version, the newest such version. A retry needs a timestamp above that version.
+/// A failed write. The first element is the error. The second is set if the write failed because
+/// replicas already had newer versions, and holds the newest of those versions. A retry needs a
+/// timestamp above that version.
 pub type WriteError = (RequestError, Option<Version>);
 
 /// The state machine for one quorum write.
@@ -155,8 +159,8 @@ impl WriteQuorum {
         write
     }
 
-    /// Handles a node's acknowledgment that it has durably stored the write. A fallback node stores
-    /// it as a hint. `rank` indicates whether the write is the newest version of the key on that
+    /// Handles a node's acknowledgment that it has durably stored the write (as a hint, if the node
+    /// is a fallback). `rank` indicates whether the write is the newest version of the key on that
     /// node.
     pub fn on_ack(&mut self, from: NodeId, rank: VersionRank, now: Moment) {
         // Duplicate and unsolicited acknowledgments match no outstanding request, and are ignored.
@@ -185,8 +189,8 @@ impl WriteQuorum {
         self.check_for_completion(now);
     }
 
-    /// Handles a rejection. The node did not apply the write, unless the rejection leaves the
-    /// outcome unknown.
+    /// Handles a node's rejection of the write. Most rejections mean that the node did not apply
+    /// the write, but some leave the outcome unknown.
     pub fn on_rejection(&mut self, from: NodeId, rejection: ReplicaRejection, now: Moment) {
         if let Some((index, is_primary)) = self.fail_request(from) {
             self.rejections.push((from, rejection));
@@ -262,10 +266,10 @@ struct OwnerSetQuorum {
     /// The number of replicas in this owner set that must store the write.
     required: usize,
     /// The number of replicas in this owner set that must have had no newer version of the key when
-    /// they stored the write. This is 0 for the future owners of a partition. They are still
-    /// receiving its data, so they might not know about a newer version.
+    /// they stored the write. This is 0 for the future owners of a partition, because they are
+    /// still receiving the partition's data and might not know about a newer version.
     required_newest: usize,
-    /// A bitmask of the primaries that belong to this owner set. Bit `i` stands for
+    /// A bitmask of the primaries that belong to this owner set. Bit `i` represents
     /// `WriteQuorum::slots[i]`.
     slots: u64,
 }
@@ -315,9 +319,10 @@ impl OwnerSetQuorum {
     /// Returns true if the replica tracked by `slot` has acknowledged the write in a way that
     /// counts toward this quorum.
     fn counts_ack_from(&self, slot: &PrimaryWriteProgress) -> bool {
-        // The replica may have acknowledged the write but reported a newer version. That still
-        // counts toward W if `required_newest` is less than W, because some of the W replicas are
-        // then allowed to have a newer version. `required_newest` itself is checked separately.
+        // The replica may have acknowledged the write but reported that it has a newer version.
+        // Such an acknowledgment still counts toward W if `required_newest` is less than W, because
+        // some of the W replicas are then allowed to have a newer version. `would_meet_quorum`
+        // checks `required_newest` separately.
         let may_be_older = self.required_newest < self.required;
         slot.node_counted_toward_quorum().is_some()
             || (may_be_older && slot.state == PrimaryState::Superseded)
@@ -329,8 +334,8 @@ impl OwnerSetQuorum {
     }
 }
 
-/// Returns the bit that stands for the primary at `index` in an owner set's bitmask. 64 bits are
-/// enough, because even two owner sets of the maximum size have far fewer nodes.
+/// Returns the bit that represents the primary at `index` in an owner set's bitmask. 64 bits are
+/// enough, because even two owner sets of the maximum size together have far fewer than 64 nodes.
 fn primary_bit(index: usize) -> u64 {
     1u64.checked_shl(index as u32).unwrap_or(0)
 }
@@ -364,8 +369,9 @@ impl WriteQuorum {
         }
     }
 
-    /// Chooses where to store the write for the unavailable primary at `index`: on the next
-    /// fallback node if the quorum is sloppy and one is left, or else as a hint on this node.
+    /// Chooses where to store the write for the unavailable primary at `index`. If the quorum is
+    /// sloppy and an unused fallback node is left, the write goes to that node. Otherwise it is
+    /// stored as a hint on this node.
     ///
     /// Once the write's result is decided, a local hint is always used, because a fallback can no
     /// longer count toward the quorum and a local hint is cheaper.
@@ -377,9 +383,12 @@ impl WriteQuorum {
         };
     }
 
-    /// Marks the in-flight request to `node` as failed. Returns the index of the request's primary,
-    /// and a flag that is true if `node` is that primary and false if `node` is its fallback.
-    /// Returns `None` if `node` had no request in flight.
+    /// Marks the in-flight request to `node` as failed. Returns `None` if `node` had no request in
+    /// flight.
+    ///
+    /// Otherwise, returns the index of the primary that the request was for, and a flag. The flag
+    /// is true if `node` is that primary, and false if `node` is the fallback that substituted for
+    /// it.
     fn fail_request(&mut self, node: NodeId) -> Option<(usize, bool)> {
         let mut slots = self.slots.iter_mut().enumerate();
         slots.find_map(|(index, slot)| Some((index, slot.fail_request(node)?)))
@@ -444,8 +453,8 @@ impl WriteQuorum {
         self.count_primaries(current, has_write) >= current.required
     }
 
-    /// Compares the quorum of the partition's current owners with that of its future owners during
-    /// a transfer, and returns the quorum that is missing more acknowledgments.
+    /// Returns the quorum that is missing more acknowledgments: either that of the partition's
+    /// current owners or, during a transfer, that of its future owners.
     fn quorum_missing_most_acks(&self) -> OwnerSetQuorum {
         let [current, next] = self.quorums;
         let missing =
@@ -535,9 +544,10 @@ fn failure_outcome(may_exist: bool) -> Outcome {
 }
 
 /// Returns true if no hint should be stored for a primary that rejected a write with `rejection`.
-/// That is the case if the primary is overloaded (see scylladb#7976, among others), if the request
-/// expired, if the write's timestamp is too far ahead of the primary's clock, or if the keyspace
-/// was dropped.
+///
+/// That is the case if the primary is overloaded, if the request expired, if the write's timestamp
+/// is too far ahead of the primary's clock, or if the keyspace was dropped. For the problem with
+/// hints to overloaded nodes, see ScyllaDB issue scylladb#7976.
 fn rejection_prevents_hint(rejection: ReplicaRejection) -> bool {
     use ReplicaRejection::{ClockOffset, Expired, KeyspaceDropped, Overloaded};
     matches!(rejection, Overloaded | Expired | ClockOffset | KeyspaceDropped)

@@ -1,12 +1,13 @@
-//! Raft membership changes and leadership transfer.
+//! Raft membership changes and leadership transfer. Section numbers in this file refer to Ongaro's
+//! dissertation (2014).
 //!
-//! A membership takes effect as soon as its entry is appended to the log (Ongaro 2014, section
-//! 4.1). A change of more than one voter uses joint consensus: the leader appends a joint
-//! membership and, once that is committed, automatically appends the final one (section 4.3).
+//! A membership takes effect as soon as its entry is appended to the log (section 4.1). A change of
+//! more than one voter uses joint consensus: the leader appends a joint membership and, once that
+//! is committed, automatically appends the final one (section 4.3).
 //!
 //! To transfer leadership, the leader stops accepting proposals, brings the target's log up to
-//! date, commits its pending entries and sends `TimeoutNow` (section 3.10). If the transfer has not
-//! completed after an election timeout, the leader aborts it and accepts proposals again.
+//! date, commits its own pending entries and sends `TimeoutNow` (section 3.10). If the transfer has
+//! not completed after an election timeout, the leader aborts it and accepts proposals again.
 //!
 //! This module does not wait for a learner to catch up before promoting it (section 4.2.1). The
 //! caller must check [`Raft::follower_progress`] first.
@@ -69,12 +70,13 @@ pub enum LeaderRequestError {
 }
 
 impl Membership {
-    /// Returns the membership to append in order to reach `target`, or `None` if it is already
-    /// reached.
+    /// Returns the membership to append in order to reach `target`, or `None` if this membership
+    /// already equals `target`.
     ///
     /// If at most one voter is added or removed, the old and new majorities always overlap, so the
-    /// result is a simple membership (section 4.1). Otherwise it is joint, and the caller must
-    /// append [`Membership::membership_after_joint_consensus`] once it is committed (section 4.3).
+    /// result is a simple (non-joint) membership (section 4.1). Otherwise the result is a joint
+    /// membership. Once that is committed, the caller must append
+    /// [`Membership::membership_after_joint_consensus`] (section 4.3).
     ///
     /// # Errors
     /// Fails if this membership is joint or `target` is invalid.
@@ -137,14 +139,18 @@ impl Raft {
 
     /// Starts a membership change to `target`.
     ///
-    /// `expected` is the log index of the membership that the caller based the change on. It
-    /// prevents a delayed request from undoing a newer change. Returns the position of the new
+    /// `expected` is the log index of the membership that the caller based the change on. Checking
+    /// it prevents a delayed request from undoing a newer change. Returns the position of the new
     /// entry, or `None` if there is nothing to change.
     ///
     /// # Errors
-    /// Fails if this replica is not the leader, is transferring leadership or has not committed an
-    /// entry in its term, if `expected` is stale, if another change is in progress, or if `target`
-    /// is invalid.
+    /// Fails in any of these cases:
+    ///
+    /// * This replica is not the leader, is transferring leadership, or has not committed an entry
+    ///   in its term.
+    /// * `expected` is not the index of the current membership.
+    /// * Another change is in progress.
+    /// * `target` is invalid.
     pub fn propose_membership(
         &mut self,
         target: &TargetMembership,
@@ -194,9 +200,11 @@ impl Raft {
     /// Starts transferring leadership to the voter `to`.
     ///
     /// Does nothing if `to` is this replica or is already the transfer target. The outcome is not
-    /// reported: the caller observes who becomes leader. Starting a transfer disables lease reads
-    /// on this leader for the rest of the term. `manual` marks a transfer that was explicitly
-    /// requested, and is passed on to the target.
+    /// reported, so the caller must observe which replica becomes leader. Starting a transfer
+    /// disables lease reads on this leader for the rest of the term.
+    ///
+    /// `manual` means that an operator requested the transfer. The flag is passed on to the target
+    /// in the `TimeoutNow` message.
     ///
     /// # Errors
     /// Fails if this replica is not the leader, `to` is not a voter, or a transfer to another
@@ -223,9 +231,9 @@ impl Raft {
             let deadline = self.now + self.options.election_ticks;
             leader_state.transfer = Some(LeaderTransfer { to, manual, deadline });
             // Disable lease reads. A lease is safe only because voters do not vote for another
-            // candidate within an election timeout of contact with the leader. That rule does not
-            // apply to the target of a transfer, so it could be elected while the lease is still
-            // running.
+            // candidate within an election timeout of their last contact with the leader. Voters
+            // make an exception for the target of a transfer, so the target could be elected before
+            // the lease expires.
             leader_state.lease_revoked |= !planted(PlantedBug::LeaseAfterTransfer);
             self.maybe_send_timeout_now(None);
         }
@@ -236,7 +244,8 @@ impl Raft {
     /// log and all entries are committed. The message makes the target start an election.
     ///
     /// Waiting for the commit lets this leader respond to its pending clients first. If it stepped
-    /// down earlier, they would have to wait until the new leader's heartbeat reported the commit.
+    /// down earlier, those clients would have to wait until the new leader's heartbeat reported the
+    /// commit.
     ///
     /// `responder` is the replica whose response triggered this call, if any. Nothing is sent if
     /// that replica is not the target.

@@ -1,4 +1,5 @@
-//! Raft log entries and the persistent state of a replica.
+//! Raft log entries and the persistent state of a replica. Section numbers in this file refer to
+//! Ongaro's dissertation (2014).
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -66,13 +67,13 @@ pub struct HardState {
     pub term: Term,
     /// The candidate that the replica voted for in `term`.
     pub voted_for: Option<ReplicaId>,
-    /// A lower bound on the commit index. It is only persisted along with other changes, so it may
-    /// lag.
+    /// A lower bound on the commit index. It is persisted only when something else has to be
+    /// written, so it may lag behind the actual commit index.
     pub commit: LogIndex,
 }
 
-/// The start of a compacted log. Entries up to and including `position` exist only in the state
-/// machine.
+/// The start of a compacted log. Entries up to and including `position` have been removed from the
+/// log, and only their effects remain, in the state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogStart {
     /// The last compacted entry, or index 0 if the log was never compacted.

@@ -1,14 +1,15 @@
-//! Follower and candidate behavior: accepting entries, voting and campaigning.
+//! Follower and candidate behavior: accepting entries, voting and campaigning. Section numbers in
+//! this file refer to Ongaro's dissertation (2014).
 //!
-//! An election starts with a pre-vote (Ongaro 2014, section 9.6). A pre-vote does not change any
-//! replica's term, so a partitioned replica cannot depose the leader when it reconnects.
+//! An election starts with a pre-vote (section 9.6). A pre-vote does not change any replica's term,
+//! so a partitioned replica cannot depose the leader when it reconnects.
 //!
 //! A replica that has had contact with a leader within the election timeout ignores vote and
 //! pre-vote requests for higher terms, and does not adopt the candidate's term (section 4.2.3).
 //! Leader leases depend on this rule (section 6.4.1).
 //!
 //! Like any other vote, a candidate's vote for itself counts only once it is durable. Otherwise the
-//! candidate could crash, lose the vote and vote again in the same term.
+//! candidate could crash, forget that it voted, and vote again in the same term.
 
 use std::collections::BTreeMap;
 
@@ -66,8 +67,8 @@ impl Raft {
 
     /// Becomes a follower of `leader` and resets the election timer.
     ///
-    /// Returns false if this replica is itself the leader. That should not happen, because a term
-    /// has at most one leader (section 3.4).
+    /// Returns false, and changes nothing, if this replica considers itself the leader of the
+    /// current term. That should not happen, because a term has at most one leader (section 3.4).
     fn accept_leader(&mut self, leader: ReplicaId, round: u64) -> bool {
         if self.is_leader() {
             return false;
@@ -85,16 +86,20 @@ impl Raft {
     /// Uses a heartbeat to update the bound on how stale this follower's state can be.
     ///
     /// The bound is the local tick at which a quorum last confirmed the leader. The nodes share no
-    /// clock, so the heartbeat gives that time indirectly: `quorum_age_ticks` before this
-    /// follower's response to the earlier heartbeat round `confirmed_round`. One more tick is
-    /// subtracted, because the two nodes do not tick at the same instant. No entry after
-    /// `fresh_commit` was committed at the resulting tick.
+    /// clock, so the heartbeat expresses that time relative to an event that this follower knows:
+    /// its own response to the earlier heartbeat round `confirmed_round`. The confirmation happened
+    /// at most `quorum_age_ticks` before that response. One more tick is subtracted, because the
+    /// two nodes do not tick at the same instant.
+    ///
+    /// As of the resulting tick, the group had committed no entry after the heartbeat's
+    /// `fresh_commit`.
     fn update_staleness_bound(&mut self, heartbeat: &Heartbeat) {
-        // Do not compute a staleness bound during the term in which this replica started. The
-        // leader may refer to a response from before this replica's restart, and the replica no
-        // longer knows when it sent that response. If a delayed duplicate of the same heartbeat
-        // arrived after the restart, the duplicate's later time would be used instead. This replica
-        // would then appear more up to date than it is.
+        // Do not compute a staleness bound during the term in which this replica started or
+        // restarted. In that term, `confirmed_round` may refer to a response that this replica sent
+        // before the restart, and the replica no longer knows when it sent that response. If a
+        // delayed duplicate of that round's heartbeat arrived after the restart, the replica would
+        // use the duplicate's later arrival time instead. It would then appear more up to date than
+        // it is.
         if self.term == self.startup_term {
             return;
         }
@@ -160,11 +165,12 @@ impl Raft {
 
     /// Returns whether this replica may start an election.
     ///
-    /// A voter may start one. So may a removed voter, until it knows that its removal is committed
-    /// (section 4.2.2). Otherwise the group could be left without a leader: replicas without the
-    /// removal entry may still need the removed voter's vote, which it denies because its own log
-    /// is longer. If the removed voter wins, it leads the group until the removal is committed, but
-    /// does not count itself in quorums.
+    /// A voter may start one. A removed voter may also start one, until it knows that its removal
+    /// is committed (section 4.2.2). Without this exception, the group could be left without a
+    /// leader. Replicas that lack the removal entry may still need the removed voter's vote, but
+    /// the removed voter denies them its vote because its own log is longer. If the removed voter
+    /// wins, it leads the group until the removal is committed, but does not count itself in
+    /// quorums.
     pub(super) fn can_start_election(&self) -> bool {
         let index = self.log.membership_index();
         let previous_index = LogIndex(index.0.saturating_sub(1));
@@ -259,8 +265,8 @@ impl Raft {
             self.reset_election_timer();
         }
         let body = Body::VoteReply { pre_vote: false, granted };
-        // The vote must be durable before it is sent, or this replica could vote twice after a
-        // crash.
+        // The vote must be durable before the response is sent. Otherwise this replica could forget
+        // the vote in a crash and vote twice in the same term.
         if planted(PlantedBug::VoteBeforeSync) {
             self.send(from, self.term, body);
         } else {

@@ -1,19 +1,20 @@
-//! Leader behavior: proposals, log replication, heartbeats and linearizable reads.
+//! Leader behavior: proposals, log replication, heartbeats and linearizable reads. Section numbers
+//! in this file refer to Ongaro's dissertation (2014).
 //!
 //! Proposing a command only appends it to the local log. [`Raft::ready`] later replicates all
 //! pending entries, which batches concurrent proposals. The leader sends appends in parallel with
-//! its own disk write, and counts itself toward the quorum once that write is durable (Ongaro 2014,
-//! section 10.2.1).
+//! its own disk write, and counts itself toward the quorum once that write is durable (section
+//! 10.2.1).
 //!
 //! Each broadcast of heartbeats is called a round and has a sequence number. If a quorum responds
 //! to a round, no newer leader had been elected when that round started. Read index, leases and the
-//! staleness bounds of follower reads all rely on this (section 6.4). Appends carry the current
-//! round number, so responses to appends also count as responses to the round.
+//! staleness bounds of follower reads all rely on this fact (section 6.4). Appends carry the
+//! current round number, so responses to appends also count as responses to the round.
 //!
-//! A read index has two requirements. The leader must have committed an entry in its term, so that
-//! its commit index covers everything that previous leaders committed. A quorum must also confirm
-//! its leadership after the read arrived. A lease replaces the second requirement with the
-//! assumption that clocks run at the same rate (section 6.4.1).
+//! Two requirements must be met before the leader returns a read index. First, the leader must have
+//! committed an entry in its term, so that its commit index covers everything that previous leaders
+//! committed. Second, a quorum must confirm its leadership after the read arrived. A lease replaces
+//! the second requirement with the assumption that clocks run at the same rate (section 6.4.1).
 
 use bytes::Bytes;
 
@@ -33,12 +34,13 @@ impl Raft {
     /// Appends a command to the log and returns its position.
     ///
     /// The command is committed if [`Raft::ready`] later returns a committed entry at that
-    /// position. It was discarded if the entry committed at that index has a different term.
+    /// position. The command was discarded if the entry committed at that index has a different
+    /// term.
     ///
     /// # Errors
-    /// Fails if this replica is not the leader, is transferring leadership, or has too much
-    /// uncommitted data. A command larger than the limit is accepted if nothing else is
-    /// uncommitted.
+    /// Fails if this replica is not the leader, is transferring leadership, or would exceed
+    /// `max_uncommitted_bytes`. A command that exceeds this limit by itself is accepted if nothing
+    /// else is uncommitted.
     pub fn propose(&mut self, command: Bytes) -> Result<LogPosition, LeaderRequestError> {
         let bytes = self.check_accepts_proposals()?.uncommitted_bytes;
         let max_bytes = self.options.max_uncommitted_bytes;
@@ -57,8 +59,8 @@ impl Raft {
         }
     }
 
-    /// Reports the outcome of a snapshot transfer to `to`: the index that the installed snapshot
-    /// covers, or `None` if it failed.
+    /// Reports the outcome of a snapshot transfer to the replica `to`. `through` is the last index
+    /// that the installed snapshot covers, or `None` if the transfer failed.
     pub fn on_snapshot_transfer_finished(&mut self, to: ReplicaId, through: Option<LogIndex>) {
         let last = self.log.last_index();
         let RoleState::Leader(leader_state) = &mut self.state else { return };
@@ -136,7 +138,7 @@ impl Raft {
         leader_state.appends_pending |= peer.should_send_append(last);
         // The peer may be the target of a leadership transfer and may just have caught up, so check
         // whether the transfer can proceed. If the commit index advanced, `advance_commit_index`
-        // has already checked.
+        // has already made that check.
         if advanced && !self.advance_commit_index() {
             self.maybe_send_timeout_now(Some(from));
         }
@@ -245,9 +247,9 @@ impl Raft {
             return self.become_follower();
         }
         self.start_heartbeat_round();
-        // Heartbeats are also sent on demand for linearizable reads. Remember that this broadcast
-        // is a periodic one, because lost appends are detected only from each peer's first response
-        // after a periodic heartbeat.
+        // Record that this round is a periodic one, as opposed to a round that is started on demand
+        // for linearizable reads. The distinction matters because only a peer's first response
+        // after a periodic heartbeat is used to detect lost appends.
         let RoleState::Leader(leader_state) = &mut self.state else { return };
         leader_state.heartbeat_round = leader_state.rounds.latest_round();
         leader_state.peers.values_mut().for_each(|peer| peer.heartbeat_acked = false);
@@ -272,8 +274,8 @@ impl Raft {
         leader_state.rounds.record_round(round, self.now);
         let commit = self.log.commit_index();
         for (&to, peer) in &leader_state.peers {
-            // A heartbeat has no log consistency check, so the peer may only commit entries that
-            // are known to match.
+            // A heartbeat has no log consistency check, so the peer may commit only entries that
+            // are known to match the leader's log.
             let clamped = commit.min(peer.matched);
             let unclamped = planted(PlantedBug::CommitBeyondMatched);
             let (confirmed_round, quorum_age_ticks) = peer.staleness_bound_fields(quorum_tick);
@@ -287,8 +289,8 @@ impl Raft {
             self.outbox.ready.messages.push(Message { from: self.id, to, term: self.term, body });
         }
         // Attach the waiting linearizable reads to this heartbeat round, with the current commit
-        // index as their read index. They arrived before the round started, so a quorum's response
-        // will prove that this replica was still the leader after they arrived.
+        // index as their read index. The reads arrived before the round started, so a quorum's
+        // response will prove that this replica was still the leader after they arrived.
         if can_serve {
             leader_state.reads.assign_waiting_reads_to_round(round, commit);
         }
@@ -338,7 +340,8 @@ impl Raft {
     /// Returns whether a quorum has responded within the election timeout (check-quorum, section
     /// 6.2).
     ///
-    /// Otherwise the leader steps down, so that clients and followers look for a new one.
+    /// If no quorum has responded, the caller makes the leader step down, so that clients and
+    /// followers look for a new leader.
     fn is_quorum_active(&self) -> bool {
         self.highest_value_reached_by_quorum(true, |peer| {
             self.now < peer.last_active_tick + self.options.election_ticks

@@ -1,4 +1,5 @@
-//! The in-memory Raft log of a replica, including the memberships that it contains.
+//! The in-memory Raft log of a replica, including the memberships that it contains. Section numbers
+//! in this file refer to Ongaro's dissertation (2014).
 //!
 //! A leader adds entries with [`RaftLog::append`] and a follower with [`RaftLog::try_append`].
 //! Entries are removed by [`RaftLog::compact`], or truncated when they conflict with the leader's
@@ -11,7 +12,7 @@
 //! # Invariants
 //!
 //! * Indexes are consecutive and terms never decrease.
-//! * A committed entry is never replaced (Ongaro 2014, section 3.6.3).
+//! * A committed entry is never replaced (section 3.6.3).
 //! * Only durable entries are compacted.
 //! * The current membership is the latest one in the log, whether or not it is committed (section
 //!   4.1).
@@ -129,10 +130,11 @@ impl RaftLog {
     /// matching because they are committed.
     ///
     /// # Errors
-    /// If the log does not contain `previous`, it is left unchanged and the error is a hint: the
-    /// last local position that may also be in the leader's log. The hint skips local entries with
-    /// a higher term than `previous`, since the leader cannot have those at a lower index. An
-    /// entire conflicting term therefore costs only one round trip.
+    /// If the log does not contain `previous`, the log is left unchanged and the error is a hint:
+    /// the last local position that may also be in the leader's log. The hint skips local entries
+    /// with a higher term than `previous`. The leader cannot have such entries before `previous`,
+    /// because terms never decrease along a log. Skipping an entire conflicting term therefore
+    /// costs only one round trip.
     ///
     /// # Panics
     /// Panics if `entries` do not follow `previous` consecutively, or conflict with a committed
@@ -171,8 +173,9 @@ impl RaftLog {
     /// Returns the highest index at which a follower's log may match this one. `hint` is the
     /// position that the follower returned when it rejected an append.
     ///
-    /// The leader probes after that index next. The result is below [`RaftLog::start_position`] if the
-    /// candidate entries are compacted, in which case the follower needs a snapshot.
+    /// The leader's next append to the follower starts right after the returned index. The index is
+    /// below [`RaftLog::start_position`] if all entries that could match have been compacted, in
+    /// which case the follower needs a snapshot.
     pub fn highest_possible_match_index(&self, hint: LogPosition) -> LogIndex {
         match self.last_position_at_or_before(hint) {
             Some(position) => position.index,
@@ -249,8 +252,10 @@ impl RaftLog {
         self.entries.get(self.entry_offset(index)?)
     }
 
-    /// Returns the index through which to compact the log. It is at most `through`, and is chosen
-    /// to retain the newest entries up to `through` that together fit in `retained_bytes`.
+    /// Returns the index through which to compact the log.
+    ///
+    /// The result is at most `through`. It is chosen so that, of the entries up to `through`, the
+    /// log retains as many of the newest as fit in `retained_bytes`.
     pub fn compaction_index(&self, through: LogIndex, retained_bytes: usize) -> LogIndex {
         let mut cut = through;
         let mut bytes = 0;
@@ -302,11 +307,11 @@ impl RaftLog {
         Some(entries[..count].to_vec())
     }
 
-    /// Discards the entries up to and including `index`, which the state machine must have
-    /// persisted (section 5.1).
+    /// Discards the entries up to and including `index`. The state machine must already have
+    /// persisted the result of applying them (section 5.1).
     ///
-    /// Entries that are not both committed and durable are kept. The remaining entries are moved in
-    /// memory, so compact in batches.
+    /// Entries that are not both committed and durable are kept. Each call moves the remaining
+    /// entries in memory, so callers should compact many entries at a time.
     pub fn compact(&mut self, index: LogIndex) {
         self.drop_entries_through(index.min(self.stable).min(self.committed));
     }

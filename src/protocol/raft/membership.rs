@@ -1,11 +1,12 @@
-//! Group membership and quorum calculation.
+//! Group membership and quorum calculation. Section numbers in this file refer to Ongaro's
+//! dissertation (2014).
 //!
-//! In a simple membership, a quorum is a majority of the voters. In a joint membership, it needs
-//! both a majority of the new voters and a majority of the outgoing voters (Ongaro 2014, section
-//! 4.3). Learners never count, and a membership without voters has no quorum.
+//! In a simple membership, a quorum is a majority of the voters. In a joint membership, a quorum
+//! needs both a majority of the new voters and a majority of the outgoing voters (section 4.3).
+//! Learners never count, and a membership without voters has no quorum.
 //!
-//! Any two quorums of the same membership intersect. So do the quorums of a membership and of its
-//! successor from [`Membership::next_membership_toward`] or
+//! Any two quorums of the same membership intersect. Every quorum of a membership also intersects
+//! every quorum of the next membership, as returned by [`Membership::next_membership_toward`] or
 //! [`Membership::membership_after_joint_consensus`]. The safety of membership changes depends on
 //! this invariant (section 4.1).
 
@@ -21,8 +22,9 @@ use serde::{Deserialize, Serialize};
 use crate::protocol::planted::{PlantedBug, planted};
 use crate::types::{NodeId, ReplicaId};
 
-/// The configuration of a Raft group. It is joint during a change of several voters (Ongaro 2014,
-/// section 4.3).
+/// The configuration of a Raft group. During a change of several voters, the membership is *joint*:
+/// it contains both the old and the new voters (Ongaro 2014, section 4.3). Otherwise it is
+/// *simple*.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
     /// The voters. In a joint membership, these are the new voters.
@@ -31,8 +33,8 @@ pub struct Membership {
     pub outgoing: BTreeSet<ReplicaId>,
     /// Replicas that receive the log but do not vote.
     ///
-    /// An outgoing voter may also be listed here. It keeps voting until the group leaves the joint
-    /// membership.
+    /// An outgoing voter that is being demoted to a learner is also listed here. It keeps voting
+    /// until the group leaves the joint membership.
     pub learners: BTreeSet<ReplicaId>,
     /// The node that hosts each replica.
     pub nodes: BTreeMap<ReplicaId, NodeId>,
@@ -153,7 +155,7 @@ impl Membership {
     }
 }
 
-/// Returns the highest value that a majority of `set` has reached, or the default value if it is
+/// Returns the highest value that a majority of `set` has reached, or the default value if `set` is
 /// empty.
 fn highest_value_reached_by_majority<T: Ord + Copy + Default>(
     set: &BTreeSet<ReplicaId>,

@@ -1,8 +1,9 @@
-//! Messages between the replicas of a Raft group.
+//! Messages between the replicas of a Raft group. Section numbers in this file refer to Ongaro's
+//! dissertation (2014).
 //!
 //! Any message may be lost, duplicated, delayed or reordered. Snapshots are not sent as Raft
-//! messages: the caller streams them separately, and notifies the Raft state machine once they are
-//! installed.
+//! messages. The caller streams a snapshot separately, and notifies the Raft state machine once the
+//! snapshot is installed.
 
 use crate::protocol::raft::entry::{Entry, LogPosition};
 use crate::types::{LogIndex, ReplicaId, Term};
@@ -50,13 +51,13 @@ pub enum Body {
     /// Instructs the recipient to start an election immediately (leadership transfer, section
     /// 3.10).
     TimeoutNow {
-        /// True if the transfer was explicitly requested, false if the leader started it
-        /// automatically.
+        /// True if an operator requested the transfer, and false if it was started automatically.
         manual: bool,
     },
 }
 
-/// A request to append entries after one that the leader expects the follower to have.
+/// A request to append entries to a follower's log. The follower accepts them only if its log
+/// contains the entry that precedes them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Append {
     /// The position of the entry that precedes `entries`.
@@ -107,19 +108,20 @@ pub struct Heartbeat {
     pub round: u64,
     /// The leader's own commit index, which, unlike `commit`, is not capped at the follower's match
     /// index. The staleness bound that the follower derives from this heartbeat is valid only once
-    /// it has applied this index.
+    /// the follower has applied this index.
     pub fresh_commit: LogIndex,
     /// The sequence number of the latest heartbeat round to which the leader has received this
-    /// follower's response. The follower uses the time of that response as the reference point for
-    /// `quorum_age_ticks`. It is 0 if the leader cannot provide a staleness bound yet.
+    /// follower's response, or 0 if the leader cannot provide a staleness bound yet. The follower
+    /// uses the time of that response as the reference point for `quorum_age_ticks`.
     pub confirmed_round: u64,
     /// Lets the follower compute when a quorum last confirmed the leader, and therefore how stale
     /// the follower's state can be.
     ///
     /// The value is the number of ticks from that confirmation until the leader received this
     /// follower's response to `confirmed_round`. It is 0 if the confirmation came after the
-    /// response. The response is the reference point because the follower knows when it sent the
-    /// response, but does not know how long this heartbeat was delayed.
+    /// response. The response, rather than this heartbeat, is the reference point because the
+    /// follower knows when it sent the response, but does not know how long this heartbeat was
+    /// delayed.
     pub quorum_age_ticks: u64,
 }
 

@@ -18,8 +18,8 @@
 //!   appended (sections 4.1 and 4.3). A change that is based on an outdated membership is rejected.
 //!
 //! These guarantees hold when messages are lost, delayed, duplicated or reordered, and across
-//! crashes that lose unsynced state. Only leases and [`Raft::staleness_bound`] also require clocks that
-//! run at the same rate.
+//! crashes that lose unsynced state. Only leases and [`Raft::staleness_bound`] also require clocks
+//! that run at the same rate.
 //!
 //! # Driver responsibilities
 //!
@@ -37,9 +37,9 @@
 //! 6. Send a snapshot to each replica that needs one. It must cover at least the requested index
 //!    and carry the `LogStart` from [`log::RaftLog::log_start_at`]. Report the outcome to
 //!    [`Raft::on_snapshot_transfer_finished`].
-//! 7. Install a received snapshot only if it is ahead of [`Raft::applied_index`]. Persist its rows and
-//!    the new log start after all writes returned so far, including the one in flight. On disk, as
-//!    in memory, keep the later entries if the log contains the start position, and discard them
+//! 7. Install a received snapshot only if it is ahead of [`Raft::applied_index`]. Persist its rows
+//!    and the new log start after all writes returned so far, including the one in flight. On disk,
+//!    as in memory, keep the later entries if the log contains the start position, and discard them
 //!    otherwise. Then call [`Raft::restore_from_snapshot`], and skip any previously returned
 //!    entries that the snapshot covers.
 //! 8. Call [`Raft::compact`] with the index that the state machine has persisted. The new log start

@@ -38,9 +38,9 @@ pub enum ProgressState {
 pub struct FollowerProgress {
     /// The highest index known to match the leader's log and to be durable on the follower.
     pub matched: LogIndex,
-    /// The sequence number of the leader's latest heartbeat broadcast (round) when `matched` last
-    /// advanced. A response to any later round must report a log that reaches `matched`, or the
-    /// follower has lost entries.
+    /// The sequence number of the leader's latest heartbeat broadcast (round) at the time when
+    /// `matched` last advanced. If the follower's response to a later round reports a log that ends
+    /// before `matched`, the follower has lost entries.
     matched_round: u64,
     /// The index of the next entry to send.
     pub next: LogIndex,
@@ -48,9 +48,9 @@ pub struct FollowerProgress {
     /// The last index of each unacknowledged append. Only used in [`ProgressState::Replicate`].
     pub in_flight: VecDeque<LogIndex>,
     max_appends_in_flight: usize,
-    /// Used to detect a lost append: the oldest append that was in flight when the previous
-    /// heartbeat response arrived, identified by its last index. If it is still unacknowledged at
-    /// the next heartbeat response, it is assumed to be lost.
+    /// The last index of the oldest append that was in flight when the previous heartbeat response
+    /// arrived. If that append is still unacknowledged at the next heartbeat response, it is
+    /// assumed to be lost.
     previous_oldest_in_flight: Option<LogIndex>,
     /// The tick of the follower's most recent response.
     pub(super) last_active_tick: u64,
@@ -60,8 +60,8 @@ pub struct FollowerProgress {
     /// The send time, in ticks, of the latest heartbeat acknowledged by the follower. The
     /// follower's response proves that it knew of no newer leader at that tick.
     pub(super) round_tick: Option<u64>,
-    /// The tick at which the leader first received the follower's response to its latest
-    /// acknowledged heartbeat (the one numbered `round`).
+    /// The tick at which the leader first received the follower's response to the heartbeat
+    /// numbered `round`.
     round_response_tick: u64,
     /// Whether the follower has responded since the last periodic heartbeat.
     pub(super) heartbeat_acked: bool,
@@ -98,8 +98,10 @@ impl FollowerProgress {
     }
 
     /// Returns the two heartbeat fields from which this follower computes how stale it can be:
-    /// `confirmed_round` and `quorum_age_ticks`. `quorum_tick` is the tick at which a quorum last
-    /// confirmed the leader. If it is unknown, both values are 0.
+    /// `confirmed_round` and `quorum_age_ticks`.
+    ///
+    /// `quorum_tick` is the tick at which a quorum last confirmed the leader. If it is `None`, both
+    /// returned values are 0.
     pub(super) fn staleness_bound_fields(&self, quorum_tick: Option<u64>) -> (u64, u64) {
         match quorum_tick {
             Some(tick) => (self.round, self.round_response_tick.saturating_sub(tick)),
@@ -195,15 +197,15 @@ impl FollowerProgress {
         }
     }
 
-    /// Handles a heartbeat response and retries appends that appear to be lost. The follower's log
-    /// ends at `last`.
+    /// Handles a heartbeat response and retries appends that appear to be lost. `last` is the last
+    /// index in the follower's log, as reported in the response.
     pub(super) fn on_heartbeat_reply(&mut self, round: u64, last: LogIndex) {
         let is_installing_snapshot = matches!(self.state, ProgressState::Snapshot { .. });
         // Detect a follower that has lost entries. If the follower acknowledged entries before this
-        // heartbeat was sent and its log no longer reaches them, its disk must have been rolled
+        // heartbeat was sent and its log no longer contains them, its disk must have been rolled
         // back. Commits that relied on that acknowledgment cannot be undone, so reset the
-        // follower's match index and resend the entries. That also lets the follower detect the
-        // loss.
+        // follower's match index and resend the entries. Resending also lets the follower detect
+        // the loss.
         if last < self.matched && round > self.matched_round && !is_installing_snapshot {
             self.matched = LogIndex(0);
             return self.enter_probe_state(last.next());
@@ -230,12 +232,13 @@ impl FollowerProgress {
         self.state = ProgressState::Snapshot { through };
     }
 
-    /// Resumes probing after a snapshot transfer. `through` is the installed index, or `None` if
-    /// the snapshot failed or was rejected.
+    /// Resumes probing after a snapshot transfer. `through` is the last index that the installed
+    /// snapshot covers, or `None` if the snapshot failed or was rejected.
     ///
-    /// The snapshot counts toward the match index only once the follower acknowledges an append
-    /// after it. After a failure, the leader waits for a heartbeat response and then probes at the
-    /// snapshot's index. It sends another snapshot only if the follower still lacks that entry.
+    /// The snapshot counts toward the match index only once the follower acknowledges a later
+    /// append. After a failure, the leader waits for a heartbeat response and then probes whether
+    /// the follower has the last entry that the snapshot would have covered. The leader sends
+    /// another snapshot only if the follower still lacks that entry.
     pub(super) fn finish_snapshot(&mut self, through: Option<LogIndex>) {
         let ProgressState::Snapshot { through: requested } = self.state else { return };
         self.enter_probe_state(through.unwrap_or(requested).next());
@@ -269,8 +272,8 @@ impl FollowerProgress {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LeaderTransfer {
     pub(super) to: ReplicaId,
-    /// True if the transfer was explicitly requested, false if the leader started it automatically.
-    /// The flag is sent to the target in `TimeoutNow`.
+    /// True if an operator requested the transfer, and false if it was started automatically. The
+    /// flag is sent to the target in `TimeoutNow`.
     pub(super) manual: bool,
     /// The tick at which the transfer is aborted.
     pub(super) deadline: u64,
@@ -285,6 +288,7 @@ pub(super) struct LeaderState {
     /// The sequence number of the latest periodic heartbeat broadcast. Extra heartbeats that are
     /// sent for linearizable reads do not update it.
     pub(super) heartbeat_round: u64,
+    /// The tick at which the next periodic heartbeat is due.
     pub(super) heartbeat_at: u64,
     pub(super) reads: ReadQueue,
     /// The index of the no-op entry that this leader appended at the start of its term. Once that

@@ -1,17 +1,18 @@
-//! Read index requests and the heartbeat rounds that confirm them (Ongaro 2014, section 6.4).
+//! Read index requests and the heartbeat rounds that confirm them (Ongaro 2014, section 6.4). A
+//! round is one numbered broadcast of heartbeats.
 //!
 //! If a quorum responds to a round that started after a read arrived, no newer leader can have
-//! committed anything before the read arrived. All reads that are waiting when a round starts
-//! therefore share that round. Reads that arrive while it is in flight are batched for the next
+//! committed anything before the read arrived. One round can therefore confirm all reads that are
+//! waiting when it starts. Reads that arrive while that round is in flight are batched for the next
 //! one.
 //!
 //! The leader does not start a round for reads until it has committed an entry in its term, because
-//! its commit index may lag until then. The queue is unbounded: the driver limits the number of
-//! requests in flight.
+//! its commit index may lag until then. The read queue has no bound of its own, because the driver
+//! limits the number of requests in flight.
 //!
 //! The leader records the tick at which each round started, and a follower records the tick at
-//! which it first responded to each round. Leases and follower freshness are derived from these
-//! ticks.
+//! which it first responded to each round. These ticks determine how long the leader's lease lasts,
+//! and how up to date a follower is known to be (its freshness).
 
 #[cfg(test)]
 mod tests;
@@ -99,8 +100,9 @@ impl ReadQueue {
 /// in which a heartbeat round started.
 ///
 /// Leases and check-quorum look back at most one election timeout, which normally contains far
-/// fewer rounds than this. Reads can start many additional rounds, but then a quorum has confirmed
-/// a recent round, and the older ones are not needed.
+/// fewer rounds than this. Reads can start many additional rounds and push older ones out of the
+/// history. That is harmless: a round for reads starts only after a quorum has confirmed the
+/// previous such round, so the older rounds are no longer needed.
 const MAX_ROUND_HISTORY: usize = 64;
 
 /// The times at which this replica first saw each recent heartbeat round (numbered broadcast of
@@ -125,8 +127,8 @@ impl HeartbeatRoundHistory {
             return;
         }
         self.latest = round;
-        // Store only the first heartbeat round of each tick. A lookup of a later round finds that
-        // entry, which has the same tick.
+        // Store only the first heartbeat round of each tick. Looking up a later round of the same
+        // tick finds that entry, and therefore returns the correct tick.
         if self.ticks.back().is_some_and(|&(_, recorded)| recorded == tick) {
             return;
         }

@@ -45,6 +45,7 @@ pub struct RaftWrite {
 pub(super) struct InFlightWrite {
     /// Whether the write includes a new term or vote.
     pub(super) includes_vote: bool,
+    /// The position of the last log entry in the write, or `None` if the write has no entries.
     pub(super) last: Option<LogPosition>,
 }
 
@@ -61,7 +62,8 @@ pub(super) struct Outbox {
     /// handed to the driver yet.
     pub(super) after_next_write: Vec<Message>,
     pub(super) write: Option<InFlightWrite>,
-    /// The hard state most recently returned to the driver. It may still be in flight.
+    /// The hard state that was most recently handed to the driver to persist. That write may still
+    /// be in flight.
     pub(super) last_hard_state: HardState,
     /// Whether the log has changed since the last disk write was handed to the driver.
     pub(super) log_changed: bool,

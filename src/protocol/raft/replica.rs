@@ -1,4 +1,6 @@
 //! The [`Raft`] type: initialization, timers, message dispatch and output to the driver.
+//!
+//! Section numbers refer to Ongaro 2014, "Consensus: Bridging Theory and Practice".
 
 use std::collections::BTreeMap;
 
@@ -49,9 +51,9 @@ pub struct Raft {
     pub(super) state: RoleState,
     /// The tick at which the election timeout expires. Unused on a leader.
     pub(super) election_deadline: u64,
-    /// This replica ignores vote requests for higher terms until this tick. The field is set on
-    /// each contact with a leader, and also at startup if leases are enabled. The leader's read
-    /// lease is safe only if this replica does not elect another leader.
+    /// This replica ignores vote requests for higher terms until this tick, because a leader's read
+    /// lease is safe only if its followers do not elect another leader while the lease lasts. The
+    /// field is set on each contact with a leader, and also at startup if leases are enabled.
     pub(super) no_votes_before: u64,
     /// The term in which this replica started. During that term, the leader's heartbeats may still
     /// refer to responses that the replica sent before it restarted.
@@ -59,6 +61,7 @@ pub struct Raft {
     /// The tick at which this replica first responded to each recent heartbeat round of the current
     /// leader.
     pub(super) responded_rounds: HeartbeatRoundHistory,
+    /// The latest point at which this replica is known to have been up to date, if any.
     pub(super) freshness: Option<Freshness>,
     pub(super) outbox: Outbox,
 }
@@ -172,7 +175,7 @@ impl Raft {
     }
 
     /// Returns the next tick at which [`Raft::tick`] has work to do, or `u64::MAX` if there is
-    /// none. Any other call may change it.
+    /// none. The result may change after any call that modifies the replica.
     pub fn next_timer_deadline(&self) -> u64 {
         match &self.state {
             RoleState::Leader(leader_state) => {
@@ -320,9 +323,10 @@ impl Raft {
         self.voted_for = None;
         self.leader = None;
         self.responded_rounds = HeartbeatRoundHistory::default();
-        // Drop the responses from older terms that are waiting for the next disk write. They
-        // acknowledge entries that are not written yet. The new leader may replace those entries
-        // first, and this replica would then acknowledge entries that it never stored.
+        // Drop the responses from older terms that are waiting for the next disk write. They may
+        // acknowledge entries that are not written yet. The new leader could replace those entries
+        // before they are written, and this replica would then acknowledge entries that it never
+        // stored.
         self.outbox.after_next_write.clear();
     }
 
@@ -370,8 +374,9 @@ impl Raft {
         if matches!(body, Body::Append(_) | Body::Heartbeat(_)) {
             // Reply with heartbeat round 0, which confirms nothing. The stale leader could later
             // win the term that this response carries, and would then number its heartbeat rounds
-            // from 1 again. If the response echoed a real round number and was delayed, it would
-            // falsely confirm that new leadership.
+            // from 1 again. A delayed response that echoed a real round number would be mistaken
+            // for a response to one of those new rounds, and would falsely confirm the new
+            // leadership.
             let body = Body::HeartbeatReply { round: 0, last: self.log.last_index() };
             self.send_when_durable(from, body, LogIndex(0));
         }
@@ -422,7 +427,8 @@ impl Raft {
         }
     }
 
-    /// Discards log entries that the state machine has persisted, up to at most the applied index.
+    /// Discards the log entries up to `through`, whose effects the state machine must have
+    /// persisted. Entries beyond the applied index are never discarded.
     pub fn compact(&mut self, through: LogIndex) {
         self.log.compact(through.min(self.applied));
     }
@@ -433,8 +439,8 @@ impl Raft {
     /// been acknowledged. Otherwise the entire log is discarded, including entries in the in-flight
     /// write.
     ///
-    /// Returns false if the state machine had already reached the snapshot. The log start still
-    /// moves, so that it matches the log on disk.
+    /// Returns false if the state machine had already applied the snapshot's last entry. The log
+    /// start moves even in that case, so that it matches the log on disk.
     pub fn restore_from_snapshot(&mut self, start: LogStart) -> bool {
         let position = start.position;
         if position.index <= self.applied {

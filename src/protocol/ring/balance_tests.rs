@@ -21,7 +21,8 @@ fn seeded_node_ids(seed: u64) -> impl Iterator<Item = u64> {
     })
 }
 
-/// Builds a ring of equally sized nodes, assigned round-robin to `zones` zones (0 for none).
+/// Builds a ring of equally sized nodes. The nodes are assigned to zones round-robin, and `zones`
+/// is the number of zones, or 0 to use no zones.
 fn seeded_ring(seed: u64, nodes: usize, zones: usize, partitions: u32, factor: u32) -> Ring {
     let members: Vec<RingMember> = (seeded_node_ids(seed).take(nodes).enumerate())
         .map(|(index, node)| match index.checked_rem(zones) {
@@ -47,6 +48,8 @@ fn worst_deviation_from_fair_share(ring: &Ring) -> f64 {
         .fold(0.0, |worst, deviation| deviation.abs().max(worst))
 }
 
+/// Asserts that no node deviates from its fair share of partitions by more than the fraction
+/// `bound`. Checks one ring for each seed from 1 to `seeds`.
 fn assert_balanced_within(bound: f64, seeds: u64, nodes: usize, partitions: u32) {
     for seed in 1..=seeds {
         let worst = worst_deviation_from_fair_share(&seeded_ring(seed, nodes, 0, partitions, 3));
@@ -108,9 +111,10 @@ fn load_is_proportional_to_vnodes() {
     );
 }
 
-/// Prints one table row on the load balance of `seeds` rings. It shows the standard deviation of
-/// the nodes' loads from their fair share, and the median and maximum of each ring's worst
-/// deviation, all in percent.
+/// Builds one ring for each seed from 1 to `seeds`, and prints a table row that summarizes their
+/// load balance. The row shows, in percent, the standard deviation of the nodes' loads from their
+/// fair share. It also shows the median and the maximum, over all rings, of the worst deviation
+/// within a ring.
 fn print_balance_table_row(nodes: usize, zones: usize, partitions: u32, factor: u32, seeds: u64) {
     let mut squares = 0.0;
     let mut count = 0;

@@ -1,11 +1,11 @@
-//! The consistent hash ring, which maps keys to nodes (Dynamo, sections 4.2, 4.3 and 6.2, strategy
-//! 3).
+//! The consistent hash ring, which maps keys to nodes (the Dynamo paper, sections 4.2 and 4.3, and
+//! partitioning strategy 3 in section 6.2).
 //!
 //! A key hashes to a [`Token`], and the token space is divided into Q equal partitions. Members
-//! claim tokens with their vnodes. A partition belongs to the first N distinct nodes found
-//! clockwise from its start, preferring zones that are not used yet. Continued past N, this order
-//! is the partition's preference list: the first N nodes are its primaries, and the rest are its
-//! fallbacks.
+//! claim tokens with their vnodes. A partition belongs to the first N distinct nodes found by
+//! walking clockwise from its start, where N is the replication factor. The walk prefers nodes from
+//! zones that it has not selected yet. Continuing the walk past N nodes gives the partition's
+//! preference list: the first N nodes are its primaries, and the rest are its fallbacks.
 //!
 //! # Preference order
 //!
@@ -22,19 +22,24 @@
 //!
 //! * The same members produce the same ring, regardless of their order.
 //! * A preference list contains every member once, and starts with one node from each zone.
-//! * When a node joins, no other node becomes a primary of any partition, and each partition that
-//!   it gains is lost by at most one node. A leave is the reverse. This also holds with zones. A
-//!   zone change counts as a leave and a join.
+//! * When a node joins, no other node gains a partition, and each partition that the joining node
+//!   gains is lost by at most one node. A leave is the reverse. This also holds with zones. A zone
+//!   change counts as a leave and a join.
 //!
 //! # Load balance
 //!
-//! The balance depends on the number of partitions per node. With N = 3 and 128 vnodes, a node's
-//! share has a standard deviation of about 32% / √(Q / nodes), and at best about 2%. At the default
-//! Q of 256 this is 4% for 5 nodes and 7% for 12 nodes, which stay within 15% and 25% of their fair
-//! share. For 32 nodes it is 11%, and individual nodes were 42% off, because each has only 24
-//! replicas on average. With Q >= 128 × nodes, all nodes stay within 15%. Zones of unequal size
-//! carry unequal load per node, because each zone gets a replica of every partition. See decision
-//! 0001 for measurements and advice.
+//! The balance depends on the number of partitions per node. With N = 3 and 128 vnodes, the
+//! standard deviation of a node's share is about 32% / √(Q / nodes), but never much below 2%. With
+//! the default Q of 256:
+//!
+//! * 5 nodes have a standard deviation of 4%, and all stay within 15% of their fair share.
+//! * 12 nodes have a standard deviation of 7%, and all stay within 25%.
+//! * 32 nodes have a standard deviation of 11%, and individual nodes were measured 42% off, because
+//!   each node has only 24 replicas on average.
+//!
+//! With Q >= 128 × nodes, all nodes stay within 15%. If zones differ in size, nodes in smaller
+//! zones carry more load, because each zone gets a replica of every partition. See decision 0001
+//! for measurements and advice.
 
 #[cfg(test)]
 mod balance_tests;
@@ -218,7 +223,8 @@ impl Ring {
         let first_per_zone = clockwise
             .clone()
             .filter(move |index| !check_and_mark(&mut zones_visited, self.zones[*index]));
-        // The second pass selects each remaining member once, at its first token.
+        // The second pass visits each member once, at its first token. It skips the first member of
+        // each zone, because the first pass has already selected that member.
         let mut visited = vec![false; self.members.len()];
         let rest = clockwise
             .filter(move |index| !check_and_mark(&mut visited, *index))

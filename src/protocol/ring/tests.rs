@@ -51,7 +51,7 @@ fn nodes_only_in_left(left: &[NodeId], right: &[NodeId]) -> Vec<NodeId> {
 
 /// Stored keys are located by their tokens, so these expected values must never change. For
 /// "hello", the reference implementation of MurmurHash3 prints the two words cbd8a7b341bd9b02 and
-/// 5b1e906a48ae1d19.
+/// 5b1e906a48ae1d19. The token is the second word.
 #[test]
 fn key_tokens_match_recorded_values() {
     assert_eq!(token_of(&Key::from("hello")), Token(0x5b1e_906a_48ae_1d19));
@@ -243,7 +243,8 @@ fn count_distinct_zones(ring: &Ring, nodes: &[NodeId]) -> usize {
     zones.len()
 }
 
-/// Asserts that only the joining node gains partitions, each from at most one node.
+/// Asserts that only the joining node gains partitions, and that at most one node loses each of
+/// those partitions.
 fn assert_only_joining_node_gains_partitions(before: &Ring, after: &Ring, joiner: NodeId) {
     let displaces = before.replicas_per_partition() == before.replication_factor();
     let moved = owner_changes(before, after);

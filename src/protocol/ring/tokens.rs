@@ -1,17 +1,19 @@
 //! The positions of keys and virtual nodes on the ring, and the mapping of keys to partitions.
 //!
-//! A key's partition depends only on the key and on Q, so clients can compute it too.
+//! A key's partition depends only on the key and on the number of partitions (Q), so clients can
+//! compute it too.
 //!
-//! Each vnode claims [`TOKENS_PER_VNODE`] tokens, and a node's tokens are generated in *tiers* of
-//! [`TIER_TOKENS`]. Within a tier they are stratified twice: the ring is divided into equal arcs,
-//! each arc is divided into equal *strata*, and the tier has one token per arc and one per stratum
-//! index. Arcs are paired with strata by a permutation hashed from the node ID, and the offset
-//! within a stratum is hashed too.
+//! Each vnode claims [`TOKENS_PER_VNODE`] tokens. A node's tokens are generated in batches of
+//! [`TIER_TOKENS`], called *tiers*. The tokens of a tier are spread evenly on two levels. The ring
+//! is divided into equal arcs, and each arc is divided into equal numbered subranges, called
+//! *strata*. A tier has exactly one token in each arc, and uses each stratum number exactly once. A
+//! permutation hashed from the node ID decides which stratum is used in which arc, and the offset
+//! within the stratum is hashed too.
 //!
 //! As a result, the distances from partition starts to a node's next token are almost exactly
-//! uniform for every node. With few partitions per node, load varies only about 0.6 times as much
-//! as with random tokens. Decision 0001 has the measurements, and explains why no scheme that
-//! depends on a single node does much better.
+//! uniformly distributed for every node. With few partitions per node, load varies only about 0.6
+//! times as much as with random tokens. Decision 0001 has the measurements, and explains why no
+//! scheme does much better if it computes each node's tokens independently of the other nodes.
 //!
 //! Invariant: a token depends only on the node ID and the vnode index. A node that gets more vnodes
 //! keeps its existing tokens.

@@ -1,9 +1,10 @@
 //! The replicated backup state: backup schedules, and the keyspaces that are being restored.
 //!
-//! A keyspace is marked as restoring before its first row is written, and the mark is cleared after
-//! its last. The mark lets an interrupted restore resume, and prevents a partly restored keyspace
-//! from being treated as complete. Each restore attempt, called a run, has a number. If several
-//! runs restore the same keyspace, the most recently started one continues and the others abort.
+//! A keyspace is marked as restoring before its first row is restored, and the mark is cleared
+//! after its last row is restored. The mark lets an interrupted restore resume, and prevents a
+//! partly restored keyspace from being treated as complete. Each restore attempt, called a run, has
+//! a number. If several runs restore the same keyspace, the most recently started one continues and
+//! the others abort.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +35,7 @@ pub struct BackupState {
     /// attempt (run).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub runs: BTreeMap<KeyspaceId, u64>,
-    /// The system log index at which each keyspace was last restored.
+    /// The index in the system group's Raft log at which each keyspace was last restored.
     ///
     /// Backups use this to detect a restore. Restored rows keep their old timestamps, so an
     /// incremental backup would miss them if its base backup was taken before the restore.
@@ -48,8 +49,8 @@ pub struct BackupSchedule {
     /// The interval between backups, in milliseconds.
     #[serde(rename = "every_ms")]
     pub interval_ms: u64,
-    /// How many of the most recent backups to retain. Older backups that they incrementally depend
-    /// on are retained as well.
+    /// How many of the most recent backups to retain. An older backup is retained as well if a
+    /// retained incremental backup is based on it.
     pub keep: u32,
     /// How often a full backup is taken: one in every `full_every` backups. The others are
     /// incremental backups based on the previous one.
@@ -83,7 +84,8 @@ pub enum BackupCommand {
         scheduled_ms: u64,
         error: Option<String>,
     },
-    /// Starts restoring keyspaces. If any of them cannot be restored, none is.
+    /// Starts restoring keyspaces. If any of them cannot be restored, the whole command is
+    /// rejected.
     Restore {
         /// The location and name of the backup.
         backup: String,
@@ -100,8 +102,8 @@ pub enum BackupCommand {
         /// [`BackupCommand::Restore`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         run: Option<u64>,
-        /// The backup that was restored. Binaries with protocol version 10 send it instead of
-        /// `run`.
+        /// The backup that was restored. Binaries whose newest protocol version is 10 send this
+        /// field instead of `run`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         backup: Option<String>,
     },
@@ -125,7 +127,8 @@ pub struct RestoreTarget {
 
 impl RestoreTarget {
     /// Returns a target with the settings of the backed-up keyspace. `strong_factor` is the
-    /// cluster's N for strong keyspaces, if it has one.
+    /// replication factor that all strong keyspaces in the cluster share, or `None` if it is not
+    /// set yet.
     pub fn new(keyspace: Keyspace, strong_factor: Option<u32>, overwrite: bool) -> RestoreTarget {
         let Keyspace { id, name, mode, replication, limits, .. } = keyspace;
         let Replication { factor, read_quorum, write_quorum } = replication;
@@ -207,8 +210,8 @@ impl BackupSchedule {
     /// Returns the scheduled time of the most recent backup that is due, or `None` if that backup
     /// has already succeeded.
     ///
-    /// The time is a multiple of the interval, so all nodes compute the same one and can resume a
-    /// backup that another node started.
+    /// The time is a multiple of the interval, so all nodes compute the same time. Any node can
+    /// therefore resume a backup that another node started.
     pub fn due_backup_time_ms(&self, now_ms: u64) -> Option<u64> {
         let scheduled_ms = now_ms - now_ms.checked_rem(self.interval_ms)?;
         (self.last_success_ms < Some(scheduled_ms)).then_some(scheduled_ms)

@@ -1,4 +1,5 @@
-//! System group commands, their encoding in the Raft log, and their replies.
+//! The commands of the system group (the Raft group for cluster metadata), their encoding in the
+//! Raft log, and their replies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +26,7 @@ pub(crate) const COMMAND_VERSION: u32 = 1;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SystemRequest {
     /// A random ID chosen by the proposer. A keyspace records the IDs of the requests that created
-    /// and dropped it, so a retry gets the same reply.
+    /// and dropped it, so that a retry of such a request is recognized and gets the original reply.
     pub(crate) request_id: u64,
     pub(crate) command: SystemCommand,
 }
@@ -39,8 +40,9 @@ pub(crate) struct SystemRequest {
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 #[allow(missing_docs, reason = "the variants are documented, and most field names are clear")]
 pub enum SystemCommand {
-    /// Adds a node as a member, or updates its metadata if the revision is higher. If the node has
-    /// a new incarnation, it has lost its Raft state, so all of its replicas get new IDs.
+    /// Adds a node as a member. If the node is already a member, updates its metadata, provided
+    /// that `member` has a higher revision than the stored metadata. If the node has a new
+    /// incarnation, it has lost its Raft state, so all of its replicas get new IDs.
     #[serde(rename = "describe")]
     RegisterMember {
         node: NodeId,
@@ -68,8 +70,8 @@ pub enum SystemCommand {
     AdvanceMoves {
         /// The partitions that start moving.
         prepare: BTreeSet<PartitionId>,
-        /// The partitions whose moves complete: the new owners serve reads, and no coordinator can
-        /// still read from the old owners.
+        /// The partitions whose moves complete. For each of them, the new owners already serve
+        /// reads, and no coordinator can still be reading from the old owners.
         settle: BTreeSet<PartitionId>,
         expected_epoch: Epoch,
     },
@@ -92,9 +94,9 @@ pub enum SystemCommand {
     /// Completes a graceful leave: permanently removes a member that has left the ring and no
     /// longer holds any needed data.
     Retire { node: NodeId },
-    /// Permanently removes a member without waiting for its data to move. Each of its replicas is
-    /// reassigned to the next node in the partition's preference list that has none, if there is
-    /// one.
+    /// Permanently removes a member without waiting for its data to move. Each of its Raft replicas
+    /// is reassigned to the next node in the partition's preference list that does not already have
+    /// a replica of that partition, if there is such a node.
     Remove { node: NodeId, expected_epoch: Option<Epoch> },
     /// Creates a keyspace.
     CreateKeyspace {
@@ -104,7 +106,7 @@ pub enum SystemCommand {
         #[serde(default)]
         merge: MergeStrategy,
         /// N, R and W. Absent values come from the default keyspace. For a strong keyspace, N
-        /// defaults to the factor of the existing Raft groups.
+        /// defaults to the replication factor of the existing partition Raft groups.
         replication: Option<ReplicationOptions>,
         #[serde(default, skip_serializing_if = "is_default")]
         limits: LimitOptions,
@@ -120,15 +122,16 @@ pub enum SystemCommand {
     /// Drops a keyspace and all of its keys. Its name may be reused, but its ID never is.
     DropKeyspace { name: String },
     /// Reports that Raft groups have completed their membership changes. `groups` maps each group
-    /// to the generation (version) of the placement that its leader has committed.
+    /// to the generation (version) of the placement that its committed membership now matches. A
+    /// placement lists the nodes that should host a group's replicas.
     #[serde(rename = "followed")]
     ReportConverged { groups: BTreeMap<GroupId, u64> },
     /// Moves the replicas of a group.
     PlaceGroup {
         group: GroupId,
         expected_generation: u64,
-        /// All nodes that should have a replica: as many as the replication factor, or all nodes on
-        /// the ring if there are fewer.
+        /// All nodes that should have a replica. Their number must equal the replication factor, or
+        /// the number of nodes on the ring if that is smaller.
         nodes: BTreeSet<NodeId>,
     },
     /// Forces the recovery of Raft groups that have permanently lost their majority, using the data
@@ -188,9 +191,10 @@ pub enum SystemReply {
 
 /// Returns the error for a command that this binary cannot decode.
 ///
-/// If a peer proposes such a command, it receives this error. If the command is already in the Raft
-/// log, this node skips it while newer nodes apply it. A node must therefore not propose a command
-/// from a later protocol version until all members support that version.
+/// A peer that asks this node to propose such a command receives this error. If the command is
+/// already in the Raft log, this node skips it but newer nodes apply it, so their states diverge. A
+/// node must therefore not propose a command from a later protocol version until all members
+/// support that version.
 fn undecodable_command_error(reason: String) -> SystemRejection {
     let field = "command".to_owned();
     let value = "undecodable".to_owned();

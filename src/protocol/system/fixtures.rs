@@ -136,7 +136,8 @@ impl ClusterFixture {
         }
     }
 
-    /// Returns reports in which every node is up and at the current epoch.
+    /// Returns a report for each member, stating that the member is up and uses the current ring
+    /// epoch.
     pub(crate) fn up_to_date_reports(&self) -> BTreeMap<NodeId, MemberReport> {
         let report =
             MemberReport { epoch: self.state.epoch(), up: true, ..MemberReport::default() };

@@ -1,4 +1,5 @@
-//! Finds the partition groups that need to move because their placement differs from the ring.
+//! Finds the partition Raft groups that need to move because their replicas are not on the nodes
+//! that the ring assigns to them.
 
 #[cfg(test)]
 mod tests;
@@ -22,8 +23,8 @@ pub(crate) struct GroupMove {
     pub(crate) nodes: BTreeSet<NodeId>,
 }
 
-/// Returns a move for each misplaced Raft group. A group is misplaced if the current ring assigns
-/// it to different nodes than its replicas are on. Under-replicated groups come first.
+/// Returns a move for each misplaced Raft group. A group is misplaced if its replicas are not on
+/// exactly the nodes that the target ring assigns to it. Under-replicated groups come first.
 pub(crate) fn pending_group_moves(state: &SystemState) -> Vec<GroupMove> {
     let Some(ring) =
         state.strong_keyspace_replication_factor().map(|factor| state.build_target_ring(factor))

@@ -7,8 +7,8 @@ use crate::protocol::system::rejection::{SystemRejection, ensure};
 use crate::protocol::system::replication::{PreviousReplication, Replication, ReplicationByLayout};
 use crate::types::{KeyspaceId, LogIndex};
 
-/// The maximum number of keyspaces, not counting dropped ones. Each one costs a Merkle tree per
-/// partition.
+/// The maximum number of keyspaces, not counting dropped ones. The number is limited because each
+/// keyspace needs a Merkle tree per partition.
 pub const MAX_KEYSPACES: usize = 1024;
 
 /// The maximum number of dropped keyspaces to keep metadata for. The metadata is needed to
@@ -33,7 +33,8 @@ pub enum Mode {
 
 names!(Mode: Quorum = "quorum", Strong = "strong");
 
-/// Identifies the system log entry and the request that created or dropped a keyspace.
+/// Identifies the entry in the system group's Raft log that created or dropped a keyspace, and the
+/// request that the entry contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SystemLogEntryRef {
     /// The index of the entry, or 0 for a keyspace that was created at bootstrap.
@@ -69,7 +70,8 @@ pub struct Keyspace {
     pub created: SystemLogEntryRef,
     /// The system log entry that dropped the keyspace, if any.
     pub dropped: Option<SystemLogEntryRef>,
-    /// The IDs of the most recent alter requests, so that a retry cannot undo a later change.
+    /// The IDs of the most recent requests that altered the keyspace. A retry of one of them is
+    /// ignored, so that it cannot undo a later change.
     #[serde(default)]
     pub altered_by: Vec<u64>,
     /// The rate limits, per node.
@@ -98,8 +100,8 @@ impl Keyspace {
         self.dropped.is_none()
     }
 
-    /// Returns the keyspace's N, R and W for each ring layout. They differ between layouts only
-    /// while a change of N is being rolled out.
+    /// Returns the keyspace's N, R and W for each ring layout (the member list from which a ring is
+    /// built). The values differ between layouts only while a change of N is being rolled out.
     pub fn replication_by_layout(&self) -> ReplicationByLayout {
         let previous = self.previous.map(|previous| (previous.layout, previous.replication));
         ReplicationByLayout { current: self.replication, previous }
@@ -126,8 +128,8 @@ pub struct ReplicationOptions {
 
 impl ReplicationOptions {
     /// Returns the replication settings for a new keyspace. An unspecified N is taken from
-    /// `default`. An unspecified R or W is taken from `default` if N is the same as there, and is a
-    /// majority of N otherwise.
+    /// `default`. An unspecified R or W is also taken from `default` if the new keyspace has the
+    /// same N as `default`. Otherwise it is a majority of N.
     pub(super) fn for_new_keyspace(self, default: Replication) -> Replication {
         let factor = self.factor.unwrap_or(default.factor);
         let same_factor = factor == default.factor;

@@ -1,10 +1,10 @@
 //! The system group's state machine, which holds the metadata that the whole cluster must agree on.
 //!
 //! The system group, [`GroupId::SYSTEM`](crate::types::GroupId::SYSTEM), is a Raft group that spans
-//! all nodes. Every node applies its commands in log order to a [`SystemState`]: the members, the
-//! ring epoch (the ring's version number), the keyspaces, and the replicas of each partition's Raft
-//! group. Gossip carries only liveness and never ownership, so nodes cannot diverge on where data
-//! is placed.
+//! all nodes. Every node applies the group's commands in log order to a [`SystemState`]: the
+//! members, the ring epoch (the ring's version number), the keyspaces, and the replicas of each
+//! partition's Raft group. Gossip carries only liveness and never ownership, so nodes cannot
+//! diverge on where data is placed.
 //!
 //! * `command` defines the commands, `apply` executes them, and `rejection` defines their errors.
 //! * [`voters`] chooses the voters of the system group.
@@ -14,33 +14,33 @@
 //!
 //! * `SystemState::apply` depends only on the state, the log index and the command. A rejected
 //!   command changes nothing.
-//! * Keyspace IDs and replica IDs are never reused, not even in another group.
+//! * Keyspace IDs are never reused. Replica IDs are never reused either, not even in another group.
 //! * A removed node never rejoins.
 //! * A replica ID is never used after its Raft state is lost. A node that loses its data returns
 //!   with a new incarnation, and gets a new replica ID in every group.
 //! * The ring epoch increases exactly when a command changes the ring or raises a reap floor (the
-//!   timestamp below which a partition's tombstones may be purged). It skips ahead after a forced
-//!   recovery of the system group.
+//!   timestamp below which a partition's tombstones may be purged). The epoch also jumps ahead
+//!   after a forced recovery of the system group.
 //! * Creating the first strong keyspace creates the Raft groups of all partitions, with that
 //!   keyspace's replication factor.
 //! * Those groups are never deleted, even when the last strong keyspace is dropped. A replica
 //!   stores its rows, sessions and applied index under the partition number, so a recreated group
 //!   could conflict with state that its predecessor left on some node. Keeping the idle groups is
-//!   cheap and avoids this.
+//!   cheap and avoids such conflicts.
 //!
 //! # Caveats
 //!
-//! * Removing a node reassigns its replicas immediately in this state, but each Raft group must
-//!   then carry out its own membership change (Ongaro 2014, chapter 4). A group has *converged*
-//!   once its leader reports that change as committed. An operator who removes several nodes must
-//!   wait for the groups to converge after each one, or a group may lose its majority. A node that
-//!   leaves gracefully waits for all groups.
+//! * Removing a node reassigns its replicas immediately in the `SystemState`, but each Raft group
+//!   must then carry out its own membership change (Ongaro 2014, chapter 4). A group has
+//!   *converged* once its leader reports that change as committed. An operator who removes several
+//!   nodes must wait for the groups to converge after each removal, or a group may lose its
+//!   majority. A node that leaves gracefully waits automatically until all groups have converged.
 //! * A group stays without a leader if a majority of its voters lose their state. Their nodes get
-//!   new replica IDs, but no quorum remains to add them. This is intentional, because acknowledged
-//!   writes may have been lost. The group resumes once an operator accepts that risk
+//!   new replica IDs, but no quorum remains to add the new replicas. This is intentional, because
+//!   acknowledged writes may have been lost. The group resumes once an operator accepts that risk
 //!   ([`RecoverGroups`](SystemCommand::RecoverGroups)).
-//! * All strong keyspaces use the replication factor of the first one, even after it has been
-//!   dropped.
+//! * All strong keyspaces use the replication factor of the first one, even after that keyspace has
+//!   been dropped.
 
 mod apply;
 pub(crate) mod backups;

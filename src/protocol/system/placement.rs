@@ -22,7 +22,7 @@ pub struct GroupPlacement {
     pub replicas: BTreeMap<ReplicaId, NodeId>,
     /// The replicas that the group was created with. Each of them starts with this set as its Raft
     /// membership, no matter how late its node learns about the group. Any other replica starts
-    /// with an empty membership and waits for the leader to add it.
+    /// with an empty membership and waits for the leader to add it to the group.
     #[serde(rename = "founders")]
     pub initial_replicas: BTreeMap<ReplicaId, NodeId>,
     /// The version of this placement: the index of the system log entry that last changed it.
@@ -35,7 +35,7 @@ pub struct GroupPlacement {
     #[serde(default)]
     #[serde(rename = "followed")]
     pub converged_generation: u64,
-    /// The replica from which the group was last recovered after permanently losing its majority.
+    /// The replica from which the group was last recovered after it permanently lost its majority.
     /// `None` if the group has never been recovered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub survivor: Option<ReplicaId>,
@@ -103,8 +103,8 @@ impl GroupPlacement {
         self.survivor.is_some_and(|survivor| self.replica_on(node) == Some(survivor))
     }
 
-    /// Starts a forced recovery from the given node. All replicas get new IDs, so that the previous
-    /// replicas cannot take part in the recovered group.
+    /// Starts a forced recovery of the group from the data on `node`. All replicas get new IDs, so
+    /// that the previous replicas cannot take part in the recovered group.
     pub(super) fn start_forced_recovery(
         &mut self,
         node: NodeId,
@@ -117,8 +117,8 @@ impl GroupPlacement {
         self.generation = index.0;
     }
 
-    /// Assigns a new ID to the node's replica, if it has one, because the old replica has lost its
-    /// state.
+    /// Gives the replica on `node` a new ID, if the node has a replica. Called when the node has
+    /// lost its Raft state, after which the old ID must not be used.
     pub(super) fn renew_replica_id(&mut self, node: NodeId, index: LogIndex, next: &mut ReplicaId) {
         if let Some(replica) = self.replica_on(node)
             && !planted(PlantedBug::ReusedReplicaId)

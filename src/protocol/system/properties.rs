@@ -76,9 +76,9 @@ fn arbitrary_place_group_command() -> impl Strategy<Value = SystemCommand> {
     })
 }
 
-/// Generates anti-entropy sync reports. They use few distinct partitions and timestamps, so that
-/// all owners of a partition often report. Only then does its reap floor (the timestamp below which
-/// tombstones may be purged) rise.
+/// Generates anti-entropy sync reports. They use few distinct partitions and timestamps, so that it
+/// is common for all owners of a partition to report it. A partition's reap floor (the timestamp
+/// below which tombstones may be purged) rises only once all of its owners have reported.
 fn arbitrary_sync_report() -> impl Strategy<Value = SystemCommand> {
     let mark = (1_u64..=9, 0_u64..=30);
     let mark = mark.prop_map(|(at, epoch)| SyncMark { at: Timestamp(at), epoch: Epoch(epoch) });
@@ -151,6 +151,7 @@ fn with_current_generation(command: SystemCommand, state: &SystemState) -> Syste
 struct IdHistory {
     replicas: BTreeMap<ReplicaId, (GroupId, NodeId)>,
     keyspaces: BTreeMap<KeyspaceId, String>,
+    /// The replica IDs that appeared in an earlier state but have since disappeared.
     retired_replicas: BTreeSet<ReplicaId>,
     /// N of the first strong keyspace.
     strong_factor: Option<u32>,

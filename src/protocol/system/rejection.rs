@@ -23,8 +23,8 @@ pub(crate) enum SystemRejection {
          to join as a new node"
     )]
     NodeRemoved { node: NodeId },
-    /// The node tried to register outdated metadata. The cluster already has a higher revision
-    /// (version number) of it, or different metadata with the same revision.
+    /// The node tried to register outdated metadata. The cluster already stores metadata for the
+    /// node with a higher revision (version number), or different metadata with the same revision.
     #[error(
         "stale metadata for node {node}: revision {requested} must be higher than the current \
          revision {current}"
@@ -159,8 +159,8 @@ pub(in crate::protocol) fn ensure(
 /// The maximum length of a keyspace, user or role name, in bytes.
 pub(crate) const MAX_NAME_BYTES: usize = 64;
 
-/// Validates a new name. It may contain lowercase letters, digits and the characters in
-/// `extra_chars`.
+/// Validates a new name. The name must start with a lowercase letter, and may contain lowercase
+/// letters, digits and the characters in `extra_chars`.
 pub(in crate::protocol) fn check_name(
     name: &str,
     extra_chars: &str,

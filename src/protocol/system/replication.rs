@@ -87,8 +87,6 @@ impl ReplicationByLayout {
     }
 }
 
-/// The ID of a layout, which is a member list from which a ring is built. Newer layouts have higher
-/// IDs.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

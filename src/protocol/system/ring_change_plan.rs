@@ -28,8 +28,8 @@ pub(crate) struct RingChangePlan {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DataLossRisk {
     pub(crate) keyspace: String,
-    /// The number of partitions with so few remaining owners that an acknowledged write may be on
-    /// none of them.
+    /// The number of partitions that still have owners, but so few that an acknowledged write may
+    /// be on none of them.
     pub(crate) degraded: usize,
     /// The number of partitions with no remaining owner.
     pub(crate) lost: usize,
@@ -70,8 +70,8 @@ pub(crate) fn plan_ring_change(
         target_ring.as_ref().is_some_and(|ring| ring.owners(group.partition()) != placement.nodes())
     };
     let groups = state.groups().iter().filter(needs_move).count();
-    // A leaving node can still transfer its data, because it remains a member until its data has
-    // moved.
+    // Only nodes that are still members after the commands can transfer their data. This includes a
+    // node that leaves gracefully, because it remains a member until its data has moved.
     let stays_member = |node: &&NodeId| next.members().contains_key(node);
     let remaining: BTreeSet<NodeId> = available.iter().filter(stays_member).copied().collect();
     let risk = |keyspace: &Keyspace| match keyspace.mode {

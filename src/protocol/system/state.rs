@@ -31,7 +31,7 @@ use crate::types::{
 pub(crate) const STATE_FORMAT: u32 = 2;
 
 /// The oldest state encoding that this binary can read. That format has no partition map, because
-/// every member was put on the ring as soon as it joined.
+/// the binaries that wrote it put every member on the ring as soon as the member joined.
 const MIN_STATE_FORMAT: u32 = 1;
 
 /// A member as recorded in the system state.
@@ -98,8 +98,9 @@ pub struct SystemState {
     pub(super) partition_map: PartitionMap,
     #[serde(default)]
     pub(super) reaping: ReapState,
-    /// The active protocol version. The field is omitted if it holds the first version, so that the
-    /// encoding stays the same as in older binaries without this field.
+    /// The active protocol version. The field is not serialized if it equals
+    /// `ProtocolVersion::FIRST`, so that the encoding stays the same as in older binaries without
+    /// this field.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) version: ProtocolVersion,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -266,8 +267,9 @@ impl SystemState {
             .map_or_else(|| node.to_string(), |entry| entry.member.name.clone())
     }
 
-    /// Replaces each "node ID" in a message with "node NAME", for messages from layers that know
-    /// only IDs. An ID in any other position, such as in a suggested command, is kept.
+    /// Replaces each "node ID" in a message with "node NAME". This is for messages from layers that
+    /// know only node IDs. An ID that does not follow the word "node", such as one in a suggested
+    /// command, is kept.
     pub(crate) fn replace_node_ids_with_names(&self, message: &str) -> String {
         self.members().iter().fold(message.to_owned(), |message, (node, entry)| {
             message.replace(&format!("node {node}"), &format!("node {}", entry.member.name))
@@ -318,7 +320,8 @@ impl SystemState {
     }
 
     /// Returns whether the keyspace has been dropped, so that its rows can be deleted. Returns
-    /// false for an ID that has not been allocated yet, because this node may be lagging.
+    /// false for an ID that this state has not allocated yet, because this node may be lagging and
+    /// the keyspace may have just been created.
     pub fn is_keyspace_dropped(&self, id: KeyspaceId) -> bool {
         id.number() < self.next_keyspace.number() && self.keyspace(id).is_none()
     }
@@ -351,7 +354,7 @@ impl SystemState {
     /// Returns the ID of a node's replica in a Raft group, for the given incarnation of the node.
     /// The group may be the system group.
     ///
-    /// Returns `None` as long as the state records another incarnation of the node. The recorded
+    /// Returns `None` if the state still records a different incarnation of the node. The recorded
     /// replica IDs then belong to a lost data directory, and their Raft votes were lost with it.
     /// The node must therefore not start replicas with those IDs.
     pub fn local_replica(
@@ -374,9 +377,10 @@ impl SystemState {
 
     /// Returns whether `node` may still be running the given replica of a Raft group.
     ///
-    /// This is false if the node has been assigned a different replica ID in that group, because it
-    /// then discards the old replica. It is true if the node has no assignment, because a node
-    /// keeps its replica until the group's Raft membership removes it.
+    /// Returns false if the node has been assigned a different replica ID in that group, because
+    /// the node then discards the old replica. Returns true if the node is assigned no replica in
+    /// that group, because a node keeps running its old replica until the group removes that
+    /// replica from its Raft membership.
     pub(crate) fn may_have_replica(
         &self,
         group: GroupId,

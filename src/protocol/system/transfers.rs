@@ -82,8 +82,8 @@ fn moves_ready_to_start(state: &SystemState, rings: &RingsByFactor) -> BTreeSet<
 ///
 /// Reads must already have switched to the new owners. In addition, a coordinator with an outdated
 /// ring must no longer be able to read from the old owners. An old owner rejects such reads once it
-/// knows about the switch. A move therefore waits until the uninformed old owners are too few to
-/// form a read quorum.
+/// knows about the switch. A move therefore waits until the old owners that do not know about the
+/// switch are all down and are too few to form a read quorum.
 fn moves_ready_to_complete(
     state: &SystemState,
     rings: &RingsByFactor,

@@ -8,13 +8,14 @@
 //!
 //! * The number of voters is odd and at most the number of members.
 //! * If the current voters have a live majority, so do the chosen voters.
-//! * Choosing again with the same members up changes nothing.
+//! * Repeating the selection gives the same voters, as long as the same members are up.
 //!
 //! # Caveats
 //!
-//! The caller decides which nodes are up. A non-voter must count as up only once it has caught up
-//! as a learner. A voter should count as down only after a long delay, because it is then replaced.
-//! It becomes a voter again only if that improves the spread across zones.
+//! The caller decides which nodes count as up. A non-voter must count as up only once it has caught
+//! up as a learner. A voter should count as down only after a long delay, because a voter that is
+//! down gets replaced. When the replaced node comes back, it takes over from another voter only if
+//! that improves the spread across zones.
 
 #[cfg(test)]
 mod tests;
@@ -45,14 +46,15 @@ struct VoterCandidate {
 /// Returns the target voters and learners of the system group, given the live nodes and the current
 /// membership.
 ///
-/// * As few voters change as an even spread across zones allows.
+/// * The voters are spread evenly across zones, with as few changes to the current voters as
+///   possible.
 /// * Only live members replace dead voters, and the number of voters grows only if there are enough
 ///   live learners.
 /// * Without a live majority, no change can commit, so the current voters are returned.
-/// * If `current` is a joint configuration, its new voter set is used. The caller must let that
-///   change finish before it starts another.
+/// * If `current` is a joint configuration, its new voter set counts as the current voters. The
+///   caller must let the joint change finish before it starts another.
 /// * A leaving member that holds no needed data is demoted to learner, so that its removal does not
-///   remove a voter. It can vote only if no other member is up.
+///   remove a voter. Such members are chosen as voters only if no other member is up.
 pub(crate) fn choose_voters(
     state: &SystemState,
     up: &BTreeSet<NodeId>,
@@ -97,9 +99,9 @@ fn voter_candidates(
     all.filter(|candidate| candidate.is_up || candidate.is_voter).collect()
 }
 
-/// Returns how many voters the system group should have: the largest odd number, up to
-/// `MAX_VOTERS`, for which there are enough candidates and a majority of them is up. Returns `None`
-/// if no candidate is up.
+/// Returns how many voters the system group should have. This is the largest odd number n, up to
+/// `MAX_VOTERS`, such that there are at least n candidates and enough of them are up to form a
+/// majority of n. Returns `None` if no candidate is up.
 fn target_voter_count(candidates: &[VoterCandidate]) -> Option<usize> {
     let up = candidates.iter().filter(|candidate| candidate.is_up).count();
     let max_count = candidates.len().min(MAX_VOTERS).min((2 * up).checked_sub(1)?);
@@ -109,8 +111,8 @@ fn target_voter_count(candidates: &[VoterCandidate]) -> Option<usize> {
 /// Returns whether a majority of the current voters is available to commit a change.
 ///
 /// A voter is unavailable if its node is down or has lost its Raft state (the node has a new
-/// incarnation). If a node was removed from the cluster, its voter still counts as long as the node
-/// is up.
+/// incarnation). A voter on a node that was removed from the cluster still counts as available as
+/// long as that node is up.
 fn has_live_majority(state: &SystemState, up: &BTreeSet<NodeId>, current: &Membership) -> bool {
     let is_live = |replica: &&ReplicaId| {
         let node = current.nodes.get(replica);

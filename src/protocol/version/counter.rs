@@ -28,7 +28,7 @@ const SUBTOTAL_BYTES: usize = size_of::<i64>();
 pub(crate) struct CounterOverflow;
 
 /// Returns the counter's value. It can exceed the `i64` range after concurrent increments on
-/// several owners.
+/// several replicas, because each replica checks for overflow only in its own copy of the row.
 pub(crate) fn total(row: &Siblings) -> i128 {
     row.values().map(|(_, value)| i128::from(decode_subtotal(value))).sum()
 }

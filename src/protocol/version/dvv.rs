@@ -65,8 +65,8 @@ pub(crate) const SIBLINGS_WARN_THRESHOLD: usize = 10;
 /// The maximum number of siblings that a write may produce.
 pub(crate) const MAX_SIBLINGS: usize = 50;
 
-/// The maximum total size of a key's siblings after a write. They are limited because they are all
-/// stored in one row. The limit does not apply if the key has only one value.
+/// The maximum total size of a key's siblings after a write. The size is limited because all
+/// siblings are stored in one row. The limit does not apply if the key has only one value.
 pub(crate) const MAX_SIBLINGS_BYTES: usize = 4 << 20;
 
 /// The size limit of a row's version vector, which has one entry per writer (incarnation). A write
@@ -74,9 +74,9 @@ pub(crate) const MAX_SIBLINGS_BYTES: usize = 4 << 20;
 /// has a value in the row is never pruned.
 pub(crate) const MAX_INCARNATIONS: usize = 32;
 
-/// The number of bits of the content hash in a sibling row's `Version`. That version has no single
-/// writer, so its 64-bit `incarnation` field is reused: the low bits hold the hash, and the
-/// remaining high bits hold the row's `height` tie-breaker.
+/// The number of bits of the content hash in a sibling row's `Version`. Such a row has no single
+/// writer, so the version's 64-bit `incarnation` field is reused: the low bits hold the hash, and
+/// the remaining high bits hold the row's `height` tie-breaker.
 const DIGEST_BITS: u32 = 48;
 
 /// A causal context: a version vector that describes which writes to a key a reader has seen. For
@@ -87,6 +87,7 @@ pub struct Context(BTreeMap<Incarnation, Timestamp>);
 /// The concurrent values of a key, and the version vector of all writes known to the row.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Siblings {
+    /// The version vector of all writes that this row has seen.
     clock: Context,
     /// The concurrent values, each keyed by the dot (unique ID) of the write that created it. Every
     /// one of these dots is included in `clock`.
@@ -255,7 +256,7 @@ impl Siblings {
 
     /// Merges two rows of the same key.
     ///
-    /// If both rows have a value, the value is kept. If only one row has it, the other row's
+    /// A value that is in both rows is kept. For a value that is in only one row, the other row's
     /// version vector decides. If that vector includes the value's write, the other row has
     /// replaced or deleted the value, so the value is dropped. Otherwise the value is kept.
     #[must_use]
@@ -314,11 +315,12 @@ impl Siblings {
     ///
     /// Pruning never removes the entry with the latest timestamp. It also keeps a writer's entry if
     /// the writer has a sibling in this row or in `before`. Writers in `before` matter because the
-    /// latest write may have replaced their siblings, and their entries record the replacement.
-    /// Without those entries, a merge with another replica would resurrect the replaced siblings.
+    /// latest write may have replaced their siblings, and only their entries record the
+    /// replacement. Without those entries, a merge with another replica would resurrect the
+    /// replaced siblings.
     ///
-    /// Call this only directly after a write. The write's new timestamp gives the pruned row a
-    /// higher version than the unpruned rows on other replicas.
+    /// Call this only directly after a write, because the pruned row needs the write's new
+    /// timestamp to get a higher version than the unpruned rows on other replicas.
     #[must_use]
     pub(crate) fn with_pruned_version_vector(
         mut self,
@@ -344,8 +346,9 @@ impl Siblings {
 
     /// Encodes the row as a storage [`Record`], or returns `None` if nothing was ever written.
     ///
-    /// If all values were deleted, the record is given an expiry time equal to its latest write. It
-    /// therefore reads as absent, and is garbage collected like any other expired record.
+    /// If all values were deleted, the record's expiry time is set to the time of the row's latest
+    /// write. The record therefore reads as absent, and is garbage collected like any other expired
+    /// record.
     pub(crate) fn to_record(&self) -> Option<Record> {
         let version = self.version()?;
         let expiry = self.values.is_empty().then(|| Expiry(version.timestamp.wall_ms()));

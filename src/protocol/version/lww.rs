@@ -1,9 +1,9 @@
 //! Last-write-wins merging: of two records of a key, the one with the higher version is kept.
 //!
 //! Versions are unique, because a clock never repeats a timestamp and each data directory has its
-//! own incarnation. If a version is duplicated anyway (for example, by copying a data directory),
-//! ties are broken so that replicas still agree: a tombstone wins over a value, then the earlier
-//! expiry wins, then the greater value.
+//! own incarnation (the writer ID in a version). If a version is duplicated anyway (for example, by
+//! copying a data directory), ties are broken so that replicas still agree: a tombstone wins over a
+//! value, then the earlier expiry wins, then the greater value.
 //!
 //! Merging ignores the current time. An expired record still wins over older records, which would
 //! otherwise reappear when it expires.
@@ -15,8 +15,9 @@
 //! # Conflict detection
 //!
 //! A write may include the version that its client last read. If the replica stores a *later*
-//! version than that, the two writes are concurrent and the older one is silently discarded.
-//! Conflicts cannot be detected for writes without a context.
+//! version than that, the stored write and the new write are concurrent, and the one with the lower
+//! version is discarded. Conflicts cannot be detected for writes that do not include such a
+//! version.
 
 use std::cmp::Reverse;
 

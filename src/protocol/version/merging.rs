@@ -34,7 +34,7 @@ pub enum CrdtChange {
 }
 
 impl CrdtChange {
-    /// Returns true if this change is valid under the merge policy.
+    /// Returns true if this change is valid in a keyspace with the given merge strategy.
     pub(crate) fn is_valid_for(&self, merge: MergeStrategy) -> bool {
         match self {
             CrdtChange::Put(_) => merge == MergeStrategy::Siblings,
@@ -48,9 +48,10 @@ impl CrdtChange {
 
     /// Returns true if the coordinator must read the key before applying this change.
     ///
-    /// A delete or a removal of set elements only affects the writes in its causal context. The
-    /// coordinator obtains that context by reading the key. It does so for a delete if the client
-    /// did not supply a context, and for every removal of set elements.
+    /// A delete or a removal of set elements only affects the writes in its causal context, and the
+    /// coordinator obtains such a context by reading the key. A delete needs the read only if the
+    /// client did not supply a context (`has_context` is false). A removal of set elements always
+    /// needs it.
     pub(crate) fn requires_prior_read(&self, has_context: bool) -> bool {
         match self {
             CrdtChange::Put(_) | CrdtChange::Add(_) => false,
@@ -130,10 +131,10 @@ fn is_utf8(element: &Bytes) -> bool {
     std::str::from_utf8(element).is_ok()
 }
 
-/// Merges two records of a key according to the merge policy.
+/// Merges two records of a key according to the merge strategy.
 ///
-/// In a CRDT keyspace, a decodable record wins over an undecodable one. Nodes never write
-/// undecodable records.
+/// In a CRDT keyspace, a decodable record wins over an undecodable one. This is only a precaution,
+/// because nodes never write undecodable records.
 pub(crate) fn merge_records(merge: MergeStrategy, a: Record, b: Record) -> Record {
     if !merge.is_crdt() || a == b {
         return lww::merge(a, b);

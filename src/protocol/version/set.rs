@@ -16,8 +16,8 @@ use bytes::Bytes;
 use crate::protocol::version::dvv::{Context, MAX_SIBLINGS_BYTES, Siblings};
 use crate::types::Version;
 
-/// The maximum number of elements in a set after an update. It is limited because all elements are
-/// stored in one row.
+/// The maximum number of elements in a set after an update. The number is limited because all
+/// elements are stored in one row.
 pub(crate) const MAX_SET_ELEMENTS: usize = 10_000;
 
 /// The maximum total size of a set's elements after an update. An element that several replicas

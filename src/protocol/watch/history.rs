@@ -5,8 +5,8 @@
 //! start index. A watch whose position is before that index cannot be served.
 //!
 //! When a replica starts or installs a snapshot, its history is empty. Its start index is then the
-//! last log entry that may have changed a key. Any later applied entries were only leader or
-//! membership changes, so a watch that resumes from there misses nothing.
+//! index of the last log entry that may have changed a key. Any later applied entries were only
+//! leader or membership changes, so a watch that resumes from the start index misses nothing.
 //!
 //! # Caller contract
 //!
@@ -82,9 +82,9 @@ impl WatchHistory {
     /// Prepares a group's history before the group applies the log entries after index `applied`.
     ///
     /// Starts an empty history if the group has none yet, or if its history does not end at
-    /// `applied` (for example, after a snapshot was installed). The new history can serve watches
-    /// from the index that `last_change` returns. That index identifies the last log entry that may
-    /// have changed a key.
+    /// `applied` (for example, after a snapshot was installed). `last_change` must return the index
+    /// of the last log entry that may have changed a key. The new history can serve watches from
+    /// that index onward.
     pub fn track_group(
         &mut self,
         group: GroupId,
@@ -172,8 +172,9 @@ impl WatchHistory {
                 return Some(WatchPage::Changed { entries, through });
             }
         }
-        // This replica may have applied fewer entries than the watch has already seen elsewhere.
-        // Return at least `after`, so that the watch's position never moves backward.
+        // This replica may have applied fewer entries than the watch has already received from
+        // another replica. Return at least `after`, so that the watch's position never moves
+        // backward.
         Some(WatchPage::Changed { entries, through: group_history.through.max(after) })
     }
 

@@ -9,9 +9,9 @@
 //! * [`selector`]: chooses the replica to poll, and detects when entries are lost.
 //! * [`token`]: the encoding of the positions that a client holds.
 //!
-//! Invariant: within a partition, a watch receives every applied entry that changes its keys
-//! exactly once, complete and in log order, or it fails with an error. There is no order across
-//! partitions.
+//! Invariant: within a partition, a watch either fails with an error or receives every applied
+//! entry that changes its keys. It receives each such entry exactly once, in log order, and with
+//! all of the entry's changes to those keys. There is no order across partitions.
 
 pub mod history;
 pub mod selector;
@@ -81,8 +81,8 @@ pub enum WatchPage {
     /// The replica no longer retains all log entries after the watch's position, so it cannot serve
     /// the watch without a gap.
     Gone {
-        /// The oldest position from which this replica can serve a watch. It has every change after
-        /// this log index.
+        /// The oldest position from which this replica can serve a watch. The replica has every
+        /// change after this log index.
         oldest: LogIndex,
     },
 }

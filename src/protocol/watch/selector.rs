@@ -61,9 +61,9 @@ impl ReplicaSelector {
             self.current = Some(node);
             return WatchAction::Poll(node);
         }
-        // No replica can be polled. Give up only if at least one replica has reported a gap, which
-        // means that it discarded the needed entries. In addition, every other replica must have
-        // reported a gap too or been unreachable for too long.
+        // No replica can be polled. Give up only if at least one replica has reported a gap (it has
+        // discarded the needed entries), and every other replica has either reported a gap too or
+        // been unreachable for too long.
         if usable.is_empty() {
             match self.replicas_with_gap.values().min() {
                 Some(&oldest) if candidates.is_empty() || self.backoffs >= MAX_BACKOFFS => {

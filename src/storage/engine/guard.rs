@@ -24,9 +24,9 @@ use crate::types::Lsn;
 /// A point read that takes longer than this has most likely blocked on disk I/O.
 const SLOW_READ_THRESHOLD: Duration = Duration::from_micros(150);
 
-/// The amount that a slow point read adds to the score. The score tracks whether reads are blocking
-/// on disk, and a fast read subtracts 1 from it. The score therefore rises only when more than a
-/// fifth of reads are slow. A single read delayed by thread preemption does not matter.
+/// The amount that a slow point read adds to `slow_score`, which tracks whether reads are blocking
+/// on disk. A fast read subtracts 1, so the score rises over time only if more than a fifth of
+/// reads are slow. A single read that is delayed by thread preemption therefore does not matter.
 const SLOW_READ_PENALTY: u64 = 4;
 
 /// The maximum of the score that tracks slow point reads. Once the score reaches half of this
@@ -34,8 +34,8 @@ const SLOW_READ_PENALTY: u64 = 4;
 const MAX_SLOW_SCORE: u64 = 128;
 
 /// Wraps a storage engine's reads and writes with failure handling: it catches panics, records
-/// corruption, and rejects writes after one has failed. It also tracks changes that are not durable
-/// yet, and read latency.
+/// corruption, and rejects writes after one has failed. It also tracks read latency and whether any
+/// changes are not durable yet.
 #[derive(Debug)]
 pub(crate) struct EngineGuard {
     markers: EngineMarkerFiles,
@@ -72,8 +72,8 @@ impl EngineGuard {
         Ok(EngineGuard { markers, failure, changes, checkpointed_changes, checkpoints, slow_score })
     }
 
-    /// Fails if the engine has lost data, that is, if it opened with an applied LSN below its last
-    /// checkpoint.
+    /// Fails if the engine has lost data. That is the case if `applied`, the LSN with which the
+    /// engine opened, is below the LSN of its last checkpoint.
     pub(crate) fn check_no_data_loss(&self, applied: Lsn) -> Result<(), EngineError> {
         let durable = self
             .markers

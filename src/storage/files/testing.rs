@@ -1,7 +1,8 @@
-//! An in-memory disk for tests that can inject faults, run out of space and simulate power loss.
+//! An in-memory disk for tests. It can inject faults, run out of space and simulate power loss.
 //!
 //! After a power loss, each page of a file randomly has either its last synced or its last written
-//! contents. The directory entries are either all as last synced or all current.
+//! contents. The directory entries either all revert to their last synced state or all keep their
+//! current state.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -48,7 +49,7 @@ struct MemoryDiskState {
     max_bytes: Option<usize>,
     fault: Option<InjectedFault>,
     operations: u64,
-    /// The value of `operations` at which the simulated crash occurs. All later operations fail.
+    /// The value of `operations` after which the simulated crash occurs. All later operations fail.
     crash_after: Option<u64>,
 }
 

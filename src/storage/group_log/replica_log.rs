@@ -45,6 +45,7 @@ pub(super) struct ReplicaLog {
     /// The log can be reconstructed from that record and the later ones.
     pub(super) base_lsn: Lsn,
     pub(super) log: StoredLog,
+    /// The total size of the log's entries.
     pub(super) bytes: usize,
 }
 
@@ -73,8 +74,8 @@ impl ReplicaLog {
         Ok(())
     }
 
-    /// Appends entries to a copy of a log that is being rebuilt from the WAL. They must directly
-    /// follow its last entry.
+    /// Appends `entries`, which must directly follow this log's last entry. Used while a new copy
+    /// of a Raft log is being assembled from its WAL records.
     pub(super) fn append(&mut self, entries: &[Entry]) -> Result<(), GroupLogError> {
         self.check_contiguous(self.log.last_position().index, entries)?;
         self.push_entries(entries);

@@ -5,8 +5,9 @@
 //! entry: crc32c u32 | row bytes u32 | sequence u64 | created ms u64 | row
 //! ```
 //!
-//! `preceding` is the sequence number of the last hint written before this segment. If the previous
-//! segment ends earlier, hints are missing.
+//! `target` is the node that the hints are for. `preceding` is the sequence number of the last hint
+//! written before this segment. If the previous segment ends at a lower sequence number, hints are
+//! missing.
 //!
 //! An entry's checksum is seeded with the target and segment number, so bytes from another file
 //! never parse as an entry. The top bit of the row length marks an encrypted row. See
@@ -25,17 +26,18 @@ use crate::storage::wal::record::{decode_row, encode_row};
 use crate::types::{NodeId, Row};
 
 pub(super) const HINTS_DIR: &str = "hints";
-/// The format version of new, unencrypted hint segments. Format 1 is still read but no longer
-/// written, format 2 adds expiry times, and format 3 encrypts rows. The header layout is the same
-/// in all formats.
+/// The format version of new, unencrypted hint segments.
+///
+/// Format 1 is still read but no longer written. Format 2 adds expiry times, and format 3 encrypts
+/// rows. The header layout is the same in all formats.
 const FORMAT: u32 = 2;
 const FORMAT_ENCRYPTED: u32 = 3;
 const FORMAT_OLDEST: u32 = 1;
 const MAGIC: [u8; 8] = *b"CoterHNT";
 const ENTRY_HEADER_BYTES: usize = 24;
 const ENCRYPTED_FLAG: u32 = 1 << 31;
-/// The suffix added to the file name of an unreadable segment, which is then ignored but kept for
-/// inspection.
+/// The suffix added to the file name of an unreadable segment. A file with this suffix is ignored,
+/// but kept for inspection.
 pub(super) const QUARANTINE_SUFFIX: &str = ".damaged";
 
 /// An error from storing or reading hints.

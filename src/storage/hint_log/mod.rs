@@ -1,16 +1,17 @@
-//! On-disk storage for hinted handoff, with one queue per target node (Dynamo, section 4.6).
+//! On-disk storage for hinted handoff, with one queue per target node (Dynamo paper, section 4.6).
 //!
 //! A hint is appended in memory, written by [`HintLog::flush`], read in order, and discarded once
 //! it is acknowledged. A segment file is deleted when all its hints are acknowledged.
 //!
 //! Hints only help a returning node catch up sooner, and durability does not depend on them.
-//! Corruption therefore does not stop the node. The readable part of a segment is kept, and the
-//! rest is discarded, logged and reported. Acknowledgments are not persisted, so a partly delivered
-//! segment is delivered again after a restart, which is harmless.
+//! Corruption of the hint log therefore does not stop the local node. The readable part of a
+//! segment is kept, and the rest is discarded, logged and reported. Acknowledgments are not
+//! persisted, so a partly delivered segment is delivered again after a restart, which is harmless.
 //!
-//! Appending and reading statistics never block on disk I/O. All other operations may, and must run
-//! on a thread that can block. The caller bounds the memory of unflushed hints, for example on a
-//! full disk, by checking [`HintLog::buffered_bytes`] before it appends.
+//! Appending and reading statistics never block on disk I/O. All other operations may block, so
+//! they must run on a thread where blocking is allowed. Unflushed hints accumulate in memory if
+//! flushes fail, for example on a full disk. The caller bounds that memory by checking
+//! [`HintLog::buffered_bytes`] before it appends.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -175,8 +176,9 @@ impl HintLog {
         self.target_queues().iter().any(|log| log.has_plaintext())
     }
 
-    /// Deletes the corrupt segments that were set aside (quarantined) for inspection, because they
-    /// may contain plaintext hints. Blocks on disk I/O.
+    /// Deletes the corrupt segments that were set aside (quarantined) for inspection. They must be
+    /// deleted when the data is to be encrypted, because they may contain plaintext hints. Blocks
+    /// on disk I/O.
     ///
     /// # Errors
     /// Returns `HintLogError::Io` if some of them could not be deleted.

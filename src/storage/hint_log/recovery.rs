@@ -1,8 +1,8 @@
-//! Recovers the hints left by a previous run.
+//! Recovers the hints that were stored before the node restarted.
 //!
-//! The last segment of a target may end in a torn write, which is truncated. Any other unreadable
-//! or missing data is corruption: the hints before it are kept, and the rest of the segment is
-//! discarded and reported.
+//! The last segment for a target node may end in a torn write, which is truncated. Any other
+//! unreadable or missing data is treated as corruption: the hints before the corruption are kept,
+//! and the rest of the segment is discarded and reported.
 //!
 //! Limitation: complete hints missing from the very end of a target's last segment cannot be
 //! distinguished from hints that were never written.
@@ -78,7 +78,7 @@ impl LoadedSegment<'_> {
 
     /// Checks that no hints are missing between the previous segment and this one. This segment's
     /// header records the sequence number of the last hint written before it. If the previous
-    /// segment ends earlier than that, it is reported as corrupt.
+    /// segment ends at a lower sequence number, the previous segment is reported as corrupt.
     fn check_no_gap_after_previous_segment(
         &self,
         previous: Option<&HintSegment>,

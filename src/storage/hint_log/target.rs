@@ -1,12 +1,12 @@
 //! The queue of hints for one target node: segments on disk, followed by a buffer in memory.
 //!
 //! There are two locks. `queue` protects the metadata and the buffer, and is held briefly. `disk`
-//! is held while files are read, written or deleted, and is always acquired first. Appending needs
-//! only `queue`.
+//! is held while files are read, written or deleted. If both are needed, `disk` is acquired first.
+//! Appending needs only `queue`.
 //!
 //! Hints are flushed from the buffer to the active segment. If a write or sync fails, that segment
-//! is abandoned and later hints go to a new one. Reads resume where the previous read ended and
-//! load only a small part of a segment at a time.
+//! is no longer written to, and later hints go to a new segment. Reads resume where the previous
+//! read ended and load only a small part of a segment at a time.
 //!
 //! Invariant: the sequence numbers within a segment are consecutive.
 
@@ -46,6 +46,7 @@ pub(super) struct TargetHintQueue {
 
 /// The state of the segment files that one target node's hints are written to and read from.
 struct SegmentFileState {
+    /// The number of the next segment to create.
     next_number: u64,
     /// The sequence number of the last hint written.
     last_written: u64,
@@ -58,6 +59,7 @@ struct SegmentFileState {
 /// The position in a segment file at which the next read continues.
 #[derive(Clone, Copy)]
 struct ReadCursor {
+    /// The number of the segment.
     number: u64,
     /// The sequence number of the last hint before `offset`.
     sequence: u64,
@@ -66,6 +68,7 @@ struct ReadCursor {
 
 struct HintQueueState {
     next_sequence: u64,
+    /// The sequence number up to which all hints have been acknowledged.
     acknowledged: u64,
     segments: VecDeque<HintSegment>,
     buffer: VecDeque<Hint>,
@@ -200,9 +203,9 @@ impl TargetHintQueue {
         disk.active.take_if(|(active, _)| active.bytes + first_bytes > max);
         let active = disk.active.as_ref().map(|(active, _)| active);
         // The first buffered hint must directly follow the active segment's last hint. A gap could
-        // arise only if a buffered hint were acknowledged. But hints are acknowledged in order, so
-        // all hints in the segment would then be acknowledged too, and the segment would no longer
-        // be active.
+        // arise only if a buffered hint were acknowledged and dropped before being written. But
+        // hints are acknowledged in order, so all hints in the segment would then be acknowledged
+        // too, and the segment would have been deleted instead of staying active.
         debug_assert!(
             active.is_none_or(|active| active.last + 1 == front.sequence),
             "sequence gap between the active segment and the buffer"
@@ -341,8 +344,8 @@ impl TargetHintQueue {
                 cursor.offset += entry_bytes as u64;
                 bytes = &bytes[entry_bytes..];
             }
-            // No hint could be parsed from the bytes just read. If they reach the end of the
-            // segment or file, the entry at the cursor is corrupt.
+            // No hint could be parsed from the bytes just read. If those bytes extend to the end of
+            // the segment or file, reading more cannot help, so the entry at the cursor is corrupt.
             if cursor.offset == start && !batch.full {
                 if read < window.len() || read == remaining {
                     return self.discard_corrupt_tail(disk, segment, cursor);

@@ -1,8 +1,8 @@
 //! A cache of frequently read rows.
 //!
-//! The `lsm-tree` crate has its own cache, but it caches whole blocks, and finding a row still
-//! requires checking the filters and indexes of every level. In this cache, a row takes only its
-//! own memory and is found with a single lookup.
+//! The `lsm-tree` crate has its own cache, but that cache holds whole blocks, and finding a row
+//! still requires checking the filters and indexes of every level. The row cache uses memory only
+//! for the rows themselves, and finds a row with a single lookup.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -3,10 +3,10 @@
 //! * After each flush, the thread runs the *leveled* compaction of the `lsm-tree` crate, which is
 //!   driven by the number of bytes written.
 //! * A small delete can make a large row obsolete, and dropping a keyspace writes almost nothing.
-//!   Leveled compaction would leave such garbage on disk for a long time, so the thread runs a
-//!   *full* compaction when a fifth of the bytes are garbage. Under sustained writes, full
-//!   compactions take at most a tenth of the thread's time. A full compaction can take a long time,
-//!   so level 0 is compacted concurrently with it.
+//!   Because so few bytes are written, leveled compaction would leave such garbage on disk for a
+//!   long time. The thread therefore runs a *full* compaction when a fifth of the bytes are
+//!   garbage. Under sustained writes, full compactions take at most a tenth of the thread's time. A
+//!   full compaction can take a long time, so level 0 is compacted concurrently with it.
 //!
 //! A compaction writes its output before it deletes its input, and starts only if there is enough
 //! free space for the output.
@@ -56,8 +56,9 @@ const MIN_GARBAGE_BYTES: u64 = 4 << 20;
 /// A full compaction starts when garbage makes up at least 1/`GARBAGE_RATIO_DIVISOR` (20%) of the
 /// bytes on disk.
 ///
-/// A threshold of 25% would be too high. Keys, versions and tombstones also take space, so with 1
-/// KiB rows the files could then stay above 1.5 times the size of the live data.
+/// The goal is to keep the files below 1.5 times the size of the live data. With a threshold of 25%
+/// and rows of 1 KiB, they could stay above that size, because keys, versions and tombstones also
+/// take space.
 const GARBAGE_RATIO_DIVISOR: u64 = 5;
 
 /// After this long without a flush, the engine is considered idle and full compactions are no
@@ -140,9 +141,9 @@ impl Compactor {
                 if pending.is_notified {
                     idle_at = started + IDLE_AFTER;
                 }
-                // A full compaction is rate limited to a tenth of this thread's time: the next
-                // attempt waits until ten times the duration of this one has passed. Ignore the
-                // limit if a keyspace was dropped or the engine is idle.
+                // Full compactions are rate limited to a tenth of this thread's time: the next
+                // attempt waits for ten times the duration of the current attempt, measured from
+                // its start. Ignore the limit if a keyspace was dropped or the engine is idle.
                 if pending.keyspace_dropped || started >= next_full_compaction.min(idle_at) {
                     self.reclaim_garbage()?;
                     next_full_compaction = started + 10 * started.elapsed();
@@ -203,9 +204,9 @@ impl Compactor {
             .any(|(old, new)| !old.list_ids().is_subset(&new.list_ids()));
         if did_compact {
             // Compute the reclaimed bytes as the total table size before the compaction minus the
-            // total after it. Tables flushed in the meantime would distort the difference, so add
-            // them to the size before. They are the level 0 tables with higher IDs than all earlier
-            // tables.
+            // total after it. Tables flushed during the compaction appear only in the second total,
+            // so add their size to the first total too. These are the level 0 tables whose IDs are
+            // higher than the ID of every table that existed before.
             let newest = before.iter_tables().map(Table::id).max();
             let flushed = after.l0().iter().flat_map(|run| run.iter());
             let flushed = flushed.filter(|table| Some(table.id()) > newest);
@@ -261,8 +262,8 @@ impl Compactor {
             match total_bytes <= available_bytes {
                 true => self.compact_all()?,
                 // There is no space for a copy of all tables, so compact everything in a single
-                // pass. That needs the least disk space, but blocks all other compactions while it
-                // runs.
+                // pass instead of level by level. A single pass needs the least disk space, but
+                // blocks all other compactions while it runs.
                 false => lsm
                     .major_compact(self.table_bytes, LATEST_SEQNO)
                     .with_operation_context(OPERATION)?,
@@ -379,8 +380,8 @@ impl Compactor {
     /// held back for table indexes and for new writes.
     ///
     /// The node rejects writes when free space falls below `reserve_bytes`, so a compaction
-    /// normally leaves that much free. On a nearly full disk, however, it may use half of that
-    /// reserve, because only compaction can free space.
+    /// normally leaves at least that much free. On a nearly full disk, however, a compaction may
+    /// use half of that reserve, because compacting is the only way to free space.
     fn bytes_available_for_compaction(&self) -> Result<u64, EngineError> {
         let free = free_bytes(&self.tree.dir).with_operation_context("checking free disk space")?;
         let nearly_full = self.reserve_bytes.saturating_add(self.reserve_bytes / 4);
@@ -393,7 +394,8 @@ fn total_file_size<'t>(tables: impl Iterator<Item = &'t Table>) -> u64 {
     tables.map(|table| table.metadata.file_size).sum()
 }
 
-/// Lowers the priority of the current thread, so that it gets about a quarter of a busy core.
+/// Lowers the priority of the current thread, so that it gets about a quarter of a CPU core when it
+/// competes with a thread of normal priority.
 #[allow(unsafe_code, reason = "the standard library cannot set thread priorities")]
 fn lower_thread_priority() {
     // Only Linux applies `nice` to the calling thread. On other platforms, it would affect the

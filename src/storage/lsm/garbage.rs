@@ -5,8 +5,8 @@
 //! by the number of writes until the next sample. Right after a flush, every write is sampled. The
 //! sampling rate then decreases, so that about 400 of the first 30,000 writes are sampled.
 
-/// Controls how fast garbage sampling slows down. The interval between two sampled writes grows by
-/// one after every this many writes.
+/// Controls how quickly the sampling rate decreases. The interval between two sampled writes grows
+/// by one write each time this many writes have been counted.
 const WRITES_PER_STEP: u64 = 64;
 
 /// An estimate of how many bytes in the LSM tree belong to overwritten or deleted rows.

@@ -54,7 +54,8 @@ pub(super) fn key_range_for_prefixes(areas: &Range<KeyspacePrefix>) -> Range<[u8
     areas.start.to_be_bytes()..areas.end.to_be_bytes()
 }
 
-/// Returns the key range of a partition's rows after the key `after`.
+/// Returns the LSM key range of the rows in `partition` whose user keys are greater than `after`,
+/// or of all its rows if `after` is `None`.
 pub(super) fn partition_key_range_after(
     area: KeyspacePrefix,
     partition: PartitionId,

@@ -5,10 +5,10 @@
 //! crash, the engine therefore holds a prefix of the applied changes together with the matching
 //! LSN.
 //!
-//! All keyspaces share one tree, as described in `layout`. `tree` opens and flushes it, `view`
-//! serves point reads, and `cache` holds hot rows. `compaction` limits the number and size of the
-//! files, guided by the estimate in `garbage`. `writeback` keeps table writes from delaying WAL
-//! commits. See decision 0033 for the rationale.
+//! All keyspaces share one tree, as described in the `layout` module. The `tree` module opens and
+//! flushes the tree, `view` serves point reads, and `cache` holds hot rows. `compaction` limits the
+//! number and size of the files, guided by the estimate in `garbage`. `writeback` keeps table
+//! writes from delaying WAL commits. See decision record 0033 for the rationale.
 
 mod cache;
 mod compaction;
@@ -59,7 +59,8 @@ pub struct LsmEngine {
 }
 
 impl LsmEngine {
-    /// Opens the engine in `dir`, creating the directory if needed. No other process may use it.
+    /// Opens the engine in `dir`, creating the directory if needed. The directory must not be in
+    /// use by another process.
     ///
     /// # Errors
     /// Returns `EngineError::Corrupt` if the files are inconsistent, and `EngineError::Failed` for
@@ -75,7 +76,8 @@ impl LsmEngine {
         let applied = AtomicU64::new(applied.0);
         let (create_lock, delete_cursor) = Default::default();
         // Let the LSM tree's memtable grow to twice the size of the node's own memtable. It can
-        // then hold all rows of one flush, so that each checkpoint writes only one table file.
+        // then hold all rows that the node flushes to the engine at once, so that each checkpoint
+        // writes only one table file.
         let max_memtable_bytes = (options.max_memtable_bytes as u64).saturating_mul(2);
         Ok(LsmEngine {
             tree,
@@ -177,8 +179,8 @@ impl Engine for LsmEngine {
 
     fn apply(&self, batch: &[RowChange], last_lsn: Lsn) -> Result<(), EngineError> {
         let mut delete_cursor = self.delete_cursor.lock();
-        // Reset the position of any partition delete in progress. This batch may add rows before
-        // that position, and the delete would otherwise miss them.
+        // Reset the cursor of any partition delete in progress. This batch may add rows whose keys
+        // sort before the cursor, and the delete would otherwise miss them.
         *delete_cursor = None;
         self.tree.guard.write_and_mark_dirty("applying a batch", || {
             for RowChange { keyspace, partition, key, value } in batch {

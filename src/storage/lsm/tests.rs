@@ -50,8 +50,8 @@ impl LsmHarness {
         Ok(())
     }
 
-    /// Writes `rows` rows with values of the given size, or deletes them if it is `None`, and then
-    /// checkpoints.
+    /// Writes `rows` rows with values of `bytes` bytes, or deletes those rows if `bytes` is `None`,
+    /// and then checkpoints.
     fn write_and_checkpoint(
         &self,
         partition_key: KeyspacePartition,
@@ -125,9 +125,9 @@ fn space_is_reclaimed_after_deletes_and_overwrites() {
     }
 }
 
-/// Deleting 23% of the rows must trigger a full compaction. A threshold of 25% garbage would be too
-/// high, because the files would then be 1.5 times the size of the live data once keys and
-/// tombstones are included.
+/// Deleting 23% of the rows must trigger a full compaction. If the threshold were 25% garbage, the
+/// files could remain at 1.5 times the size of the live data, because keys and tombstones also take
+/// space.
 #[test]
 fn space_is_reclaimed_below_25_percent_garbage() {
     let harness = LsmHarness::start();
@@ -243,7 +243,7 @@ fn write_and_flush(tree: &LsmTree, round: u64) {
 }
 
 /// Level 0 must keep being compacted while a long full compaction runs. This is a regression test:
-/// writes used to be rejected once 64 checkpoints had accumulated in level 0, until the full
+/// once 64 checkpoints had each added a table to level 0, writes used to be rejected until the full
 /// compaction finished.
 #[test]
 fn level_0_is_compacted_during_full_compaction() {

@@ -66,6 +66,7 @@ pub(super) struct LsmTree {
 /// keyspaces.
 #[derive(Default)]
 pub(super) struct CompactionSharedState {
+    /// The key prefix of each existing keyspace.
     pub(super) areas: RwLock<BTreeMap<KeyspaceId, KeyspacePrefix>>,
     pub(super) is_closing: AtomicBool,
     /// Paces the writing of new table files to disk. Set once the tree is open.
@@ -73,7 +74,7 @@ pub(super) struct CompactionSharedState {
 }
 
 impl LsmTree {
-    /// Opens or creates the tree in `dir` and returns it with its applied LSN. Fails if it is
+    /// Opens or creates the tree in `dir` and returns it with its applied LSN. Fails if the tree is
     /// corrupt.
     pub(super) fn open(dir: &Path, cache_bytes: u64) -> Result<(Self, Lsn), EngineError> {
         let guard = EngineGuard::new(dir)?;
@@ -232,7 +233,8 @@ impl LsmTree {
         Ok(())
     }
 
-    /// Writes a sealed memtable to table files and registers them in its place.
+    /// Writes a sealed memtable to table files, and replaces the memtable with those tables in the
+    /// tree.
     fn write_tables(&self, sealed: &Memtable) -> lsm_tree::Result<()> {
         let mut writeback = self.shared.writeback.get().cloned();
         let mut last_key = None;
@@ -282,7 +284,7 @@ impl LsmTree {
 
 /// Returns how many table files to keep open. Other tables are opened on demand.
 ///
-/// File descriptors are needed more urgently for client connections, so the result is 128 unless
+/// Client connections need file descriptors more than tables do, so the result is only 128 unless
 /// the process's descriptor limit is very high.
 fn max_open_tables() -> usize {
     let spare = Resource::NOFILE.get_soft().unwrap_or(0).saturating_sub(16_384);
@@ -291,13 +293,13 @@ fn max_open_tables() -> usize {
 
 /// Verifies the checksum of the manifest, the file that lists the tree's tables.
 ///
-/// The `lsm-tree` crate stores the checksum but does not check it. If the manifest is corrupt, the
-/// crate deletes every table that the manifest no longer lists.
+/// The `lsm-tree` crate stores the checksum but does not check it. Given a corrupt manifest, the
+/// crate would delete every table that is missing from it.
 fn verify_manifest(dir: &Path) -> Result<(), EngineError> {
     const OPERATION: &str = "reading the manifest";
     let current = match std::fs::read(dir.join(CURRENT_FILE)) {
-        // A missing `current` file is corruption if table files exist. The `lsm-tree` crate would
-        // start with an empty manifest and delete those tables.
+        // A missing `current` file is corruption if table files exist. Without this check, the
+        // `lsm-tree` crate would start with an empty manifest and delete those tables.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let tables = std::fs::read_dir(dir.join(TABLES_DIR));
             let has_tables = tables.is_ok_and(|mut tables| tables.next().is_some());
@@ -341,8 +343,8 @@ impl<T> ErrorContext<T> for lsm_tree::Result<T> {
     }
 }
 
-/// Returns whether `error` comes from an invalid seek, which a truncated table or a corrupt offset
-/// causes.
+/// Returns whether `error` comes from an invalid seek. Such a seek is caused by a truncated table
+/// or a corrupt offset.
 fn is_invalid_seek(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::InvalidInput
 }

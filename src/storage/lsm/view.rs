@@ -1,8 +1,8 @@
 //! Point reads that do not block on compaction.
 //!
-//! Reads through the `lsm-tree` crate take a lock. A compaction holds the same lock during the sync
-//! of its last table, and so can stall those reads for hundreds of milliseconds. Point reads
-//! therefore use their own snapshot of the table list.
+//! Reads through the `lsm-tree` crate take a lock. A compaction holds the same lock while it syncs
+//! its last output table to disk, which can stall those reads for hundreds of milliseconds. Point
+//! reads therefore use their own snapshot of the table list.
 
 use std::sync::Arc;
 

@@ -25,6 +25,7 @@ pub(super) struct WritebackPacer {
     /// The counter from which the `lsm-tree` crate allocates table IDs. A table's file is named
     /// after its ID.
     table_ids: SequenceNumberCounter,
+    /// The number of row bytes written since the last writeback.
     bytes: usize,
 }
 
@@ -54,7 +55,8 @@ impl WritebackPacer {
     }
 }
 
-/// Waits for the file's in-flight pages, then starts writeback of its remaining dirty pages.
+/// Waits for the writeback of the file's pages that is already in progress, then starts writeback
+/// of its remaining dirty pages.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code, reason = "the standard library has no sync_file_range")]
 fn write_back(file: &File) {

@@ -1,15 +1,15 @@
 //! Makes sled's flush durable across a power loss.
 //!
 //! On Linux, sled 0.34.7 ends each log write with `sync_file_range`, which neither persists the
-//! file size nor flushes the disk cache. Under simulated power loss, it lost thousands of flushed
-//! rows. This module defines that symbol itself, so that the linker binds sled's call to it instead
-//! of to libc, and calls `fdatasync`. Calls are counted, and [`check_sync_override_called_since`]
-//! rejects an engine whose first flush made none. A binary in which the override is not in effect
-//! therefore fails to start.
+//! file size nor flushes the disk cache. Under simulated power loss, sled lost thousands of flushed
+//! rows. This module therefore defines its own `sync_file_range`, which calls `fdatasync`. The
+//! linker binds sled's call to this override instead of to libc. Calls to the override are counted,
+//! and [`check_sync_override_called_since`] rejects an engine whose first flush did not call it. A
+//! binary in which the override is not in effect therefore fails to start.
 //!
 //! On other platforms, sled calls `File::sync_all` and nothing is overridden.
 //!
-//! sled does not sync new directory entries either. [`sync_dir_and_entries`] does that.
+//! sled also does not sync new directory entries, so [`sync_dir_and_entries`] syncs them.
 
 use std::fs::File;
 use std::io;
@@ -26,9 +26,9 @@ pub(super) fn sync_override_call_count() -> u64 {
     OVERRIDE_CALLS.load(Ordering::Relaxed)
 }
 
-/// Checks that sled has called the `sync_file_range` override since the call count was
-/// `calls_before`. If it has not, its flushes are not durable, and this returns an error. Always
-/// succeeds on platforms other than Linux.
+/// Checks that sled has called the `sync_file_range` override, by comparing the current call count
+/// with the earlier count `calls_before`. If the count is unchanged, sled's flushes are not
+/// durable, and this returns an error. Always succeeds on platforms other than Linux.
 pub(super) fn check_sync_override_called_since(calls_before: u64) -> Result<(), EngineError> {
     if cfg!(target_os = "linux") && sync_override_call_count() == calls_before {
         return Err(EngineError::Failed {

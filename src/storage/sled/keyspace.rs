@@ -1,10 +1,11 @@
 //! The two sled trees of a keyspace: one for rows, and one for the chunks of large values.
 //!
-//! A large value is written in three steps: write the chunks, write the manifest that refers to
-//! them, and delete the old chunks. sled recovers a prefix of its log, so a crash leaves either the
-//! old or the new value, plus the orphaned chunks of at most one value. Orphans are deleted when a
-//! large value is next written to or removed from the key, or when the partition is deleted. A
-//! reader that races with an overwrite finds a chunk missing and retries from the row.
+//! A large value is written in three steps: write the chunks, write the row with a manifest that
+//! refers to them, and delete the old chunks. sled recovers a prefix of its log, so a crash leaves
+//! either the old or the new value, plus the orphaned chunks of at most one value. Orphans are
+//! deleted when a large value is next written to or removed from the key, or when the partition is
+//! deleted. A reader that races with an overwrite may find a chunk missing, in which case it reads
+//! the row again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};

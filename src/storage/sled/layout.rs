@@ -32,10 +32,10 @@ pub(super) fn stored_bytes_key(keyspace: KeyspaceId) -> String {
 
 /// Values larger than this are split into chunks of this size.
 ///
-/// Small rows keep sled's memory use low. Its cache always keeps at least 256 B-tree leaves of up
-/// to 16 rows each, which comes to 68 MiB at this size. The limit is 17 KiB so that a 16 KiB value
-/// and its record header fit in one row. Values that were written with a different chunk size can
-/// still be read.
+/// Small rows keep sled's memory use low: sled's cache always keeps at least 256 B-tree leaves of
+/// up to 16 rows each, which comes to 68 MiB if every row has this size. The limit is 17 KiB so
+/// that a 16 KiB value and its record header fit in one row. Values that were written with a
+/// different chunk size can still be read.
 pub(super) const CHUNK_BYTES: usize = 17 * 1024;
 
 /// A value as it is stored in the row tree.

@@ -1,23 +1,23 @@
 //! The default storage engine: sled 0.34.7, with workarounds for its durability and robustness
 //! problems.
 //!
-//! Unmodified, sled's flush does not survive a power loss, a bit flip makes it panic or silently
-//! drop rows, and large values go to files that it never syncs. The workarounds are:
+//! Without the workarounds, flushed data may not survive a power loss, a bit flip makes sled panic
+//! or silently drop rows, and large values go to files that sled never syncs. The workarounds are:
 //!
 //! * `durability` overrides the system call that sled uses to flush.
 //! * `watchdog` detects calls that never return.
 //! * `keyspace` splits large values into chunks.
-//! * `crate::storage::engine::guard` converts panics into errors and detects rows lost to a
-//!   truncated log.
-//! * `crate::storage::record_codec` catches any remaining corrupt row with a checksum.
+//! * `crate::storage::engine::guard` converts panics into errors, and detects rows that were lost
+//!   because sled truncated its own log.
+//! * `crate::storage::record_codec` uses a checksum to detect any remaining corrupt row.
 //!
 //! Each keyspace has its own trees, as described in `layout`. Rows are inserted one at a time in
 //! key order. With a million rows in sorted batches of 1,000, that takes 9 µs of CPU per row.
 //! Unsorted inserts take 14 µs, and sled's own batches take 18–21 µs and block all readers.
 //!
-//! The applied LSN is written after the rows that it covers. After a crash, sled recovers a prefix
-//! of its writes, so the recovered LSN is never too high. If it is too low, some rows are merely
-//! applied again.
+//! The applied LSN, which records how much of the WAL the engine contains, is written after the
+//! rows that it covers. After a crash, sled recovers a prefix of its writes, so the recovered LSN
+//! is never too high. If it is too low, some rows are merely applied again.
 //!
 //! Limitation: the files never shrink. Space freed by drops and deletes is reused for new rows
 //! after later checkpoints.
@@ -51,6 +51,7 @@ pub struct SledEngine {
     meta: Tree,
     keyspaces: RwLock<BTreeMap<KeyspaceId, KeyspaceTrees>>,
     applied: AtomicU64,
+    /// The next chunk generation, which is the unique ID that tags the chunks of one large value.
     next_generation: AtomicU64,
     guard: EngineGuard,
     disk_bytes: AtomicU64,
@@ -284,7 +285,8 @@ fn collect_garbage() {
 /// The minimum amount of disk space that a node must keep free when it uses sled.
 ///
 /// The node stops flushing memtables when free space falls to half of this reserve. The remaining
-/// half must be enough for the two 8 MiB segments that sled may still have buffered in memory.
+/// half must be enough to write out the two 8 MiB segments that sled may still have buffered in
+/// memory.
 const MIN_RESERVE_BYTES: u64 = 32 << 20;
 
 /// Returns a lower bound on the space in sled's file that new rows can use before the file grows.

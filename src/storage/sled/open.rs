@@ -115,8 +115,9 @@ pub(super) fn open_keyspace(
 /// Removes sled snapshot files that a crash left unfinished.
 ///
 /// On open, sled writes a snapshot of its page table to a temporary file and renames the file once
-/// it is durable. sled's own cleanup of temporary files checks for the wrong suffix. It therefore
-/// mistakes an unfinished file for the newest snapshot and reports the whole directory as corrupt.
+/// it is durable. sled's own cleanup of temporary files checks for the wrong suffix, so it leaves
+/// an unfinished file in place. sled then mistakes that file for the newest snapshot and reports
+/// the whole directory as corrupt.
 fn remove_unfinished_snapshots(dir: &Path) -> io::Result<()> {
     let entries = match std::fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -135,20 +136,21 @@ fn remove_unfinished_snapshots(dir: &Path) -> io::Result<()> {
 
 /// The size of the segments into which sled divides its data file.
 ///
-/// It is large because sled stores any B-tree leaf that exceeds a quarter of a segment in a
+/// The size is large because sled stores any B-tree leaf that exceeds a quarter of a segment in a
 /// separate file, which it never syncs.
 ///
-/// sled accepts 16 MiB, but that size is unsafe. sled counts a segment's bytes in 24 bits, so a
-/// write that fills a 16 MiB segment exactly overflows into the adjacent count of writers. The
-/// segment is then never written, and every flush hangs.
+/// sled accepts 16 MiB, but that size is unsafe. sled counts a segment's bytes in a 24-bit field.
+/// When a write fills a 16 MiB segment exactly, that field overflows into the adjacent count of
+/// writers. The segment is then never written, and every flush hangs.
 const SEGMENT_BYTES: usize = 8 << 20;
 
-/// The segment size used by older versions. An existing directory keeps its segment size.
+/// The segment size used by older versions of Coterie. An existing directory keeps its segment
+/// size.
 pub(super) const LEGACY_SEGMENT_BYTES: usize = 16 << 20;
 
 /// How long to wait for the lock on sled's data file when opening the engine. The lock may still
-/// belong to a recently dropped engine, or to a previous process that is shutting down. It is then
-/// released after a few milliseconds, when sled's last thread exits.
+/// belong to a recently dropped engine, or to a previous process that is shutting down. In both
+/// cases it is released after a few milliseconds, when sled's last thread exits.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 

@@ -239,7 +239,7 @@ fn threads_waiting_on_failed_write_get_an_error() {
     }
 }
 
-/// Makes all further syncs fail for the descriptor that this process has open on `path`.
+/// Makes all further syncs fail for the file descriptor through which this process has `path` open.
 #[cfg(target_os = "linux")]
 fn fail_syncs_of(path: &Path) {
     let open = fs::read_dir("/proc/self/fd").unwrap().filter_map(Result::ok);

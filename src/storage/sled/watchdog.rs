@@ -1,14 +1,15 @@
 //! A watchdog for sled calls that never return.
 //!
-//! A thread that reads a page waits on a condition variable until sled has written that page. If
-//! the write fails, sled 0.34.7 does not always signal the condition variable. The readers then
-//! hang, as do the flush and the threads that serve requests. A flush from another thread hits the
-//! same failure and wakes them with the error.
+//! A thread that reads a page that is not on disk yet waits on a condition variable until sled has
+//! written that page. If the write fails, sled 0.34.7 does not always signal the condition
+//! variable. The readers then hang, and so do the flush and the threads that serve requests. A
+//! flush from another thread runs into the same failure and wakes the waiting threads with the
+//! error.
 //!
-//! The watchdog thread tracks the calls in flight. When one stalls, it tries to unblock sled with a
-//! flush, and if that does not help, it aborts the process. Aborting is better than hanging: an
-//! aborted process is restarted and replays its WAL, whereas a hung process neither serves requests
-//! nor fails.
+//! The watchdog thread tracks the calls in flight. When a call stalls, the watchdog tries to
+//! unblock sled with a flush, and if that does not help, it aborts the process. Aborting is better
+//! than hanging: an aborted process is restarted and replays its WAL, whereas a hung process
+//! neither serves requests nor fails.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -117,6 +118,7 @@ impl Watchdog {
         CallGuard { shared: &self.shared, start_tick }
     }
 
+    /// Returns how many times the watchdog has tried to unblock a stalled call.
     pub(super) fn stall_count(&self) -> u64 {
         self.shared.state.lock().stalls
     }

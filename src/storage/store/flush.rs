@@ -30,8 +30,8 @@ const MAX_BATCH_BYTES: usize = 1 << 20;
 /// The result of one [`Store::flush_batch`] call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlushProgress {
-    /// The number of memtable rows processed. Some may have been skipped because the engine has
-    /// newer versions.
+    /// The number of memtable rows processed. This includes rows that were skipped because the
+    /// engine has newer versions.
     pub rows: usize,
     /// Whether the flush is complete and no frozen memtable remains.
     pub done: bool,
@@ -41,6 +41,7 @@ pub struct FlushProgress {
 /// only one flush, rewrite or reap runs at a time.
 #[derive(Debug)]
 pub(super) struct FlushState {
+    /// An upper bound on the timestamps of the engine's rows, as last stored in the engine.
     watermark: Timestamp,
     cursor: Option<FlushCursor>,
     pub(super) reap_schedule: ReapSchedule,
@@ -96,7 +97,7 @@ impl Store {
         let covered = frozen.totals().highest_lsn.filter(|_| done);
         if done {
             // Drop keyspaces in the engine before advancing its applied LSN. Once the LSN has
-            // passed their drop records, a restart would no longer replay the drops.
+            // passed the WAL records of the drops, a restart would no longer replay them.
             for keyspace in frozen.dropped_keyspaces() {
                 self.engine.drop_keyspace(keyspace)?;
                 flush_state.reap_schedule.remove_keyspace(keyspace);
@@ -106,7 +107,7 @@ impl Store {
         if done {
             // The engine now has every row, so readers no longer need the frozen memtable.
             let flushed = self.tables.write().frozen.take();
-            // Free the memtable after releasing the lock, because that takes milliseconds.
+            // Freeing the memtable takes milliseconds, so do it after releasing the lock.
             drop(flushed);
         } else {
             flush_state.cursor = Some(cursor);
@@ -161,8 +162,8 @@ fn start_flush(
     flush_state: &mut FlushState,
     frozen: &Memtable,
 ) -> Result<FlushCursor, StoreError> {
-    // Persist the watermark, an upper bound on the engine's row timestamps, before the rows. It
-    // then holds for every row that survives a crash.
+    // Persist the watermark, an upper bound on the engine's row timestamps, before the rows.
+    // Because of that order, the bound holds for every row that survives a crash.
     let watermark = flush_state.watermark.max(frozen.totals().max_timestamp);
     if watermark > flush_state.watermark {
         store_watermark(&*store.engine, watermark)?;

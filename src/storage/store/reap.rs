@@ -1,13 +1,13 @@
 //! Reaping: hides obsolete tombstones and expired values, and reclaims their space.
 //!
-//! A partition's reap floor is the timestamp up to which such rows may be removed. They are hidden
-//! immediately, by comparing them with the floor at read time. It therefore does not matter when
-//! their space is reclaimed or whether a crash brings them back, and reclaiming needs no WAL
+//! A partition's reap floor is the timestamp up to which such rows may be removed. The rows are
+//! hidden immediately, by comparing them with the floor at read time. It therefore does not matter
+//! when their space is reclaimed or whether a crash brings them back, and reclaiming needs no WAL
 //! record.
 //!
 //! An old row can arrive after a newer row for the same key was flushed to the engine. The old row
-//! stays in a memtable until the next flush, and the newer row that shadows it must be kept until
-//! then.
+//! stays in a memtable until the next flush. The newer row must not be reclaimed before then, or
+//! the old row would become visible.
 //!
 //! Reap floors advance continuously, but most partitions have nothing to reclaim. [`ReapSchedule`]
 //! tracks which ones do, so that the others are not scanned.
@@ -114,9 +114,11 @@ impl Store {
     /// purged). Keys that also have a row in a memtable are skipped.
     ///
     /// If the node accepted a row before learning the current reap floor, that row must be inserted
-    /// with [`Store::publish_rows`] before this call. `after` is `None` to start a scan, or the
-    /// value returned by the previous call for this partition. A `max_rows` of 0 is treated as 1.
-    /// Blocks on disk I/O.
+    /// with [`Store::publish_rows`] before this call. Otherwise this call could delete the
+    /// tombstone that supersedes the row.
+    ///
+    /// `after` is `None` to start a scan, or the `after` field returned by the previous call for
+    /// this partition. A `max_rows` of 0 is treated as 1. Blocks on disk I/O.
     pub fn reap(
         &self,
         location: KeyspacePartition,

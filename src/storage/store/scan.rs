@@ -26,8 +26,8 @@ const MAX_BATCH_ROWS: usize = 256;
 /// Starting small avoids reading hundreds of rows for a page that is full after a few large ones.
 const INITIAL_BATCH_ROWS: usize = 4;
 
-/// The maximum number of corrupt keys that one scan page reports. Beyond this, the scan fails,
-/// because the problem is larger than a few flipped bits.
+/// The maximum number of corrupt keys that one scan page reports. If there are more, the scan
+/// fails, because that much corruption indicates a larger problem than a few flipped bits.
 const MAX_CORRUPT_KEYS: usize = 1024;
 
 impl Store {
@@ -181,9 +181,9 @@ impl MergeIter<'_> {
                 }
             }
         }
-        // Discard the keys beyond the point where the shortest batch ended, because that batch's
-        // source may have newer versions of them. The next batch reads them again. Also hide reaped
-        // records.
+        // Discard the keys beyond the earliest key at which a batch ended, because that batch's
+        // source may have newer versions of them. The next batch reads them again. Also hide
+        // tombstones and expired values that are old enough to be purged.
         let floor = store.reap_floor(location);
         let reached = batch_ends.into_iter().min();
         merged.retain(|key, entry| {
@@ -201,9 +201,10 @@ impl MergeIter<'_> {
 
 /// Returns the memtables to scan, and whether to scan the engine.
 ///
-/// This must be called before the engine is read, so that a row flushed in the meantime is seen
-/// twice instead of missed. If a memtable has recorded a drop of the partition, older memtables and
-/// the engine are excluded. If the keyspace was dropped, nothing is scanned.
+/// This must be called before the engine is read, so that a row flushed in the meantime is seen in
+/// both a memtable and the engine instead of in neither. If a memtable has recorded a drop of the
+/// partition, older memtables and the engine are excluded. If the keyspace was dropped, nothing is
+/// scanned.
 fn layers_to_scan(store: &Store, location: KeyspacePartition) -> (Vec<Arc<Memtable>>, bool) {
     let tables = store.tables.read();
     if tables.dropped.contains(&location.0) {

@@ -354,8 +354,8 @@ fn memtable_freeze_waits_for_rows_being_published() {
                     flush_all(store);
                     let _ = flushed.send(());
                 });
-                // Pause in the middle of the `publish` call. If `freeze` wrongly did not wait for
-                // that call to return, it would complete during this pause.
+                // Pause in the middle of the `publish_rows` call. If `freeze_memtable` wrongly did
+                // not wait for that call to return, the freeze would complete during this pause.
                 let early = flush_done.recv_timeout(std::time::Duration::from_millis(100));
                 assert!(early.is_err(), "the memtable was frozen in the middle of a publish");
             }

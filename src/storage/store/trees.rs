@@ -1,10 +1,10 @@
 //! A cache of the Merkle trees that anti-entropy compares.
 //!
 //! A partition's tree is built on first request. From then on, each write marks its bucket (leaf)
-//! in the tree as stale. The mark is set after the row becomes visible, so a refresh that clears
-//! the mark always sees the row (see [`crate::protocol::merkle`]). Freezing and flushing a memtable
-//! change no rows and therefore no trees. A tree that was evicted or lost in a restart is rebuilt
-//! by one scan of the partition.
+//! in the tree as stale, and a refresh rehashes the marked buckets. The mark is set after the row
+//! becomes visible, so a refresh that clears the mark always sees the row (see
+//! [`crate::protocol::merkle`]). Freezing and flushing a memtable change no rows and therefore no
+//! trees. A tree that was evicted or lost in a restart is rebuilt by one scan of the partition.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,6 +24,7 @@ use crate::types::{
 /// evicted.
 const MAX_CACHED_TREES: usize = 4096;
 
+/// The maximum number of rows in one page returned by `Store::bucket_versions`.
 const MAX_LIST_ROWS: usize = 1024;
 
 /// The maximum number of rows that `Store::bucket_versions` scans to fill one page. The limit
@@ -161,10 +162,11 @@ impl MerkleTreeCache {
 }
 
 impl Store {
-    /// Returns the Merkle tree of a partition. It reflects every row that was visible when its last
-    /// refresh started.
+    /// Returns the Merkle tree of a partition, refreshed as `mode` specifies. The tree reflects
+    /// every row that was visible when the tree's last refresh started.
     ///
-    /// A refresh scans all rows, however few buckets are rehashed. Blocks on disk I/O.
+    /// A refresh scans all rows of the partition, even if it rehashes only a few buckets. Blocks on
+    /// disk I/O.
     pub fn merkle_tree(
         &self,
         location: KeyspacePartition,

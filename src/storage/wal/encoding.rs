@@ -59,7 +59,7 @@ pub(crate) fn encoded_len(encode: impl FnOnce(&mut usize)) -> usize {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RecordDecodeError {
-    /// The record was written by a newer version.
+    /// The record was written by a newer version of Coterie.
     #[error("unknown record kind {kind}")]
     UnknownKind { kind: u8 },
     /// The record's contents are invalid. No version of Coterie writes such a record.

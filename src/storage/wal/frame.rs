@@ -6,9 +6,10 @@
 //! ```
 //!
 //! The first checksum covers the rest of the frame. It is seeded with the segment number, so bytes
-//! from another segment never parse as a frame. No kind has the value 0, so zeros never parse
-//! either. The header has its own checksum (the low 24 bits of the CRC32C of the fields between the
-//! two checksums), so the length of a torn frame can be trusted even if its payload cannot.
+//! from another segment never parse as a frame. No frame kind has the value 0, so zero-filled space
+//! never parses as a frame either. The header has its own checksum (the low 24 bits of the CRC32C
+//! of the fields between the two checksums), so the length of a torn (partially written) frame can
+//! be trusted even if its payload cannot.
 //!
 //! In an encrypted segment, the payload of data frames is encrypted. See
 //! [`crate::storage::encryption`]. The checksums cover the bytes as they are stored on disk.
@@ -99,8 +100,8 @@ pub(super) fn finish_frame(
     buffer[..CRC_BYTES].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Returns the size that the header of a partially written frame declares. The frame starts at the
-/// beginning of `bytes`. Returns `None` if the header is invalid.
+/// Returns the total size of a partially written frame, as declared by its header. The frame starts
+/// at the beginning of `bytes`. Returns `None` if the header is invalid.
 pub(super) fn torn_frame_bytes(bytes: &[u8], segment: u64) -> Option<usize> {
     read_header(bytes, segment).map(|(_, frame_bytes, _)| frame_bytes)
 }

@@ -38,7 +38,7 @@ pub enum GroupChange {
     /// restore it. The log entries follow in [`GroupChange::BaseEntries`] records.
     ///
     /// A new replica starts with a base record that has no entries. For an existing replica, a base
-    /// record does not change the state.
+    /// record only repeats the current state and does not change it.
     Base {
         hard_state: HardState,
         start: LogStart,

@@ -3,21 +3,23 @@
 //! Each [`Wal::commit`] writes one frame with one `fdatasync`, however many records it has. The
 //! caller batches records (group commit). Records are numbered consecutively from 1 ([`Lsn`]).
 //!
-//! Records are stored in segments that are zero-filled in advance, so a commit never waits for
-//! space allocation or runs out of space. A segment is deleted once the engine holds all its
-//! records durably. A record larger than a segment gets a segment of its own size, so a node can
-//! store anything that its peers can, regardless of its settings.
+//! Records are stored in segments that are zero-filled in advance, so writing to a segment never
+//! waits for space allocation or runs out of space. A segment is deleted once the engine holds all
+//! its records durably. A record larger than the configured segment size gets a segment that is
+//! large enough for it, so a node can store any record that its peers can, regardless of its own
+//! segment size.
 //!
 //! Invariants:
+//!
 //! * A record is durable when `commit` returns.
-//! * A segment is written only after all earlier segments are sealed.
-//! * A failed write or sync poisons the WAL permanently, because the state on disk is then unknown
-//!   (PostgreSQL's "fsyncgate", 2018).
+//! * Records are written to a segment only after all earlier segments are sealed.
+//! * A failed write or sync poisons the WAL, which then rejects all writes until the node restarts,
+//!   because the state on disk is unknown (see PostgreSQL's "fsyncgate", 2018).
 //!
 //! The `recovery` module describes what a crash can leave behind and what counts as corruption.
 //!
-//! Limitation: on a copy-on-write file system, a full disk can still fail a commit and poison the
-//! WAL.
+//! Limitation: on a copy-on-write file system, overwriting a preallocated segment needs new space,
+//! so a full disk can still fail a commit and poison the WAL.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -82,8 +84,8 @@ pub struct Wal {
     next_lsn: Lsn,
     /// Whether the last frame in the WAL is a clean-shutdown marker.
     closed: bool,
-    /// The message of the write or sync error after which the WAL rejects all further writes (is
-    /// poisoned), if one has occurred.
+    /// The message of the write or sync error that poisoned the WAL, if any. A poisoned WAL rejects
+    /// all further writes.
     poison: Option<String>,
     buffer: Vec<u8>,
     commits: u64,
@@ -93,12 +95,14 @@ pub struct Wal {
 impl Wal {
     /// Opens or creates the WAL, verifies every record, and replays the needed ones in order.
     ///
-    /// `replay_above` is the engine's applied LSN, or 0 for an empty engine. See
-    /// [`WalRecord::needs_replay`]. The first segment of a new WAL is written before this returns.
-    /// New segments have `segment_bytes` bytes, clamped to between 512 bytes and 1 GiB, or more if
-    /// a record needs it.
+    /// `replay_above` is the engine's applied LSN, or 0 for an empty engine.
+    /// [`WalRecord::needs_replay`] uses it to decide which records are needed. The first segment of
+    /// a new WAL is written before this returns. The size of new segments is `segment_bytes`,
+    /// clamped to between 512 bytes and 1 GiB. A segment is larger if a single record needs more
+    /// space.
     ///
     /// # Errors
+    ///
     /// May return any `WalError`. Some records may have been replayed before corruption was found,
     /// and the caller must then discard their effects.
     pub fn open(
@@ -179,8 +183,8 @@ impl Wal {
     /// Returns `true` if no spare segment is ready or being prepared. The caller should then call
     /// [`SegmentPreparer::prepare`].
     ///
-    /// Otherwise, when a commit fills the active segment, that commit is delayed by having to
-    /// prepare the next segment itself.
+    /// If the caller does not, the commit that fills the active segment is delayed, because it has
+    /// to prepare the next segment itself.
     pub fn needs_spare_segment(&self) -> bool {
         self.preparer.needs_segment()
     }

@@ -2,7 +2,8 @@
 //!
 //! A commit then changes neither the size nor the extents of a file. That makes `fdatasync` cheaper
 //! (about 50% more syncs per second than when appending, with far less variance). It also means
-//! that a full disk is detected here, where it is harmless, and never in the middle of a commit.
+//! that a full disk is detected while preallocating, where it is harmless, and never in the middle
+//! of writing a commit.
 
 use std::collections::VecDeque;
 use std::io;
@@ -29,11 +30,12 @@ const MAX_FIRST_SEGMENT_BYTES: u64 = 4 << 20;
 /// Preallocates zero-filled WAL segments concurrently with commits, and holds them until they are
 /// needed.
 ///
-/// No segment may be in preparation when the WAL directory is reopened.
+/// The caller must wait for any preparation in progress to finish before it reopens the WAL
+/// directory.
 pub struct SegmentPreparer {
     files: Arc<dyn Files>,
-    /// The regular segment size. The first segment may be smaller, and one for an oversized record
-    /// is larger.
+    /// The regular segment size. The first segment may be smaller, and a segment that holds an
+    /// oversized record is larger.
     pub(super) capacity: u64,
     pool: Mutex<SegmentPool>,
     idle: Condvar,

@@ -1,8 +1,9 @@
 //! WAL records and their encoding.
 //!
-//! A row record contains the resulting row, never a conditional operation, so replaying it is
-//! idempotent. Raft group records must be replayed in order. A record is a kind byte followed by a
-//! kind-specific body with little-endian integers. The enclosing frame provides the checksum.
+//! A row record contains the row that resulted from a write, never a conditional operation, so
+//! replaying it is idempotent. Raft group records must be replayed in order. A record is a kind
+//! byte followed by a kind-specific body with little-endian integers. The enclosing frame provides
+//! the checksum.
 
 use bytes::Buf;
 
@@ -21,7 +22,8 @@ pub enum WalRecord {
     Row(Row),
     /// Drops a keyspace and all its rows. Its ID is never reused.
     DropKeyspace(KeyspaceId),
-    /// Deletes all earlier rows of a partition that has moved to other nodes.
+    /// Deletes the rows of a partition that were written before this record. It is used when the
+    /// partition has moved to other nodes.
     DropPartition(KeyspaceId, PartitionId),
     /// The rows produced by applied Raft commands. They are stored atomically.
     Rows(Vec<(PartitionId, Row)>),

@@ -1,21 +1,23 @@
-//! WAL recovery: replays the log, distinguishes a torn tail from corruption, and never loses data
-//! silently.
+//! WAL recovery: replays the log, distinguishes a torn tail (a partially written last frame) from
+//! corruption, and never loses data silently.
 //!
-//! A segment is written only after the previous one is sealed, and a frame only after the previous
-//! one is durable. A crash can therefore leave only one thing incomplete: the last frame of the
-//! last segment, with nothing after it. That frame is discarded and reported. Any other anomaly is
-//! [`WalError::Corrupt`]:
+//! Frames are written to a segment only after the previous segment is sealed, and each frame is
+//! written only after the previous frame is durable. A crash can therefore leave only one thing
+//! incomplete: the last frame of the last segment, with nothing after it. That frame is discarded
+//! and reported. Any other anomaly is [`WalError::Corrupt`]:
 //!
 //! * an invalid frame followed by a valid frame, or by more bytes than its header allows;
 //! * a gap in segment numbers or LSNs;
 //! * an unsealed segment whose successor is in use, or a sealed segment without a successor;
 //! * an invalid segment header or file length;
-//! * a WAL that ends before the engine's applied LSN, or starts after it.
+//! * a WAL that ends before the engine's applied LSN, or starts too late to continue from that LSN.
 //!
-//! Limitation: after a crash, corruption in an acknowledged last frame looks like a torn write, and
-//! is discarded and reported as one. If the last frames were zeroed, they appear never to have been
-//! written. After [`crate::storage::wal::Wal::close`], corruption is detected because the shutdown
-//! marker follows the last commit. The engine's applied LSN also reveals a WAL that ends too early.
+//! Limitation: after a crash, corruption in an acknowledged last frame looks like a torn write, so
+//! the frame is discarded and reported as torn. If corruption has zeroed the last frames, they
+//! appear never to have been written. After a clean shutdown with
+//! [`crate::storage::wal::Wal::close`], corruption of the last commit is detected, because the
+//! shutdown marker follows that commit. The engine's applied LSN also reveals a WAL that ends too
+//! early.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -45,10 +47,10 @@ pub struct WalRecoveryReport {
     pub truncated_bytes: u64,
     /// The number of segments in use.
     pub segments: usize,
-    /// The number of the oldest segment found, or 0 if there was none.
+    /// The segment number of the oldest segment found, or 0 if there was none.
     pub first_segment: u64,
-    /// The LSN of the oldest record, or of the next record if the WAL is empty. Earlier rows exist
-    /// only in the engine, if at all.
+    /// The LSN of the oldest record, or of the next record if the WAL is empty. Rows written at
+    /// earlier LSNs can no longer be recovered from the WAL, only from the engine.
     pub first_lsn: Lsn,
     /// Whether the WAL was closed cleanly and has not been written since.
     pub closed: bool,

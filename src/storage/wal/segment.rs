@@ -16,6 +16,7 @@ use crate::storage::wal::frame::FRAME_HEADER_BYTES;
 use crate::types::Lsn;
 
 pub(crate) const WAL_DIR: &str = "wal";
+/// The file name suffix of segments that are part of the WAL, whether active or sealed.
 pub(super) const STARTED_SUFFIX: &str = ".log";
 pub(super) const PREPARED_SUFFIX: &str = ".new";
 /// The format version of plaintext WAL segments. Segments with encrypted records use
@@ -33,6 +34,7 @@ pub(super) struct SegmentHeader {
     pub(super) segment: u64,
     /// The LSN of the first record in the segment.
     pub(super) first_lsn: Lsn,
+    /// The preallocated size of the segment file in bytes.
     pub(super) capacity: u64,
     pub(super) encrypted: bool,
 }
@@ -71,7 +73,7 @@ pub(super) struct ActiveSegment {
 }
 
 impl ActiveSegment {
-    /// Returns the largest payload that another data frame in this segment can have.
+    /// Returns the largest payload size, in bytes, of a data frame that still fits in this segment.
     pub(super) fn remaining_payload_bytes(&self) -> u64 {
         max_payload_bytes(self.header.capacity, self.end)
     }

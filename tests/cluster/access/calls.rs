@@ -18,10 +18,12 @@ pub(super) const STRONG: &str = "orders";
 pub(super) const SIBLINGS: &str = "carts";
 const KEY: &str = "user:1";
 
-/// All test users. `nobody` is unauthenticated, and `loader` may write but not read.
+/// All test users, separated by spaces. The first one is unauthenticated, and `loader` may write
+/// but not read.
 pub(super) const ALL: &str = "nobody loader reader writer prefixed keeper observer operator root";
 const USERS: &str = "loader reader writer prefixed keeper observer operator root";
 const READ: &str = "reader writer prefixed keeper root";
+/// The test users who may read every key, and not only the keys that start with `user:`.
 pub(super) const READ_ALL: &str = "reader writer keeper root";
 const WRITE: &str = "loader writer prefixed keeper root";
 const READ_AND_WRITE: &str = "writer prefixed keeper root";
@@ -36,6 +38,7 @@ pub(crate) struct AccessCase {
     pub(super) method: &'static str,
     pub(super) path: String,
     pub(super) body: Vec<u8>,
+    /// The names of the test users who may send the request, separated by spaces.
     pub(super) allowed: &'static str,
 }
 
@@ -107,8 +110,8 @@ pub(super) fn data<D: From<Bytes>>() -> Option<D> {
     Some(Bytes::from("v").into())
 }
 
-/// Pairs of a gRPC method and the test users that may call it. Lists the methods for which
-/// authorization does not depend on the request.
+/// Pairs of a gRPC method and the test users that may call it. This table covers only the methods
+/// for which authorization does not depend on the contents of the request.
 const GRPC_CASES: &[(&str, &str)] = &[
     ("coterie.v1.Admin/Status", USERS),
     ("coterie.v1.Admin/Overview", OBSERVE),
@@ -221,8 +224,9 @@ pub(super) fn all_access_cases() -> Vec<AccessCase> {
         ..Default::default()
     };
     // This request is sent once per user, and `keeper` is the first user who may drop the keyspace.
-    // Later users find that it no longer exists, and only administrators pass the permission check
-    // for an unknown keyspace.
+    // For later users, the keyspace no longer exists. That does not change the expected results,
+    // because only cluster administrators (`root`) pass the permission check for an unknown
+    // keyspace.
     let dropped = v1::DropKeyspaceRequest { name: "spare".to_owned() };
     let resumed = v1::DrainNodeRequest { resume: true };
     let mut cases = kv_calls();
@@ -243,8 +247,8 @@ pub(super) fn all_access_cases() -> Vec<AccessCase> {
     cases
 }
 
-/// Returns all methods and paths that a node serves, from the protobuf descriptors and the source
-/// of the HTTP router.
+/// Returns all gRPC methods and HTTP paths that a node serves. They are extracted from the protobuf
+/// descriptors and from the source code of the HTTP router.
 pub(super) fn served_routes() -> Vec<String> {
     let sets = [
         v1::DESCRIPTORS,

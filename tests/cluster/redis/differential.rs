@@ -3,8 +3,8 @@
 //!
 //! The commands are derived from a seed. With an even seed, all keys share a hash tag, so they are
 //! in one partition and the sequence can use transactions. With an odd seed, the keys are in
-//! several partitions, and the sequence can use commands that cover the whole keyspace. TTLs either
-//! expire immediately or last for years, so the results do not depend on timing.
+//! several partitions, and the sequence can use commands that cover the whole keyspace. Values with
+//! a TTL either expire immediately or last for years, so the results do not depend on timing.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -25,7 +25,7 @@ const SEEDS: u64 = 40;
 const COMMANDS: usize = 100;
 
 /// Templates of Redis commands that operate on keys, separated by commas. Each word that is listed
-/// in [`PLACEHOLDERS`] is replaced by a random one of its values.
+/// in [`PLACEHOLDERS`] is replaced by one of that placeholder's values, chosen at random.
 const KEY_COMMANDS: &str = "GET key, SET key value, SET key value setting, SETNX key value, \
     SET key value setting setting, SETEX key seconds value, PSETEX key ms value, \
     GETSET key value, GETDEL key, GETEX key, GETEX key ttl, MGET key key, \
@@ -99,7 +99,8 @@ fn random_step(rng: &mut StdRng, is_multi_partition: bool) -> CommandStep {
     (usize::from(rng.random_bool(0.25)), command)
 }
 
-/// Sends a command and returns its reply, sorted where Redis guarantees no order.
+/// Sends a command and returns its reply. If Redis guarantees no order for the reply's elements,
+/// they are sorted.
 fn send_and_normalize_reply(connection: &mut RespConnection, command: &str) -> RespReply {
     if command == "DBSIZE" {
         // Redis includes expired keys in DBSIZE until they are accessed, so access all keys first.
@@ -169,9 +170,11 @@ fn replies_match(node_reply: &RespReply, redis_reply: &RespReply) -> bool {
     }
 }
 
-/// Returns the allowed difference between the node's integer reply and Redis's reply, `number`. The
-/// two servers compute TTLs and expiry times at different moments. If a number is large enough to
-/// be such a time, it may therefore differ by a few minutes. Other numbers must match exactly.
+/// Returns the allowed difference between the node's integer reply and Redis's reply, `number`.
+///
+/// The two servers compute TTLs and expiry times at slightly different moments. If a number is
+/// large enough to be such a time, the replies may therefore differ by one millionth of its value.
+/// Other numbers must match exactly.
 fn integer_tolerance(number: i64) -> u64 {
     /// The year 2286 in Unix milliseconds. Larger integer replies are assumed not to be times, and
     /// must match exactly.
@@ -203,8 +206,8 @@ fn find_first_differing_reply(
     })
 }
 
-/// Shortens a failing command sequence by removing every step without which the node and Redis
-/// still reply differently.
+/// Shortens a failing command sequence. Tries to remove each step in turn, and leaves the step out
+/// if the replies of the node and Redis still differ.
 fn shrink_failing_steps(
     mut steps: Vec<CommandStep>,
     differ: impl Fn(&[CommandStep]) -> bool,

@@ -197,8 +197,8 @@ fn check_get_and_set(cluster: &Cluster) {
     set(first, &stale, b"five");
     let swap = format!("{}?op=get-and-set", key_path("swap"));
     assert_rejected(&first.http_request("POST", &swap, &stale, b"six"), 412, "condition_failed");
-    // The previous value is too large to cache for retries. The first attempt returns that value,
-    // but the retry reports only that a value existed.
+    // Store a value that is too large for the session to cache for retries. The next get-and-set
+    // returns that value as the previous one, but a retry of it reports only that a value existed.
     let large = vec![b'x'; 5000];
     set(first, &[], &large);
     let session = [("coterie-session", "00000000000000ac/2/1")];

@@ -1,4 +1,5 @@
-//! Tests of leases whose client stays alive, dies, or writes after the lease is lost.
+//! Tests of leases in three situations: the client keeps renewing the lease, the client crashes,
+//! and the client writes after the lease is lost.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Tests of locks held by processes that exit, are killed or are paused, and of the client
-//! library's locks.
+//! Tests of locks. They cover `coterie lock` processes that exit, are killed or are paused while
+//! they hold a lock, and the client library's lock API.
 
 use std::io::{BufRead, BufReader, Lines, read_to_string};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
@@ -17,7 +17,8 @@ use crate::harness::{NodeProcess, WAIT_TIMEOUT, run_coterie_cli, signals, wait_f
 /// expire merely because a renewal ran late.
 const TTL: &str = "4s";
 
-/// A `coterie lock` process whose command prints its fencing token and exits when stdin closes.
+/// A running `coterie lock` process. The command that it runs under the lock prints the fencing
+/// token, and exits when stdin closes.
 struct LockHolder {
     child: Child,
     input: Option<ChildStdin>,

@@ -68,6 +68,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespClient<S> {
     }
 }
 
+/// Test cases for a strong keyspace. Each is a pipeline of commands and the expected replies.
 const STRONG_CASES: [(&str, &str); 15] = [
     ("SET a 1; INCR a; INCRBY a 5; GET a; APPEND a 0; STRLEN a", "OK; 2; 7; 7; 2; 2"),
     ("SET a x NX; SET a y XX GET; GET a; GETSET a z; GETDEL a; GET a", "nil; 70; y; y; z; nil"),
@@ -92,6 +93,7 @@ const STRONG_CASES: [(&str, &str); 15] = [
     ("EXEC; DISCARD; GET; GET a b; SET a b c; PING; ECHO hi", "ERR; ERR; ERR; ERR; ERR; PONG; hi"),
 ];
 
+/// Test cases for a quorum keyspace, in the same format as `STRONG_CASES`.
 const QUORUM_CASES: [(&str, &str); 5] = [
     ("SELECT default; SET q 1 EX 100; GET q; TTL r; DEL q r; GET q", "OK; OK; 1; -2; 1; nil"),
     ("MSET q 1 r 2; MGET q r none; EXISTS q r none; TYPE q", "OK; [1 2 nil]; 2; string"),

@@ -27,8 +27,8 @@ use crate::harness::{
 
 /// The number of concurrent writers, each with its own key.
 const WRITERS: usize = 6;
-/// The number of acknowledged writes per writer to wait for in each phase of the node failure test:
-/// before the node is killed, while it is down, and after it restarts.
+/// How many acknowledged writes per writer the node failure test waits for in each of its three
+/// phases. The phases are before the node is killed, while it is down, and after it restarts.
 const WRITES_PER_PHASE: usize = 40;
 
 fn start_watch(

@@ -2,9 +2,9 @@
 //! are paused, and that fencing tokens increase.
 //!
 //! Each contender is a separate `coterie lock` process, which records its fencing token once it
-//! holds the lock. A paused holder never releases the lock, so the next holder can only get it
-//! after it expires. A fencing token contains the time of the grant, so the test checks that the
-//! next holder's token is not earlier than the expiry.
+//! holds the lock. A paused holder never releases the lock, so the next holder can only get the
+//! lock after it expires. A fencing token contains the time of the grant, so the test checks that
+//! the time in the next holder's token is not earlier than the expiry.
 
 use std::fs;
 use std::path::PathBuf;
@@ -59,8 +59,8 @@ struct LockContest<'a> {
     cluster: &'a Cluster,
     contenders: Vec<LockContender>,
     tokens: PathBuf,
-    /// The highest fencing token recorded so far when each contender process started. The entries
-    /// are in start order.
+    /// For each contender process, the highest fencing token that had been recorded when the
+    /// process started. The entries are in start order.
     highest_at_start: Vec<u64>,
 }
 
@@ -114,6 +114,7 @@ impl<'a> LockContest<'a> {
     }
 
     /// Replaces the contenders that exited because they could not reach a leader or lost the lock.
+    /// A contender is not replaced while its node is the `paused` one.
     fn replace_exited_contenders(&mut self, paused: Option<usize>) {
         for index in 0..self.contenders.len() {
             let LockContender { node, child, .. } = &mut self.contenders[index];
@@ -172,8 +173,9 @@ fn lock_is_not_granted_before_expiry() {
     for round in 0..plan.rounds {
         sleep_for_random_time(&mut rng, 0, 1000);
         let held = wait_for("a holder is paused", WAIT_TIMEOUT, || contest.pause_holder());
-        // In addition to the lock holder, pause a different node in each round: first the Raft
-        // leader of the lock's group, then no node, then the node that the holder is connected to.
+        // In addition to the lock holder, pause up to one node. The rounds cycle through three
+        // cases: the Raft leader of the lock's group, no node, and the node that the holder is
+        // connected to.
         let candidates =
             [Some(held.leader), None, Some(contest.contenders[held.holder_index].node)];
         let paused = candidates[round % candidates.len()];

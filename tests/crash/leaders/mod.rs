@@ -10,11 +10,11 @@
 //! * high-volume registers with unique values, checked by a faster checker that needs no search
 //!   (`linearizability::zones`).
 //!
-//! The test prints how long a partition acknowledged no writes after a leader was killed and during
-//! a leadership transfer.
+//! The test prints how long each partition went without acknowledging a write, both after its
+//! leader was killed and during a leadership transfer.
 //!
-//! The `pipelines` module kills leaders under pipelined Redis clients, and the `locks` module
-//! pauses lock holders and leaders.
+//! The `pipelines` module kills leaders while Redis clients send pipelined commands, and the
+//! `locks` module pauses lock holders and leaders.
 
 mod admin;
 mod gaps;
@@ -36,7 +36,7 @@ const ARGUMENTS: [&str; 4] =
 const NODES: usize = 3;
 /// Number of leadership transfers that the test performs after each leader kill.
 const TRANSFERS_PER_ROUND: usize = 3;
-/// The minimum number of writes that each workload must get acknowledged per round. It is low
+/// The minimum number of acknowledged writes that each workload must achieve per round. It is low
 /// enough to be met on a busy machine.
 const MIN_WRITES_PER_ROUND: usize = 20;
 

@@ -33,9 +33,13 @@ const LIST_READS_PER_MILLE: u64 = 150;
 /// The kind of operations that a worker sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Workload {
+    /// Reads, puts, deletes, compare-and-sets and appends, chosen at random.
     Registers,
+    /// Read-modify-write cycles that use compare-and-set.
     Swaps,
+    /// Appends to lists, and reads of those lists.
     Lists,
+    /// A high volume of reads and puts, in which every value is unique.
     Bulk,
 }
 

@@ -31,6 +31,7 @@ struct BacktrackPoint {
     step: usize,
     /// The register's state before the operation, which is restored on backtracking.
     state: RegisterState,
+    /// The number of operations that had been linearized before this one.
     linearized: usize,
 }
 
@@ -213,6 +214,7 @@ struct LinearizedSet {
     /// A bitset with one bit per operation. The operations with a known outcome come first, and
     /// those with an unknown outcome start at the next word boundary.
     words: Vec<u64>,
+    /// The number of operations with a known outcome.
     known: usize,
     /// The linearized operations, in order. Each index is paired with the highest index of any
     /// known-outcome operation linearized up to that point.

@@ -6,8 +6,8 @@ use super::is_linearizable;
 use super::orders::OrderSearch;
 use super::steps::CompactHistory;
 
-/// Maximum number of operations that a failure report shows from before the failing operation was
-/// invoked.
+/// Maximum number of earlier operations that a failure report shows as context. An operation is
+/// earlier if it was invoked before the failing operation.
 const MAX_CONTEXT_OPERATIONS: usize = 24;
 
 /// Formats the shortest prefix of a history that is not linearizable.

@@ -20,7 +20,9 @@ const NEVER: RegisterState = usize::MAX;
 /// The precondition and effect of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RegisterEffect {
+    /// Requires the register to be in this state, and leaves it unchanged.
     Observe(RegisterState),
+    /// Requires the register to be in any state except this one, and leaves it unchanged.
     ObserveOther(RegisterState),
     Set(RegisterState),
     Swap {
@@ -50,6 +52,8 @@ pub(super) struct CompactOperation<'a> {
 /// first, followed by the others. Each of the two groups is sorted by invocation time.
 pub(super) struct CompactHistory<'a> {
     pub(super) all: Vec<CompactOperation<'a>>,
+    /// The number of operations with a known outcome, which are the first `known` elements of
+    /// `all`.
     pub(super) known: usize,
     states: StateTable,
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::schedule::ScheduleStep;
 
-/// The number of ticks for a group to stabilize, which allows for several elections.
+/// The number of ticks that a group is given to stabilize. This is enough for several elections.
 const SETTLING_TICKS: u64 = 150;
 
 /// The election timeout of both Raft implementations, in ticks.
@@ -28,8 +28,8 @@ pub(super) trait Replica {
     fn applied_commands(&self) -> &[Vec<u8>];
 }
 
-/// The state of a Raft group after a partition has healed, on which the two implementations are
-/// compared.
+/// The state of a Raft group after a network partition has healed. The two implementations are
+/// compared on this state.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct GroupOutcome {
     pub(super) leaders: usize,
@@ -43,6 +43,7 @@ pub(super) struct Group<R: Replica> {
     queue: Vec<R::Message>,
     /// The replicas that are partitioned from the rest. Empty if there is no partition.
     partitioned: BTreeSet<u64>,
+    /// Whether messages are duplicated and reordered.
     unreliable: bool,
     proposed: u64,
 }
@@ -54,8 +55,8 @@ impl<R: Replica> Group<R> {
         Group { replicas, queue, partitioned, unreliable: false, proposed: 0 }
     }
 
-    /// Executes one step of a schedule. Returns the group's state if the step is `Heal`, after
-    /// which the implementations are compared.
+    /// Executes one step of a schedule. If the step is `Heal`, returns the group's state so that
+    /// the two implementations can be compared.
     pub(super) fn run_step(&mut self, step: &ScheduleStep) -> Option<GroupOutcome> {
         match *step {
             ScheduleStep::Propose { count } => self.propose(count, true),

@@ -109,8 +109,8 @@ fn random_vote_request(rng: &mut SimRng, follower: &Follower) -> Request {
     let pre_vote = rng.chance(400);
     let last_index = rng.between(0, 7);
     let last_term = if last_index == 0 { 0 } else { rng.between(1, 5) };
-    // A pre-vote always asks about a future term. A real vote request may also carry an outdated
-    // term.
+    // A pre-vote request always carries a term above the follower's. A real vote request may also
+    // carry an outdated term.
     let lowest = if pre_vote { follower.term + 1 } else { follower.term.max(2) - 1 };
     let term = lowest.max(last_term).max(1) + rng.between(0, 1);
     Request::Vote { term, last_index, last_term, pre_vote }

@@ -3,8 +3,8 @@
 //! A replica reports a tick and a commit index, claiming that it was up to date at that tick. That
 //! index must be at least the highest commit index in the group at the start of the tick.
 //!
-//! Bounded-staleness reads depend on this (based on Ongaro 2014, section 6.4). It assumes that
-//! clocks run at the same rate.
+//! Bounded-staleness reads depend on this invariant (based on Ongaro 2014, section 6.4). The
+//! invariant holds only if all clocks run at the same rate.
 
 use super::{Invariant, InvariantInput, ensure};
 

@@ -1,7 +1,8 @@
-//! While a leader holds a lease, there is no leader in a higher term (Ongaro 2014, section 6.4.1).
+//! Invariant: as long as a leader holds a lease, there is no leader in a higher term (Ongaro 2014,
+//! section 6.4.1).
 //!
-//! Otherwise a lease read could miss entries that the newer leader commits. This assumes that
-//! clocks run at the same rate.
+//! Otherwise a lease read could miss entries that the newer leader commits. The invariant holds
+//! only if all clocks run at the same rate.
 
 use super::{Invariant, InvariantInput, ensure};
 

@@ -320,7 +320,8 @@ impl ScriptRunner {
         );
     }
 
-    /// Adds a packet to the script's output, and returns whether it arrives.
+    /// Adds a packet's description to the script's output, and returns whether the packet reaches
+    /// its recipient.
     fn log_delivery(&mut self, from: ReplicaId, to: ReplicaId, description: &str) -> bool {
         let arrives = !self.blocked_links.contains(&(from, to)) && self.machine(to).is_running();
         self.out.push(if arrives {

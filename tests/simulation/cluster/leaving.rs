@@ -52,7 +52,8 @@ impl Cluster {
         }
     }
 
-    /// Returns whether another node knows that this machine's node is no longer a member.
+    /// Returns whether any other running node knows that the node on `machine` is no longer a
+    /// member.
     pub(crate) fn is_removed(&self, machine: usize) -> bool {
         let Some(node_id) = *self.hosts[machine].node_id.lock() else { return false };
         let others = (0..self.hosts.len()).filter(|other| *other != machine);

@@ -38,8 +38,8 @@ const MAX_ATTEMPTS: usize = 20;
 /// Runs a scenario in which a partition moves to a new owner. Only two of the three old owners have
 /// stored a certain write. One of those two is down, and the other's copy is corrupt.
 ///
-/// Returns `true` if the new owner waits for the unavailable node and ends up with the write.
-/// Returns `false` if the transfer completes without the write.
+/// Returns `true` if the new owner waits for the node that is down to come back, and ends up with
+/// the write. Returns `false` if the transfer completes without the write.
 async fn transfer_waits_for_an_intact_copy() -> bool {
     let mut moves = predict_keys_that_move(SPEC, JOINER).await.into_iter();
     let (key, partition, corrupt) = moves.next().expect("some key moves");
@@ -58,8 +58,8 @@ async fn transfer_waits_for_an_intact_copy() -> bool {
         wait_until(&cluster, STEP_TIMEOUT, is_stored).await,
         "row was not flushed to the engine"
     );
-    // Crash the node with the intact copy. It coordinated the write, so this also keeps it from
-    // delivering its hint to the owner that missed the write.
+    // Crash the node with the intact copy. That node coordinated the write, so the crash also keeps
+    // it from delivering its hint to the owner that missed the write.
     cluster.crash(intact, UnsyncedDataSurvival::Everything);
     cluster.crash(corrupt, UnsyncedDataSurvival::Everything);
     cluster.engine_disk(corrupt).corrupt_row(keyspace_partition, &key);
@@ -127,8 +127,8 @@ fn is_partition_being_copied(cluster: &Cluster, machine: usize, partition: Parti
     })
 }
 
-/// Runs a scenario in which the leader of a three-replica Raft group has a corrupt row. It must
-/// transfer leadership and install a snapshot from another replica.
+/// Runs a scenario in which the leader of a three-replica Raft group has a corrupt row. The leader
+/// must give up its leadership and install a snapshot from another replica.
 ///
 /// Returns `true` if the group can then read and overwrite the row, and the formerly corrupt
 /// replica applies the new value.
@@ -162,8 +162,9 @@ async fn corrupt_replica_is_restored() -> bool {
     );
     make_leader(&cluster, group, corrupt).await;
     // Retry until the formerly corrupt replica leads the group and can read the row. The snapshot
-    // that repairs this replica contains the row at the same version as the corrupt copy in its
-    // storage engine. This checks that the snapshot replaces the corrupt copy anyway.
+    // that repairs this replica contains the row at the same version as the corrupt copy in the
+    // replica's storage engine. A successful read shows that the snapshot's row replaced the
+    // corrupt copy even though it is not newer.
     let mut tries = 0;
     while !strong_read_returns_old_value(&cluster, &key).await
         || leader_seen_by(&cluster, group, corrupt).await != to

@@ -22,8 +22,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Raft groups over several driver tasks.
 ///
 /// One driver deletes the keyspace's rows, but only after the groups of all drivers have stopped
-/// using it. A restart then assigns the groups to different drivers, so a coordination bug could
-/// bring rows back.
+/// using the keyspace. A restart then assigns the groups to different drivers, so a bug in the
+/// coordination between drivers could bring rows back.
 #[test]
 fn dropped_strong_keyspace_stays_dropped_after_restart() {
     run_in_virtual_time(async {

@@ -151,9 +151,9 @@ fn value_expires_after_full_restart() {
     });
 }
 
-/// Reading an expired value must cause it to be deleted within 100 ms. The leader also deletes
-/// expired values on its own within half a second, so one attempt could pass by chance. The test
-/// therefore repeats the check at several different times.
+/// Reading an expired value must cause it to be deleted within 100 ms. Even without a read, the
+/// leader deletes expired values within half a second, so a single check could pass by chance. The
+/// test therefore repeats the check at several different times.
 #[test]
 fn read_of_expired_value_writes_a_tombstone() {
     const SOON: Duration = Duration::from_millis(100);

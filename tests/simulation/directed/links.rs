@@ -23,7 +23,7 @@ const SPEC: ClusterSpec =
     ClusterSpec { machines: 3, wal_segment_bytes: 4 << 20, ..crate::directed::SPEC };
 
 /// A read is sent to a Raft leader that is paused. The coordinator must return an error exactly at
-/// the request's deadline, because the client stops waiting then.
+/// the request's deadline, because that is when the client stops waiting.
 #[test]
 fn request_to_paused_leader_fails_at_its_deadline() {
     const TIMEOUT: Duration = Duration::from_millis(80);
@@ -47,8 +47,9 @@ fn request_to_paused_leader_fails_at_its_deadline() {
     });
 }
 
-/// The link between a coordinator and a group's Raft leader is broken. The coordinator's appends
-/// must still succeed, by being forwarded through the third node, and none may be applied twice.
+/// The link between a coordinator and a group's Raft leader is broken. The coordinator's append
+/// operations must still succeed, by being forwarded through the third node, and none may be
+/// applied twice.
 #[test]
 fn requests_are_forwarded_around_a_broken_link() {
     const WRITES: usize = 20;
@@ -99,7 +100,8 @@ fn requests_are_forwarded_around_a_broken_link() {
 }
 
 /// After a group's leader crashes, a coordinator that has no replica of the group must find the new
-/// leader. It takes no part in the election, so it has to learn the leader from other nodes.
+/// leader. Such a coordinator takes no part in the election, so it has to learn the result from
+/// other nodes.
 #[test]
 fn non_replica_learns_new_leader_after_failover() {
     const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);

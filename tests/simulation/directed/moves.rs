@@ -29,8 +29,8 @@ const SPEC: ClusterSpec = ClusterSpec {
     ..crate::directed::SPEC
 };
 
-/// A cluster with N=2, W=2 and R=1. Its reads are not majority reads, so during a partition move
-/// they contact only the owners in one version of the ring.
+/// A cluster with N=2, W=2 and R=1. Reads from a single replica are not majority reads, so during a
+/// partition move a coordinator reads only from the owners in its own version of the ring.
 const READ_AT_ONE: ClusterSpec =
     ClusterSpec { replication: Replication { factor: 2, read_quorum: 1, write_quorum: 2 }, ..SPEC };
 
@@ -75,7 +75,8 @@ impl PartitionMoveFixture {
     }
 
     /// Starts a five-node cluster and writes the key. Unlike
-    /// [`PartitionMoveFixture::with_lagging_node`], it does not block ring updates to any node.
+    /// [`PartitionMoveFixture::with_lagging_node`], this function does not block ring updates to
+    /// any node.
     async fn start(spec: ClusterSpec) -> PartitionMoveFixture {
         let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
         start_initial_nodes(&cluster).await;
@@ -276,9 +277,10 @@ async fn transfer_uses_enough_sources() -> bool {
     read.is_err() || read == Ok(Some(Bytes::from_static(b"new")))
 }
 
-/// Runs a scenario in which a key's partition is moving, but two nodes are not told: the old owner
-/// and one coordinator. Copying must not start until the old owner knows. A write is acknowledged
-/// in the meantime. Returns `true` if the move completes and that write is still readable.
+/// Runs a scenario in which a key's partition is moving, but two nodes do not learn about the move:
+/// the old owner and one coordinator. Copying must not start until the old owner has learned about
+/// it. In the meantime, that coordinator writes the key. Returns `true` if the move completes and
+/// the write, if it was acknowledged, is still readable.
 async fn copy_waits_for_lagging_owner() -> bool {
     let fixture = PartitionMoveFixture::with_lagging_node().await;
     fixture.cluster.network.set_raft_blocked(fixture.owner, true);
@@ -331,8 +333,9 @@ async fn change_ring_with_retries(
     panic!("{change:?} was never committed");
 }
 
-/// Runs a scenario in which a node holds a hint and is asked to leave. The hint is the only copy of
-/// an acknowledged write. Returns `true` if the node leaves only after delivering the hint.
+/// Runs a scenario in which a node holds a hint and is asked to leave the cluster. The hint is the
+/// only copy of an acknowledged write. Returns `true` if the node leaves only after delivering the
+/// hint.
 async fn leaving_node_delivers_its_hints() -> bool {
     let (fixture, hint_holder) = fixture_with_undelivered_hint().await;
     let coordinator =

@@ -128,7 +128,8 @@ async fn write_strong_keys(cluster: &Cluster, machine: usize, keys: &[Key], valu
     }
 }
 
-/// Forces recovery of the groups from `machine`, retrying until it leads them all.
+/// Forces the recovery of the groups from their replicas on `machine`, retrying until that machine
+/// leads them all.
 async fn force_recovery(cluster: &Cluster, machine: usize, group_ids: BTreeSet<GroupId>) {
     let local_id = cluster.node_ids()[&machine];
     for _ in 0..MAX_ATTEMPTS {

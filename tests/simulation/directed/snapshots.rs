@@ -40,8 +40,9 @@ const NEW_KEYSPACE: &str = "unheard";
 /// How many times to check whether a replica has caught up, one second apart.
 const MAX_ATTEMPTS: usize = 60;
 
-/// A Raft leader that has not learned of a new keyspace still stores its rows, because other nodes
-/// forward writes for it. A snapshot sent by this leader must include those rows.
+/// A Raft leader that has not learned of a new keyspace still stores that keyspace's rows, because
+/// other nodes forward writes to the leader. A snapshot sent by this leader must include those
+/// rows.
 #[test]
 fn snapshot_includes_keyspaces_unknown_to_the_sender() {
     run_in_virtual_time(async {
@@ -65,9 +66,10 @@ fn snapshot_includes_keyspaces_unknown_to_the_sender() {
         let absent = others.next().expect("N is 3");
         let node = |machine: usize| cluster.session(machine).expect("node is running").node;
         let group = GroupId(node(informed).owners(&key).partition.0);
-        // The leader balancer must not move this group's leadership during the test. It leaves a
-        // leader in place only after an explicit transfer. Transfer the leadership away and back,
-        // so that a transfer happens even if `leader` already leads the group.
+        // The leader balancer must not move this group's leadership during the test. The balancer
+        // leaves a leader in place only if that leader was chosen by an explicit transfer. Transfer
+        // the leadership away and back, so that a transfer happens even if `leader` already leads
+        // the group.
         make_leader(&cluster, group, absent).await;
         make_leader(&cluster, group, leader).await;
 

@@ -116,8 +116,8 @@ fn node_leaves_only_after_older_requests_finish() {
     assert_detects_planted_bug(PlantedBug::LeaveAbandonsLongRequests, leave_waits_for_long_request);
 }
 
-/// A node is stopped while a proposal cannot commit because all other nodes are down. The shutdown
-/// must finish quickly, and the proposal must fail instead of blocking it.
+/// A node is stopped while it has a proposal that cannot commit, because all other nodes are down.
+/// The proposal must fail instead of blocking the shutdown, which must finish quickly.
 #[test]
 fn shutdown_does_not_wait_for_a_leader() {
     const SOON: Duration = Duration::from_secs(2);
@@ -140,9 +140,9 @@ fn shutdown_does_not_wait_for_a_leader() {
     });
 }
 
-/// Stops a node at each of the first 100 milliseconds of its startup, and checks that the shutdown
-/// finishes. The node's tasks wait for each other during startup, so an early shutdown could
-/// deadlock.
+/// Stops a node 0 to 99 milliseconds into its startup, in steps of one millisecond, and checks that
+/// the shutdown finishes each time. The node's tasks wait for each other during startup, so an
+/// early shutdown could deadlock.
 #[test]
 fn node_can_be_stopped_at_any_point_during_startup() {
     const STOP_TIMEOUT: Duration = Duration::from_secs(5);

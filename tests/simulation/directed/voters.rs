@@ -71,9 +71,9 @@ async fn system_group_can_commit(cluster: &Cluster, node: &Node) -> bool {
     retry(cluster, || node.propose(command.clone())).await.is_ok()
 }
 
-/// Runs a scenario in which three nodes join a three-node cluster. While an original node is down,
-/// the new nodes become a majority of the system group's voters. All three new nodes then leave.
-/// Returns `true` if they do leave and the remaining nodes can still commit.
+/// Runs a scenario in which three nodes join a three-node cluster. During an outage of one original
+/// node, the new nodes become a majority of the system group's voters. All three new nodes are then
+/// asked to leave. Returns `true` if they leave and the remaining nodes can still commit.
 async fn leaving_voters_are_demoted_first() -> bool {
     let cluster = Cluster::new(Arc::new(Trace::new(false)), SIX_NODE_SPEC, &SimRng::new(1));
     start_initial_nodes(&cluster).await;

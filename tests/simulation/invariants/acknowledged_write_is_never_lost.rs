@@ -1,9 +1,10 @@
-//! After healing, a read at ALL returns the newest acknowledged version of a key, or a newer one.
+//! After the faults have stopped and the cluster has healed, a read at level ALL returns the newest
+//! acknowledged version of a key, or a newer one.
 //!
 //! This holds because a replica acknowledges only durable writes, hints deliver sloppy writes to
 //! their primaries (DeCandia et al., "Dynamo", 2007, section 4.6), and merging keeps the highest
 //! version. The read uses ALL because a write with W = 1 may exist on a single replica. A separate
-//! invariant checks that QUORUM suffices for quorum writes.
+//! invariant checks that a QUORUM read suffices to observe a QUORUM write.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +31,8 @@ pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
     lost.collect()
 }
 
-/// Returns the newest acknowledged version of each key, ignoring writes whose disks were all lost.
+/// Returns the newest acknowledged version of each key. Ignores a write if every node that
+/// acknowledged it has lost its disk.
 fn newest_acknowledged_versions(run: &RecordedRun) -> BTreeMap<&Key, Version> {
     let mut newest = BTreeMap::new();
     for operation in &run.operations {

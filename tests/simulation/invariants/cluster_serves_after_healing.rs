@@ -1,5 +1,6 @@
 //! After faults stop, every node restarts and every key is readable at QUORUM and at ALL. In
-//! addition, a running node responded to every request, and nothing panicked during the run.
+//! addition, every request received a response unless its node crashed, and nothing panicked during
+//! the run.
 //!
 //! This relies on reconnection, crash recovery and request deadlines.
 

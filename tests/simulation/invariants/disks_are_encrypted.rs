@@ -1,8 +1,8 @@
-//! A node with encryption at rest has no plaintext value on its disks, even if it started without
-//! encryption.
+//! A node with encryption at rest has no plaintext value on its disks, even if it originally ran
+//! without encryption.
 //!
-//! This holds because values are encrypted before they are written, and data from before the key
-//! was configured is rewritten or deleted.
+//! This holds because values are encrypted before they are written, and data that was written
+//! before the encryption key was configured is rewritten or deleted.
 
 use coterie::node::service::Node;
 
@@ -12,7 +12,8 @@ use crate::run::{HEAL_TIMEOUT, wait_until};
 
 pub(crate) const NAME: &str = "disks_are_encrypted";
 
-/// Suffix of every value. It is long enough never to occur in ciphertext by chance.
+/// The suffix of every value that the clients write. It is long enough never to occur in ciphertext
+/// by chance.
 pub(crate) const PLAINTEXT_MARKER: &str = " is a secret";
 
 /// Waits for re-encryption to finish, and then searches the disks for plaintext.

@@ -1,10 +1,10 @@
 //! Errors describe what actually happened.
 //!
 //! A timeout occurs only after the client's timeout has elapsed. A failed write always reports
-//! fewer successful replicas than it required. A read can fail even with enough responses, because
-//! it also waits for read repair.
+//! fewer successful replicas than it required. That rule does not apply to reads: a read can fail
+//! even with enough responses, because it also waits for read repair.
 //!
-//! This holds because a request runs until its deadline or until its outcome is certain. A
+//! The invariant holds because a request runs until its deadline or until its outcome is certain. A
 //! premature error would make the client abandon a request that could have succeeded.
 
 use crate::history::{Action, OperationResult, RecordedRun};

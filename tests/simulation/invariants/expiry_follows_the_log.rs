@@ -1,14 +1,15 @@
 //! A value in a strong keyspace expires when its Raft group's time reaches the expiry time.
 //!
 //! The group's time is derived from the timestamps in its log, so it is the same on every replica
-//! and under every leader. A lock therefore has no second holder until the log has expired the
-//! first, and fencing tokens, which are revisions, only increase.
+//! and under every leader. If a value with a TTL is used as a lock, a second client therefore
+//! cannot acquire the lock until the group's time has passed the first holder's expiry. The lock's
+//! fencing tokens, which are revisions, only increase.
+//!
+//! The invariant holds because the expiry time is part of the record and revisions never decrease
+//! (decision record 0025).
 //!
 //! The check replays the applied entries on a model of the group's time and of all expiry times,
-//! and compares the result of each operation.
-//!
-//! This holds because the expiry time is part of the record and revisions never decrease (decision
-//! 0025).
+//! and compares the actual result of each operation with the model's.
 
 use std::collections::BTreeMap;
 
@@ -98,8 +99,8 @@ impl GroupModel {
         None
     }
 
-    /// Applies an operation to the model. Returns whether the key had a value before, and its
-    /// expiry time afterward.
+    /// Applies an operation to the model. Returns whether the key had a value before the operation,
+    /// and the key's expiry time afterward.
     fn apply_operation(&mut self, TxnOp { keyspace, key, action }: &TxnOp) -> (bool, ExpiresAt) {
         let now_ms = self.revision.wall_ms();
         let is_live = |expiry: &ExpiresAt| expiry.is_none_or(|expiry| now_ms < expiry.0);
@@ -112,8 +113,9 @@ impl GroupModel {
             | Action::GetAndDelete
             | Action::CompareAndSet { new_value: None, .. } => None,
             Action::Put(_) | Action::GetAndSet(_) | Action::CompareAndSet { .. } => Some(None),
-            // These actions always leave a value and keep its expiry. A set update could delete the
-            // key by removing the last element, but simulated clients never do that.
+            // These actions always leave the key with a value, and do not change its expiry. A set
+            // update could delete the key by removing the last element, but simulated clients never
+            // do that.
             Action::Replace(_) | Action::Append(_) | Action::Add(_) | Action::UpdateSet(_) => {
                 Some(before.flatten())
             }

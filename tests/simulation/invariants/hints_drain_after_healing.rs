@@ -1,6 +1,7 @@
-//! After faults stop, every hint is delivered to its primary.
+//! After faults stop, every hint is delivered to the primary replica that it was stored for.
 //!
-//! This holds because hinted handoff delivers to every node that comes back (Dynamo, section 4.6).
+//! This holds because hinted handoff delivers to every node that comes back (Dynamo paper, section
+//! 4.6).
 
 use crate::history::RecordedRun;
 

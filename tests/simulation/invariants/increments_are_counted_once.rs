@@ -1,12 +1,12 @@
 //! A counter equals the sum of its increments.
 //!
-//! An acknowledged increment counts exactly once, one with an unknown outcome at most once, and a
-//! failed one never. This applies to the final value and to every read whose quorum overlaps the
-//! quorums of the increments.
+//! An acknowledged increment counts exactly once. An increment with an unknown outcome counts at
+//! most once, and a failed increment never counts. This applies to the final value and to every
+//! read whose quorum overlaps the quorums of the increments.
 //!
 //! This holds because a counter is the sum of per-node subtotals, and each node updates only its
 //! own. A node that has lost its data gets a new incarnation (identity) and starts a new subtotal,
-//! so it cannot overwrite its earlier one.
+//! so it cannot overwrite its earlier subtotal.
 
 use crate::counters_and_sets::{CounterAndSetHistory, CounterOrSetOp};
 use crate::crdt_checker::{self, ReadCheck};
@@ -24,7 +24,7 @@ pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
     crdt_checker::check_reads(run, calls, totals, CrdtResult::total, check_read)
 }
 
-/// Checks the counter value that a read returned. It must lie between the lowest and highest sums
+/// Checks the counter value that a read returned. It must be between the lowest and highest sums
 /// that the recorded increments allow. Returns a description of the violation, if any.
 fn check_counter_total(observation: &ReadCheck<'_, CounterOrSetOp, i128>) -> Option<String> {
     let total = *observation.read;

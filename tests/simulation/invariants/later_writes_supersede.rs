@@ -1,12 +1,13 @@
 //! A write that starts after another write to the key was acknowledged gets a higher version,
-//! regardless of clock skew. Both writes must have waited for a majority of the primaries (2W > N).
+//! regardless of clock skew. This applies only if both writes waited for a majority of the
+//! primaries (2W > N).
 //!
-//! This holds because the two majorities share a replica. That replica reports the later write as
-//! superseded if its version is lower. Such an acknowledgment does not count toward the quorum, so
-//! the write is retried with a higher timestamp.
+//! This holds because the two majorities share a replica. If the later write has the lower version,
+//! that replica reports it as superseded. Such a response does not count toward the quorum, so the
+//! later write is retried with a higher timestamp.
 //!
-//! The invariant also covers writes with a TTL, because the value that such a write replaces does
-//! not come back when it expires.
+//! The invariant also covers writes with a TTL, because the old value that such a write replaces
+//! does not come back when the new value expires.
 
 use crate::history::{Operation, RecordedRun, quorums_overlap, required_a_majority};
 

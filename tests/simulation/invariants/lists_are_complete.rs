@@ -3,8 +3,8 @@
 //! listing contains each key once, and only values that were written.
 //!
 //! This holds because any two quorums overlap, and the replicas' pages are merged only up to the
-//! smallest last key among them. Sloppy writes are exempt. So is any write whose quorum need not
-//! overlap the listing's quorum.
+//! last key that all of those pages cover. Sloppy writes are exempt, as is any write whose quorum
+//! is not guaranteed to overlap the listing's quorum.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,8 @@ use crate::listing::ListResult;
 
 pub(crate) const NAME: &str = "lists_are_complete";
 
-/// Reports listings that have a missing, stale, duplicate or never written key.
+/// Reports listings in which a key is missing, stale or duplicated, or has a value that was never
+/// written.
 pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
     let in_default_keyspace =
         |operation: &&Operation| keyspaces::keyspace_of_key(&operation.key).is_none();

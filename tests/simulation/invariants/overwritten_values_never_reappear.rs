@@ -4,9 +4,10 @@
 //! A value counts as overwritten once a majority has acknowledged a later write to the key, or a
 //! later quorum read has returned another value.
 //!
-//! A value could reappear if its write were retried with a new timestamp. That is ruled out by two
-//! rules. A read returns a value only after it has been the newest on a majority of replicas. A
-//! write is retried only if it cannot have been the newest on a majority.
+//! A value could reappear if its write were retried with a new timestamp after the value had been
+//! read. Two rules together prevent that. First, a read returns a value only after that value has
+//! been the newest on a majority of replicas. Second, a write is retried only if its value cannot
+//! have been the newest on a majority.
 
 use std::collections::BTreeMap;
 

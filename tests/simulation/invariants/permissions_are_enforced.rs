@@ -1,4 +1,4 @@
-//! A node serves a client exactly when the permissions known to that node allow it, and a node
+//! A node serves a client if and only if the permissions known to that node allow it, and a node
 //! never forgets a permission change. A revocation is therefore in force once all nodes have
 //! learned of it.
 //!
@@ -70,8 +70,9 @@ pub(crate) async fn with_permission_check<T>(
     response
 }
 
-/// Returns the number of access changes that `node` has applied, and whether they allow this
-/// client. A simulated user has either all permissions or none.
+/// Returns the number of access control changes that `node` has applied, and whether the resulting
+/// permissions allow the current client's requests. A simulated user has either all permissions or
+/// none.
 fn access_revision_and_verdict(node: &Node) -> Option<(u64, bool)> {
     let (name, token) = CLIENT.try_with(|client| user_for_client(*client)).ok()?;
     let state = node.system_state()?;

@@ -1,13 +1,13 @@
 //! Once a write is acknowledged, every read that starts later returns that version or a newer one.
-//! This requires that R + W > N and that the write counted only primaries.
+//! This applies only if R + W > N and only primaries counted toward the write's quorum.
 //!
 //! This holds because any two quorums share a replica (Gifford, "Weighted Voting for Replicated
 //! Data", 1979). That replica keeps what it acknowledged and returns its highest version. Sloppy
 //! writes, whose receipts list fallbacks, are exempt. A write is also exempt if all the nodes that
 //! acknowledged it lost their disks.
 //!
-//! The keyspace's default R and W must also overlap during a change of N, whichever N each request
-//! used.
+//! While N is being changed, the guarantee must also hold for requests that use the keyspace's
+//! default R and W, even if the write used the old N and the read the new N, or vice versa.
 
 use crate::history::{Operation, RecordedRun, quorums_overlap};
 use crate::keyspaces;

@@ -1,9 +1,9 @@
-//! A read at QUORUM or above that starts after another one has finished returns the same version or
-//! a newer one.
+//! If a read at QUORUM or above starts after another such read of the same key has finished, it
+//! returns the same version or a newer one.
 //!
-//! This holds because such a read repairs stale replicas before it responds, so a majority stores
-//! what it returned. This is the write-back phase of Attiya, Bar-Noy and Dolev, "Sharing Memory
-//! Robustly in Message-Passing Systems", 1995.
+//! This holds because such a read repairs stale replicas before it responds, so a majority of the
+//! replicas stores the version that it returned. This is the write-back phase of Attiya, Bar-Noy
+//! and Dolev, "Sharing Memory Robustly in Message-Passing Systems", 1995.
 
 use crate::history::{Operation, RecordedRun, quorums_overlap, required_a_majority};
 

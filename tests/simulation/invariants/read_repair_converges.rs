@@ -1,8 +1,9 @@
-//! After healing and a read at QUORUM and at ALL, all primaries of a key store the same record. If
-//! reaping is enabled, a tombstone or expired value may be gone from only some of them.
+//! After the cluster has healed and a key has been read at QUORUM and at ALL, all primaries of the
+//! key store the same record. As an exception, if reaping is enabled, some primaries may already
+//! have purged a tombstone or expired value that others still store.
 //!
-//! This holds because read repair updates every stale replica that a read contacts, and merging is
-//! order-independent (a lattice).
+//! This holds because read repair updates every stale replica that a read contacts, and the result
+//! of merging versions does not depend on their order.
 
 use coterie::types::Record;
 

@@ -1,8 +1,9 @@
 //! Every value that a read returns was written to that key, and the write started before the read
 //! ended.
 //!
-//! The reader may see an earlier version than the writer was given, because a write is retried with
-//! a new timestamp if replicas report it as superseded. The reader never sees a later version. No
+//! A read may return a value with an earlier version than the one acknowledged to its writer,
+//! because a write is retried with a new timestamp if replicas report it as superseded, and the
+//! read may have seen the earlier attempt. A read never returns the value with a later version. No
 //! version identifies two writes. An expired value reads as absent, and `values_expire_on_time`
 //! checks when it may do so.
 //!

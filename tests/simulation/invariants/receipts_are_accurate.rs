@@ -41,8 +41,8 @@ fn violated_rules(
     let distinct_nodes: BTreeSet<_> = receipt.acknowledged.iter().collect();
     let keyspace_factor = options.keyspace.as_deref().and_then(keyspaces::parse_replication_factor);
     let level = options.level.map(|level| required_replicas(level, receipt.replicas));
-    // While N is being increased, a request may ask for more replicas than its partition has so
-    // far. Such a request requires all existing replicas.
+    // While N is being increased, a request may specify a quorum that is larger than its
+    // partition's current number of replicas. Such a request requires all existing replicas.
     let is_altered = run.altered_replication.is_some() && keyspace_factor.is_none();
     let effective =
         |requested: u32| if is_altered { requested.min(receipt.replicas) } else { requested };

@@ -1,7 +1,8 @@
 //! A replica ID is never used on two nodes or in two groups.
 //!
-//! This holds because replica IDs are never reused. A replica that has forgotten its votes must not
-//! vote again (Ongaro 2014, section 11.7.2, on servers that lose their disks).
+//! This holds because replica IDs are never reused. It matters because a replica that has forgotten
+//! its votes must not vote again under the same ID (Ongaro 2014, section 11.7.2, on servers that
+//! lose their disks).
 
 use std::collections::BTreeMap;
 

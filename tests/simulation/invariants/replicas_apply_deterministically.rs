@@ -1,8 +1,8 @@
-//! An entry produces the same reply on every replica that applies it, including on replay after a
-//! restart.
+//! A Raft log entry produces the same reply on every replica that applies it, including on replay
+//! after a restart.
 //!
-//! This holds because the state machine is deterministic, so State Machine Safety (Ongaro 2014,
-//! figure 3.2) turns equal logs into equal states.
+//! This holds because all replicas apply the same entries in the same order (State Machine Safety,
+//! Ongaro 2014, figure 3.2) and the state machine is deterministic.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! A session's command is executed at most once, however often it appears in the Raft log. On every
-//! replica, all its entries report the same revision.
+//! A command that belongs to a client session is executed at most once, however often it appears in
+//! the Raft log. On every replica, all log entries for that command report the same revision.
 //!
 //! This holds because sessions are part of the replicated state and are consulted when entries are
 //! applied (Ongaro 2014, section 6.3).

@@ -1,5 +1,5 @@
-//! A command that is retried within its session is executed at most once, so all its definite
-//! responses agree.
+//! A command that is retried within its session is executed at most once. All responses to it that
+//! report a definite (not unknown) outcome therefore agree.
 //!
 //! This holds because sessions are part of the replicated state (Ongaro 2014, section 6.3). The
 //! linearizability checker separately verifies that no element is appended twice.
@@ -26,8 +26,8 @@ pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
     violations
 }
 
-/// Returns a summary of what a response says happened to a command, such as the revision that it
-/// was written at. Responses to retries of the same command must have equal summaries.
+/// Summarizes the effect that a response reports for a command, such as the revision at which it
+/// was written. Responses to retries of the same command must have equal summaries.
 fn summarize_effect(result: &AttemptResult) -> String {
     match result {
         AttemptResult::Written(revision, _) => format!("written at {revision:?}"),

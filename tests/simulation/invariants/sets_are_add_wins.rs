@@ -1,14 +1,14 @@
 //! Sets have add-wins (observed-remove) semantics.
 //!
-//! Removing an element cancels exactly the additions that the removal has observed. A removal
-//! without a causal context observes all previously acknowledged additions. The set contains an
-//! element if some acknowledged addition was not canceled. It does not contain the element if all
-//! additions were canceled. This applies to the final value and to every read whose quorum overlaps
-//! the update's quorum.
+//! Removing an element cancels exactly the additions of that element that the removal has observed.
+//! A removal without a causal context observes all previously acknowledged additions. The set
+//! contains an element if some acknowledged addition was not canceled. It does not contain the
+//! element if all additions were canceled. This applies to the final value and to every read whose
+//! quorum overlaps the quorums of the updates.
 //!
-//! This holds because each addition has its own unique ID (dot), and replicas merge their rows. A
-//! removal also reads the set first, and an owner applies the removal only after receiving the
-//! additions to be canceled.
+//! This holds because each addition has its own unique ID (dot), and replicas merge their rows. In
+//! addition, a removal reads the set first, and an owner applies the removal only after receiving
+//! the additions to be canceled.
 
 use crate::counters_and_sets::{CounterAndSetHistory, CounterOrSetOp};
 use crate::crdt_checker::{self, MultiValueOp};

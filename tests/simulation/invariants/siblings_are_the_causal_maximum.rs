@@ -3,8 +3,9 @@
 //!
 //! A put or delete supersedes a value if its causal context shows that the client had seen that
 //! value. An acknowledged value must remain until it is superseded or deleted, and must never
-//! reappear afterward. This is checked for the final state, for every read whose quorum overlaps
-//! the write's quorum, and for the values that a reader's causal context includes.
+//! reappear afterward. This is checked in the final state, and for every read whose quorum overlaps
+//! the write's quorum. It is also checked for every read whose causal context shows that the client
+//! had already seen the value.
 //!
 //! The invariant holds because a replica tags each write with a unique dot (as in dotted version
 //! vectors), replicas always merge the rows that they receive with their own, and a read merges the
@@ -46,8 +47,9 @@ impl MultiValueOp for SiblingOp {
     }
 
     fn may_remove(write: &CrdtCall<SiblingOp>, value: &str, since: u64) -> bool {
-        // A delete without a causal context removes all values that its replica stores. It may
-        // therefore have removed any value that was written before the delete completed.
+        // A delete without a causal context removes all values that the replica handling it stores
+        // at that moment. It may therefore have removed any value that was written before the
+        // delete completed.
         let is_blind = write.op == SiblingOp::Delete && write.seen.is_none();
         supersedes_value(write, value) || (is_blind && write.completed > since)
     }

@@ -1,9 +1,9 @@
 //! A stale read reflects every write that was acknowledged more than `max_staleness` earlier, and
 //! returns only values that were written.
 //!
-//! This holds because a follower computes the age of its state from the leader's heartbeats that a
-//! quorum has acknowledged. The computation, [`coterie::protocol::raft::Raft::freshness`], requires
-//! all monotonic clocks to advance at the same rate, which is true in the simulation.
+//! This holds because a follower computes the age of its state from those heartbeats of the leader
+//! that a quorum has acknowledged. The computation, [`coterie::protocol::raft::Raft::freshness`],
+//! requires all monotonic clocks to advance at the same rate, which is true in the simulation.
 
 use std::time::Duration;
 
@@ -96,8 +96,8 @@ fn check_stale_list(
 /// Checks the value that a stale read returned, and returns a description of the violation, if any.
 ///
 /// `required` holds the writes that the read must reflect. It is a violation if the value was never
-/// written. It is also a violation if a required write started after the value had been written,
-/// because that write must have replaced the value.
+/// written. It is also a violation if a required write to the same key started after the write of
+/// this value had completed, because the required write must have replaced the value.
 fn check_stale_value(
     key: &Key,
     value: Option<&Bytes>,

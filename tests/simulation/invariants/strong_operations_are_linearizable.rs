@@ -1,9 +1,9 @@
 //! Operations on a strong keyspace are linearizable: each appears to take effect at one instant
-//! between its invocation and its response. All attempts of a command within its session count as
-//! one operation.
+//! between its invocation and its response. A command and its retries in the same client session
+//! count as one operation.
 //!
-//! This holds because each partition has one log (Ongaro 2014, section 3), sessions deduplicate
-//! retries (section 6.3), and the leader confirms reads with a quorum (section 6.4).
+//! This holds because each partition has one Raft log (Ongaro 2014, section 3), sessions
+//! deduplicate retries (section 6.3), and the leader confirms reads with a quorum (section 6.4).
 
 use crate::history::RecordedRun;
 use crate::linearizability::history::{Call, Operation, Verdict, check_each_key};
@@ -12,9 +12,9 @@ use crate::strong::histories::LinearizabilityHistories;
 
 pub(crate) const NAME: &str = "strong_operations_are_linearizable";
 
-/// Maximum number of states that the linearizability checker explores per key. A linearizable
-/// history needs a few hundred, whereas an unbounded search of a non-linearizable one could take
-/// minutes.
+/// Maximum number of states that the linearizability checker explores per key. Checking a
+/// linearizable history takes a few hundred states. Without a limit, the search of a
+/// non-linearizable history could take minutes.
 const MAX_STATES: usize = 1 << 13;
 
 /// Returns the linearizability violations in the recorded operations on the strong keyspace.

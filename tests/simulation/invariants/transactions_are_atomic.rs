@@ -46,13 +46,13 @@ pub(crate) fn check(evidence: &RecordedRun) -> Vec<String> {
 }
 
 /// Returns whether the records of two keys that are always written together have different
-/// versions. They must be equal, because one Raft entry writes both.
+/// versions. The versions must be equal, because one Raft entry writes both keys.
 fn versions_differ(records: &[&Record]) -> bool {
     records.windows(2).any(|pair| pair[0].version != pair[1].version)
 }
 
-/// Returns the part of a key between its leading `{` and the next `}`, which determines its
-/// partition.
+/// Returns a key's hash tag, which is the part between its leading `{` and the next `}`. Keys with
+/// the same hash tag are in the same partition.
 fn hash_tag(key: &Key) -> Option<Vec<u8>> {
     let bytes = key.0.strip_prefix(b"{")?;
     Some(bytes.split(|byte| *byte == b'}').next()?.to_vec())

@@ -5,8 +5,8 @@
 //!   without a TTL has no expiry time.
 //! * A node returns the value before the expiry time and nothing afterward.
 //!
-//! The checks allow a node to use either its own clock or the time corrected by its peers.
-//! Operations during which a wall clock was adjusted are not checked.
+//! The checks allow a node to use either its own clock or the time that it estimates from its
+//! peers' clocks. Operations during which a wall clock was adjusted are not checked.
 //!
 //! The invariant holds because the expiry time is computed once and is then stored and replicated
 //! with the value: in the WAL, the storage engine, hints and repairs (see design decision 0006).
@@ -60,14 +60,16 @@ fn receipt_of_operation(operation: &Operation) -> Option<&Receipt> {
 }
 
 /// Returns the range of wall-clock times, in Unix milliseconds, that any node could have read
-/// during an operation: the earliest at its start and the latest at its end. Returns `None` if a
-/// clock was adjusted in between.
+/// during an operation. The range extends from the slowest clock's time at the operation's start to
+/// the fastest clock's time at its end. Returns `None` if a clock was adjusted during the
+/// operation.
 fn wall_clock_range_during(operation: &Operation) -> Option<(u64, u64)> {
     let (start, finish) = operation.wall_clocks;
     (start.adjustments == finish.adjustments).then_some((start.earliest_ms, finish.latest_ms))
 }
 
-/// Checks that a write's expiry time equals its start time plus its TTL.
+/// Checks that a write's expiry time equals its TTL plus a time that some node's clock showed
+/// during the write. Returns the violation, if any.
 fn check_write_expiry(write: &Operation) -> Option<String> {
     let reported = write.write_receipt()?.expires_at;
     let Some(ttl) = write.options.ttl.filter(|_| matches!(write.action, Action::Put(_))) else {

@@ -135,8 +135,8 @@ fn describe_mismatch(
 }
 
 /// Computes the changes that a watch must report for every applied Raft entry. An entry that
-/// retries an earlier command returns that command's revision and changes nothing, so it is
-/// skipped.
+/// retries an earlier command changes nothing, so it is skipped. Such an entry is recognized by its
+/// reply, which has the same revision as the earlier command's.
 fn expected_changes(applied: &AppliedEntries) -> ExpectedChangesByPartition {
     let mut seen: BTreeSet<(GroupId, Revision)> = BTreeSet::new();
     // Keys whose value has an expiry time.

@@ -33,9 +33,9 @@ impl NetworkState {
         up(a) && up(b) && !self.blocked.contains(&(a, b)) && !self.blocked.contains(&(b, a))
     }
 
-    /// Returns the index of the machine that runs node `to`, if `machine` has an open connection to
-    /// it. Returns `None` otherwise, or if the process with the given `incarnation` on `machine`
-    /// has ended.
+    /// Returns the index of the machine that runs node `to`, if `machine` believes that it has an
+    /// open connection to that machine. Returns `None` otherwise, or if the process with the given
+    /// `incarnation` on `machine` has ended.
     pub(super) fn connected_machine(
         &self,
         machine: usize,
@@ -61,7 +61,8 @@ impl NetworkState {
         self.can_communicate(a, b) && self.are_peers(a, b)
     }
 
-    /// Returns whether the connection is half-open: the other side has closed it or exited.
+    /// Returns whether the connection between `a` and `b` is half-open: one side still considers it
+    /// open, but the other side has closed it or exited.
     fn is_half_open(&self, a: usize, b: usize) -> bool {
         self.endpoints.get(&(a, b)) != self.endpoints.get(&(b, a))
     }

@@ -49,8 +49,8 @@ pub(crate) async fn move_replicas(cluster: Arc<Cluster>, machine: usize, seed: u
     let members: Vec<NodeId> = state.members().keys().copied().collect();
     let statuses = replica_statuses(&cluster).await;
     for (group, placement) in state.groups() {
-        // Like a careful operator, move a group only if it is healthy, which implies that its
-        // previous move has finished.
+        // Move a group only if it is healthy, as a careful operator would. A healthy group has also
+        // finished its previous move.
         let replicas = statuses.get(group).map(Vec::as_slice).unwrap_or_default();
         if !rng.chance(250) || find_group_problem(*group, &placement.replicas, replicas).is_some() {
             continue;

@@ -19,12 +19,14 @@ use super::monitor::ReplicaSample;
 use crate::history::RecordedRun;
 use crate::linearizability::appends;
 
-/// Returns the position of the `number`th event in a test history. The event's simulated time is
-/// `number` milliseconds.
+/// Returns the position of the event with sequence number `number` in a test history. The event's
+/// simulated time is `number` milliseconds.
 pub(crate) fn history_position(number: u64) -> HistoryPosition {
     HistoryPosition { number, at: Moment(number * 1000) }
 }
 
+/// Returns a command with a single attempt, which is sent at history position `span.start` and gets
+/// `result` at `span.end`.
 pub(crate) fn recorded_command(
     request: StrongRequest,
     span: Range<u64>,

@@ -31,7 +31,8 @@ pub(crate) struct StrongWorkload {
     pub(crate) commands_per_client: usize,
     pub(crate) keys: KeyCounts,
     pub(crate) max_think_ms: u64,
-    /// Fraction of writes that use a client session to deduplicate their retries, in thousandths.
+    /// The fraction of writes that use a client session to deduplicate their retries, in
+    /// thousandths.
     pub(crate) sessions_per_mille: u64,
 }
 
@@ -92,8 +93,8 @@ impl StrongClient {
         }
     }
 
-    /// Reads a key with a short TTL from random nodes, until a few reads have found that it has
-    /// expired.
+    /// Repeatedly reads a key with a short TTL from random nodes. Stops once a few reads have found
+    /// the key expired, or after a fixed number of reads.
     async fn read_until_expired(&mut self, target: &CommandTarget) {
         const MAX_READS: usize = 12;
         const READS_AFTER_EXPIRY: usize = 3;
@@ -121,8 +122,8 @@ impl StrongClient {
         }
         let fresh = ClientSession { client: ClientId(self.rng.next()), next_sequence: 1 };
         let session = *self.session.get_or_insert(fresh);
-        // Acknowledge earlier responses with a random lag, so that the Raft group has to keep
-        // several cached results for this session.
+        // Let the acknowledged sequence number lag behind by a random amount, so that the Raft
+        // group has to keep several cached results for this session.
         let lag = self.rng.between(1, 3);
         let acknowledged = session.next_sequence.saturating_sub(lag);
         let ClientSession { client, next_sequence: sequence } = session;
@@ -144,9 +145,9 @@ impl StrongClient {
         }
     }
 
-    /// Retries a command until its outcome is known. The command has a session, so retries are
-    /// deduplicated. Occasionally sends the command to two nodes concurrently, or sends it once
-    /// more after it has succeeded.
+    /// Retries a command until it completes, up to `MAX_ATTEMPTS` times. The command has a session,
+    /// so retries are deduplicated. Occasionally sends the command to two nodes concurrently, or
+    /// sends it once more after it has succeeded.
     async fn send_with_retries(&mut self, command: usize) -> CommandOutcome {
         for _ in 0..MAX_ATTEMPTS {
             if self.rng.chance(100) {
@@ -191,8 +192,9 @@ impl StrongClient {
             format!("c{}-{count}{}", self.number, self.cluster.plaintext_marker_suffix()).into();
         match target {
             CommandTarget::List(key) => {
-                // In some runs, append several elements in one transaction. This imitates pipelined
-                // Redis commands, which the server combines into one transaction.
+                // In runs that have lease keys, append several elements in one transaction. This
+                // imitates pipelined Redis commands, which the server combines into one
+                // transaction.
                 let is_pipelined = self.workload.keys.leases > 0;
                 let append_count = if is_pipelined { self.rng.between(1, 3) } else { 1 };
                 let append = |number: u64| {
@@ -236,8 +238,8 @@ impl StrongClient {
         }
     }
 
-    /// Returns the operations of one write to a lease. Here a lease is a key with a short TTL, and
-    /// its value is the holder's name. If the client last saw the lease as free, the write acquires
+    /// Returns the operations of one write to a lease. Here a lease is a key with a short TTL whose
+    /// value identifies the holder. If the client last saw the lease as free, the write acquires
     /// it. Otherwise the write renews the lease or transfers it to a new holder.
     fn random_lease_operations(&mut self, key: &Key, value: Bytes) -> Vec<(Key, Action)> {
         let expect = self.last_seen_value_precondition(key);
@@ -320,8 +322,8 @@ pub(crate) async fn send_command(
 /// transaction.
 ///
 /// Requests in the history store a relative TTL in their `SetExpiry` actions. The put API accepts
-/// such a TTL directly, but the transaction API needs an absolute time, so `wall_ms`, the time of
-/// this attempt, is added to it.
+/// such a TTL directly, but the transaction API needs an absolute time. For a transaction, the TTL
+/// is therefore added to `wall_ms`, the wall clock time of this attempt.
 fn with_absolute_expiry(mut request: StrongRequest, wall_ms: u64) -> StrongRequest {
     if let StrongRequest::Write(operations) = &mut request
         && operations.iter().any(|(_, action)| matches!(action, Action::Replace(_)))

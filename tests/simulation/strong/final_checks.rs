@@ -1,5 +1,5 @@
-//! The final checks after faults have stopped: waits for the Raft groups to become healthy, writes
-//! to every partition, reads every key, and captures the contents of every replica.
+//! The final checks, which run after faults have stopped. They wait for the Raft groups to become
+//! healthy, write to every partition, read every key, and capture the contents of every replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -37,7 +37,7 @@ const MAX_ATTEMPTS: usize = 6;
 /// The client ID under which the final checks record their own commands in the history.
 const CHECKER_CLIENT: usize = 1000;
 
-/// Time for applied entries to reach the store once the workload has stopped.
+/// How long to wait for applied entries to reach the store once the workload has stopped.
 const QUIESCE_TIME: Duration = Duration::from_secs(5);
 
 /// Waits for all Raft groups to become healthy. Returns a description of each problem that remains
@@ -156,8 +156,9 @@ pub(crate) async fn collect_final_state(
     rng: &mut SimRng,
     evidence: &mut StrongObservations,
 ) {
-    // If some groups are unhealthy, try each read only once and skip the writes. Those groups are
-    // already reported as failures, and every attempt on them would wait for its timeout.
+    // If some groups are unhealthy, try each read only once and skip the writes. The unhealthy
+    // groups are already reported as failures, and every further attempt on them would only wait
+    // until it times out.
     let max_attempts = if evidence.unhealthy_groups.is_empty() { MAX_ATTEMPTS } else { 1 };
     let partitions = one_key_per_partition(cluster).into_iter();
     for (partition, key) in partitions.filter(|_| max_attempts > 1) {
@@ -188,8 +189,9 @@ pub(crate) async fn collect_final_state(
         if replicas_agree(&evidence.replica_contents) || cluster.scheduler.now() >= deadline {
             break;
         }
-        // The replicas may differ only temporarily: expiring values append new entries in the
-        // background, and the store lags behind the applied index. Wait and compare again.
+        // The difference between the replicas may be temporary: the expiry of values adds new log
+        // entries in the background, and the store lags behind the applied index. Wait and compare
+        // again.
         cluster.scheduler.sleep(POLL_INTERVAL).await;
     }
     evidence.commands = history.commands();

@@ -79,9 +79,9 @@ impl LinearizabilityHistories {
                 }),
             ) => {
                 // A command with a failed condition changes nothing and returns the key's current
-                // value, so model it as a read. The returned value could include earlier writes of
-                // the same transaction, but the workload's conditional commands never write the key
-                // before checking it.
+                // value, so model it as a read. In general, that value could reflect an earlier
+                // write in the same transaction. That cannot happen here, because the workload's
+                // conditional commands never write a key before checking it.
                 let Some((key, _)) = operations.get(*index) else { return };
                 let value = current.as_ref().map(|current| current.value.clone());
                 self.add_read(command, key, value.flatten(), position.number);
@@ -102,9 +102,9 @@ impl LinearizabilityHistories {
         }
     }
 
-    /// Adds the expiry of `value` to the register history. It is modeled as a delete that applies
-    /// only if the key still has that value. Its outcome is unknown, so it may take effect at any
-    /// later time.
+    /// Adds the expiry of `value` to the register history. The expiry is modeled as a delete that
+    /// applies only if the key still has that value. The delete never returns in the history, so
+    /// the checker allows it to take effect at any later time.
     fn add_expiry(&mut self, command: &RecordedCommand, key: &Key, value: &Value) {
         let expect = Some(value.clone());
         let outcome = CasOutcome::Succeeded;

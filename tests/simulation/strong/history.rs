@@ -102,7 +102,8 @@ impl RecordedCommand {
 }
 
 impl CommandAttempt {
-    /// Returns whether this attempt may have been executed without the client learning of it.
+    /// Returns whether this attempt may have taken effect even though the client did not receive a
+    /// definite result.
     pub(crate) fn has_unknown_outcome(&self) -> bool {
         match &self.result {
             None | Some((_, AttemptResult::NodeDied | AttemptResult::NoResponse)) => true,

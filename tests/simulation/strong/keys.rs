@@ -17,9 +17,9 @@ pub(crate) struct KeyCounts {
     /// Whether the workload also uses a counter key and a set key, and gives some register writes a
     /// TTL.
     pub(crate) has_extra_types: bool,
-    /// The number of lease keys, which clients acquire with a short TTL, like locks. As an
-    /// unrelated effect, a nonzero value also enables transactions that append several list
-    /// elements at once.
+    /// The number of lease keys, which clients acquire with a short TTL, like locks. A nonzero
+    /// value also turns on an unrelated feature: transactions that append several list elements at
+    /// once.
     pub(crate) leases: usize,
 }
 
@@ -36,7 +36,7 @@ pub(crate) enum CommandTarget {
 
 impl KeyCounts {
     pub(crate) fn random(rng: &mut SimRng) -> KeyCounts {
-        // Draw this choice from a forked RNG. It then consumes no numbers from the main RNG, so
+        // Draw this choice from a forked RNG, so that it consumes no numbers from the main RNG and
         // existing seeds keep producing the same runs.
         let has_extra_types = rng.fork("kinds of values").chance(500);
         let mut up_to = |max| usize::try_from(rng.between(1, max)).expect("few keys");

@@ -35,7 +35,7 @@ pub(crate) use final_checks::{collect_final_state, wait_until_groups_healthy};
 /// The strong keyspace that the clients use.
 pub(crate) const KEYSPACE: &str = "ledger";
 
-/// Time that creating a keyspace may take in the absence of faults.
+/// The maximum time that creating a keyspace may take in the absence of faults.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Everything that a simulation run records about its strong keyspace. The invariant checks examine
@@ -54,8 +54,8 @@ pub(crate) struct StrongObservations {
     pub(crate) replica_contents: Vec<ReplicaContents>,
     /// Every Raft log entry that was applied, in all groups.
     pub(crate) applied: AppliedEntries,
-    /// The changes that the watch client received, split wherever it could not resume its watch.
-    /// Empty in runs without a watch client.
+    /// The changes that the watch client received. A new segment starts wherever the client could
+    /// not resume its watch. Empty in runs without a watch client.
     pub(crate) watch_segments: Vec<WatchSegment>,
     /// Descriptions of the partitions on which the watch did not catch up after all faults had been
     /// removed.
@@ -95,8 +95,8 @@ pub(crate) async fn create_strong_keyspace(cluster: &Cluster, rng: &mut SimRng) 
     cluster.log(format_args!("{KEYSPACE} was created by {machine}"));
 }
 
-/// The history recorder, Raft monitor and watch log of the strong keyspace. Its methods start the
-/// clients that run while faults are injected.
+/// The history recorder, Raft monitor and watch log of the strong keyspace. The methods of this
+/// type start the clients that run while faults are injected.
 pub(crate) struct StrongRecorders {
     pub(crate) history: Arc<StrongHistory>,
     pub(crate) monitor: Arc<RaftMonitor>,

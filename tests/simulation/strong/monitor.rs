@@ -1,9 +1,9 @@
 //! Records every change in the state of the Raft replicas, so that invariants can be checked over
 //! the whole run.
 //!
-//! The monitor also polls each node's group status, as an operator would. A status can be out of
-//! date by the time it arrives, so its contents are checked only at the end of the run, after
-//! faults and clients have stopped.
+//! The monitor also polls each node's group status, as an operator would, but discards the results
+//! because a status can be out of date by the time it arrives. Statuses are checked only at the end
+//! of the run, after faults and clients have stopped.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,6 +51,7 @@ impl RaftMonitor {
         }
     }
 
+    /// Requests the group statuses from every running node, and discards the responses.
     async fn sample_all_replicas(&self, cluster: &Cluster) {
         for machine in 0..cluster.spec.machines {
             let Some(session) = cluster.session(machine) else { continue };

@@ -25,14 +25,14 @@ pub(crate) type AppliedEntries = BTreeMap<(GroupId, LogIndex), AppliedEntry>;
 /// Interval at which the watch's progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Time that the watch may take to catch up once the Raft groups are healthy.
+/// How long the watch may take to catch up once the Raft groups are healthy.
 ///
 /// The timeout is long because a watch with no new changes reports its progress only after ten
-/// seconds. The client may switch nodes several times before it stays on one for that long.
+/// seconds. The client may switch nodes several times before it stays on one node for ten seconds.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A sequence of watches that together must have missed no change, because each one resumed from
-/// the token of the previous one.
+/// A sequence of watches in which each watch resumed from the token of the previous one. Together
+/// they must not have missed any change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct WatchSegment {
     /// The log position in each partition at which the segment's first watch started.
@@ -117,8 +117,8 @@ impl Watcher {
             if let Some(session) = self.cluster.session(machine) {
                 self.watch_on_node(session, machine).await;
             }
-            // Occasionally take a very long pause. The nodes may then discard changes that the
-            // watch needs for resuming.
+            // Occasionally pause for a very long time, so that the nodes may discard changes that
+            // the watch needs in order to resume.
             let max_pause_ms = self.rng.pick(&[500, 500, 500, 10_000]);
             let pause = Duration::from_millis(self.rng.between(10, max_pause_ms));
             self.cluster.scheduler.sleep(pause).await;

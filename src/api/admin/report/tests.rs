@@ -7,7 +7,8 @@ fn loopback_address(port: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port))
 }
 
-/// Returns a member whose fields differ from each other, so that a swapped field fails the test.
+/// Returns a member whose fields have distinct values, so that the test fails if the conversion
+/// swaps two fields.
 fn sample_member() -> status::MemberStatus {
     status::MemberStatus {
         node_id: NodeId(0xa),

@@ -17,6 +17,7 @@ use crate::tls::tests::TestCa;
 enum ServerBehavior<'a> {
     /// Responds with this status and body.
     Respond(&'a str, &'a str),
+    /// Closes the connection without reading the request.
     Close,
     /// Reads the request and never responds.
     Hang,

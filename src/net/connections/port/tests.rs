@@ -100,6 +100,7 @@ struct TestPort {
     address: std::net::SocketAddr,
     connections: Arc<PortConnections>,
     budget: Arc<ByteBudget>,
+    /// The latest response or byte count that the handler has sent to its watch channel.
     published: watch::Receiver<String>,
 }
 
@@ -352,7 +353,7 @@ async fn request_body_is_complete_only_after_end_of_stream() {
     }
 }
 
-/// A node's TLS configuration, and a ClientHello for it.
+/// A node's TLS configuration, and the bytes of a TLS ClientHello addressed to that node.
 static TLS_FIXTURE: LazyLock<(Arc<NodeTls>, Vec<u8>)> = LazyLock::new(|| {
     let ca = TestCa::new();
     let options = ca.issue_certificate(NODE_NAME);

@@ -46,6 +46,7 @@ async fn three_nodes_exchange_messages_both_ways() {
     }
 }
 
+/// Returns the node's statistics for its only peer.
 fn stats_of_single_peer(node: &TestNode) -> PeerStats {
     let stats = node.transport.peer_stats();
     assert_eq!(stats.len(), 1);

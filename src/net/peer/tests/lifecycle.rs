@@ -142,8 +142,9 @@ async fn connection_with_unregistered_key_is_closed() {
     // Create a second, unrelated CA certificate to pass to `set_member_keys` below. This simulates
     // a cluster whose list of CAs no longer includes the CA that issued the nodes' certificates.
     let ca_pem = CertificateAuthority::generate(ClusterId(0xc1)).expect("generate CA").certificate;
-    // Test both directions. In each case, `node` detects the key mismatch, `peer` is the other
-    // node, `key` is that peer's real key, and `times` is how often the two have connected so far.
+    // Test with each of the two nodes as the one that detects the key mismatch. `node` is the
+    // detecting node, `peer` is the other node's ID, `key` is that peer's real key, and `times` is
+    // how many times the two have connected so far.
     for (times, node, peer, key) in [(1, &low, 2, keys[1]), (2, &high, 1, keys[0])] {
         let set_keys = |keys: &[Sha256]| {
             let keys = [(NodeId(peer), keys.to_vec())].into();
@@ -155,13 +156,13 @@ async fn connection_with_unregistered_key_is_closed() {
         assert!(!set_keys(&[Sha256([7; 32])]));
         node.wait_for_event(InboxEvent::Disconnected(peer), times).await;
         assert!(wait_for_rejection(node, peer).await.contains("key is not registered"));
-        // The nodes reconnect once the key is recorded.
+        // The nodes reconnect once the peer's real key is registered.
         set_keys(&[key]);
         low.transport.set_peers(&[(NodeId(2), high.address)]);
         node.wait_for_event(InboxEvent::Connected(peer), times + 1).await;
         assert!(node.transport.has_registered_key(NodeId(peer)));
-        // Recording newer keys for the peer, as happens during CA rotation, must not close a
-        // connection that was established with a valid key.
+        // Registering newer keys for the peer, as happens during CA rotation, must not close a
+        // connection that was established with a key that was valid at the time.
         assert!(set_keys(&[Sha256([8; 32])]) && set_keys(&[Sha256([9; 32])]));
         assert!(node.transport.is_connected(NodeId(peer)));
         set_keys(&[key]);
@@ -185,8 +186,8 @@ async fn removing_a_peer_from_the_list_disconnects_it_on_either_side() {
     }
 }
 
-/// Opens a gRPC stream to `to` while posing as node 1, without a transport, and waits for the Hello
-/// frame in response.
+/// Opens a gRPC stream to the node `to` directly, bypassing `PeerTransport`. Sends a Hello that
+/// identifies the sender as node 1, and waits for the Hello in response.
 async fn open_raw_peer_stream(
     to: &TestNode,
 ) -> (tokio::sync::mpsc::Sender<Frame>, Streaming<Frame>) {
@@ -350,7 +351,7 @@ async fn stopping_transport_ends_all_tasks_and_connections() {
     let low = TestNode::start(1).await;
     let high = TestNode::start(2).await;
     connect_all(&[&low, &high]).await;
-    // Add an unreachable peer, so that a dialer is in backoff during the stop.
+    // Add an unreachable peer, so that its dialer is waiting to retry when the transport stops.
     low.transport
         .set_peers(&[(NodeId(2), high.address), (NodeId(3), address_without_listener().await)]);
     low.transport.stop().await;

@@ -20,7 +20,8 @@ use crate::types::{ClusterId, Incarnation};
 mod exchange;
 mod lifecycle;
 
-/// The timeout for expected events. It is generous, because only a failing test waits this long.
+/// How long a test waits for an expected event. A long timeout does not slow down passing tests,
+/// because only a failing test reaches it.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A callback from the transport, as recorded by [`RecordingInbox`].

@@ -277,8 +277,8 @@ async fn restore_work_stops_when_superseded_or_finished() {
             });
         applied.await.unwrap();
     };
-    // Starts a restore attempt. Every attempt uses the same backup, as happens when another node
-    // resumes an interrupted restore.
+    // `start` begins the restore attempt with ID `run`. Every attempt uses the same backup, as
+    // happens when another node resumes an interrupted restore.
     let start = async |run: u64| {
         let keyspace = node.system_state().unwrap().keyspace(into[0]).unwrap().clone();
         let keyspaces = vec![RestoreTarget::new(keyspace, None, true)];
@@ -355,7 +355,7 @@ async fn quorum_rows_are_restored_with_version_and_expiry() {
     let counts = fixture.create_keyspace("recount", Mode::Quorum, MergeStrategy::Counter).await;
     for partition in 0..PARTITIONS {
         let part = fixture.back_up_partition("counts", "counts", partition, None).await;
-        // Restoring a counter twice must not count it twice.
+        // Restoring a counter twice must not double its value.
         assert_eq!(fixture.restore_partition("counts", &part, counts).await, part.rows);
         assert_eq!(fixture.restore_partition("counts", &part, counts).await, part.rows);
         let source = fixture.dir.path().join("backups").display().to_string();

@@ -1,8 +1,9 @@
-//! Exports finished spans to a collector using OTLP over HTTP with JSON (decision 0028).
+//! Exports finished spans to a collector using the OpenTelemetry protocol (OTLP) over HTTP with
+//! JSON encoding. See design decision 0028.
 //!
-//! Requests only append spans to a bounded queue. One task sends the queued spans in batches. If
-//! the collector does not accept a batch, the batch is dropped and counted, so that tracing cannot
-//! exhaust memory.
+//! Request handlers never contact the collector. They only append spans to a bounded queue, and one
+//! task sends the queued spans in batches. If the collector does not accept a batch, the batch is
+//! dropped and counted, so that tracing cannot exhaust memory.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -32,7 +33,8 @@ const MAX_BATCH_SPANS: usize = 512;
 /// How long to wait before exporting a partial batch.
 const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Timeout of an export request. Shutdown waits for the request in flight.
+/// Timeout of an export request. It also bounds how long shutdown waits for an export that is in
+/// flight.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The OTLP status code of a failed span.

@@ -52,8 +52,8 @@ async fn wait_until(node: &Node, condition: impl Fn(&ClusterComponents, &SystemS
     assert!(in_time, "{:?}", attached.members.gossip_health());
 }
 
-/// Checks that invalid datagrams do not affect the readiness of a single-node cluster. They can
-/// come from a removed node that still gossips with expired keys.
+/// Checks that invalid datagrams do not affect the readiness of a single-node cluster. Such
+/// datagrams can come from a removed node that still gossips with expired keys.
 async fn assert_ready_despite_invalid_gossip(bootstrap_node: &Node) {
     let attached = bootstrap_node.dispatcher.attached.get().unwrap();
     let plaintext_socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();

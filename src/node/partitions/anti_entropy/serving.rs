@@ -26,11 +26,11 @@ pub(super) const MAX_CONCURRENT_QUERIES: usize = 32;
 const RING_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl AntiEntropy {
-    /// Serves a peer's query in a background task. Rejects it if this node does not own the
+    /// Serves a peer's query in a background task. Rejects the query if this node does not own the
     /// partition or is overloaded.
     ///
-    /// If the peer has a newer ring, the query waits briefly for it. Otherwise a repair that is
-    /// started right after a ring change would fail.
+    /// If the peer has a newer ring, the query waits briefly for this node to receive that ring.
+    /// Otherwise a repair that is started right after a ring change would fail.
     pub(crate) fn serve_tree_request(self: &Arc<Self>, from: NodeId, tree_request: TreeRequest) {
         let is_admitted = self.gate.replica.admission.may_start_work(TrafficClass::AntiEntropy);
         let slot = Arc::clone(&self.query_permits).try_acquire_owned().ok().filter(|_| is_admitted);
@@ -66,17 +66,17 @@ impl AntiEntropy {
             .check_can_serve_request(gate.local_id, AccessKind::Read, partition_key, epoch)
             .map_err(RejectReason::into_rejection)?;
         if epoch < topology.reap_floor(partition).epoch {
-            // The peer's ring is older than the last rise of the reap floor (the timestamp up to
-            // which tombstones may be purged). Its hash tree could include tombstones that this
-            // node has already purged, so reject the query.
+            // The peer's ring epoch predates the last rise of the reap floor (the timestamp up to
+            // which tombstones may be purged). The peer's hash tree could include tombstones that
+            // this node has already purged, so reject the query.
             return Err(ReplicaRejection::StaleRing);
         }
         if epoch > topology.epoch {
             return Err(ReplicaRejection::NotServing);
         }
         let complete = gate.replica.has_all_data();
-        // Raise the reap fence, which rejects new writes at or below its timestamp, before reading
-        // the hash tree. The tree then contains every write up to that timestamp.
+        // Raise the reap fence before reading the hash tree. Writes at or below the fence are
+        // rejected from then on, so the tree reflects a fixed set of writes up to that timestamp.
         let fence = self.raise_reap_fence_if_root_query(&query).await?;
         let outcome = Ok(self.query_local_tree(partition_key, query).await?);
         Ok(TreeReply { request, outcome, complete, fence })
@@ -120,9 +120,11 @@ pub(crate) fn rejection_reply(request: RequestId, rejection: ReplicaRejection) -
     TreeReply { request, outcome: Err(rejection), complete: false, fence: Timestamp::default() }
 }
 
-/// Tracks when each partition was last scrubbed, that is, rehashed in full regardless of writes.
+/// Tracks when each partition was last scrubbed. A scrub rehashes all rows of a partition,
+/// including those that have not been written since they were last hashed.
 ///
-/// A scrub runs at the start of an exchange, so that the exchange repairs any corrupt rows.
+/// A scrub runs at the start of an exchange, so that the exchange repairs any corrupt rows that the
+/// scrub finds.
 pub(super) struct ScrubSchedule {
     /// The scrub interval. Zero disables scrubbing.
     interval: Live<Duration>,

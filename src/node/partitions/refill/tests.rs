@@ -75,6 +75,8 @@ fn refilling_node_does_not_count_itself_as_copy_source() {
     );
 }
 
+/// A source that is itself refilling yields only a partial copy. Such a copy does not count toward
+/// `required`, but the refill still completes once every source has been copied.
 #[test]
 fn refilling_source_counts_only_when_all_sources_are_copied() {
     let node = NodeId;

@@ -1,5 +1,5 @@
-//! Applies committed entries and serves reads without blocking. Rows that would need a blocking
-//! disk read are fetched first.
+//! Applies committed entries and serves reads without blocking. If a row would need a blocking disk
+//! read, it is first fetched in the background.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,8 @@ type AppliedPosition = (LogIndex, Revision);
 impl GroupReplica {
     /// Applies committed entries in order, and adds their changes to the WAL batch.
     ///
-    /// Stops early if the apply budget is exhausted or a row must be fetched.
+    /// Stops early if `effects.apply_budget_bytes` is exhausted or a row must first be fetched from
+    /// disk.
     pub(super) fn apply_committed_entries(
         &mut self,
         store: &Store,
@@ -101,12 +102,12 @@ impl GroupReplica {
         result
     }
 
-    /// Builds the response for the client that proposed `entry`, and charges it to the memory limit
-    /// for values in responses.
+    /// Builds the response for the client that proposed `entry`, and charges the response to the
+    /// memory budget for values in responses.
     ///
-    /// If the response exceeds that limit, the result depends on whether the entry changed any
-    /// rows. An entry that changed nothing is reported as overloaded, which is safe to retry. An
-    /// entry that changed rows is reported with an unknown outcome.
+    /// If the response exceeds that budget, the error depends on whether the entry changed any
+    /// rows. If it changed nothing, the client gets an overload error, which is safe to retry. If
+    /// it changed rows, the client gets an unknown outcome.
     fn build_proposal_response(
         &self,
         entry: &Entry,
@@ -275,8 +276,8 @@ impl GroupReplica {
     }
 }
 
-/// Builds the response to a point read. The value is omitted if it has expired by the group's
-/// clock.
+/// Builds the response to a point read. The value is omitted if it has expired according to the
+/// group's clock, which is the wall time in the revision of the last applied entry.
 fn build_point_read_response(
     record: Option<Record>,
     last_applied: AppliedPosition,

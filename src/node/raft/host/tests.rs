@@ -128,8 +128,9 @@ fn fatal_error_stops_only_the_affected_group() {
     assert!(served.try_recv().unwrap().is_ok());
 }
 
-/// Regression test: applied row changes used to get their own WAL batch, so the next log entries
-/// had to wait for two syncs.
+/// Regression test: the rows changed by applied entries used to be written immediately, in a
+/// separate WAL batch. The next log entries then had to wait for two syncs: that batch's and their
+/// own.
 #[test]
 fn applied_changes_are_written_with_next_entries_or_after_a_tick() {
     let [one, other] = GROUPS;
@@ -166,7 +167,8 @@ fn applied_changes_are_written_with_next_entries_or_after_a_tick() {
     assert!(node.host.has_written_all_rows(other));
 }
 
-/// A replica that replaces another on the same node must track its predecessor's unwritten rows.
+/// A replica that replaces another on the same node must track the rows that its predecessor
+/// changed but has not yet written to the WAL.
 ///
 /// Regression test: the new replica used to be treated as having no unwritten rows, and it kept the
 /// inherited rows in memory until it applied an entry itself.
@@ -247,8 +249,8 @@ fn apply_is_throttled_and_resumes_in_fifo_order() {
         "nothing is applied"
     );
 
-    // The engine has caught up, but the memory limit for unwritten rows leaves capacity to apply
-    // only one entry.
+    // The engine has caught up, but the unwritten rows are just below their limit, so only one
+    // entry can be applied.
     node.host.flush_backlog.used = 0;
     node.host.next_batch.applied_bytes = MAX_UNWRITTEN_BYTES - 1;
     node.host.tick(node.host.now + duration_to_ticks(MAX_THROTTLE_TIME) + 1);

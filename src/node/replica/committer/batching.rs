@@ -1,12 +1,12 @@
-//! Decides how long a group commit waits for more writes. At a high write rate, a short wait saves
-//! most syncs. A single writer never waits.
+//! Decides how long a group commit waits for more writes. At a high write rate, a short wait avoids
+//! most WAL syncs. A single writer never waits.
 
 use std::time::Duration;
 
 use crate::types::Moment;
 
-/// The minimum number of expected writes that makes a WAL commit wait for more. The expected number
-/// is how many writes would arrive within the group commit interval at the current write rate.
+/// A WAL commit waits for more writes only if, at the current write rate, at least this many are
+/// expected to arrive within the group commit interval.
 const MIN_EXPECTED_WRITES: u64 = 4;
 
 /// A WAL commit stops waiting for more writes once this many are queued. A larger batch would save
@@ -21,7 +21,9 @@ const RATE_WINDOW: Duration = Duration::from_millis(20);
 pub(crate) struct BatchTimer {
     last_commit: Moment,
     window_start: Moment,
+    /// The number of writes recorded since `window_start`.
     arrived: u64,
+    /// The write rate that was measured over the last complete window.
     per_second: u64,
 }
 
@@ -39,9 +41,9 @@ impl BatchTimer {
         }
     }
 
-    /// Returns how late the next commit may start if it waits for more writes. That deadline is
-    /// `interval` after the last commit. Returns `None` if the write rate is too low for waiting to
-    /// pay off.
+    /// Returns the time until which the next commit may wait for more writes, which is `interval`
+    /// after the start of the last commit. Returns `None` if the write rate is too low for waiting
+    /// to be worthwhile.
     pub(crate) fn next_commit_deadline(&self, interval: Duration) -> Option<Moment> {
         let interval_us = u64::try_from(interval.as_micros()).unwrap_or(u64::MAX);
         let expected = self.per_second.saturating_mul(interval_us) / 1_000_000;

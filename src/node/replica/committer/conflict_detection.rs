@@ -1,10 +1,10 @@
-//! Detects last-write-wins conflicts. A write has a conflict if the key has a stored version that
-//! the writing client had not read.
+//! Detects conflicts in last-write-wins keyspaces. A write has a conflict if the key has a stored
+//! version that the writing client had not read.
 //!
-//! A write is checked only if its client supplied the version that it had read. The check runs
-//! before any row of the commit becomes visible. Commits are sequential, so each write is compared
-//! with exactly the state that the preceding writes left. A stored row that cannot be read counts
-//! as absent.
+//! A write is checked only if its client supplied the version that the client had read. The check
+//! runs before any row of the commit becomes visible. Commits are sequential, so each write is
+//! compared with exactly the state that results from the preceding writes. A stored row that cannot
+//! be read counts as absent.
 
 use std::collections::BTreeMap;
 
@@ -25,8 +25,9 @@ pub(super) fn find_conflicts(
     let mut conflicts = BTreeMap::new();
     // The highest version of each key among the earlier rows of this commit.
     let mut earlier_versions: BTreeMap<(KeyspaceId, &Key), Version> = BTreeMap::new();
-    // A row is checked only if its client supplied the version that it had read, and is compared
-    // only with earlier rows. The rows after the last checked row are irrelevant, so skip them.
+    // A row is checked only if its client supplied a previously read version, and a row is compared
+    // only with earlier rows. The rows after the last checked row are therefore irrelevant, so skip
+    // them.
     let checked_len =
         metas.iter().rposition(|entry| entry.seen.is_some()).map_or(0, |last| last + 1);
     let rows = records.iter().filter_map(|record| match record {

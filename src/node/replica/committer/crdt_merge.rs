@@ -1,16 +1,17 @@
-//! Merges incoming CRDT rows with the stored ones before they are written to the WAL, and applies
-//! local CRDT updates.
+//! Merges incoming CRDT rows with the stored rows before the result is written to the WAL, and
+//! applies clients' CRDT updates.
 //!
 //! Commits are sequential and each is visible before the next starts, so merges of a key are
-//! serialized without a lock. A row that changes nothing is not written again. If a commit changes
-//! a key several times, only the final row is written.
+//! serialized without a lock. If a merge leaves the stored row unchanged, nothing is written. If a
+//! commit changes a key several times, only the final row is written.
 //!
-//! Each write is identified by a dot: a timestamp and the writer's ID, called its incarnation.
-//! Dotted version vectors ([`crate::protocol::version::dvv`]) assume that a writer's row includes
-//! all of that writer's earlier writes to the key. If this node may have lost one of its own
-//! writes, the assumption no longer holds, so the [`DotGenerator`] switches to a new incarnation.
-//! That happens when rows are dropped or corrupt, and when an incoming row contains a write by this
-//! node that the stored row lacks.
+//! Each write is identified by a dot, which consists of a timestamp and an incarnation. The
+//! incarnation is a random ID that identifies the writing node. Dotted version vectors
+//! ([`crate::protocol::version::dvv`]) assume that a node's stored row includes all of that node's
+//! earlier writes to the key. If this node may have lost one of its own writes, the assumption no
+//! longer holds, so the [`DotGenerator`] switches to a new incarnation. The switch happens when
+//! rows are dropped or corrupt, and when an incoming row contains one of this node's writes that is
+//! missing from the stored row.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,6 +36,7 @@ pub(crate) struct DotGenerator {
     clock: Arc<Clock>,
     /// The maximum size of a merged row, including its key.
     max_row_bytes: usize,
+    /// This node's current writer ID, which is part of every dot that it generates.
     incarnation: AtomicU64,
 }
 
@@ -54,6 +56,7 @@ impl DotGenerator {
         Version { timestamp: self.clock.next_timestamp(above), incarnation: self.incarnation() }
     }
 
+    /// Returns the node's corrected wall clock time in Unix milliseconds.
     pub(super) fn time_ms(&self) -> u64 {
         self.clock.corrected_wall_ms()
     }
@@ -86,8 +89,8 @@ pub(super) struct MergedBatch {
 struct BatchMerger<'s> {
     store: &'s Store,
     dot_generator: &'s DotGenerator,
-    /// The latest merged record of each CRDT key that this commit writes, with the index of its
-    /// entry in `MergedBatch::records`.
+    /// The latest merged record of each CRDT key that this commit writes, with the index of the
+    /// corresponding WAL record in `MergedBatch::records`.
     rows: BTreeMap<(KeyspacePartition, Key), (Record, usize)>,
     /// Partitions that this commit has dropped.
     dropped: BTreeSet<KeyspacePartition>,
@@ -144,8 +147,9 @@ impl BatchMerger<'_> {
         }
     }
 
-    /// Merges a row or applies an update, and returns the resulting record. The record is added to
-    /// the WAL batch unless it equals the stored one.
+    /// Merges an incoming row with the stored row, or applies a client's update to the stored row,
+    /// and returns the resulting record. The record is added to the WAL batch unless it equals the
+    /// stored record.
     fn merge_row(&mut self, batch: &mut MergedBatch, mut meta: RowMeta, row: Row) -> MergeResult {
         let partition_key = (row.keyspace, meta.partition);
         let update = meta.update.take();
@@ -270,8 +274,8 @@ fn apply_update(
                 // so the replica cannot remove them. Reject the update.
                 return Err(ReplicaRejection::ContextNotReached);
             }
-            // Generate the dots (unique write IDs) for this set update: the first identifies the
-            // removal, and each added element gets one more.
+            // Generate the dots (unique write IDs) for this set update: one for the removals,
+            // followed by one for each added element.
             let mut dots = vec![dot];
             for index in 0..added.len() {
                 dots.push(dot_generator.next_dot(Some(dots[index].timestamp)));

@@ -16,7 +16,7 @@ use crate::types::{Moment, NodeId, PartitionId, Record, Row, Version};
 #[derive(Debug)]
 pub(crate) enum ReplyTo {
     /// The outcome goes to a request that this node coordinates. The second field is the version
-    /// that the client had seen, if any. It is used to detect conflicting writes.
+    /// that the client had seen, if any. That version is used to detect conflicting writes.
     Local(RequestId, Option<Version>),
     /// The outcome goes to the peer that sent this write request. The last field is the version
     /// that the client had seen, if any.
@@ -86,12 +86,13 @@ impl RowSubmission {
 #[derive(Debug)]
 pub(super) enum QueueEntry {
     Row(RowSubmission),
+    /// WAL records from Raft groups, and the recipient of their outcome.
     Groups(Vec<WalRecord>, ReplyTo),
 }
 
 impl QueueEntry {
-    /// Returns true if the entry is accepted on a nearly full disk. That applies to deletes and
-    /// Raft records.
+    /// Returns true if the entry is accepted on a nearly full disk. Only deletes, removals from a
+    /// set and Raft records are accepted.
     pub(super) fn is_allowed_when_disk_full(&self) -> bool {
         match self {
             QueueEntry::Row(RowSubmission { update: Some(update), .. }) => match &update.change {
@@ -121,12 +122,15 @@ pub(super) struct CommitQueue {
     /// The total size in bytes of the `QueueEntry::Row` entries in `waiting`. Raft records are not
     /// counted.
     pub(super) bytes: usize,
+    /// Whether the commit task has exited, so that new submissions must be rejected.
     pub(super) closed: bool,
 }
 
 /// The outcome of a write that was committed, and so is durable and visible to reads.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CommittedWrite {
+    /// The acknowledgment for the coordinator, which reports a conflicting or newer version, if
+    /// there is one.
     pub(crate) stored: WriteAck,
     /// For a write to a CRDT keyspace, the key's value and version after the write was merged.
     pub(crate) record: Option<Record>,
@@ -147,8 +151,8 @@ pub(super) struct RowMeta {
     pub(super) update: Option<ClientCrdtUpdate>,
 }
 
-/// The source of a committed row. It determines whether the replica reports the row's rank, that
-/// is, whether the row is the newest version of its key.
+/// The source of a committed row. The source determines whether the replica reports the row's rank.
+/// The rank states whether the row is the newest version of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RowOrigin {
     /// A client write. The replica reports whether it is the newest version of its key.
@@ -178,8 +182,9 @@ pub(super) struct CommitOutcomes {
     /// For each write that had a conflict, the existing version that its client had not seen.
     pub(super) conflicts: BTreeMap<usize, Version>,
     /// For each write that is not known to be the newest version of its key, the version that
-    /// supersedes it, or `Unknown`.
+    /// supersedes the write, or `Unknown` if the replica cannot determine whether one exists.
     pub(super) ranks: BTreeMap<usize, VersionRank>,
+    /// For each CRDT write, the merged record or the reason for rejecting the write.
     pub(super) crdt_results: BTreeMap<usize, Result<Record, ReplicaRejection>>,
 }
 

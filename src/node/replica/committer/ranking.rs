@@ -2,18 +2,18 @@
 //! this replica, or is superseded by a newer one. The coordinator uses the rank to learn whether a
 //! write took effect, or must be retried with a later timestamp.
 //!
-//! If a row's timestamp is above everything that has been flushed, the memtable alone shows whether
-//! a newer version exists. Only rows with earlier timestamps, from nodes whose clocks are behind,
-//! need a storage engine lookup.
+//! If a row's timestamp is later than that of every flushed row, the memtable alone shows whether a
+//! newer version exists. Only rows with earlier timestamps, such as those from nodes whose clocks
+//! are behind, need a storage engine lookup.
 //!
 //! A write request can arrive late. By then, its row may already have reached this replica through
 //! a repair, been read, and been overwritten. A request can also arrive twice if the ring changes.
-//! Reporting such a write as superseded would make the coordinator retry it, although it has
-//! already taken effect, and the retry would overwrite newer writes.
+//! Reporting such a write as superseded would make the coordinator retry a write that has already
+//! taken effect, and the retry would overwrite newer writes.
 //!
-//! To prevent this, the replica remembers the versions that were the newest on arrival or that
-//! clients have seen, and never reports them as superseded. It keeps them for longer than a request
-//! can be in flight.
+//! To prevent such retries, the replica remembers each version that was the newest on arrival or
+//! that a client has seen, and never reports those versions as superseded. It remembers them for
+//! longer than a request can be in flight.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,8 +23,9 @@ use crate::protocol::planted::{PlantedBug, planted};
 use crate::storage::store::{Store, SupersededRow};
 use crate::types::{Key, KeyspaceId, PartitionId, Row, Version};
 
-/// How long a replica remembers a recently written version, in milliseconds. The actual time is up
-/// to twice this long. It exceeds the time that clients wait for a write.
+/// How long a replica remembers a recently written version, in milliseconds. This is longer than
+/// clients wait for a write. Versions are forgotten in bulk, so a version may be kept for about
+/// twice this long.
 const VERSION_RETENTION_MS: u64 = 60_000;
 
 /// The maximum number of versions in each of the two sets (current and previous) of
@@ -47,8 +48,8 @@ pub(super) struct RankCandidate {
 /// Selects the committed rows that need a rank check, which determines whether a row is the newest
 /// version of its key.
 ///
-/// All client writes are selected. A row from another replica is selected only if it is so recent
-/// that the original client write may still arrive here.
+/// All client writes are selected. A row copied from another replica is selected only if it is so
+/// recent that the original write request may still arrive at this replica.
 pub(super) fn select_rank_candidates(rows: &[(RowMeta, Row)], now_ms: u64) -> Vec<RankCandidate> {
     let numbered = rows.iter().enumerate();
     let selected = numbered.filter(|(_, (meta, row))| match meta.origin {
@@ -124,11 +125,13 @@ pub(super) fn rank_versions_using_store(
 }
 
 /// Versions that were recently the newest of their key on this replica. To bound memory, they are
-/// kept in two sets: when the current set is full or old, it replaces the previous one.
+/// kept in two sets. When `current` is full or too old, it replaces `previous` and a new `current`
+/// set is started.
 #[derive(Debug, Default)]
 pub(super) struct RecentVersions {
     current: BTreeSet<Version>,
     previous: BTreeSet<Version>,
+    /// When the `current` set was started, in Unix milliseconds.
     since_ms: u64,
 }
 
@@ -136,9 +139,9 @@ impl RecentVersions {
     /// For each write without a conflict, remembers the version that the client had read before
     /// writing.
     ///
-    /// If a client has read a version, that version has taken effect. The write request for that
-    /// version may still arrive here late. The replica must not report the request as superseded,
-    /// or the coordinator would retry it.
+    /// If a client has read a version, the write that created the version has taken effect. The
+    /// request for that earlier write may still arrive at this replica late. The replica must not
+    /// report it as superseded, or the coordinator would retry it.
     pub(super) fn remember_versions_seen_by_clients(
         &mut self,
         metas: &[RowMeta],
@@ -154,13 +157,14 @@ impl RecentVersions {
         }
     }
 
-    /// Returns the ranks that must be reported as superseded or unknown, for both client writes and
-    /// read repairs. Each rank is keyed by its write's index in the batch's `replies`. If a row is
-    /// the newest version of its key, it is remembered instead.
+    /// Returns the ranks to report for the client writes and read repairs whose rank is superseded
+    /// or unknown. Each rank is keyed by its write's index in the batch's `replies`. If a row is
+    /// the newest version of its key, its rank is not returned, and its version is added to the
+    /// recent versions.
     ///
     /// If `is_refilling` is set, the replica is still copying its rows back from other replicas
-    /// after data loss. It may then lack a newer version, so it reports `Unknown` instead of
-    /// `Newest`.
+    /// after data loss. A newer version may not have been copied yet, so the replica reports
+    /// `Unknown` instead of `Newest`.
     pub(super) fn resolve_version_ranks(
         &mut self,
         ranked: Vec<(RankCandidate, VersionRank)>,

@@ -177,7 +177,8 @@ async fn raft_state_survives_wal_truncation() {
     fixture.replica.flush_and_close_wal().await;
     assert_eq!(fixture.replica.health.failure_cause(), None);
     assert!(fixture.replica.committer.wal.lock().stats().segments < segments);
-    // The Raft log must survive both the truncation and a later append.
+    // The Raft log must survive a restart after the truncation, and another restart after a later
+    // append.
     let fixture = fixture.restart().await;
     assert_eq!(fixture.stored_raft_log(), Some(expected_raft_log_up_to(2)));
     fixture.commit(vec![raft_append_record(vec![raft_entry_at(3)])]).await.unwrap();
@@ -193,8 +194,8 @@ async fn raft_state_survives_wal_truncation() {
 }
 
 /// The WAL ends with a Raft record that contains no row, and the node receives no further writes.
-/// Its plaintext WAL segments must still be deleted after encryption is enabled, although no new
-/// row moves the engine's checkpoint past that record.
+/// The node must still delete its plaintext WAL segments after encryption is enabled, even though
+/// no new row advances the engine's checkpoint past that record.
 #[tokio::test]
 async fn idle_node_deletes_plaintext_wal_after_enabling_encryption() {
     let mut fixture = LocalStorageFixture::new();
@@ -429,8 +430,9 @@ async fn gap_in_raft_log_fails_the_node() {
 }
 
 /// Each start from the same identity file must get a different generation number, even if the
-/// stored generation is ahead of the clock. This lets a node detect another process running from a
-/// copy of its data directory, and avoid serving alongside it.
+/// stored generation is ahead of the clock. Distinct generations let a node detect that another
+/// process is running from a copy of its data directory, so that the two do not both serve
+/// requests.
 #[test]
 fn node_started_from_copied_directory_gets_distinct_generation() {
     let files = MemoryFiles::default();

@@ -1,7 +1,7 @@
 //! Distributes the work of a backup, restore or verification across the members.
 //!
-//! A partition is written by one of its owners. It is verified or restored by a member that can
-//! access its files.
+//! Each partition is backed up by one of its owners. It is verified or restored by a member that
+//! can access the partition's backup files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,16 +32,17 @@ use crate::types::{GroupId, KeyspaceId, KeyspacePartition, NodeId};
 /// How many times each eligible node is tried for a task that backs up or restores one partition.
 const MAX_ATTEMPTS_PER_NODE: usize = 3;
 
-/// Delay before a backup task is retried after it has failed on every eligible node. A Raft group
-/// needs a few seconds to elect a new leader.
+/// Delay before a backup task is retried after it has failed on every eligible node. The delay
+/// gives a Raft group that has lost its leader time to elect a new one.
 const RETRY_BACKOFF: Duration = Duration::from_secs(2);
 
-/// How long to wait for a task on a member that stays connected. A large partition can take hours
-/// on a busy machine.
+/// How long to wait for a member to finish a task, as long as the member stays connected.
+/// Processing a large partition can take hours on a busy machine.
 const TASK_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
 
-/// The files at a destination, each with the members that can access it: all members if the
-/// destination is shared, or one member if each has its own directory.
+/// The files at a backup destination, each with the members that can access the file. If the
+/// destination is shared, all members can access every file. If each member has its own local
+/// directory, a member can access only the files in that directory.
 pub(super) type FileLocations = BTreeMap<String, BTreeSet<NodeId>>;
 
 /// The members that are eligible to run a task.
@@ -185,8 +186,8 @@ impl BackupCoordinator<'_> {
     /// data is verified. Otherwise it is restored, and `into` holds the IDs of the target keyspaces
     /// and the ID of this restore.
     ///
-    /// Partitions are processed concurrently. For each partition, the full backup and its
-    /// increments are processed in order.
+    /// Partitions are processed concurrently. For each partition, the full backup is processed
+    /// first, followed by the incremental backups in order.
     pub(super) async fn verify_or_restore_keyspaces(
         &self,
         manifests: &[Manifest],
@@ -267,8 +268,8 @@ impl BackupCoordinator<'_> {
         progress.bytes += part.stored_bytes();
     }
 
-    /// Runs a backup task on one of the candidate nodes. If it fails there, the next candidate runs
-    /// it from scratch. Returns the last error if all attempts fail.
+    /// Runs a backup task on one of the candidate nodes. If the task fails on that node, the next
+    /// candidate runs it from scratch. Returns the last error if all attempts fail.
     pub(super) async fn run_task_on_any_candidate<T: DeserializeOwned>(
         &self,
         candidates: &CandidateNodes,
@@ -357,7 +358,8 @@ impl BackupCoordinator<'_> {
         }
     }
 
-    /// Runs a task on one member, and waits for as long as the member stays connected.
+    /// Runs a task on one member and waits for the result. Fails if the connection to the member is
+    /// lost or `TASK_TIMEOUT` expires.
     async fn run_task_on_node<T: DeserializeOwned>(
         &self,
         node: NodeId,

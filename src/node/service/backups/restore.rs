@@ -27,10 +27,11 @@ const NEWER_WRITES_WIN_NOTE: &str = "in quorum keyspaces, writes and deletes mad
      rows; to recover older values, restore with --into NAME";
 
 impl Node {
-    /// Restores keyspaces, or users and roles.
+    /// Restores the keyspaces in a backup. If `request.users` is set, restores the users and roles
+    /// instead.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] if a keyspace exists and may not be overwritten; nothing is
+    /// [`RequestError::Invalid`] if a keyspace exists and must not be overwritten; nothing is
     /// restored in that case. [`RequestError::Unfinished`] names the keyspaces that were only
     /// partially restored.
     pub(super) async fn restore_backup(
@@ -96,8 +97,8 @@ impl Node {
         let keyspaces = into.iter().copied().collect();
         let finish = BackupCommand::Restored { keyspaces, run: Some(run), backup: None };
         // Clear the keyspaces' "being restored" mark, and wait until this node has applied that
-        // change. Otherwise it would still warn about an incomplete restore after the command has
-        // returned.
+        // change. Otherwise the node could still warn about an incomplete restore after the command
+        // has returned.
         let unmarked = |_: &SystemReply, state: &SystemState| {
             let is_finished =
                 |id: &KeyspaceId| !state.backups().is_current_restore_attempt(*id, run);
@@ -110,7 +111,8 @@ impl Node {
         let caller = Some(Arc::new(Caller::in_process()));
         let options = RequestOptions { caller, ..RequestOptions::default() };
         let mut request = ListRequest { keys_only: true, ..ListRequest::default() };
-        // A page can be empty even though more rows follow, so continue until a row or the end.
+        // A page can be empty even though more rows follow, so keep listing until a row is found or
+        // there are no more pages.
         loop {
             let page = self.list_keys(request.clone(), options.clone()).await?;
             if page.cursor.is_none() || !page.rows.is_empty() {

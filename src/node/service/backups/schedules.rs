@@ -47,8 +47,8 @@ impl Node {
         schedule: Option<BackupSchedule>,
     ) -> Result<(), RequestError> {
         if schedule.is_some() {
-            // List the destination now, so that an unusable one fails this request and not a later
-            // scheduled backup.
+            // List the backups at the destination now, so that an unusable destination causes an
+            // error in this request rather than in a later scheduled backup.
             self.list_backups(&destination).await?;
         }
         let expected = schedule.is_some();
@@ -60,8 +60,8 @@ impl Node {
         self.propose_and_wait_until_applied(SystemCommand::Backup(command), None, is_applied).await
     }
 
-    /// Runs the backups that are due, if this node leads the system group. Returns `false` if any
-    /// failed.
+    /// Runs the backups that are due, if this node leads the system group. Returns `false` if a
+    /// backup failed or its result could not be recorded.
     async fn run_due_backups(&self) -> bool {
         let Ok(attached) = self.require_cluster_components() else { return true };
         let gateway = &attached.groups.gateway;
@@ -93,7 +93,8 @@ impl Node {
                 self.local.metrics.backup_failures.inc();
                 tracing::warn!(destination, error, "scheduled backup failed");
             }
-            // Record the result, unless it only repeats the error that is already recorded.
+            // Record the result in the cluster metadata, unless it is the same error that is
+            // already recorded.
             if error.is_none() || error != schedule.error {
                 let command = BackupCommand::RecordResult {
                     destination: destination.clone(),
@@ -108,7 +109,8 @@ impl Node {
         all_succeeded
     }
 
-    /// Runs one scheduled backup, then deletes the backups that exceed the retention count.
+    /// Runs one scheduled backup, and then deletes the old backups that the schedule no longer
+    /// retains.
     async fn run_scheduled_backup(
         &self,
         destination: &str,

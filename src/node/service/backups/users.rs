@@ -1,7 +1,7 @@
 //! Users and roles in a backup.
 //!
-//! They are restored separately from the data and never overwrite existing users or roles. Tokens
-//! are not backed up.
+//! Users and roles are restored separately from the data, and a restore never overwrites existing
+//! ones. Authentication tokens are not backed up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +35,7 @@ pub(super) fn snapshot_users_and_roles(state: &SystemState) -> UsersSnapshot {
 
 impl UsersSnapshot {
     /// Returns the commands that create the backed-up users and roles. Users and roles that already
-    /// exist in `state` are skipped, and their names are returned too.
+    /// exist in `state` are skipped. The second element of the result lists their names.
     pub(super) fn into_restore_commands(
         self,
         state: &SystemState,

@@ -15,9 +15,9 @@ use crate::types::NodeId;
 impl Node {
     /// Returns all metrics in the OpenMetrics text format.
     pub fn metrics_text(&self) -> String {
-        // Allow only one scrape at a time, because each scrape clears and refills some metric
-        // families. A concurrent scrape could print a half-filled family, and a counter would then
-        // appear to have decreased.
+        // Allow only one scrape at a time, because each scrape clears and repopulates some metric
+        // families. A concurrent scrape could encode a partly populated family, and a counter would
+        // then appear to have decreased.
         let _guard = self.local.metrics.scraping.lock();
         self.refresh_gauges();
         self.local.metrics.encode_open_metrics()
@@ -200,8 +200,8 @@ fn peer_labels(attached: &ClusterComponents, peer: NodeId) -> PeerLabels {
     [("peer", peer.to_string()), ("peer_name", name.unwrap_or_else(|| peer.to_string()))]
 }
 
-/// Clears a metric family that is labeled by peer and refills it from `peers`. Clearing it removes
-/// the time series of nodes that are no longer peers.
+/// Clears a metric family that is labeled by peer and repopulates it from `peers`. Clearing it
+/// removes the time series of nodes that are no longer peers.
 fn replace_peer_metrics<M: Default, F, Old>(
     family: &ByPeer<M>,
     peers: &[(PeerLabels, F)],

@@ -32,8 +32,8 @@ pub(super) fn quorum_availability(node: &Node, attached: &ClusterComponents) -> 
     quorum_availability_among(node, attached, reachable.clone(), reachable).0
 }
 
-/// Counts the partitions that have a read quorum among the nodes in `responding` and a write quorum
-/// among the nodes in `writers`.
+/// Counts the partitions that have a read quorum among the nodes in `responding`, and the
+/// partitions that have a write quorum among the nodes in `writers`.
 ///
 /// Also returns the degraded partitions, which lack a replica or a quorum. Partitions without a
 /// quorum are listed first.
@@ -93,7 +93,7 @@ struct AvailableNodes {
 }
 
 impl AvailableNodes {
-    /// Counts the partitions that are readable and writable. Also returns the numbers of the
+    /// Counts the readable partitions and the writable partitions. Also returns the IDs of the
     /// degraded partitions, grouped by which replicas they are missing.
     fn count_available_partitions(
         &self,
@@ -209,8 +209,8 @@ mod tests {
     use crate::protocol::system::fixtures;
     use crate::protocol::system::keyspace::Mode;
 
-    /// Returns how many of 16 partitions are readable and writable when only the nodes in `up` are
-    /// up.
+    /// Returns how many of the 16 partitions are readable and how many are writable, in a cluster
+    /// of `nodes` nodes of which only those listed in `up` are running.
     fn count_readable_and_writable_partitions(
         keyspaces: SystemState,
         nodes: u64,
@@ -280,6 +280,8 @@ mod tests {
         );
     }
 
+    /// A partition counts as available only if it is available in the keyspace with the strictest
+    /// quorum requirements.
     #[test]
     fn strictest_keyspace_determines_availability() {
         let all = || {

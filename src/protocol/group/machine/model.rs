@@ -1,4 +1,5 @@
-//! A reference model of the state machine, and an in-memory replica that drives the real one.
+//! A reference model of the state machine, and an in-memory replica that runs the real state
+//! machine. Tests compare the two.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -93,8 +94,9 @@ impl InMemoryReplica {
             replies.push(applied.reply);
         }
         self.table.merge(batch.into_rows(self.machine.applied_state().to_row()));
-        // Remove the rows of only those keyspaces that this batch dropped. If a later batch wrongly
-        // writes a row to a dropped keyspace, the row remains and tests can detect it.
+        // Remove the rows of only those keyspaces that this batch dropped, not of keyspaces dropped
+        // earlier. That way, if a later batch wrongly writes a row to a dropped keyspace, the row
+        // remains and tests can detect it.
         self.table.remove_keyspaces(
             self.machine.applied_state().dropped.difference(&already_dropped).copied(),
         );
@@ -158,8 +160,9 @@ struct ModelSession {
 #[derive(Clone, Debug)]
 pub(super) struct ReferenceModel {
     pub(super) values: ModelValues,
-    /// The revision of each key's last change. After a value expires, the next command that
-    /// accesses its key writes the tombstone. The key counts as changed at that command.
+    /// The revision of each key's last change. Expiry itself is not a change: the key counts as
+    /// changed at the revision of the next command that accesses it, because that command writes
+    /// the tombstone.
     last_changed_at: BTreeMap<(KeyspaceId, Key), Revision>,
     /// Keys whose value has expired and has not been accessed since.
     expired_values: BTreeSet<(KeyspaceId, Key)>,
@@ -323,9 +326,8 @@ impl ReferenceModel {
     }
 
     /// Returns the revision to report in the reply to `ops`. This is normally the current revision.
-    /// There is one exception: all writes of the transaction are set updates, and none of them adds
-    /// or removes anything. The reply then reports the latest revision at which one of those sets
-    /// was changed.
+    /// The exception is a transaction whose only writes are set updates that neither add nor remove
+    /// anything. Its reply reports the latest revision at which one of those sets was changed.
     fn reply_revision(&self, ops: &[TxnOp]) -> Revision {
         let row_key = |op: &TxnOp| (op.keyspace, op.key.clone());
         let has_changed =

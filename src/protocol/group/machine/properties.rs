@@ -15,6 +15,7 @@ use crate::protocol::group::command::{SessionTag, SetUpdate};
 use crate::protocol::raft::membership::Membership;
 use crate::types::{ClientId, Expiry, ReplicaId, Term};
 
+/// Session limits that are small enough for the generated logs to exceed them.
 const LIMITS: SessionLimits =
     SessionLimits { max_sessions: 3, max_replies_bytes: 250, max_reply_bytes: 45 };
 
@@ -89,8 +90,8 @@ fn any_session_tag() -> impl Strategy<Value = SessionTag> {
 }
 
 fn any_command() -> impl Strategy<Value = Command> {
-    // Most generated timestamps are small numbers within the first millisecond. That keeps
-    // revisions small, so that conditions on a randomly chosen revision sometimes hold.
+    // Most generated timestamps are below 70, which is within the first millisecond of the clock.
+    // That keeps revisions small, so that conditions on a randomly chosen revision sometimes hold.
     let later = (1..4_u64).prop_map(|ms| Timestamp::from_wall_ms(ms).0);
     (
         prop_oneof![15 => 0..70_u64, 1 => later],
@@ -142,7 +143,7 @@ fn entries_from_payloads(payloads: Vec<Payload>) -> Vec<Entry> {
 }
 
 /// Generates commands from clients that follow the session protocol. Each client numbers its
-/// commands consecutively, and its acknowledgments lag a few commands behind.
+/// commands consecutively, and acknowledges the reply to each command a few commands later.
 fn any_commands_from_valid_sessions() -> impl Strategy<Value = Vec<Command>> {
     let item = (1..4_u64, 0..5_u64, vec(any_txn_op(), 0..3));
     vec(item, 1..25).prop_map(|items| {

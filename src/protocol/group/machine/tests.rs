@@ -9,6 +9,7 @@ use crate::protocol::raft::membership::Membership;
 use crate::types::{ClientId, ReplicaId, Term};
 
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
+/// The maximum value size that test commands allow.
 const MAX_BYTES: u32 = 10;
 
 fn new_replica() -> InMemoryReplica {
@@ -52,6 +53,8 @@ fn written_reply(revision: u64, results: Vec<TxnOpResult>) -> CommandReply {
     CommandReply::Written { revision: Revision(revision), results }
 }
 
+/// Builds the reply for a failed condition. `current` is the key's value, followed by the revisions
+/// at which it was created and last modified.
 fn condition_failed_reply(op_index: usize, current: Option<(&str, u64, u64)>) -> CommandReply {
     let current = current.map(|(value, created, modified)| StoredValue {
         value: Some(bytes(value)),

@@ -95,7 +95,7 @@ fn sequence_number_decides_if_command_is_executed_deduplicated_or_rejected() {
     }
 }
 
-/// Returns `session` with a request fingerprint for `user` and for a write to `key`.
+/// Returns the tag `session` with the fingerprint of a request in which `user` writes to `key`.
 fn tag_with_fingerprint(user: &str, key: &str, session: SessionTag) -> SessionTag {
     let action = Action::GetAndSet(Bytes::from_static(b"v"));
     let op = TxnOp { keyspace: KeyspaceId(5), key: Key::from(key), action };

@@ -131,8 +131,8 @@ impl DeliverySimulation {
         self.in_flight.retain(|id| delivery.window.in_flight.contains_key(id));
     }
 
-    /// Ends one in-flight send with a rejection, a lost connection or acknowledgments, as selected
-    /// by `kind`.
+    /// Ends one in-flight send. `index` selects the send. `kind` selects whether it ends with a
+    /// rejection, a lost connection, or an acknowledgment, which may be duplicated.
     fn complete_send(&mut self, kind: u8, index: usize) {
         let Some(&id) = self.in_flight.iter().nth(index % self.in_flight.len().max(1)) else {
             return;

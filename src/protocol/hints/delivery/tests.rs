@@ -36,7 +36,8 @@ fn drain_effects(delivery: &mut HintDelivery) -> Vec<DeliveryEffect> {
     std::iter::from_fn(|| delivery.poll()).collect()
 }
 
-/// Returns a delivery that has fetched `hints` for a reachable target, and its first effects.
+/// Creates a delivery state machine that has fetched `hints` for a reachable target. Returns it
+/// together with the effects that it produced in response to that fetch.
 fn start_delivery(
     config: DeliveryConfig,
     hints: &[FetchedHint],

@@ -8,6 +8,7 @@ use crate::types::{Incarnation, Timestamp, Version};
 
 const DEADLINE: Moment = Moment(1_000_000);
 
+/// Returns a record with this timestamp. It is a tombstone if the timestamp is a multiple of 3.
 fn record_at_timestamp(timestamp: u64) -> Record {
     let version = Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(1) };
     let value =

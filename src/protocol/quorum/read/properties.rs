@@ -27,12 +27,14 @@ enum ModelReply {
     Repaired(VersionRank),
 }
 
-/// The actual state of a replica.
+/// A simulated replica. It holds what the replica really stores, which the read under test learns
+/// only from responses.
 struct ModelReplica {
     record: Option<Record>,
     complete: bool,
-    /// Whether the replica is refilling, or has ever rejected or missed a request. The test does
-    /// not count such a replica when it decides whether the read should have succeeded.
+    /// Whether the replica is refilling (copying lost data from other replicas), or has ever
+    /// rejected or missed a request. The test does not count such a replica when it decides whether
+    /// the read should have succeeded.
     faulty: bool,
 }
 
@@ -46,8 +48,8 @@ struct ReadModel {
     replies: Vec<(NodeId, ModelReply)>,
     /// The replicas with a read request in flight.
     pending: BTreeSet<NodeId>,
-    /// The replicas whose response was delivered and counts toward R, because they are not
-    /// refilling.
+    /// The replicas whose response was delivered and counts toward R. Responses from refilling
+    /// replicas do not count.
     counted: BTreeSet<NodeId>,
     /// The newest version that each replica has reported.
     reported: BTreeMap<NodeId, Option<Version>>,
@@ -55,10 +57,12 @@ struct ReadModel {
     /// The versions for which a replica has returned the full record, and not only the version.
     records: BTreeSet<Version>,
     last_timestamp: u64,
+    /// Whether a concurrent write has changed any replica's record during the read.
     overwritten: bool,
     response: Option<Result<ReadSuccess, RequestError>>,
 }
 
+/// Returns a record with this timestamp. It is a tombstone if the timestamp is a multiple of 3.
 fn record_at_timestamp(timestamp: u64) -> Record {
     let version = Version { timestamp: Timestamp(timestamp), incarnation: Incarnation(1) };
     let value =
@@ -327,7 +331,7 @@ impl ReadModel {
         self.read.on_rejection(node, ReplicaRejection::Corrupt, self.now);
     }
 
-    /// Drops a connection. A read response that was already received from it may still be
+    /// Drops the connection to `node`. Read responses that the node has already sent may still be
     /// delivered.
     fn disconnect_node(&mut self, node: NodeId) {
         self.requests.retain(|(to, _)| *to != node);

@@ -60,7 +60,7 @@ impl ReadRole {
 #[derive(Clone, Debug)]
 pub(super) struct ReadReplicaState {
     pub(super) node: NodeId,
-    /// Whether the replica has each [`ReadRole`].
+    /// Whether the replica has each [`ReadRole`], indexed by role.
     roles: [bool; 2],
     reachable: bool,
     /// Whether the replica was ever sent a request.
@@ -176,7 +176,8 @@ impl ReadReplicaState {
     }
 
     /// Returns true if a response from this replica should be processed: the replica was sent a
-    /// request and has not reported corruption. This stays true after its connection is lost.
+    /// request and has not reported corruption. This stays true after the connection is lost,
+    /// because a response may already have been received.
     pub(super) fn accepts_responses(&self) -> bool {
         self.contacted && !self.corrupt
     }
@@ -188,10 +189,11 @@ impl ReadReplicaState {
             if version < self.version && self.has_pending_request() {
                 // The replica returned an older version than it was known to store. There are two
                 // cases:
-                // - An earlier read response had the newer version. The replica has lost it, so
-                //   stop contacting it.
-                // - Only a repair acknowledgment had the newer version. This response may predate
-                //   that repair, so allow a few retries.
+                //
+                // - The newer version came from an earlier read response. The replica has since
+                //   lost that version, so stop contacting the replica.
+                // - The newer version came only from a repair acknowledgment. This response may
+                //   predate that repair, so allow a few retries.
                 self.outdated_responses += 1;
                 self.excluded |= self.reported == self.version
                     || self.outdated_responses > MAX_OUTDATED_RESPONSES;
@@ -236,8 +238,8 @@ impl ReadReplicaState {
 
     /// Schedules a repair of a stale replica.
     ///
-    /// Before the client has its response, a repair is sent only after the previous one was
-    /// acknowledged. Afterward (`decided`), each newer record is sent once, without waiting for an
+    /// Until the read's result is decided, a repair is sent only after the previous one was
+    /// acknowledged. Once `decided` is true, each newer record is sent once, without waiting for an
     /// acknowledgment.
     pub(super) fn plan_repair(&mut self, newest: Option<Version>, decided: bool) {
         let may_send = match self.repair {

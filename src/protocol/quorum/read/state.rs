@@ -54,8 +54,8 @@ impl ReadQuorum {
         replica.is_version_known() && replica.version < self.newest
     }
 
-    /// Returns true if `replica` stores the newest version seen by this read. Also returns true if
-    /// the replica has an older version but may still be updated by read repair.
+    /// Returns true if `replica` either stores the newest version seen by this read, or has an
+    /// older version that read repair may still update.
     pub(super) fn has_or_may_receive_newest_version(&self, replica: &ReadReplicaState) -> bool {
         self.has_newest_version(replica)
             || (self.is_stale(replica) && replica.repair != RepairState::Failed)
@@ -67,15 +67,15 @@ impl ReadQuorum {
         self.record.as_ref().filter(|record| Some(record.version) >= self.newest)
     }
 
-    /// Returns true if the read still needs a full record from a replica. Either only the version
-    /// number of the newest record is known, or the records received so far do not cover the
-    /// client's causal context.
+    /// Returns true if the read still needs a full record from a replica. That is the case if only
+    /// the version of the newest record is known, without its value, or if the records received so
+    /// far do not cover the client's causal context.
     pub(super) fn needs_full_record(&self) -> bool {
         (self.newest.is_some() && self.newest_record().is_none()) || self.setup.seen.is_some()
     }
 
     /// Returns true if a pending request for the full value may still return the newest record.
-    /// Requests that have exceeded the hedging delay are not counted.
+    /// Slow requests, which have been pending for longer than the hedging delay, are ignored.
     pub(super) fn may_still_receive_value(&self) -> bool {
         self.replicas.iter().any(|replica| {
             replica.pending_read_mode_unless_slow() == Some(ReadMode::Value)
@@ -83,8 +83,8 @@ impl ReadQuorum {
         })
     }
 
-    /// Returns a `ContextNotReached` error if the client required a minimum version or causal
-    /// context, and the replicas' responses are all older than that.
+    /// Returns a `ContextNotReached` error if the client required a minimum version or a causal
+    /// context, and the replicas' responses do not meet that requirement.
     pub(super) fn context_not_reached_error(&self) -> Option<RequestError> {
         let latest = |seen: &Context| seen.latest_timestamp();
         let seen = self.setup.seen.as_ref().and_then(latest);

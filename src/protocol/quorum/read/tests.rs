@@ -110,6 +110,16 @@ fn format_record(record: &Record) -> String {
     format!("{kind}{}", record.version.timestamp.0)
 }
 
+/// Starts a read from the setup line of a script. The line's keywords are:
+///
+/// * `primaries`: the key's replicas.
+/// * `r`: the read quorum.
+/// * `least`: the minimum version that the client requires.
+/// * `blocking`: read repair completes before the response.
+/// * `hedge`: the hedging delay in milliseconds.
+/// * `first`, `second` and `hold`, for a partition that is being transferred: the number of
+///   primaries in the first owner set, the nodes of the second owner set, and the quorum of the
+///   second set.
 fn start_read(setup: &str) -> ScriptedRead {
     let read = ReadParams {
         primaries: script::parse_primaries(setup),

@@ -24,13 +24,14 @@ struct WriteModel {
     /// The acknowledgments delivered to the state machine. Each holds the acknowledging node and,
     /// if that node is a fallback, the primary that it substitutes for.
     acked: BTreeSet<(NodeId, Option<NodeId>)>,
-    /// Nodes that acknowledged the write but had a newer version, or could not rule one out.
+    /// Nodes that acknowledged the write but reported that they have a newer version, or that they
+    /// might have one.
     superseded: BTreeSet<NodeId>,
     /// Primaries that rejected the write and must not get a hint, for example because they are
     /// overloaded.
     overloaded: BTreeSet<NodeId>,
-    /// Whether some node may have applied the write, judging by the events delivered to the state
-    /// machine (such as an acknowledgment or a lost connection).
+    /// Whether the state machine has received an event that shows that some node may have applied
+    /// the write, such as an acknowledgment or a lost connection.
     may_exist: bool,
     hints: BTreeSet<NodeId>,
     response: Option<Result<WriteSuccess, WriteError>>,

@@ -16,14 +16,16 @@ pub(super) enum PrimaryState {
     InFlight,
     /// The primary stored the write as its newest version.
     Acked,
-    /// The primary acknowledged the write but has a newer version, or cannot rule one out.
+    /// The primary acknowledged the write, but reported that it has a newer version or might have
+    /// one.
     Superseded,
     /// The write was rejected, lost or never sent, or the primary did not reply by the deadline.
     Failed,
 }
 
-/// Where the write is stored instead when a primary replica misses it, and the progress of that
-/// attempt. The substitute is either a fallback node or a hint on the coordinator.
+/// Where the write is stored instead when a primary replica misses it, and the progress of storing
+/// it there. This destination, called the substitute, is either a fallback node or a hint on the
+/// coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MissedWriteDestination {
     /// No substitute yet: the primary may still acknowledge the write.
@@ -105,9 +107,9 @@ impl PrimaryWriteProgress {
         is_fallback.then_some(false)
     }
 
-    /// Returns the node whose acknowledgment counts toward the write quorum for this primary: the
-    /// primary itself or its fallback. Returns `None` if neither has acknowledged the write as its
-    /// newest version.
+    /// Returns the node whose acknowledgment counts toward the write quorum for this primary. This
+    /// is the primary itself if it stored the write as its newest version, or else the fallback if
+    /// it stored the write as a hint. Returns `None` if neither is the case.
     pub(super) fn node_counted_toward_quorum(&self) -> Option<NodeId> {
         match (self.state, self.substitute) {
             (PrimaryState::Acked, _) => Some(self.primary),
@@ -120,8 +122,8 @@ impl PrimaryWriteProgress {
         matches!(self.state, PrimaryState::Acked | PrimaryState::Superseded)
     }
 
-    /// Returns true if this replica may still count toward the write quorum: it has not counted
-    /// yet, and a write to it or to its fallback is queued or in flight.
+    /// Returns true if this primary does not count toward the write quorum yet but still may,
+    /// because a write to it or to its fallback is queued or in flight.
     pub(super) fn may_still_count_toward_quorum(&self) -> bool {
         self.node_counted_toward_quorum().is_none()
             && (self.is_send_queued() || self.is_in_flight())

@@ -58,10 +58,12 @@ impl ScriptedStateMachine for WriteQuorum {
     }
 }
 
-/// Parses the optional word in a script's acknowledgment event. The word says how the write
-/// compares with the replica's stored version. `below:7` means that the replica has a newer version
-/// with timestamp 7. `unknown` means that the replica cannot compare the versions. Without a word,
-/// the write is the newest version.
+/// Parses the optional last word of a script's `ack` event, which describes how the write compares
+/// with the replica's stored version.
+///
+/// * `below:7`: the replica has a newer version, with timestamp 7.
+/// * `unknown`: the replica cannot compare the versions.
+/// * No word: the write is the newest version.
 fn parse_version_rank(word: Option<&str>) -> VersionRank {
     let Some(word) = word else { return VersionRank::Newest };
     let timestamp = word.strip_prefix("below:").and_then(|timestamp| timestamp.parse().ok());

@@ -96,9 +96,9 @@ struct DivergedLogPair {
 /// Generates the terms of the entries that follow the prefix shared by the leader's and the
 /// follower's logs.
 ///
-/// The terms are odd if `odd` is set and even otherwise, so that the two logs never have a later
-/// entry in common. If `extends_base` is set, the entries may also continue `base`, the last term
-/// of the shared prefix.
+/// The terms are odd if `odd` is set and even otherwise, so that the two logs have no entry in
+/// common after the prefix. `base` is the last term of the shared prefix. If `extends_base` is set,
+/// the first entries may still have that term.
 fn diverging_terms(base: u64, steps: &[u64], odd: bool, extends_base: bool) -> Vec<u64> {
     let mut term = base;
     let mut terms = Vec::new();

@@ -66,7 +66,7 @@ fn log_reports_first_and_last_positions_even_when_empty() {
 #[test]
 fn log_up_to_date_check_compares_term_then_index() {
     // The election restriction (Ongaro 2014, section 3.6.1): the log with the higher last term is
-    // more up to date, and with equal terms the longer log is.
+    // more up to date. If the last terms are equal, the longer log is more up to date.
     let local = log_with_terms(&[1, 1, 3]);
     let cases = [(3, 3, true), (4, 3, true), (1, 4, true), (2, 3, false), (9, 2, false)];
     for (index, term, expected) in cases {
@@ -132,6 +132,8 @@ fn try_append_requires_matching_previous_entry() {
 
 #[test]
 fn compacted_entries_count_as_matching() {
+    // Each case lists the append's previous position, the terms of the sent entries, the expected
+    // match index, and the terms of the uncompacted entries in the final log.
     type CompactedLogAppendCase<'a> = ((u64, u64), &'a [u64], u64, &'a [u64]);
     let cases: [CompactedLogAppendCase; 5] = [
         ((1, 1), &[1], 2, &[2, 2]),

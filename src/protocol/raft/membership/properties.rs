@@ -6,9 +6,10 @@ use proptest::prelude::*;
 use super::*;
 use crate::types::LogIndex;
 
-/// A set of replicas as a bitmask, in which bit `n` stands for replica `n`.
+/// A set of replicas as a bitmask, in which bit `n` represents replica `n`.
 type ReplicaBitmask = u8;
 
+/// The number of replicas from which memberships are drawn.
 const UNIVERSE: u64 = 6;
 const ALL: ReplicaBitmask = (1 << UNIVERSE) - 1;
 

@@ -58,8 +58,9 @@ fn commit_requires_majority_of_voters() {
 
 #[test]
 fn joint_commit_requires_both_majorities() {
-    // In joint consensus, an entry needs a majority of both the new and the outgoing voters (Ongaro
-    // 2014, section 4.3).
+    // In joint consensus, committing an entry needs a majority of both the new and the outgoing
+    // voters (Ongaro 2014, section 4.3). Each case lists the new voters, the outgoing voters, the
+    // match index of each replica, and the expected commit index.
     type ElectionCase<'a> = (&'a [u64], &'a [u64], &'a [u64], u64);
     let cases: [ElectionCase; 5] = [
         (&[1, 2, 3], &[4, 5, 6], &[9, 9, 9, 0, 0, 0], 0),

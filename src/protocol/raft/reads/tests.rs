@@ -78,8 +78,8 @@ fn take_all_returns_every_pending_read() {
 enum ReadQueueStep {
     Push,
     StartRound,
-    /// A quorum confirms an earlier heartbeat round. The value is how many rounds before the latest
-    /// one it started.
+    /// A quorum confirms a heartbeat round. The value selects the round by counting back from the
+    /// latest one, which is 0.
     Confirm(u64),
     LoseLeadership,
 }

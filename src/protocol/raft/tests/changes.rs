@@ -83,7 +83,8 @@ fn added_voter_counts_toward_quorum_immediately_and_receives_log() {
     let mut raft = established_leader();
     propose_membership_change(&mut raft, target_membership(&[1, 2, 3, 4], &[]));
     run_until_idle(&mut raft);
-    // A majority of four voters is three.
+    // The group now has four voters, so a quorum is three. The leader and replica 2 alone cannot
+    // commit entry 3.
     deliver_and_collect_replies(&mut raft, 2, 2, accepted_append_reply(3));
     assert_eq!(raft.commit_index(), LogIndex(2));
     let sent =

@@ -7,7 +7,8 @@ fn step_with_message(raft: &mut Raft, from: u64, term: u64, body: Body) {
     raft.step(Message { from: id(from), to: id(1), term: Term(term), body });
 }
 
-/// Returns a follower of replica 2 in term 1, with the write of entry 2 in flight.
+/// Returns replica 1 as a follower in term 1, with replica 2 as its leader and the disk write of
+/// entry 2 in flight.
 fn follower_with_write_in_flight() -> Raft {
     let mut raft = replica_with_log_terms(&[1]);
     step_with_message(
@@ -215,7 +216,7 @@ fn leader_replicates_in_parallel_with_its_own_disk_write() {
     assert!(ready.write.is_some());
     assert!(matches!(&ready.messages[0].body, Body::Append(append) if append.entries.len() == 1));
     assert_eq!(progress_of_follower(&raft, 2).next, LogIndex(4));
-    // The leader's own copy counts once it is durable.
+    // The leader's own copy of the entry counts toward the quorum only once it is durable.
     step_with_message(&mut raft, 2, term, accepted_append_reply(3));
     assert_eq!(raft.commit_index(), LogIndex(2));
     raft.advance();

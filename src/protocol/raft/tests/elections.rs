@@ -203,8 +203,8 @@ fn restarted_replica_withholds_votes_when_leases_are_enabled() {
             expected
         );
     }
-    // After a restart, even the only voter of a group delays its own election by one timeout. A
-    // previous leader may still hold a lease after being removed from the group.
+    // After a restart, even the only voter of a group delays its own election by one timeout,
+    // because a previous leader may still hold a lease after being removed from the group.
     let state = restored_state(membership(&[1], &[]), &[1]);
     let raft =
         Raft::new(id(1), RaftOptions { lease_reads: true, ..test_raft_options() }, state, 7, 100);
@@ -354,8 +354,9 @@ fn voter_campaigns_until_its_removal_is_committed() {
             );
         }
     }
-    // The removed leader's own log does not count toward the commit quorum. Once both other
-    // replicas acknowledge the removal, it is committed and the leader steps down.
+    // Replica 1 is now the leader, but its own log does not count toward the commit quorum, because
+    // it is being removed. Once both other replicas acknowledge the removal, the removal is
+    // committed and the leader steps down.
     let term = 2;
     deliver_and_collect_replies(&mut raft, 2, term, accepted_append_reply(3));
     assert_eq!((raft.commit_index(), raft.is_leader()), (LogIndex(0), true));

@@ -1,5 +1,7 @@
 //! A test harness for a small Raft group, with simulated disks, explicit message delivery and
 //! invariant checks.
+//!
+//! Section numbers in the assertion messages refer to Ongaro 2014.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -55,12 +57,13 @@ impl SimulatedDisk {
 pub(super) struct TestReplica {
     pub(super) raft: Raft,
     pub(super) disk: SimulatedDisk,
+    /// The disk write that is in flight, if any.
     pub(super) write: Option<RaftWrite>,
     /// The last applied log index. It survives restarts, because the test treats the state machine
     /// as durable.
     pub(super) applied: LogIndex,
     pub(super) is_up: bool,
-    /// Whether the replica's clock is stopped.
+    /// Whether the replica's clock is stopped. Such a replica still processes messages.
     pub(super) is_frozen: bool,
 }
 
@@ -72,7 +75,7 @@ pub(super) struct TestGroup {
     pub(super) blocked_links: BTreeSet<(u64, u64)>,
     pub(super) now: u64,
     options: RaftOptions,
-    /// Every entry that any replica returned as committed.
+    /// Every entry that any replica has reported as committed in a `Ready`.
     pub(super) committed: BTreeMap<LogIndex, Entry>,
     leaders: BTreeMap<Term, ReplicaId>,
     /// The commit index at the start of each tick.
@@ -82,6 +85,8 @@ pub(super) struct TestGroup {
     pub(super) reads_served: u64,
     /// Whether all clocks run at the same rate, as leases and freshness require.
     pub(super) clocks_synchronized: bool,
+    /// The snapshot requests that have not been completed, as (sender, recipient, minimum index
+    /// that the snapshot must cover).
     pub(super) snapshots: Vec<(u64, ReplicaId, LogIndex)>,
 }
 
@@ -165,8 +170,8 @@ impl TestGroup {
         }
     }
 
-    /// Takes one `Ready` batch from a replica and processes it. Its disk write stays in flight
-    /// until `finish_disk_write` is called.
+    /// Takes one `Ready` batch from a replica and processes it. The batch's disk write stays in
+    /// flight until `finish_disk_write` is called.
     pub(super) fn process_one_ready_batch(&mut self, replica_id: u64) {
         let Some(member) = self.members.get_mut(&replica_id).filter(|member| member.is_up) else {
             return;

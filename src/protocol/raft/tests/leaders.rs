@@ -189,8 +189,8 @@ fn lost_appends_and_probes_are_resent() {
             sent.push(summarize_appends(&deliver_and_collect_replies(&mut raft, from, term, body)));
         }
     }
-    // The probe to replica 3 is retried after each heartbeat response. The lost append to replica 2
-    // is resent only after its second heartbeat response.
+    // The probe to replica 3 is retried after each of its heartbeat responses. The lost append to
+    // replica 2 is resent only after replica 2's second heartbeat response.
     assert_eq!(sent, [vec![], vec![(3, 1, 2)], vec![(2, 2, 1)], vec![(3, 1, 2)]]);
 }
 

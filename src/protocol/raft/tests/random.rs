@@ -212,7 +212,8 @@ impl FaultInjector {
         self.group.network.retain(|message| !between(message.from.0, message.to.0));
     }
 
-    /// Pauses a random replica, or only stops its clock, and resumes the previously paused one.
+    /// Either pauses a random replica entirely or stops only its clock. Also resumes the replica
+    /// that was paused before.
     fn pause_random_replica(&mut self) {
         let paused = self.random_replica();
         let now = self.group.now;
@@ -261,6 +262,8 @@ impl FaultInjector {
     }
 }
 
+/// Runs the randomized test for one seed. Returns the number of committed entries and the number of
+/// reads served.
 fn run_random_faults_with_seed(seed: u64) -> (u64, u64) {
     let mut injector = FaultInjector::new(seed);
     (0..3_000).for_each(|_| injector.run_random_step());

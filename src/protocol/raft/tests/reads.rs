@@ -146,7 +146,8 @@ fn lease_is_measured_from_when_the_acknowledged_heartbeat_was_sent() {
     let mut raft = established_leader(options_with_lease_reads());
     let round_start = raft.now;
     ack_heartbeat(&mut raft, 2, 1);
-    // The lease runs from the start of the round, even if a response arrives late.
+    // The lease runs from the start of the heartbeat round. A late response to the same round does
+    // not extend it.
     raft.now = round_start + 3;
     assert!(raft.has_lease(round_start + ELECTION_TICKS - 2));
     assert!(!raft.has_lease(round_start + ELECTION_TICKS - 1));

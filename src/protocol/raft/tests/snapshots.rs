@@ -106,8 +106,9 @@ fn failed_snapshot_is_retried_if_still_needed() {
     assert_eq!(take_snapshot_requests(&mut raft).0, [(id(3), LogIndex(3))]);
 }
 
-/// A follower rejects a snapshot that it no longer needs. If its log then matches, the leader must
-/// resume appends. Otherwise it would keep sending snapshots that the follower keeps rejecting.
+/// A follower rejects a snapshot that it no longer needs. If the follower's log then matches the
+/// leader's, the leader must resume appends. Otherwise the leader would keep sending snapshots that
+/// the follower keeps rejecting.
 #[test]
 fn rejected_snapshot_is_not_retried_if_log_matches() {
     let mut raft = leader_after_failed_snapshot();
@@ -174,7 +175,7 @@ fn conflicting_snapshot_discards_in_flight_write() {
     assert!(raft.ready().write.is_some());
     assert!(raft.restore_from_snapshot(log_start_at(2, 2)));
     raft.advance();
-    // The discarded entries are neither acknowledged nor marked stable.
+    // The discarded entries are neither acknowledged nor marked as durable.
     assert_eq!(raft.ready(), Default::default());
     assert_eq!(
         (raft.log().last_position(), raft.log().last_durable_index()),

@@ -4,8 +4,8 @@ use super::group::TestGroup;
 use super::*;
 use crate::protocol::raft::LeaderRequestError;
 
-/// Returns the leader of three voters in term 2. Replica 2 has its entire log and replica 3 has
-/// none of it.
+/// Returns the leader, in term 2, of three voters and one learner (replica 4). Replica 2 has
+/// acknowledged the leader's entire log, and replica 3 has acknowledged nothing.
 fn established_leader() -> Raft {
     let state = restored_state(membership(&[1, 2, 3], &[4]), &[1]);
     let options = RaftOptions { lease_reads: true, ..test_raft_options() };

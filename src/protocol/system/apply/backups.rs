@@ -59,8 +59,8 @@ impl SystemState {
 
     /// Returns the keyspace to restore into, and creates it if needed.
     ///
-    /// Resuming a restore from the same backup does not require `--overwrite`, because the existing
-    /// keys came from that backup.
+    /// Restoring into an existing keyspace normally requires `--overwrite`. Resuming an unfinished
+    /// restore from the same backup does not, because the existing keys came from that backup.
     fn prepare_restore_target(
         &mut self,
         index: LogIndex,

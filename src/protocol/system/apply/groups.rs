@@ -31,8 +31,8 @@ impl SystemState {
     /// Assigns a Raft group's replicas to `nodes`.
     ///
     /// This is a compare-and-set: `expected_generation` must equal the version number of the
-    /// group's current placement. A request for the nodes that the group already has succeeds
-    /// regardless, so retries are idempotent.
+    /// group's current placement. If the group is already assigned to exactly `nodes`, the request
+    /// succeeds without that check, so retries are idempotent.
     pub(super) fn assign_group_to_nodes(
         &mut self,
         index: LogIndex,
@@ -127,7 +127,8 @@ impl SystemState {
         self.partition_map.target_layout().len().min(self.strong_factor.unwrap_or(0) as usize)
     }
 
-    /// Starts a forced recovery of the groups from the data on `node`. Repeating the command
+    /// Starts a forced recovery of `groups` from the data on `node`. Each group comes with the
+    /// expected version number (generation) of its current placement. Repeating the command
     /// succeeds, because the request may be a retry.
     pub(super) fn start_forced_group_recovery(
         &mut self,
@@ -171,12 +172,13 @@ impl SystemState {
     }
 
     /// Records a node's sync report. For each partition, the report gives the timestamp up to which
-    /// the node is in sync with the other owners. Once all owners have reported a higher timestamp,
-    /// the partition's reap floor is raised. The reap floor is the timestamp up to which tombstones
-    /// may be purged.
+    /// the node is in sync with the other owners. The partition's reap floor (the timestamp up to
+    /// which tombstones may be purged) is raised once all owners have reported a timestamp above
+    /// it.
     ///
-    /// The report is ignored if `incarnation` differs, because the node has then lost its data
-    /// since it sent the report. Partitions that are being transferred are ignored too.
+    /// The report is ignored if `incarnation` is not the node's current incarnation, because the
+    /// node has then lost its data since it sent the report. Partitions that are being transferred
+    /// are ignored too.
     pub(super) fn record_sync_marks(
         &mut self,
         node: NodeId,

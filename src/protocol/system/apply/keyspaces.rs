@@ -15,7 +15,8 @@ use crate::protocol::system::replication::{PreviousReplication, Replication};
 use crate::protocol::system::state::SystemState;
 use crate::types::{KeyspaceId, LogIndex, MergeStrategy};
 
-/// The number of recent alter requests that each keyspace keeps to deduplicate retries.
+/// The number of recent alter request IDs that each keyspace remembers in order to deduplicate
+/// retries.
 const MAX_RECENT_ALTERS: usize = 16;
 
 /// The requested settings of a new keyspace.

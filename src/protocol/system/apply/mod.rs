@@ -103,8 +103,8 @@ impl SystemState {
         }
     }
 
-    /// Adds a member or updates its metadata. Identical metadata is accepted, because the request
-    /// may be a retry.
+    /// Adds a member or updates its metadata. Registering again with unchanged metadata succeeds,
+    /// because the request may be a retry.
     fn register_member(
         &mut self,
         index: LogIndex,
@@ -140,9 +140,9 @@ impl SystemState {
     }
 
     fn update_member(&mut self, index: LogIndex, node: NodeId, existing: &Member, member: Member) {
-        // A new incarnation ID means that the node has lost its data. The loss includes its Raft
-        // state and any partially received partitions. It also includes the rows that the node had
-        // reported as in sync with other replicas.
+        // A new incarnation ID means that the node has lost its data. That includes its Raft state,
+        // any partially received partitions, and the rows that it had reported as in sync with
+        // other replicas. Reset what the cluster has recorded about each of the three.
         if existing.incarnation != member.incarnation {
             self.assign_new_replica_ids(index, node);
             let rings = self.build_rings();

@@ -10,8 +10,8 @@ use crate::protocol::system::state::{RingState, SystemMember, SystemState};
 use crate::types::{Epoch, Incarnation, LogIndex, NodeId, PartitionId};
 
 impl SystemState {
-    /// Adds members to the ring, takes members off it, or replaces them. A change that is already
-    /// in effect succeeds, because the request may be a retry.
+    /// Adds members to the ring, takes members off it, or replaces them. Requesting a change that
+    /// is already in effect is not an error, because the request may be a retry.
     pub(super) fn change_ring(
         &mut self,
         join: &BTreeSet<NodeId>,
@@ -46,8 +46,8 @@ impl SystemState {
         Ok(self.update_target_layout())
     }
 
-    /// Checks that no other member has replaced this node by taking over its positions (tokens) on
-    /// the ring. A replaced node cannot get them back.
+    /// Checks that no other member has replaced `node` by taking over its positions (tokens) on the
+    /// ring. A replaced node cannot get those positions back.
     fn check_not_replaced(&self, node: NodeId, action: &str) -> Result<(), SystemRejection> {
         let token_seed = self.members.get(&node).and_then(|entry| entry.token_seed).unwrap_or(node);
         let mut others = self.members.iter().filter(|(other, _)| **other != node);
@@ -81,7 +81,8 @@ impl SystemState {
     }
 
     /// Replaces the node `old` with `new` by giving `new` the same positions (tokens) on the ring.
-    /// The new node must not be on the ring yet, or its own partitions would have to move too.
+    /// The new node must not be on the ring yet, because the partitions that it already owned would
+    /// then have to move too.
     fn replace_node(&mut self, old: NodeId, new: NodeId) -> Result<(), SystemRejection> {
         let leaving = self.members.get(&old).ok_or(SystemRejection::UnknownMember { node: old })?;
         let token_seed = leaving.token_seed.unwrap_or(old);
@@ -111,9 +112,9 @@ impl SystemState {
         let rings = self.build_rings();
         let settled = self.partition_map.complete_moves(settle);
         let started = self.partition_map.start_moves(prepare, &rings, next_epoch);
-        // The owners of these partitions have changed, so discard their anti-entropy sync reports.
-        // Tombstones are purged once those reports show that every owner has them, but the existing
-        // reports describe the old owners.
+        // The owners of these partitions have changed, so discard the partitions' anti-entropy sync
+        // reports. Tombstones are purged once those reports show that every owner has received the
+        // tombstones, but the existing reports say nothing about the new owners.
         if settled || started {
             self.reaping
                 .discard_sync_reports(&prepare.union(settle).copied().collect(), next_epoch);
@@ -121,9 +122,9 @@ impl SystemState {
         Ok(self.finish_ring_change(settled || started))
     }
 
-    /// Records that a node has finished copying the rows of some incoming partitions. A report from
-    /// a previous incarnation of the node is ignored, because the node has since lost the copied
-    /// rows.
+    /// Records that a node has finished copying the rows of some partitions that are moving to it.
+    /// A report from a previous incarnation of the node is ignored. A new incarnation means that
+    /// the node has lost its data, including the copied rows.
     pub(super) fn record_copied_partitions(
         &mut self,
         node: NodeId,
@@ -170,7 +171,8 @@ impl SystemState {
             return Some(format!("it has replicas of {placed} Raft groups"));
         }
         // Until a Raft group finishes its membership change, it may still use a replica on this
-        // node. This is true even if the group's new placement does not list the node.
+        // node. This is true even if the group's new placement (the nodes that should host its
+        // replicas) does not include the node.
         match self.groups.values().filter(|placement| !placement.is_converged()).count() {
             0 => None,
             groups => {
@@ -180,14 +182,14 @@ impl SystemState {
     }
 
     /// Recomputes the member list from which the ring should be built, after a change to the
-    /// members' metadata or ring states. Starts a new epoch if the list changed.
+    /// members' metadata or ring states. Starts a new ring epoch if the list changed.
     pub(super) fn update_target_layout(&mut self) -> SystemReply {
         let retargeted = self.set_target_layout_to_active_members();
         self.finish_ring_change(retargeted)
     }
 
-    /// Makes the currently active members the target layout, the member list to which all
-    /// partitions should move. Returns whether the target changed.
+    /// Sets the target layout to the currently active members, and returns whether it changed. The
+    /// target layout is the member list that defines the ring to which all partitions should move.
     pub(super) fn set_target_layout_to_active_members(&mut self) -> bool {
         let layout = self.active_layout();
         if layout == *self.partition_map.target_layout() && !self.partition_map.is_target_outdated()

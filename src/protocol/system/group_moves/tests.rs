@@ -17,7 +17,8 @@ fn group_target_membership(state: &SystemState, group: GroupId) -> Option<Target
     Some(TargetMembership { voters: placement.replicas.clone(), learners: BTreeMap::new() })
 }
 
-/// Returns the membership that a replica starts with, if it is one of the group's initial replicas.
+/// Returns the voters that `replica` starts with if it is one of the group's initial replicas, and
+/// `None` otherwise.
 fn initial_voters(
     state: &SystemState,
     group: GroupId,

@@ -3,7 +3,7 @@
 //! A [`Layout`] is the list of members from which a ring is built. Each partition takes its owners
 //! from one layout. A membership change sets a new *target* layout, and every partition eventually
 //! moves to it. A move goes through phases, and the system group commits each transition in a new
-//! ring epoch (the ring's version number):
+//! ring epoch (the ring's version number). In this table, W is the write quorum:
 //!
 //! | phase | writes go to | reads go to | ends when |
 //! |---|---|---|---|
@@ -22,21 +22,21 @@
 //! * When the new owners start serving, the read fence is raised again. This rejects reads from
 //!   coordinators that would still read from the old owners.
 //!
-//! During a move, a majority read takes both sets of owners into account. Like a write, it ensures
-//! that enough owners in each set have the value that it returns, so a later read cannot return an
-//! older one.
+//! Fencing makes a write from a coordinator with a stale epoch harmless. Only old owners that have
+//! not yet learned about the move acknowledge such a write. An old owner lets the new owners copy
+//! its rows only after it has learned about the move, so that copy includes the write.
 //!
-//! A coordinator with a stale epoch is therefore harmless. Only owners that are equally stale
-//! acknowledge its writes. The new owners have not copied from those owners since the phase
-//! changed, so a later copy from them includes the write.
+//! During a move, a majority read takes both sets of owners into account. It ensures that enough
+//! owners in each set have the value that it returns, just as a write does, so that a later read
+//! cannot return an older value.
 //!
 //! # Invariants
 //!
 //! * A partition has at most one move in progress, and is read from one set of owners in any epoch.
-//! * A move either completes at its destination layout, or is aborted while it is still copying. If
-//!   the target changes during a move, the partition moves again afterward.
+//! * A move either completes at its destination layout, or is aborted in the copying phase. If the
+//!   target layout changes during a move, the partition moves again afterward.
 //! * Each keyspace has exactly one replication factor (N) in a given layout. When N changes, all
-//!   partitions move to a new layout, even if it has the same members.
+//!   partitions move to a new layout, even if the new layout has the same members.
 //! * The epoch increases with every phase transition, and a partition's fences never decrease.
 
 #[cfg(test)]
@@ -324,8 +324,8 @@ impl RingsByFactor {
     /// layout `to`.
     ///
     /// * Normally these are the nodes that become owners.
-    /// * If the partition only loses owners, all remaining owners fetch the rows, because a
-    ///   departing owner may have newer ones.
+    /// * If the partition loses owners but gains none, all remaining owners fetch the rows, because
+    ///   a departing owner may have newer rows than they do.
     /// * If N changes, all owners fetch the rows. R and W may have changed too, and a read with the
     ///   new R might otherwise miss a write that was acknowledged with the old W.
     pub(super) fn nodes_needing_partition_copy(
@@ -353,7 +353,7 @@ impl RingsByFactor {
 
 impl PartitionMap {
     /// Starts moving the given partitions to the target layout, skipping those that are already
-    /// moving or there. Returns whether any move started.
+    /// moving or already use that layout. Returns whether any move started.
     pub(super) fn start_moves(
         &mut self,
         partitions: &BTreeSet<PartitionId>,
@@ -381,9 +381,9 @@ impl PartitionMap {
     /// Records that `node` has copied all rows of the given partitions. Returns whether anything
     /// changed.
     ///
-    /// `partitions` maps each partition to the ring epoch in which its move started. The epoch is
-    /// used to ignore reports about earlier moves. When the last node finishes copying a partition,
-    /// the partition's new owners start serving reads.
+    /// `partitions` maps each partition to the ring epoch in which its move started, so that
+    /// reports about earlier moves can be ignored. When the last node finishes copying a partition,
+    /// the partition's new owners start serving reads, as of the ring epoch `epoch`.
     pub(super) fn record_copied_partitions(
         &mut self,
         node: NodeId,
@@ -444,8 +444,8 @@ impl PartitionMap {
         }
     }
 
-    /// Requires `node`, which has lost its data, to copy its incoming partitions again. Applies to
-    /// all moves that are still in the copying phase.
+    /// Makes `node`, which has lost its data, repeat its copy of each partition that is moving to
+    /// it and is still in the copying phase.
     pub(super) fn restart_copies_to(&mut self, node: NodeId, rings: &RingsByFactor) {
         for (partition, placement) in &mut self.overrides {
             let Some(moving) = &mut placement.moving else { continue };

@@ -351,9 +351,10 @@ fn apply_event(cluster: &mut ClusterFixture, model: &mut CopyModel, event: RingE
             };
             let before = lost.and_then(|(node, _)| incarnation(&cluster.state, node));
             let _result = cluster.apply(command);
-            // The node has lost its data, so remove its partitions from the model. Keep those for
-            // which it already serves reads. A real node would copy them back from other replicas
-            // and flag its responses as incomplete until then, so such reads remain safe.
+            // If the node now has a new incarnation, it has lost its data, so remove its partitions
+            // from the model. Keep those for which it already serves reads. A real node would copy
+            // them back from other replicas and flag its responses as incomplete until then, so
+            // such reads remain safe.
             if let Some((node, _)) = lost.filter(|_| before.is_some())
                 && incarnation(&cluster.state, node) != before
             {

@@ -135,8 +135,8 @@ fn voter_is_replaced_by_its_new_incarnation() {
 }
 
 /// Returns the cost of a set of voters, to be compared lexicographically. The components are the
-/// number of voters that are down, the imbalance across zones, and the number of nodes that are not
-/// voters yet.
+/// number of chosen nodes that are down, the imbalance across zones, and the number of chosen nodes
+/// that are not currently voters.
 fn voter_set_cost(chosen: &[&VoterCandidate]) -> (usize, usize, usize) {
     let mut zones: BTreeMap<_, usize> = BTreeMap::new();
     for candidate in chosen {

@@ -25,6 +25,7 @@ use crate::types::{Incarnation, Key, KeyspaceId, Timestamp, Version};
 const VERSION: u8 = 1;
 const CHECKSUM_BYTES: usize = 4;
 const CLOCK_ENTRY_BYTES: usize = 16;
+/// The encoded size of an empty value: its incarnation, timestamp and length fields.
 const MIN_VALUE_BYTES: usize = 20;
 
 /// An error from decoding a sibling row or a context.

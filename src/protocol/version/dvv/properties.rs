@@ -26,8 +26,8 @@ struct CausalityModel {
     covers: BTreeMap<Version, BTreeSet<Version>>,
     /// The IDs (dots) of the writes that are deletes.
     deletes: BTreeSet<Version>,
-    /// The contexts that clients have read so far, each with the exact set of writes that it stands
-    /// for.
+    /// The contexts that clients have read so far, each with the exact set of writes that it
+    /// represents.
     contexts: Vec<(Context, BTreeSet<Version>)>,
     last_timestamp: u64,
 }
@@ -74,7 +74,8 @@ impl CausalityModel {
         self.covers.insert(dot, seen);
     }
 
-    /// Merges the row of replica `from` into another replica.
+    /// Merges the row of the replica with index `from` into the row of the replica with index
+    /// `replica`.
     fn merge_from(&mut self, replica: usize, from: usize) {
         let merged = self.rows[replica].merged_with(&self.rows[from]);
         for row in [&self.rows[replica], &self.rows[from]] {

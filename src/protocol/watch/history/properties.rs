@@ -47,8 +47,10 @@ struct GroupModel {
     entries: Vec<WatchEntry>,
     /// The last entry that was skipped by a snapshot.
     skipped_through: u64,
+    /// The index of the last log entry that the watch has seen.
     position: u64,
     received: Vec<WatchEntry>,
+    /// Whether the watch was ever notified that it had missed entries.
     lost: bool,
 }
 

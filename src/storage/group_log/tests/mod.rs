@@ -249,8 +249,8 @@ enum ModelOperation {
     /// Installs a snapshot that is beyond the log or has a conflicting term.
     Install { group: u16, at: u64 },
     /// Rewrites the Raft logs that depend on the oldest WAL records, and then deletes those
-    /// records. If `crash_after` is set, simulates a crash after that many records of the rewrite
-    /// instead.
+    /// records. If `crash_after` is set, a simulated crash may interrupt the rewrite after that
+    /// many records, in which case nothing is deleted.
     DropPrefix { through: u64, dropped: u64, crash_after: Option<usize> },
 }
 
@@ -268,8 +268,8 @@ fn any_operation() -> impl Strategy<Value = ModelOperation> {
     ]
 }
 
-/// The state of the model test: a simulated WAL, the `GroupLogs` under test, and the Raft logs that
-/// it is expected to contain.
+/// The state of the model test: a simulated WAL (`log`), the `GroupLogs` under test (`logs`), and
+/// the Raft logs that the `GroupLogs` should contain (`expected`).
 struct GroupLogsModel {
     log: BTreeMap<Lsn, GroupRecord>,
     next_lsn: u64,

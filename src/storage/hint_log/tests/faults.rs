@@ -25,8 +25,8 @@ fn count_missing_hints(corrupt: &MemoryFiles) -> usize {
 fn bit_flips_are_reported_and_corrupt_segment_header_loses_no_hints() {
     for intact in [false, true].map(|encrypted| write_sample_hints(MemoryFiles::new(encrypted))) {
         for name in intact.file_names() {
-            // Flip every third bit in turn. This covers every byte, and each of the eight bit
-            // positions, at a third of the cost of flipping all bits.
+            // Flip every third bit, one at a time. This covers every byte, and each of the eight
+            // bit positions, at a third of the cost of flipping all bits.
             for bit in (0..intact.file_contents(&name).len() * 8).step_by(3) {
                 let corrupt = intact.copy();
                 corrupt.edit_file(&name, |bytes| bytes[bit / 8] ^= 1 << (bit % 8));
@@ -37,6 +37,8 @@ fn bit_flips_are_reported_and_corrupt_segment_header_loses_no_hints() {
     }
 }
 
+/// Truncating a segment file is reported, unless the cut falls exactly between two entries of the
+/// last segment. Such a cut cannot be detected.
 #[test]
 fn truncation_is_reported_except_at_final_entry_boundary() {
     let intact = disk_with_hints();

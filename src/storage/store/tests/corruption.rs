@@ -43,8 +43,8 @@ fn open_test_engine(
 /// after it.
 ///
 /// The second part is smaller than one sled segment. This avoids a known sled defect, described in
-/// decision 0003: if more than a segment was written since it was last opened, sled may silently
-/// skip corruption when it next opens.
+/// decision 0003 in `docs/decisions`: if more than a segment was written since sled was last
+/// opened, sled may silently skip corrupt data when it next opens.
 fn populate_engine(dir: &Path, kind: EngineKind, rows: &[Record]) {
     let mut lsn = 0;
     for part in rows.chunks(rows.len() / 20 * 19) {

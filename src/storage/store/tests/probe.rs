@@ -30,6 +30,7 @@ impl InstrumentedEngine {
         self.rows_scanned.swap(0, Ordering::Relaxed)
     }
 
+    /// Returns the number of calls to `Engine::get` so far.
     pub(super) fn get_count(&self) -> u64 {
         self.gets.load(Ordering::Relaxed)
     }

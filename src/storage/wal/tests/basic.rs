@@ -58,8 +58,8 @@ fn multi_segment_batch_is_split_and_fully_replayed() {
 }
 
 /// A record that is larger than the configured segment size must still be accepted. Such a record
-/// can come from a node that uses larger segments, or from this node before it restarted with a
-/// smaller segment size.
+/// can come from a node that uses larger segments. This node can also have created the record
+/// itself before it restarted with a smaller segment size.
 #[test]
 fn oversized_record_gets_its_own_segment() {
     let files = MemoryFiles::default();

@@ -1,6 +1,6 @@
-//! WAL corruption tests. However the files are corrupted, recovery must do one of three things:
-//! return all records, report that it discarded the end of the WAL, or fail with the location of
-//! the corruption.
+//! WAL corruption tests. No matter how the files are corrupted, recovery must do one of three
+//! things: return all records, report that it discarded the end of the WAL, or fail with the
+//! location of the corruption.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -12,6 +12,7 @@ use crate::storage::files::testing::run_with_seeds;
 struct IntactWal {
     files: MemoryFiles,
     records: Vec<WalRecord>,
+    /// The number of records in the last commit.
     last_batch: usize,
     closed: bool,
 }
@@ -52,7 +53,10 @@ impl IntactWal {
 enum RecoveryOutcome {
     Complete,
     Rejected,
-    Truncated { records: usize },
+    /// Recovery discarded this many records at the end of the WAL.
+    Truncated {
+        records: usize,
+    },
 }
 
 /// Opens `corrupt`, a corrupted copy of the WAL `intact`, and classifies the result of recovery.

@@ -1,5 +1,5 @@
-//! Crash and power loss tests. Every record that was acknowledged or previously recovered must be
-//! recovered, and no other record may appear.
+//! Crash and power loss tests. Recovery must return every record that was acknowledged or that an
+//! earlier recovery returned. It must never return a record that was not written.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -16,7 +16,7 @@ struct WalModel {
     /// The records of a failed commit. Any prefix of them may be recovered.
     in_doubt: Vec<WalRecord>,
     /// The last LSN whose changes the simulated storage engine has made durable. Recovery replays
-    /// the records after it.
+    /// the records after this LSN.
     checkpoint: u64,
     next_number: u64,
 }

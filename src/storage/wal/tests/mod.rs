@@ -17,7 +17,8 @@ mod faults;
 /// segments.
 const SEGMENT_BYTES: u64 = 512;
 
-/// Returns a row that encodes `number` in its key and timestamp, with a value of `value_bytes`.
+/// Returns a row record that encodes `number` in its key and timestamp, and whose value is
+/// `value_bytes` bytes long.
 fn row_record(number: u64, value_bytes: usize) -> WalRecord {
     WalRecord::Row(Row {
         keyspace: KeyspaceId(0),

@@ -1,6 +1,6 @@
-//! Once a follower has acknowledged entries to a leader, it keeps them for as long as it stays in
-//! that leader's term. The leader counts those entries toward commitment (Ongaro 2014, sections 3.5
-//! and 3.6.3).
+//! Once a follower has acknowledged entries to a leader, the follower keeps them for as long as it
+//! stays in that leader's term. This is necessary because the leader counts the acknowledgment when
+//! it decides whether the entries are committed (Ongaro 2014, sections 3.5 and 3.6.3).
 
 use std::collections::BTreeMap;
 

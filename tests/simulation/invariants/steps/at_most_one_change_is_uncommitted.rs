@@ -5,8 +5,8 @@ use coterie::protocol::raft::entry::Payload;
 
 use super::{Invariant, StepView, ensure};
 
-/// Checks that a Raft leader's log contains at most one membership change after the highest
-/// committed index.
+/// Checks that a Raft leader's log contains at most one membership change beyond the highest index
+/// that any replica has committed.
 #[derive(Default)]
 pub(super) struct AtMostOneChangeIsUncommitted;
 

@@ -1,5 +1,6 @@
-//! A leader commits by counting replicas only for entries of its own term. Older entries are
-//! committed indirectly, with the first such entry (Ongaro 2014, section 3.6.2).
+//! A leader commits an entry by counting replicas only if the entry is from the leader's own term.
+//! Entries from earlier terms are committed indirectly, when a later entry from the leader's term
+//! is committed (Ongaro 2014, section 3.6.2).
 
 use std::collections::BTreeMap;
 
@@ -8,8 +9,8 @@ use coterie::types::{LogIndex, ReplicaId, Term};
 use super::{Invariant, StepView, ensure};
 
 /// Checks that a Raft leader advances its commit index only to entries of its own term. Stores the
-/// last commit index of each replica in each term. The commit index that a leader starts with was
-/// learned as a follower, and is not checked.
+/// last commit index of each replica in each term. A new leader's initial commit index is not
+/// checked, because the replica learned that index while it was a follower.
 #[derive(Default)]
 pub(super) struct CommitsOnlyItsOwnTerm {
     commits: BTreeMap<(ReplicaId, u64, Term), LogIndex>,

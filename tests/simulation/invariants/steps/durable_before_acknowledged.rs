@@ -7,8 +7,8 @@ use coterie::types::{LogIndex, ReplicaId};
 
 use super::{Invariant, StepEvent, StepView, ensure};
 
-/// Checks that a replica's on-disk state backs every Raft vote, vote request and append
-/// acknowledgment that the replica sends.
+/// Checks that a replica sends a Raft vote, vote request or append acknowledgment only after it has
+/// written the corresponding vote or entries to disk.
 #[derive(Default)]
 pub(super) struct DurableBeforeAcknowledged;
 

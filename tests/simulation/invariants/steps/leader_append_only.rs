@@ -8,9 +8,9 @@ use coterie::types::{ReplicaId, Term};
 
 use super::{Invariant, StepView, ensure};
 
-/// Checks that a Raft leader never removes entries from the end of its log. It suffices to track
-/// each leader's last log position, because the log matching invariant covers the entries before
-/// it.
+/// Checks that a Raft leader never removes entries from the end of its log. It suffices to check
+/// that the leader still has its previous last entry, because the log matching invariant then
+/// covers all earlier entries.
 #[derive(Default)]
 pub(super) struct LeaderAppendOnly {
     last_positions: BTreeMap<(ReplicaId, u64, Term), LogPosition>,

@@ -9,8 +9,8 @@ use coterie::types::{LogIndex, Term};
 #[derive(Clone, Debug)]
 pub(crate) struct CommittedEntry {
     pub(crate) entry: Entry,
-    /// The current term of the replica that first considered the entry committed, at the time when
-    /// it did.
+    /// The term that the first replica to consider this entry committed was in at that moment. It
+    /// may be later than the entry's own term.
     pub(crate) in_term: Term,
 }
 
@@ -27,8 +27,8 @@ pub(crate) struct CommittedLog {
 }
 
 impl CommittedLog {
-    /// Appends newly committed entries: the Raft replica `core` considers them committed, and no
-    /// replica had committed them before.
+    /// Appends the entries that the Raft replica `core` considers committed and that no replica had
+    /// committed before.
     pub(crate) fn record_committed_entries(&mut self, core: &Raft) {
         self.len_before_step = self.entries.len();
         if self.entries.is_empty() {

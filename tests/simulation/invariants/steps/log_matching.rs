@@ -1,8 +1,8 @@
-//! If two logs contain an entry with the same index and term, they are identical up to that entry
-//! (Ongaro 2014, figure 3.2, "Log Matching").
+//! If two logs contain an entry with the same index and term, the logs are identical up to that
+//! entry (Ongaro 2014, figure 3.2, "Log Matching").
 //!
-//! By induction, it suffices that an index and term always identify the same payload and the same
-//! predecessor. Entries are checked whenever they are sent or applied.
+//! By induction, it suffices to check that an index and term always identify the same payload and
+//! the same preceding entry. Entries are checked whenever they are sent or applied.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,10 @@
-//! Raft invariants, one per file, that must hold after every step. A step is one replica of a Raft
-//! group processing its input.
+//! Raft invariants, one per file, that must hold after every step. In a step, one replica of a Raft
+//! group processes its input.
 //!
-//! They are used both for bare Raft cores (`tests/raft`) and for the groups of simulated nodes.
-//! Each invariant sees the replica that just acted, the resulting events, the durable state of all
-//! replicas and a record of all committed entries. It may keep its own state between steps.
+//! The invariants are checked both on Raft state machines that run without a node (`tests/raft`)
+//! and on the Raft groups of simulated nodes. Each invariant sees the replica that just acted, the
+//! resulting events, the durable state of all replicas and a record of all committed entries. An
+//! invariant may keep its own state between steps.
 
 use coterie::protocol::raft::Raft;
 use coterie::protocol::raft::entry::{Entry, HardState, LogPosition};
@@ -72,7 +73,9 @@ pub(crate) struct StepView<'a> {
     /// The applied index of the replica's state machine.
     pub(crate) applied: LogIndex,
     pub(crate) events: &'a [StepEvent],
+    /// All entries that any replica of the group has committed so far.
     pub(crate) ledger: &'a CommittedLog,
+    /// The on-disk state of all replicas of the group.
     pub(crate) replicas: &'a dyn DurableState,
 }
 

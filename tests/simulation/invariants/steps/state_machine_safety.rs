@@ -7,8 +7,8 @@ use coterie::types::{LogIndex, ReplicaId};
 
 use super::{Invariant, StepEvent, StepView, ensure};
 
-/// Checks that each Raft replica applies exactly the committed entries, in order. It stores each
-/// replica's last applied index, separately for every restart of the replica.
+/// Checks that each Raft replica applies exactly the committed entries, in order. Stores each
+/// replica's last applied index, and tracks it afresh after each restart of the replica.
 #[derive(Default)]
 pub(super) struct StateMachineSafety {
     applied: BTreeMap<(ReplicaId, u64), LogIndex>,

@@ -1,5 +1,7 @@
-//! Tests of how a single Raft replica applies commands and serves reads. In these tests, storage
-//! engine reads may block, so rows must be fetched in the background.
+//! Tests of how a single Raft replica applies commands and serves reads.
+//!
+//! The tests put the store into a state in which reads from the storage engine may block. The
+//! replica must then read rows in the background, which is called a fetch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,6 +30,7 @@ struct TestReplica {
     store: Store,
     group: GroupReplica,
     fetches: Vec<RowFetch>,
+    /// Applied changes, with their rows, that have not been written to the store yet.
     unpublished: Vec<(AppliedChanges, Vec<Row>)>,
     lsn: u64,
     values: ValueBudget,
@@ -227,8 +230,8 @@ fn commands_wait_for_their_rows_and_apply_in_order() {
     );
     let fetched = replica.run_fetches();
     replica.deliver_fetches(fetched);
-    // The first command's fetch had already started when the second and third commands arrived. A
-    // second fetch therefore reads the rows for both of them.
+    // The second and third commands arrived after the fetch for the first command had started, so
+    // that fetch did not cover them. A second fetch reads the rows for both of these commands.
     let fetched = replica.run_fetches();
     replica.deliver_fetches(fetched);
     assert!(replica.fetches.is_empty());
@@ -271,8 +274,8 @@ fn read_includes_writes_applied_during_fetch() {
     }
 }
 
-/// Regression test: a command was applied to a fetched row that a newer write had already replaced,
-/// and the replicas diverged.
+/// Regression test: a command used to be applied to a fetched row even though a newer write had
+/// already replaced that row. As a result, the replicas diverged.
 #[test]
 fn stale_fetch_does_not_override_newer_write() {
     let mut replica = TestReplica::new();
@@ -299,8 +302,8 @@ fn stale_fetch_does_not_override_newer_write() {
     assert!(replica.group.overlay.keys().is_empty(), "the overlay is trimmed");
 }
 
-/// Regression test: a command needed two rows, but the replica fetched them alternately and
-/// discarded one each time, so it never had both.
+/// Regression test: when a command needed two rows, the replica used to fetch one row, then discard
+/// it to fetch the other, and so on. It never had both rows at once.
 #[test]
 fn refetch_includes_rows_fetched_earlier() {
     let mut replica = TestReplica::new();
@@ -372,8 +375,8 @@ fn dropping_a_keyspace_does_not_block_expiry_in_others() {
     replica.group.propose_removal_of_expired_values(999);
     replica.step_and_write_changes();
     assert!(replica.stored_value("a").is_some());
-    // Propose dropping the keyspace. When expiry runs next, the drop is in the Raft log but has not
-    // been applied yet.
+    // Propose dropping one of the keyspaces. When the removal of expired values is proposed on the
+    // next line, the drop is already in the Raft log but has not been applied yet.
     replica.propose_operation(Operation::DropKeyspace { keyspace: dropped });
     replica.group.propose_removal_of_expired_values(1000);
     replica.step_and_write_changes();
@@ -402,8 +405,8 @@ fn expiry_index_is_rebuilt_only_after_snapshot() {
         "a snapshot invalidates the expiry index"
     );
     expiry_index.on_scan_event(ExpiryScanEvent::Started);
-    // A new replica that replaces this one on the same node inherits its rows, so it also keeps the
-    // expiry index.
+    // A new replica that replaces this one on the same node inherits the old replica's rows, so it
+    // also keeps the expiry index.
     assert!(replica.group.into_replacement_state(ReplicaId(2)).expiry_index.is_scanned);
 }
 
@@ -437,7 +440,7 @@ fn command_reads_rows_beyond_fetch_limit_directly() {
     replica.propose_append("d", "1");
     replica.step_until_idle();
     // Each row fills a whole fetch, so each fetch must complete exactly one of the three commands.
-    // No command may read ahead into the rows of the next one.
+    // The fetch for one command must not also load the rows of the next command.
     for count in 1..=3 {
         let fetched = replica.run_fetches();
         replica.deliver_fetches(fetched);

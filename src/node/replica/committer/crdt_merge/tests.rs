@@ -274,9 +274,9 @@ fn repairs_of_corrupt_row_are_merged() {
     let first = one.commit_one(put_input("a", None)).expect("taken");
     let second = other.commit_one(put_input("b", None)).expect("taken");
     let mut replica = CrdtTestReplica { commits: 1, ..CrdtTestReplica::with_engine(engine) };
-    // Store a row of another key with a timestamp at least as high as both repairs. Reads of the
-    // repaired key then cannot rely on the memtable alone, and must check the engine, which has the
-    // corrupt row.
+    // Store a row for another key in an older memtable, with a timestamp at least as high as those
+    // of both repairs. A read of the repaired key then cannot assume that the active memtable has
+    // the newest version. It must also check the engine, which has the corrupt row.
     let newer = Row { keyspace: test_keyspace_id(), key: Key::from("z"), record: second.clone() };
     replica.store.publish_rows(Lsn(1), std::iter::once((PARTITION, newer)), Moment(0));
     assert!(replica.store.freeze_memtable());
@@ -303,8 +303,8 @@ fn partition_drop_within_commit_switches_to_new_writer_id() {
 }
 
 /// After losing a row, a replica must switch to a new writer ID (incarnation). Other replicas still
-/// have its earlier values, and no client has overwritten them. Under the old ID, the replica's new
-/// writes would supersede those values.
+/// have the values that it wrote earlier, and no client has overwritten those values. Under the old
+/// ID, the replica's new writes would wrongly supersede them.
 #[test]
 fn replica_switches_to_new_writer_id_after_losing_a_row() {
     assert_eq!(count_siblings_across_partition_drop(), 2, "both blind writes must survive");

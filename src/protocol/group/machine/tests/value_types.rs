@@ -11,8 +11,8 @@ fn update_set_action(add: &[&str], remove: &[&str]) -> Action {
     Action::UpdateSet(SetUpdate { add, remove, ..SetUpdate::default() })
 }
 
-/// Applies one action to the key "k". Returns the action's result, or the error if the action does
-/// not suit the key's current value.
+/// Applies one action to the key "k". Returns the action's result, or an error if the action cannot
+/// be applied to the key's current value.
 fn apply_action(
     replica: &mut InMemoryReplica,
     timestamp: u64,
@@ -177,9 +177,9 @@ fn value_expires_when_revision_timestamp_reaches_its_expiry_time() {
         replica.apply_command(&write_command(timestamp_at_ms(6), absent())),
         CommandReply::Rejected(_)
     ));
-    // A write to another key advances the group's time to 7 ms, when the value expires. The value
-    // must stay expired for a later command with an earlier timestamp, because the group's time
-    // never moves back.
+    // A write to another key advances the group's time to 7 ms, which is the expiry time of "k".
+    // The value must stay expired for a later command with an earlier timestamp, because the
+    // group's time never moves back.
     replica.apply_command(&write_command(timestamp_at_ms(7), vec![put_op("other", "v")]));
     assert!(current_value(&replica).is_some() && !live_user_values(&replica.table).is_empty());
     assert_eq!(
@@ -285,6 +285,8 @@ fn updates_keep_expiry_and_overwrites_clear_it() {
     );
 }
 
+/// The actions returned by `into_recreating_actions` reproduce a stored value, including its type
+/// and expiry, even if the key already holds a different value.
 #[test]
 fn into_actions_recreates_stored_value() {
     let set = |replica: &mut InMemoryReplica| {

@@ -1,5 +1,5 @@
 //! Tests of read repair. A blocking repair (`sync-repair` in the scripts) completes before the
-//! client's response, and a background repair (`repair`) follows it.
+//! response is sent to the client. A background repair (`repair`) is sent after the response.
 
 use super::run_read_script;
 

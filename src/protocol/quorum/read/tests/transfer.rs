@@ -1,4 +1,5 @@
-//! Reads of a key whose partition is being transferred.
+//! Reads of a key whose partition is being transferred. The partition then has two owner sets, its
+//! old and its new owners, which the scripts call `first` and `second`.
 
 use super::run_read_script;
 

@@ -207,8 +207,8 @@ fn system_group_recovery_does_not_reuse_replica_ids() {
     let before = cluster.state.clone();
     let (after, replica) = before.state_for_forced_recovery(NodeId(2)).unwrap();
     assert_eq!(after.members()[&NodeId(2)].system_replica, replica);
-    // Apply more entries to the original state, as if only the lost nodes had applied them. The
-    // recovered state must not reuse the IDs that these entries assign.
+    // Apply more entries to the original state. They represent entries that only the lost nodes had
+    // applied. The recovered state must not reuse the IDs that these entries assign.
     cluster.apply(create_strong_keyspace_command("lost", 3)).unwrap();
     cluster.apply(remove_node_command(3)).unwrap();
     assert!(replica > cluster.state.next_replica && after.epoch() > cluster.state.epoch());

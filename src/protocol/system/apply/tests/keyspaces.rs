@@ -200,6 +200,8 @@ fn strong_keyspace_replication_cannot_be_altered() {
         .unwrap();
 }
 
+/// A keyspace is called weak here if it allows stale reads, which is the case if R + W is at most
+/// N.
 #[test]
 fn keyspace_is_weak_if_read_and_write_quorums_need_not_overlap() {
     let weak = |n, r, w| replication_with_n_r_w(n, r, w).allows_stale_reads();
@@ -256,8 +258,9 @@ fn retried_keyspace_command_returns_original_reply() {
     cluster.apply_with_request_id(102, command).unwrap();
     assert_eq!(cluster.apply_with_request_id(101, drop_keyspace_command("k")), dropped);
     assert!(cluster.state.keyspace_named("k").is_some(), "the new keyspace is not dropped");
-    // The default keyspace records request ID 0, but no request created it. A new request with ID 0
-    // must therefore not be mistaken for a retry.
+    // The default keyspace was not created by a request, and stores 0 as a placeholder for its
+    // creating request's ID. A new request with ID 0 must not be mistaken for a retry of that
+    // creation.
     let reply = cluster.apply_with_request_id(
         0,
         create_keyspace_command("other", Mode::Quorum, UNSPECIFIED_REPLICATION),

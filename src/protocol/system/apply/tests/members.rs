@@ -10,6 +10,8 @@ use crate::protocol::system::fixtures::{
 use crate::protocol::system::{SystemCommand, SystemReply};
 use crate::types::{Epoch, Incarnation, NodeId, ReplicaId, Sha256};
 
+/// Removing a node is forced, whereas retiring it is the last step of a graceful leave. A retired
+/// node's own join tokens are the ones that it created.
 #[test]
 fn removing_a_node_revokes_all_join_tokens_but_retiring_revokes_only_its_own() {
     let joiner = |creator: u64| 10 + creator;
