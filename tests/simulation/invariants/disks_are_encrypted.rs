@@ -25,7 +25,12 @@ pub(crate) async fn check(cluster: &Cluster) -> Vec<Violation> {
             .find(|activity| activity.name == "encryption at rest")
             .map_or("", |activity| activity.state)
     };
-    let is_busy = || cluster.running_nodes().iter().any(|node| progress(node) == "busy");
+    let is_busy = || {
+        // A leaving node may be removed only now. It then stops all work, including re-encryption,
+        // and a real process would exit.
+        cluster.stop_departed_nodes();
+        cluster.running_nodes().iter().any(|node| progress(node) == "busy")
+    };
     wait_until(cluster, HEAL_TIMEOUT, || !is_busy()).await;
     let has_plaintext = |machine: &usize| {
         let engine_has_plaintext =
