@@ -1,4 +1,8 @@
-//! Compiles `proto/` to Rust with `protox`, so that `protoc` does not have to be installed.
+//! Compiles the public API in `proto/coterie/v1/` to Rust with `protox`, so that `protoc` does not
+//! have to be installed.
+//!
+//! This is the build script of the `coterie-proto` crate. `src/proto/` has symbolic links to this
+//! file and to the protobuf files, which `cargo package` replaces with copies.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -6,41 +10,24 @@ use std::path::PathBuf;
 use protox::prost_reflect::prost::Message;
 
 /// The client API. Imported files are compiled too.
-const PUBLIC: [&str; 2] = ["proto/kv.proto", "proto/admin.proto"];
-
-/// The protocol between nodes.
-const INTERNAL: [&str; 2] = ["proto/cluster.proto", "proto/rows.proto"];
+const PUBLIC: [&str; 2] = ["coterie/v1/kv.proto", "coterie/v1/admin.proto"];
 
 /// Serde attributes for the fields whose JSON form differs from the default.
 const JSON_ATTRIBUTES: [(&str, &[&str]); 3] = [
+    ("#[serde(skip)]", &["NodeReport.tasks", "NodeReport.history", "Load.buckets_per_second"]),
     (
-        "#[serde(skip)]",
+        r#"#[serde(serialize_with = "crate::or_null")]"#,
         &[
-            "StatusResponse.hot_keys",
-            "StatusResponse.concurrent_writes_discarded",
-            "Member.read_latency_us",
-            "Member.write_latency_us",
-            "Member.slow",
-            "NodeReport.connected_peers",
-            "NodeReport.slow_peers",
-            "NodeReport.hint_bytes_by_target",
-            "NodeReport.tasks",
-            "NodeReport.history",
-            "Load.buckets_per_second",
-        ],
-    ),
-    (
-        r#"#[serde(serialize_with = "crate::proto::or_null")]"#,
-        &[
-            "StatusResponse.cluster_id",
+            "NodeReport.cluster_id",
             "RaftSummary.system_leader",
             "Partition.leader",
             "Receipt.version",
         ],
     ),
     (
-        r#"#[serde(skip_serializing_if = "crate::proto::is_empty")]"#,
+        r#"#[serde(skip_serializing_if = "crate::is_empty")]"#,
         &[
+            "Member.report",
             "Receipt.consistency",
             "Receipt.leader",
             "Receipt.expires_at_ms",
@@ -53,11 +40,10 @@ const JSON_ATTRIBUTES: [(&str, &[&str]); 3] = [
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let descriptors = protox::compile(PUBLIC.into_iter().chain(INTERNAL), ["proto"])?;
+    let descriptors = protox::compile(PUBLIC, ["proto"])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    // gRPC reflection exposes only the client API, not the protocol between nodes.
-    let public = protox::compile(PUBLIC, ["proto"])?;
-    std::fs::write(out.join("public.bin"), public.encode_to_vec())?;
+    // The server embeds the descriptors for gRPC reflection.
+    std::fs::write(out.join("public.bin"), descriptors.encode_to_vec())?;
     // Default stubs return `Unimplemented`, so tests and benchmarks implement only the methods that
     // they need.
     let mut code = tonic_prost_build::configure().generate_default_stubs(true).bytes(".");

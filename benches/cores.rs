@@ -2,30 +2,27 @@
 //!
 //! Run with `cargo bench --bench cores`. For end-to-end measurements of requests, see
 //! `benches/ceiling`.
-
-#[path = "../tests/simulation/memory.rs"]
-mod memory;
+#![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 
 use std::hint::black_box;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::node::context::env::{Env, SystemEnv};
-use coterie::protocol::message::{ReadMode, RecordOrVersion, ReplicaReadResult, VersionRank};
-use coterie::protocol::quorum::PrimaryReplica;
-use coterie::protocol::quorum::read::{ReadEffect, ReadParams, ReadQuorum};
-use coterie::protocol::quorum::write::{WriteEffect, WriteParams, WriteQuorum};
-use coterie::protocol::ring::{Ring, RingMember};
-use coterie::storage::disk::DiskFiles;
-use coterie::storage::store::Store;
-use coterie::storage::wal::{Wal, WalRecord};
-use coterie::types::{
+use coterie_core::message::{ReadMode, RecordOrVersion, ReplicaReadResult, VersionRank};
+use coterie_core::quorum::PrimaryReplica;
+use coterie_core::quorum::read::{ReadEffect, ReadParams, ReadQuorum};
+use coterie_core::quorum::write::{WriteEffect, WriteParams, WriteQuorum};
+use coterie_core::ring::{Ring, RingMember};
+use coterie_core::types::{
     Epoch, Incarnation, Key, KeyspaceId, Lsn, MergeStrategy, Moment, NodeId, PartitionId, Record,
     Row, Timestamp, Version,
 };
-use coterie::{protocol, storage, types};
-use memory::{MemoryDisk, MemoryEngine};
+use coterie_node::context::env::{Env, SystemEnv};
+use coterie_storage::disk::DiskFiles;
+use coterie_storage::memory::{MemoryDisk, MemoryEngine};
+use coterie_storage::store::Store;
+use coterie_storage::wal::{Wal, WalRecord};
 
 /// Number of rows in each benchmarked write batch. It matches one group commit when 64 concurrent
 /// clients each write one row.

@@ -5,7 +5,7 @@ WORKDIR /src
 RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev \
     && rm -rf /var/lib/apt/lists/*
 COPY . .
-RUN cargo build --profile dist --locked --bin coterie && mkdir /data /join
+RUN cargo build --profile dist --locked --package coterie --bin coterie && mkdir /data /join
 
 FROM gcr.io/distroless/cc-debian12:nonroot
 COPY --from=build /src/target/dist/coterie /usr/local/bin/coterie

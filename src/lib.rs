@@ -1,29 +1,7 @@
-//! Coterie: a replicated key-value store in a single binary.
+//! The commands of the `coterie` binary.
 //!
-//! The crate is layered, and each layer imports only the layers to its left: `types → protocol →
-//! {storage, net} → node → {api, cli} → main`.
-//!
-//! Applications connect to a cluster with [`Client`], which depends only on `types` and `protocol`.
-//! See `docs/ARCHITECTURE.md` for an overview.
+//! This library exists so that the benchmarks can share the load generator of `coterie bench`.
+//! Applications use the `coterie-client` crate instead. See `docs/ARCHITECTURE.md` for an overview
+//! of the other crates.
 
-// The print macros panic on a closed pipe. Use `cli::output` instead.
-#![warn(clippy::print_stderr, clippy::print_stdout)]
-
-pub mod api;
-mod backup;
 pub mod cli;
-pub mod client;
-mod codec;
-pub mod config;
-pub mod net;
-pub mod node;
-mod overview;
-pub mod proto;
-pub mod protocol;
-mod sealing;
-pub mod storage;
-pub mod telemetry;
-mod tls;
-pub mod types;
-
-pub use client::Client;

@@ -1,8 +1,8 @@
 //! The `coterie` binary.
 
-mod chunked_writes;
-
 use std::process::ExitCode;
+
+use coterie_libc_overrides as _;
 
 fn main() -> ExitCode {
     coterie::cli::main()

@@ -9,14 +9,11 @@
 //! Workloads are interleaved, and each is compared with the bare server in the same round, so that
 //! background noise affects both sides of the comparison. The servers and the load generator share
 //! this machine's cores.
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its results")]
 
-mod cluster;
-mod echo;
-mod process;
 mod report;
 
 use std::collections::BTreeMap;
-use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,13 +21,14 @@ use clap::Parser;
 use coterie::cli::bench::grpc::{ClusterTarget, RequestOptions};
 use coterie::cli::bench::report::BenchReport;
 use coterie::cli::bench::{BenchMonitor, BenchPlan, StopCondition, run};
-use coterie::protocol::quorum::level::Level;
+use coterie_client::Level;
+use coterie_node::config::threads_per_node;
+use coterie_test_support::bench::AnyError;
+use coterie_test_support::bench::cluster::BenchCluster;
+use coterie_test_support::bench::echo;
+use coterie_test_support::bench::process::CpuTime;
 
-use crate::cluster::BenchCluster;
-use crate::process::CpuTime;
 use crate::report::{IdleUsage, Measurement, Summary};
-
-type AnyError = Box<dyn Error>;
 
 /// How long the workload runs before each measurement, to open connections and warm caches.
 const WARMUP: Duration = Duration::from_secs(1);
@@ -137,7 +135,7 @@ fn main() -> Result<(), AnyError> {
 
 async fn run_benchmark(args: &Args) -> Result<(), AnyError> {
     let echo = echo::start(args.value_size).await?;
-    let nodes = BenchCluster::start(args.nodes).await?;
+    let nodes = BenchCluster::start(args.nodes, threads_per_node(args.nodes)).await?;
     let fresh_bytes = nodes.resident_bytes_per_node()?;
     let bench = BenchRunner { args, echo: &echo, nodes: &nodes };
     bench.preload_keys().await?;

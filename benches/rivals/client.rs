@@ -1,10 +1,10 @@
-//! Drives a strong keyspace the way an application would: through one `coterie::Client` that all
-//! callers share.
+//! Drives a strong keyspace the way an application would: through one `coterie_client::Client` that
+//! all callers share.
 
 use bytes::Bytes;
-use coterie::Client;
 use coterie::cli::bench::{BenchClient, BenchOp, BenchTarget, OpError, OpKind, OpSuccess};
-use coterie::client::{ClientError, Keyspace};
+use coterie_client::Client;
+use coterie_client::{ClientError, Keyspace};
 
 use crate::{format_key, strong, value_for_caller};
 

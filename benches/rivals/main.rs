@@ -5,33 +5,25 @@
 //! ```
 //!
 //! The output has two tables. The first shows throughput, latency and server CPU time for unary
-//! gRPC calls and for pipelined RESP commands. The second compares `coterie::Client` with etcd's
-//! API. `--json` also reports a bare gRPC server as a baseline.
+//! gRPC calls and for pipelined RESP commands. The second compares `coterie_client::Client` with
+//! etcd's API. `--json` also reports a bare gRPC server as a baseline.
 //!
 //! The etcd and Redis binaries are looked up in `PATH` (Debian packages `etcd-server` and
 //! `redis-server`). A system whose binary is missing is skipped with a note. Workloads are
 //! interleaved and ratios are computed within a round, so that background noise affects both sides.
 //! All servers and the load generator share this machine's cores, and the servers that are not
 //! being measured are idle.
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its results")]
 
 mod client;
-#[allow(dead_code, reason = "shared with the ceiling benchmark, which uses more of it")]
-#[path = "../ceiling/cluster.rs"]
-mod cluster;
-#[path = "../ceiling/echo.rs"]
-mod echo;
 mod etcd;
 mod members;
-#[allow(dead_code, reason = "shared with the ceiling benchmark, which uses more of it")]
-#[path = "../ceiling/process.rs"]
-mod process;
 mod redis;
 mod strong;
 mod summary;
 
 use std::collections::BTreeMap;
 use std::env;
-use std::error::Error;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -44,18 +36,18 @@ use clap::Parser;
 use coterie::cli::bench::grpc::{ClusterTarget, RequestOptions};
 use coterie::cli::bench::report::BenchReport;
 use coterie::cli::bench::{BenchMonitor, BenchPlan, BenchTarget, StopCondition, run};
-use coterie::protocol::quorum::level::Level;
+use coterie_client::Level;
+use coterie_node::config::threads_per_node;
+use coterie_test_support::bench::AnyError;
+use coterie_test_support::bench::cluster::BenchCluster;
+use coterie_test_support::bench::echo::{self, EchoServer};
+use coterie_test_support::bench::process::CpuTime;
 
 use crate::client::SharedClient;
-use crate::cluster::BenchCluster;
-use crate::echo::EchoServer;
 use crate::etcd::EtcdTarget;
 use crate::members::EtcdCluster;
-use crate::process::CpuTime;
 use crate::redis::{PIPELINE_DEPTH, RedisServer, RespTarget};
 use crate::summary::{Measurement, Summary};
-
-type AnyError = Box<dyn Error>;
 
 /// How long the workload runs before each measurement, to open connections and warm caches.
 const WARMUP: Duration = Duration::from_secs(1);
@@ -211,7 +203,7 @@ async fn run_benchmark(args: &Args) -> Result<(), AnyError> {
     let mut bench = BenchRunner {
         args,
         echo: echo::start(0).await?,
-        nodes: BenchCluster::start(NODES).await?,
+        nodes: BenchCluster::start(NODES, threads_per_node(NODES)).await?,
         etcd: None,
         redis: None,
     };

@@ -4,9 +4,10 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use coterie_test_support::bench::process::{ChildGuard, CpuTime, wait_until};
+use coterie_test_support::ports::free_address;
 use tempfile::TempDir;
 
-use crate::process::{ChildGuard, CpuTime, free_address, wait_until};
 use crate::{AnyError, etcd};
 
 /// A local etcd cluster. Dropping it kills the members and deletes their data.
@@ -24,8 +25,7 @@ impl EtcdCluster {
     /// Starts a cluster and waits until every member is serving.
     pub(crate) async fn start(binary: &Path, count: usize) -> Result<Self, AnyError> {
         let directory = tempfile::tempdir()?;
-        let peers: Vec<SocketAddr> =
-            (0..count).map(|_| free_address()).collect::<Result<_, _>>()?;
+        let peers: Vec<SocketAddr> = (0..count).map(|_| free_address()).collect();
         let cluster: Vec<String> =
             peers.iter().enumerate().map(|(i, peer)| format!("member-{i}=http://{peer}")).collect();
         let mut members = Vec::new();
@@ -67,7 +67,7 @@ fn start_member(
     peer: SocketAddr,
     cluster: &str,
 ) -> Result<EtcdMember, AnyError> {
-    let client = free_address()?;
+    let client = free_address();
     let mut command = Command::new(binary);
     command
         .arg(format!("--name=member-{index}"))

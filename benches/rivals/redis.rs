@@ -10,11 +10,12 @@ use std::process::{Command, Stdio};
 
 use bytes::Bytes;
 use coterie::cli::bench::{BenchClient, BenchOp, BenchTarget, OpError, OpKind, OpSuccess};
+use coterie_test_support::bench::process::{ChildGuard, CpuTime, wait_until};
+use coterie_test_support::ports::free_address;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-use crate::process::{ChildGuard, CpuTime, free_address, wait_until};
 use crate::{AnyError, format_key, value_for_caller};
 
 /// Number of commands per pipeline. They address consecutive keys.
@@ -30,7 +31,7 @@ pub(crate) struct RedisServer {
 impl RedisServer {
     /// Starts the server and waits until it accepts connections.
     pub(crate) async fn start(binary: &Path) -> Result<Self, AnyError> {
-        let address = free_address()?;
+        let address = free_address();
         let directory = tempfile::tempdir()?;
         let mut command = Command::new(binary);
         command

@@ -1,11 +1,11 @@
 //! Creates the strong keyspace that the benchmark compares with etcd.
 
-use coterie::proto::v1;
-use coterie::proto::v1::admin_client::AdminClient;
+use coterie_proto::v1;
+use coterie_proto::v1::admin_client::AdminClient;
+use coterie_test_support::bench::process::wait_until;
 use tonic::transport::Endpoint;
 
 use crate::AnyError;
-use crate::process::wait_until;
 
 /// The name of the strong keyspace that the benchmark uses.
 pub(crate) const KEYSPACE: &str = "strong";

@@ -151,7 +151,7 @@ impl Summary {
             }
         }
         output.push_str(
-            "\n| | callers | `coterie::Client`: ops/s, p99 ms | etcd: ops/s, p99 ms | throughput \
+            "\n| | callers | `coterie_client::Client`: ops/s, p99 ms | etcd: ops/s, p99 ms | throughput \
              vs. etcd | p99 vs. etcd |\n|---|---|---|---|---|---|\n",
         );
         for callers in CALLERS {
@@ -163,7 +163,7 @@ impl Summary {
         output
     }
 
-    /// Formats one row of the table that compares `coterie::Client` with etcd.
+    /// Formats one row of the table that compares `coterie_client::Client` with etcd.
     fn comparison_row(&self, name: &str, is_write: bool, callers: usize) -> String {
         let [coterie, etcd] = [BenchmarkedSystem::Strong, BenchmarkedSystem::Etcd]
             .map(|system| Workload { system, style: RequestStyle::Client, is_write, callers });

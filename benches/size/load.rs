@@ -1,4 +1,4 @@
-//! The operations of a workload, sent through `coterie::Client` or as unary gRPC calls.
+//! The operations of a workload, sent through `coterie_client::Client` or as unary gRPC calls.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie::cli::bench::{BenchClient, BenchMonitor, BenchOp, BenchTarget, OpError, OpSuccess};
-use coterie::client::Keyspace;
-use coterie::proto::v1::kv_client::KvClient;
-use coterie::proto::v1::put_request::Data;
-use coterie::proto::v1::{GetRequest, PutRequest};
+use coterie_client::Keyspace;
+use coterie_proto::v1::kv_client::KvClient;
+use coterie_proto::v1::put_request::Data;
+use coterie_proto::v1::{GetRequest, PutRequest};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tonic::Code;
@@ -40,7 +40,7 @@ pub(crate) enum OperationKind {
 pub(crate) struct Workload {
     keyspace: Keyspace,
     /// If set, each put and get is a separate gRPC call on this client. Otherwise, operations go
-    /// through `keyspace`, whose `coterie::Client` batches them.
+    /// through `keyspace`, whose `coterie_client::Client` batches them.
     pub(crate) unary: Option<KvClient<Channel>>,
     operation: OperationKind,
     next_sequence: Arc<AtomicU64>,

@@ -7,36 +7,32 @@
 //! For each combination of engine, value size and data size, the benchmark starts a new node and
 //! runs these phases: write all rows, overwrite, `kill -9` and restart, get, scan, and delete half
 //! of the rows. It prints two Markdown tables: one for speed, and one for disk and memory usage.
-//! The load comes from 64 callers of `coterie::Client` on the same machine. Data directories are
-//! created in `TMPDIR`.
+//! The load comes from 64 callers of `coterie_client::Client` on the same machine. Data directories
+//! are created in `TMPDIR`.
 //!
 //! Two flags select other benchmarks instead. `--pairs 9` starts one node with the largest data
 //! size and one with the smallest, and measures them alternately, nine times each.
 //! `--maintenance-rows 250000,1000000,4000000` times the operations that read all rows, such as a
 //! repair, once for each row count.
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its results")]
 #![allow(clippy::disallowed_methods, reason = "real processes need the real clock")]
 
 mod load;
 mod maintenance;
 mod node;
 mod pairs;
-#[allow(dead_code, reason = "shared with the ceiling benchmark, which uses other parts of it")]
-#[path = "../ceiling/process.rs"]
-mod process;
 
 use std::collections::BTreeSet;
-use std::error::Error;
 use std::fmt;
 use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
 use coterie::cli::bench::{BenchPlan, StopCondition, run};
+use coterie_test_support::bench::AnyError;
 
 use crate::load::{OperationKind, Workload};
 use crate::node::Node;
-
-type AnyError = Box<dyn Error>;
 
 const CALLERS: usize = 64;
 

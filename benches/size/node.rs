@@ -5,14 +5,15 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use coterie::Client;
-use coterie::client::Keyspace;
-use coterie::proto::v1::kv_client::KvClient;
+use coterie_client::Client;
+use coterie_client::Keyspace;
+use coterie_proto::v1::kv_client::KvClient;
+use coterie_test_support::bench::process::{ChildGuard, CpuTime, wait_until};
+use coterie_test_support::ports::free_address;
 use tempfile::TempDir;
 use tonic::transport::Channel;
 
 use crate::AnyError;
-use crate::process::{ChildGuard, CpuTime, free_address, wait_until};
 
 /// How many times to repeat the 30-second wait for a node to become ready. One wait may be too
 /// short, because a joining node may have to receive its partitions first.
@@ -30,8 +31,8 @@ pub(crate) struct Node {
 impl Node {
     pub(crate) async fn start(arguments: &[&str]) -> Result<Self, AnyError> {
         let directory = tempfile::tempdir()?;
-        let address = free_address()?;
-        let peer_address = free_address()?;
+        let address = free_address();
+        let peer_address = free_address();
         let mut command = Command::new(env!("CARGO_BIN_EXE_coterie"));
         command
             .args(["serve", "--log-level=error"])

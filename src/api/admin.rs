@@ -12,27 +12,28 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::access::{AccessCommand, Permission, RequiredAccess};
+use coterie_core::kv::Guarantee;
+use coterie_core::system::backups::BackupSchedule;
+use coterie_core::system::keyspace::{Keyspace, Mode, ReplicationOptions};
+use coterie_core::system::limits::LimitOptions;
+use coterie_core::system::replication::Replication;
+use coterie_core::system::{SystemCommand, SystemReply, SystemState};
+use coterie_core::types::{GroupId, MergeStrategy, NodeId, ReplicaId};
+use coterie_node::config::running::SettingView;
+use coterie_node::raft::report::GroupStatus;
+use coterie_node::service::Node;
+use coterie_proto::v1;
+use coterie_proto::v1::admin_server::Admin;
 use futures_util::stream;
 use parking_lot::Mutex;
-use tonic::Status;
+use tonic::Response;
 use tonic::codegen::BoxStream;
 
-use crate::api::deadline::grpc_service;
-use crate::api::inspect::inspect;
 use crate::codec::{self, RequestOrigin, Result, ToProto, same_fields};
-use crate::config::running::SettingView;
-use crate::node::raft::report::GroupStatus;
-use crate::node::service::Node;
-use crate::proto::v1;
-use crate::proto::v1::admin_server::Admin;
-use crate::protocol::access::{AccessCommand, Permission, RequiredAccess};
-use crate::protocol::kv::Guarantee;
-use crate::protocol::system::backups::BackupSchedule;
-use crate::protocol::system::keyspace::{Keyspace, Mode, ReplicationOptions};
-use crate::protocol::system::limits::LimitOptions;
-use crate::protocol::system::replication::Replication;
-use crate::protocol::system::{SystemCommand, SystemReply, SystemState};
-use crate::types::{GroupId, MergeStrategy, NodeId, ReplicaId};
+use crate::deadline::grpc_service;
+use crate::error::error_to_status;
+use crate::inspect::inspect;
 
 /// The implementation of the `Admin` gRPC service.
 pub(crate) struct AdminService {
@@ -41,26 +42,26 @@ pub(crate) struct AdminService {
 
 grpc_service! { Admin for AdminService as (node, origin):
 
-    async fn status(_: v1::StatusRequest) -> v1::StatusResponse {
-        let status = v1::StatusResponse::from(node.status_for_caller(origin.caller.as_deref()));
+    async fn status(_: v1::StatusRequest) -> v1::NodeReport {
+        let status = node.reports().status_for_caller(origin.caller.as_deref());
         // Callers without the observe permission get only what a client needs for routing.
-        match node.authorize(origin.caller.as_deref(), RequiredAccess::Cluster(Permission::Observe)) {
+        match node.access().authorize(origin.caller.as_deref(), RequiredAccess::Cluster(Permission::Observe)) {
             Ok(_) => status,
             Err(_) => report::retain_routing_fields(status),
         }
     }
 
     async fn overview(request: v1::OverviewRequest) -> v1::Overview {
-        node.cluster_overview(request.history).await
+        node.reports().cluster_overview(request.history).await
     }
 
     async fn ring(_: v1::RingRequest) -> v1::RingResponse {
-        v1::RingResponse::from(node.ring_view())
+        node.reports().ring_view()
     }
 
     async fn owners(request: v1::OwnersRequest) -> v1::OwnersResponse {
         let options = codec::request_options(request.keyspace, Guarantee::Default, "", origin)?;
-        v1::OwnersResponse::from(node.owners_in_keyspace(&codec::parse_key(request.key)?, options).await?)
+        Response::new(node.inspection().owners_in_keyspace(&codec::parse_key(request.key)?, options).await?.to_proto())
     }
 
     async fn inspect(request: v1::InspectRequest) -> v1::InspectResponse {
@@ -68,53 +69,54 @@ grpc_service! { Admin for AdminService as (node, origin):
     }
 
     async fn list_settings(request: v1::ListSettingsRequest) -> v1::ListSettingsResponse {
-        let settings = node.list_settings(request.name.as_deref())?.into_iter().map(Into::into);
-        v1::ListSettingsResponse { node: node.initial_gossip_metadata().name, settings: settings.collect() }
+        let settings = node.settings().list_settings(request.name.as_deref())?.into_iter().map(ToProto::to_proto);
+        v1::ListSettingsResponse { node: node.cluster().initial_gossip_metadata().name, settings: settings.collect() }
     }
 
     async fn change_setting(request: v1::ChangeSettingRequest) -> v1::ChangeSettingResponse {
-        let (setting, previous_value) = node.change_setting(&request.name, request.value.as_deref())?;
-        let setting = Some(setting.into());
-        v1::ChangeSettingResponse { node: node.initial_gossip_metadata().name, setting, previous_value }
+        let (setting, previous_value) = node.settings().change_setting(&request.name, request.value.as_deref())?;
+        let setting = Some(setting.to_proto());
+        v1::ChangeSettingResponse { node: node.cluster().initial_gossip_metadata().name, setting, previous_value }
     }
 
     async fn plan_ring(request: v1::RingChange) -> v1::RingPlan {
-        v1::RingPlan::from(node.plan_ring_change(&report::ring_change_from_proto(request))?)
+        node.ring().plan_ring_change(&report::ring_change_from_proto(request))?
     }
 
     async fn change_ring(request: v1::RingChange) -> v1::ChangeRingResponse {
-        let epoch = node.change_ring(&report::non_empty_ring_change_from_proto(request)?).await?;
+        let epoch = node.ring().change_ring(&report::non_empty_ring_change_from_proto(request)?).await?;
         v1::ChangeRingResponse { epoch: epoch.0 }
     }
 
     async fn finalize_upgrade(_: v1::FinalizeUpgradeRequest) -> v1::FinalizeUpgradeResponse {
-        v1::FinalizeUpgradeResponse { protocol_version: node.finalize_upgrade().await?.0 }
+        v1::FinalizeUpgradeResponse { protocol_version: node.upgrades().finalize_upgrade().await?.0 }
     }
 
     async fn create_join_token(request: v1::CreateJoinTokenRequest) -> v1::CreateJoinTokenResponse {
-        let token = node.create_join_token(request.nodes, origin.caller.as_deref()).await?;
+        let token = node.enrollment().create_join_token(request.nodes, origin.caller.as_deref()).await?;
         v1::CreateJoinTokenResponse { token: token.to_string() }
     }
 
     async fn rotate_ca(_: v1::RotateCaRequest) -> v1::RotateCaResponse {
-        node.rotate_ca().await?;
+        node.enrollment().rotate_ca().await?;
         v1::RotateCaResponse {}
     }
 
     async fn transfers(_: v1::TransfersRequest) -> v1::TransfersResponse {
-        v1::TransfersResponse::from(node.transfer_progress()?)
+        node.ring().transfer_progress()?
     }
 
     async fn repair(request: v1::RepairRequest) -> v1::RepairResponse {
-        v1::RepairResponse::from(match request.run {
-            Some(run) => node.repair_progress(run)?,
-            None => node.start_repair(request.keyspace.as_deref(), request.partition)?,
-        })
+        let progress = match request.run {
+            Some(run) => node.repairs().repair_progress(run)?,
+            None => node.repairs().start_repair(request.keyspace.as_deref(), request.partition)?,
+        };
+        Response::new(progress.to_proto())
     }
 
     async fn list_keyspaces(_: v1::ListKeyspacesRequest) -> v1::ListKeyspacesResponse {
-        let state = node.require_system_state()?;
-        let mut keyspaces: Vec<v1::Keyspace> = state.keyspaces().map(Into::into).collect();
+        let state = node.cluster().require_system_state()?;
+        let mut keyspaces: Vec<v1::Keyspace> = state.keyspaces().map(ToProto::to_proto).collect();
         keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
         v1::ListKeyspacesResponse { keyspaces }
     }
@@ -127,8 +129,8 @@ grpc_service! { Admin for AdminService as (node, origin):
             Some(to_replication_options(request.replication_factor, request.read_quorum, request.write_quorum));
         let name = request.name;
         let command = SystemCommand::CreateKeyspace { name, mode, merge, replication, limits };
-        let applied = |reply: &_, state: &_| keyspace_from_reply(reply, state).map(Into::into);
-        let keyspace = Some(node.propose_and_wait_until_applied(command, origin.timeout, applied).await?);
+        let applied = |reply: &_, state: &_| keyspace_from_reply(reply, state).map(ToProto::to_proto);
+        let keyspace = Some(node.cluster().propose_and_wait_until_applied(command, origin.timeout, applied).await?);
         v1::KeyspaceResponse { keyspace }
     }
 
@@ -146,8 +148,8 @@ grpc_service! { Admin for AdminService as (node, origin):
             replication_matches_request(keyspace.replication, replication)
                 && limits.apply_to(keyspace.limits) == keyspace.limits
         };
-        let applied = |reply: &_, state: &_| keyspace_from_reply(reply, state).filter(is_altered).map(Into::into);
-        let keyspace = Some(node.propose_and_wait_until_applied(command, origin.timeout, applied).await?);
+        let applied = |reply: &_, state: &_| keyspace_from_reply(reply, state).filter(is_altered).map(ToProto::to_proto);
+        let keyspace = Some(node.cluster().propose_and_wait_until_applied(command, origin.timeout, applied).await?);
         v1::KeyspaceResponse { keyspace }
     }
 
@@ -158,15 +160,15 @@ grpc_service! { Admin for AdminService as (node, origin):
         };
         check_keyspace_admin(node, &request.name, &origin)?;
         let command = SystemCommand::DropKeyspace { name: request.name };
-        node.propose_and_wait_until_applied(command, origin.timeout, is_dropped).await?;
+        node.cluster().propose_and_wait_until_applied(command, origin.timeout, is_dropped).await?;
         v1::DropKeyspaceResponse {}
     }
 
     async fn groups(request: v1::GroupsRequest) -> v1::GroupsResponse {
         let wanted = request.group.map(parse_group_id).transpose()?;
         let is_wanted = |status: &GroupStatus| wanted.is_none_or(|wanted| status.group == wanted);
-        let groups = node.group_statuses().await.into_iter().filter(is_wanted);
-        v1::GroupsResponse { groups: groups.map(Into::into).collect() }
+        let groups = node.raft().group_statuses().await.into_iter().filter(is_wanted);
+        v1::GroupsResponse { groups: groups.map(ToProto::to_proto).collect() }
     }
 
     async fn transfer_leader(request: v1::TransferLeaderRequest) -> v1::TransferLeaderResponse {
@@ -174,23 +176,23 @@ grpc_service! { Admin for AdminService as (node, origin):
         if request.node.is_empty() {
             return Err(codec::invalid("node", "specify the name or ID of the new leader").into());
         }
-        node.transfer_leader(group, node.find_member(&request.node)?).await?;
+        node.raft().transfer_leader(group, node.cluster().find_member(&request.node)?).await?;
         v1::TransferLeaderResponse {}
     }
 
     async fn drain_node(request: v1::DrainNodeRequest) -> v1::DrainNodeResponse {
-        node.require_cluster_components()?;
+        node.cluster().require_cluster_components()?;
         if request.resume {
-            node.resume();
+            node.draining().resume();
             v1::DrainNodeResponse::default()
         } else {
-            v1::DrainNodeResponse::from(node.drain().await)
+            node.draining().drain().await.to_proto()
         }
     }
 
     async fn recover_groups(request: v1::RecoverGroupsRequest) -> v1::RecoverGroupsResponse {
         let groups = request.groups.into_iter().map(parse_group_id);
-        node.recover_groups(&groups.collect::<Result<BTreeSet<GroupId>>>()?).await?;
+        node.raft().recover_groups(&groups.collect::<Result<BTreeSet<GroupId>>>()?).await?;
         v1::RecoverGroupsResponse {}
     }
 
@@ -199,12 +201,12 @@ grpc_service! { Admin for AdminService as (node, origin):
     }
 
     async fn list_backups(request: v1::ListBackupsRequest) -> v1::ListBackupsResponse {
-        let backups = node.list_backups(&request.destination).await?;
+        let backups = node.backups().list_backups(&request.destination).await?;
         v1::ListBackupsResponse { backups: backups.into_values().collect() }
     }
 
     async fn delete_backup(request: v1::DeleteBackupRequest) -> v1::DeleteBackupResponse {
-        node.delete_backup(&request.destination, &request.name).await?;
+        node.backups().delete_backup(&request.destination, &request.name).await?;
         v1::DeleteBackupResponse {}
     }
 
@@ -212,7 +214,7 @@ grpc_service! { Admin for AdminService as (node, origin):
         if let Some(proto) = request.schedule {
             let schedule = same_fields!(BackupSchedule, proto => interval_ms keep full_every,
                 keyspaces: proto.keyspaces.into_iter().collect(), last_success_ms: None, error: None);
-            node.set_backup_schedule(proto.destination, Some(schedule).filter(|_| !request.drop)).await?;
+            node.backup_schedules().set_backup_schedule(proto.destination, Some(schedule).filter(|_| !request.drop)).await?;
         }
         let to_proto = |(destination, schedule): (&String, &BackupSchedule)| {
             same_fields!(v1::BackupSchedule, schedule => interval_ms keep full_every last_success_ms,
@@ -220,21 +222,21 @@ grpc_service! { Admin for AdminService as (node, origin):
                 keyspaces: schedule.keyspaces.iter().cloned().collect(),
                 error: schedule.error.clone().unwrap_or_default())
         };
-        let schedules = node.require_system_state()?.backups().schedules.iter().map(to_proto).collect();
+        let schedules = node.cluster().require_system_state()?.backups().schedules.iter().map(to_proto).collect();
         v1::ScheduleBackupsResponse { schedules }
     }
 
     async fn log_in(request: v1::LogInRequest) -> v1::NewToken {
-        v1::NewToken::from(node.log_in(&request.code).await?)
+        Response::new(node.access().log_in(&request.code).await?.to_proto())
     }
 
     async fn who_am_i(_: v1::WhoAmIRequest) -> v1::User {
-        let name = node.authorize(origin.caller.as_deref(), RequiredAccess::Authenticated)?.unwrap_or_default();
-        users::user_to_proto(&*node.require_system_state()?, &name)
+        let name = node.access().authorize(origin.caller.as_deref(), RequiredAccess::Authenticated)?.unwrap_or_default();
+        users::user_to_proto(&*node.cluster().require_system_state()?, &name)
     }
 
     async fn list_users(_: v1::ListUsersRequest) -> v1::ListUsersResponse {
-        v1::ListUsersResponse { users: users::users_to_proto(&*node.require_system_state()?) }
+        v1::ListUsersResponse { users: users::users_to_proto(&*node.cluster().require_system_state()?) }
     }
 
     async fn change_user(request: v1::ChangeUserRequest) -> v1::User {
@@ -242,17 +244,17 @@ grpc_service! { Admin for AdminService as (node, origin):
         let grant = grant.into_iter().collect();
         let revoke = revoke.into_iter().collect();
         let command = AccessCommand::ChangeUser { name: name.clone(), create, grant, revoke };
-        node.apply_access_command(command).await?;
-        users::user_to_proto(&*node.require_system_state()?, &name)
+        node.access().apply_access_command(command).await?;
+        users::user_to_proto(&*node.cluster().require_system_state()?, &name)
     }
 
     async fn drop_user(request: v1::DropUserRequest) -> v1::DropUserResponse {
-        node.apply_access_command(AccessCommand::DropUser { name: request.name }).await?;
+        node.access().apply_access_command(AccessCommand::DropUser { name: request.name }).await?;
         v1::DropUserResponse {}
     }
 
     async fn list_roles(_: v1::ListRolesRequest) -> v1::ListRolesResponse {
-        v1::ListRolesResponse { roles: users::roles_to_proto(&*node.require_system_state()?) }
+        v1::ListRolesResponse { roles: users::roles_to_proto(&*node.cluster().require_system_state()?) }
     }
 
     async fn change_role(request: v1::ChangeRoleRequest) -> v1::Role {
@@ -260,23 +262,23 @@ grpc_service! { Admin for AdminService as (node, origin):
         let grant = users::parse_grants(node, grant)?;
         let revoke = users::parse_grants(node, revoke)?;
         let command = AccessCommand::ChangeRole { name: name.clone(), create, grant, revoke };
-        node.apply_access_command(command).await?;
-        let mut roles = users::roles_to_proto(&*node.require_system_state()?).into_iter();
+        node.access().apply_access_command(command).await?;
+        let mut roles = users::roles_to_proto(&*node.cluster().require_system_state()?).into_iter();
         roles.find(|role| role.name == name).unwrap_or_default()
     }
 
     async fn drop_role(request: v1::DropRoleRequest) -> v1::DropRoleResponse {
-        node.apply_access_command(AccessCommand::DropRole { name: request.name }).await?;
+        node.access().apply_access_command(AccessCommand::DropRole { name: request.name }).await?;
         v1::DropRoleResponse {}
     }
 
     async fn list_tokens(_: v1::ListTokensRequest) -> v1::ListTokensResponse {
-        v1::ListTokensResponse { tokens: users::tokens_to_proto(&*node.require_system_state()?) }
+        v1::ListTokensResponse { tokens: users::tokens_to_proto(&*node.cluster().require_system_state()?) }
     }
 
     async fn create_token(request: v1::CreateTokenRequest) -> v1::NewToken {
         let v1::CreateTokenRequest { user, ttl_ms, login } = request;
-        v1::NewToken::from(node.create_token(user, ttl_ms, login).await?)
+        Response::new(node.access().create_token(user, ttl_ms, login).await?.to_proto())
     }
 
     async fn drop_token(request: v1::DropTokenRequest) -> v1::DropTokenResponse {
@@ -286,21 +288,21 @@ grpc_service! { Admin for AdminService as (node, origin):
         let hash = match own_token.filter(|own_token| own_token.to_string() == request.id) {
             Some(own_token) => own_token,
             None => {
-                node.authorize(origin.caller.as_deref(), RequiredAccess::Cluster(Permission::Admin))?;
-                node.find_token_hash_by_prefix(&request.id)?
+                node.access().authorize(origin.caller.as_deref(), RequiredAccess::Cluster(Permission::Admin))?;
+                node.access().find_token_hash_by_prefix(&request.id)?
             }
         };
-        node.apply_access_command(AccessCommand::DropToken { hash }).await?;
+        node.access().apply_access_command(AccessCommand::DropToken { hash }).await?;
         v1::DropTokenResponse {}
     }
 
     async fn deny(request: v1::DenyRequest) -> v1::DenyResponse {
-        node.update_deny_list(&request.kind, &request.name, request.allow).await?;
-        v1::DenyResponse { node: node.initial_gossip_metadata().name }
+        node.access().update_deny_list(&request.kind, &request.name, request.allow).await?;
+        v1::DenyResponse { node: node.cluster().initial_gossip_metadata().name }
     }
 
     async fn enable_auth(_: v1::EnableAuthRequest) -> v1::EnableAuthResponse {
-        node.enable_auth().await?;
+        node.access().enable_auth().await?;
         v1::EnableAuthResponse {}
     }
 }
@@ -315,7 +317,10 @@ fn backup_progress_stream(
 ) -> BoxStream<v1::BackupProgress> {
     let shared_progress = Arc::new(Mutex::new(v1::BackupProgress::default()));
     let task_progress = Arc::clone(&shared_progress);
-    let task = Box::pin(async move { node.run_backup_operation(&request, &task_progress).await });
+    let task =
+        Box::pin(
+            async move { node.backups().run_backup_operation(&request, &task_progress).await },
+        );
     // Send the first progress message without delay. It carries the backup's name, which the client
     // needs to resume the backup on another node if this node fails.
     let initial = (Some(task), shared_progress, Duration::ZERO);
@@ -330,7 +335,7 @@ fn backup_progress_stream(
             None => (Ok(progress), (Some(task), shared_progress, BACKUP_PROGRESS_INTERVAL)),
             Some(finished) => {
                 let last = finished.map(|()| v1::BackupProgress { done: true, ..progress });
-                (last.map_err(Status::from), (None, shared_progress, BACKUP_PROGRESS_INTERVAL))
+                (last.map_err(error_to_status), (None, shared_progress, BACKUP_PROGRESS_INTERVAL))
             }
         })
     });
@@ -342,9 +347,9 @@ fn backup_progress_stream(
 /// If the keyspace does not exist, the cluster-wide admin permission is required instead. An
 /// unauthorized caller is therefore denied in both cases, and cannot learn which keyspaces exist.
 fn check_keyspace_admin(node: &Node, keyspace: &str, origin: &RequestOrigin) -> Result<()> {
-    let state = node.require_system_state()?;
+    let state = node.cluster().require_system_state()?;
     let found = state.keyspace_named(keyspace).map(|found| RequiredAccess::Keyspace(found.id));
-    node.authorize(
+    node.access().authorize(
         origin.caller.as_deref(),
         found.unwrap_or(RequiredAccess::Cluster(Permission::Admin)),
     )?;
@@ -406,25 +411,26 @@ fn replication_matches_request(current: Replication, requested: ReplicationOptio
         && same(requested.write_quorum, current.write_quorum)
 }
 
-impl From<&Keyspace> for v1::Keyspace {
-    fn from(keyspace: &Keyspace) -> Self {
+impl ToProto<v1::Keyspace> for &Keyspace {
+    fn to_proto(self) -> v1::Keyspace {
         v1::Keyspace {
-            name: keyspace.name.clone(),
-            id: keyspace.id.number(),
-            mode: keyspace.mode.name().to_owned(),
-            replication_factor: keyspace.replication.factor,
-            read_quorum: keyspace.replication.read_quorum,
-            write_quorum: keyspace.replication.write_quorum,
-            weak: keyspace.allows_stale_reads(),
-            limit_operations_per_second: keyspace.limits.operations_per_second,
-            limit_bytes_per_second: keyspace.limits.bytes_per_second,
-            merge: keyspace.id.merge_strategy().name().to_owned(),
+            name: self.name.clone(),
+            id: self.id.number(),
+            mode: self.mode.name().to_owned(),
+            replication_factor: self.replication.factor,
+            read_quorum: self.replication.read_quorum,
+            write_quorum: self.replication.write_quorum,
+            weak: self.allows_stale_reads(),
+            limit_operations_per_second: self.limits.operations_per_second,
+            limit_bytes_per_second: self.limits.bytes_per_second,
+            merge: self.id.merge_strategy().name().to_owned(),
         }
     }
 }
 
-impl From<SettingView> for v1::Setting {
-    fn from(setting: SettingView) -> Self {
+impl ToProto<v1::Setting> for SettingView {
+    fn to_proto(self) -> v1::Setting {
+        let setting = self;
         same_fields!(v1::Setting, setting => name value origin start_value can_change,
             source: setting.source.name().to_proto())
     }
@@ -438,8 +444,9 @@ fn parse_group_id(number: u32) -> Result<GroupId> {
     u16::try_from(number).map(GroupId).map_err(out_of_range)
 }
 
-impl From<GroupStatus> for v1::Group {
-    fn from(status: GroupStatus) -> Self {
+impl ToProto<v1::Group> for GroupStatus {
+    fn to_proto(self) -> v1::Group {
+        let status = self;
         let replica = |&(id, node, voter): &(ReplicaId, Option<NodeId>, bool)| {
             let matched = status.matched.get(&id).copied().to_proto();
             v1::GroupReplica { replica: id.0, node_id: node.to_proto(), voter, matched }
@@ -456,16 +463,17 @@ impl From<GroupStatus> for v1::Group {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::raft::Role;
+    use coterie_core::system::keyspace::SystemLogEntryRef;
+    use coterie_core::system::limits::KeyspaceLimits;
+    use coterie_core::types::{KeyspaceId, LogIndex, Term};
+
     use super::*;
-    use crate::protocol::raft::Role;
-    use crate::protocol::system::keyspace::SystemLogEntryRef;
-    use crate::protocol::system::limits::KeyspaceLimits;
-    use crate::types::{KeyspaceId, LogIndex, Term};
 
     #[test]
     fn keyspace_converts_to_proto() {
         let replication = Replication { factor: 5, read_quorum: 1, write_quorum: 3 };
-        let proto = v1::Keyspace::from(&Keyspace {
+        let proto: v1::Keyspace = (&Keyspace {
             id: KeyspaceId::from_parts(7, MergeStrategy::Siblings),
             name: "orders".to_owned(),
             mode: Mode::Quorum,
@@ -475,7 +483,8 @@ mod tests {
             dropped: None,
             altered_by: Vec::new(),
             limits: KeyspaceLimits { operations_per_second: Some(9), bytes_per_second: Some(10) },
-        });
+        })
+            .to_proto();
         let expected = v1::Keyspace {
             name: "orders".to_owned(),
             id: 7,
@@ -572,7 +581,8 @@ mod tests {
             has_majority: true,
             membership_committed: true,
         };
-        assert_eq!(v1::Group::from(sample_group_status()), expected);
+        let group: v1::Group = sample_group_status().to_proto();
+        assert_eq!(group, expected);
     }
 
     #[test]

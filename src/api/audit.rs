@@ -1,4 +1,4 @@
-//! Audit logging of admin calls that change the cluster, and of denied requests.
+//! Audit logging of admin calls that change the cluster, and the audit event name of each path.
 
 use std::sync::Arc;
 
@@ -7,20 +7,19 @@ use axum::extract::{Request, State};
 use axum::http::HeaderMap;
 use axum::middleware::Next;
 use axum::response::Response;
+use coterie_core::kv::ErrorKind;
+use coterie_core::types::Sha256;
+use coterie_node::config::running::is_changeable_at_runtime;
+use coterie_node::context::audit::{AuditEvent, OUTCOME_DONE, OUTCOME_REJECTED};
+use coterie_node::service::Node;
+use coterie_proto::CODE_TRAILER;
+use coterie_proto::v1;
 use prost::Message;
 use serde::Serialize;
 use serde_json::Value;
 use tonic::Status;
 
-use crate::api::auth;
-use crate::codec::CODE_TRAILER;
-use crate::config::running::is_changeable_at_runtime;
-use crate::node::context::audit::{AuditEvent, OUTCOME_DONE, OUTCOME_REJECTED};
-use crate::node::service::Node;
-use crate::proto::v1;
-use crate::protocol::access::Caller;
-use crate::protocol::kv::{ErrorKind, RequestError};
-use crate::types::Sha256;
+use crate::auth;
 
 /// Maximum size of an admin request message that is buffered for audit logging. It equals tonic's
 /// default decoding limit.
@@ -96,19 +95,6 @@ pub(crate) fn audit_event_name(path: &str) -> &'static str {
     segment_name.unwrap_or("unknown_path")
 }
 
-/// Logs a request that was denied access before its body was read. Does nothing if `denial` is not
-/// a `RequestError::Denied`, or if the audit log is disabled.
-pub(crate) fn log_denied_request(
-    node: &Node,
-    event: &'static str,
-    caller: &Caller,
-    denial: &RequestError,
-) {
-    if let (Some(log), RequestError::Denied(_)) = (&node.audit, denial) {
-        AuditEvent::new(log, event, caller.address).set_outcome(Some(denial));
-    }
-}
-
 /// Middleware that runs an admin call, and writes the call to the audit log if it is one of
 /// `AUDITED_CALLS`.
 pub(crate) async fn audit_middleware(
@@ -118,7 +104,7 @@ pub(crate) async fn audit_middleware(
 ) -> Response {
     let event = audit_event_name(request.uri().path());
     let call = AUDITED_CALLS.iter().find(|(name, _)| *name == event);
-    let (Some(log), Some((_, decode))) = (&node.audit, call) else {
+    let (Some(log), Some((_, decode))) = (node.audit().log(), call) else {
         return next.run(request).await;
     };
     // Buffer the body, because both the audit log and the handler need it.
@@ -136,7 +122,7 @@ pub(crate) async fn audit_middleware(
     audit_event.user = if event == LOG_IN {
         user_for_login_code(&node, message)
     } else {
-        node.caller_name(caller.as_deref())
+        node.access().caller_name(caller.as_deref())
     };
     audit_event.request = decode(message);
     if let Some(request) = &audit_event.request {
@@ -158,7 +144,7 @@ pub(crate) async fn audit_middleware(
 /// Returns the user that the login code in `message` belongs to.
 fn user_for_login_code(node: &Node, message: &[u8]) -> Option<String> {
     let code = Sha256::digest(v1::LogInRequest::decode(message).ok()?.code.trim().as_bytes());
-    Some(node.system_state()?.access().tokens().get(&code)?.user.clone())
+    Some(node.cluster().system_state()?.access().tokens().get(&code)?.user.clone())
 }
 
 /// Returns the outcome of a call from its response headers, which carry the error code on failure.
@@ -172,12 +158,14 @@ fn outcome_from_headers(headers: &HeaderMap) -> &'static str {
 #[cfg(test)]
 mod tests {
     use axum::http::HeaderValue;
+    use coterie_core::access::Permission;
+    use coterie_core::kv::RequestError;
+    use coterie_core::types::tampering::any_tampered_copy;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::api::auth::{ACCESS_RULES, AccessRequirement};
-    use crate::protocol::access::Permission;
-    use crate::types::tampering::any_tampered_copy;
+    use crate::auth::{ACCESS_RULES, AccessRequirement};
+    use crate::error::error_to_status;
 
     /// Returns the framed body of a `DropKeyspace` call.
     fn framed_drop_keyspace_request(name: &str) -> Vec<u8> {
@@ -212,7 +200,7 @@ mod tests {
 
     #[test]
     fn outcome_is_read_from_response_headers() {
-        let invalid = Status::from(RequestError::invalid_field("name", "is taken"));
+        let invalid = error_to_status(RequestError::invalid_field("name", "is taken"));
         let cases = [
             (HeaderMap::new(), OUTCOME_DONE),
             (invalid.into_http::<Body>().headers().clone(), "invalid_argument"),

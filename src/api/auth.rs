@@ -1,4 +1,4 @@
-//! Identifies the caller of a request and checks the permission that the request's path requires.
+//! Extracts the credentials of a request and checks the permission that its path requires.
 //!
 //! Every request is checked here before its body is read. A request that accesses keys only needs
 //! an authenticated user at this point, because the node later checks the user's permission for
@@ -7,12 +7,10 @@
 use std::sync::Arc;
 
 use axum::http::{Extensions, HeaderMap, header};
+use coterie_core::access::{Caller, Permission, RequiredAccess};
+use coterie_node::service::Node;
 
 use crate::codec::Result;
-use crate::net::connections::ConnectionState;
-use crate::node::service::Node;
-use crate::protocol::access::{Caller, Permission, RequiredAccess};
-use crate::types::Sha256;
 
 /// What a caller needs in order to access a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,21 +92,8 @@ pub(crate) fn check_path_access(node: &Node, path: &str, caller: &Caller) -> Res
         AccessRequirement::Keys | AccessRequirement::Authenticated => RequiredAccess::Authenticated,
         AccessRequirement::Permission(permission) => RequiredAccess::Cluster(permission),
     };
-    node.authorize(Some(caller), demand)?;
+    node.access().authorize(Some(caller), demand)?;
     Ok(())
-}
-
-/// Identifies a caller from its bearer token and the client certificate of its connection.
-pub(crate) fn identify_caller(
-    node: &Arc<Node>,
-    token: Option<&[u8]>,
-    connection: &ConnectionState,
-) -> Arc<Caller> {
-    let token = token.map(Sha256::digest);
-    let (address, peer_certificate) = connection.remote_identity();
-    let names = node.certificate_user_names(peer_certificate.clone());
-    let certificate = node.wrap_peer_certificate(peer_certificate);
-    Arc::new(Caller { certificate, token, names, address, ..Caller::default() })
 }
 
 /// Returns the bearer token of a request.

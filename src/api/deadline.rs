@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use coterie_node::config::Limits;
 use tonic::Request;
 use tonic::metadata::MetadataMap;
 
-use crate::api::auth;
+use crate::auth;
 use crate::codec::{RequestOrigin, Result, invalid};
-use crate::config::Limits;
 
 /// Request header that carries the client's timeout.
 const TIMEOUT_HEADER: &str = "grpc-timeout";
@@ -61,12 +61,15 @@ macro_rules! grpc_service {
             async fn $call(
                 &self,
                 request: tonic::Request<$request>,
-            ) -> $crate::api::error::GrpcResult<$response> {
+            ) -> $crate::error::GrpcResult<$response> {
                 let $node = &self.node;
-                #[allow(unused_variables, reason = "only some handlers use the request origin")]
-                let ($message, $origin) = $crate::api::deadline::split_into_message_and_origin(request, $node.limits())?;
-                let response = { $($body)* };
-                Ok(response.into())
+                let handle = async move {
+                    #[allow(unused_variables, reason = "only some handlers use the request origin")]
+                    let ($message, $origin) = $crate::deadline::split_into_message_and_origin(request, $node.limits())?;
+                    let response = { $($body)* };
+                    Ok::<tonic::Response<$response>, $crate::error::GrpcError>(response.into())
+                };
+                Ok(handle.await?)
             }
         )*
 

@@ -1,7 +1,7 @@
 //! Maps request errors to gRPC and HTTP responses.
 //!
-//! The table in `protocol::kv::error` assigns each error its code and status. It follows these
-//! rules:
+//! The table in [`coterie_core::kv::error`] assigns each error its code and status. It follows
+//! these rules:
 //!
 //! * `UNAVAILABLE` and 503 mean that nothing was attempted, so a client may always retry on another
 //!   node.
@@ -13,19 +13,24 @@
 //! * `FAILED_PRECONDITION` means that the request is valid but conflicts with the current state.
 //!
 //! The error code and the outcome are sent in the trailers [`CODE_TRAILER`] and
-//! [`OUTCOME_TRAILER`], or in the HTTP error body. If a condition fails, the current state of the
-//! key is sent in the gRPC status details or in the HTTP error body.
+//! [`OUTCOME_TRAILER`], or in the HTTP error body. The gRPC status details repeat them, and the
+//! retry delay, in the standard messages (see [`ErrorDetails`]). If a condition fails, the current
+//! state of the key is sent in the gRPC status details or in the HTTP error body.
 
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use bytes::Bytes;
+use coterie_core::kv::{Receipt, RequestError};
+use coterie_proto::CODE_TRAILER;
+use coterie_proto::ErrorDetails;
+use coterie_proto::NOT_FOUND;
+use coterie_proto::OUTCOME_TRAILER;
+use coterie_proto::RETRY_AFTER_TRAILER;
+use coterie_proto::v1;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Code, Response, Status};
 
-use crate::codec::{self, CODE_TRAILER, NOT_FOUND, OUTCOME_TRAILER, RETRY_AFTER_TRAILER};
-use crate::proto::v1;
-use crate::protocol::kv::{Receipt, RequestError};
+use crate::codec;
 
 /// Equivalent of [`RETRY_AFTER_TRAILER`] for gRPC libraries that retry automatically (gRPC proposal
 /// A6).
@@ -44,48 +49,54 @@ pub(crate) fn status_codes(error: &RequestError) -> (Code, StatusCode) {
     (Code::from_i32(kind.grpc as i32), http)
 }
 
-impl From<RequestError> for Status {
+/// The error of a gRPC handler.
+///
+/// `RequestError` and `Status` both belong to other crates, so there can be no `From` conversion
+/// between them. Handlers return this type in order to use `?` on either one.
+pub(crate) struct GrpcError(Status);
+
+impl From<RequestError> for GrpcError {
     fn from(error: RequestError) -> Self {
-        let (code, _) = status_codes(&error);
-        let mut trailers = MetadataMap::new();
-        trailers.insert(CODE_TRAILER, AsciiMetadataValue::from_static(error.code()));
-        trailers.insert(OUTCOME_TRAILER, AsciiMetadataValue::from_static(error.outcome().name()));
-        if let Some(delay) = error.retry_after() {
-            let ms = AsciiMetadataValue::from(retry_delay_ms(delay));
-            trailers.insert(RETRY_AFTER_TRAILER, ms.clone());
-            trailers.insert(PUSHBACK_TRAILER, ms);
+        GrpcError(error_to_status(error))
+    }
+}
+
+impl From<Status> for GrpcError {
+    fn from(status: Status) -> Self {
+        GrpcError(status)
+    }
+}
+
+impl From<GrpcError> for Status {
+    fn from(error: GrpcError) -> Self {
+        error.0
+    }
+}
+
+/// Converts a request error to a gRPC status with its trailers and details.
+pub(crate) fn error_to_status(error: RequestError) -> Status {
+    let (code, _) = status_codes(&error);
+    let mut trailers = MetadataMap::new();
+    trailers.insert(CODE_TRAILER, AsciiMetadataValue::from_static(error.code()));
+    trailers.insert(OUTCOME_TRAILER, AsciiMetadataValue::from_static(error.outcome().name()));
+    if let Some(delay) = error.retry_after() {
+        let ms = AsciiMetadataValue::from(retry_delay_ms(delay));
+        trailers.insert(RETRY_AFTER_TRAILER, ms.clone());
+        trailers.insert(PUSHBACK_TRAILER, ms);
+    }
+    let condition = match &error {
+        RequestError::ConditionFailed { operation_index, current } => {
+            Some(codec::condition_failed_details(*operation_index, current.as_ref()))
         }
-        let message = error.to_string();
-        let details = match &error {
-            RequestError::ConditionFailed { operation_index, current } => {
-                codec::condition_failed_details(*operation_index, current.as_ref())
-                    .to_details(code, &message)
-            }
-            _ => Bytes::new(),
-        };
-        Status::with_details_and_metadata(code, message, details, trailers)
-    }
-}
-
-/// Returns the `Overloaded` error for an exhausted memory budget. The budget covers partially
-/// received requests and unsent responses. `max` is its size in bytes, as set by
-/// `--max-pending-bytes`.
-pub(crate) fn memory_budget_exhausted_error(max: usize) -> RequestError {
-    RequestError::Overloaded { limit: "--max-pending-bytes", max }
-}
-
-/// Returns the error to send instead of a response that would exceed the node's memory budget
-/// (`max` bytes) for unsent responses.
-pub(crate) fn response_dropped_error(is_read_only: bool, max: usize) -> RequestError {
-    let rejection = memory_budget_exhausted_error(max);
-    if is_read_only {
-        return rejection;
-    }
-    // The request may be a write that has already run, so the error must not suggest that it was
-    // rejected.
-    let reason =
-        format!("the request may have been applied, but its response was dropped: {rejection}");
-    RequestError::Unfinished { reason }
+        _ => None,
+    };
+    let details = ErrorDetails {
+        error_code: error.code(),
+        outcome: error.outcome().name(),
+        retry_delay: error.retry_after().map(retry_delay_ms).map(Duration::from_millis),
+        condition,
+    };
+    details.into_status(code, error.to_string(), trailers)
 }
 
 /// Converts a retry delay to milliseconds, rounding up to at least 1.
@@ -121,15 +132,18 @@ pub(crate) fn to_batch_item_error(error: &RequestError) -> v1::Error {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use coterie_core::access::AccessError;
+    use coterie_core::group::stored::StoredValue;
+    use coterie_core::group::{SessionError, ValueError};
+    use coterie_core::kv::ErrorKind;
+    use coterie_core::kv::error::KeyspaceFeature;
+    use coterie_core::message::ReplicaRejection;
+    use coterie_core::quorum::Outcome;
+    use coterie_core::types::{GroupId, MergeStrategy, NodeId, Revision};
+    use tonic_types::StatusExt;
+
     use super::*;
-    use crate::protocol::access::AccessError;
-    use crate::protocol::group::stored::StoredValue;
-    use crate::protocol::group::{SessionError, ValueError};
-    use crate::protocol::kv::ErrorKind;
-    use crate::protocol::kv::error::KeyspaceFeature;
-    use crate::protocol::message::ReplicaRejection;
-    use crate::protocol::quorum::Outcome;
-    use crate::types::{GroupId, MergeStrategy, NodeId, Revision};
 
     const DENIED: &str = "permission_denied";
 
@@ -291,7 +305,7 @@ mod tests {
             assert_eq!(status_codes(&error).1.as_u16(), http, "{error:?}");
             let message = error.to_string();
             let outcome = error.outcome().name();
-            let status = Status::from(error);
+            let status = error_to_status(error);
             assert_eq!(status.code(), code, "{message}");
             assert_eq!(status.message(), message);
             let trailer = |name| status.metadata().get(name).and_then(|v| v.to_str().ok());
@@ -304,7 +318,7 @@ mod tests {
     fn overload_errors_include_retry_delay() {
         for (error, code, ..) in all_error_cases() {
             let reported = to_batch_item_error(&error).retry_after_ms;
-            let status = Status::from(error);
+            let status = error_to_status(error);
             let trailer = |name| {
                 let value = status.metadata().get(name)?;
                 value.to_str().ok()?.parse::<u64>().ok()
@@ -350,7 +364,7 @@ mod tests {
 
     #[test]
     fn failed_condition_includes_current_value() {
-        let status = Status::from(condition_failed_error());
+        let status = error_to_status(condition_failed_error());
         let reported = v1::ConditionFailed::from_details(status.details());
         let version = "0000000000000007-0000000000000000".to_owned();
         let value = Bytes::from_static(b"v");
@@ -362,7 +376,22 @@ mod tests {
         // same code and message as the call's own status, because gRPC clients compare the two.
         let head = [&[0x08, 9, 0x12, status.message().len() as u8], status.message().as_bytes()];
         assert!(status.details().starts_with(&head.concat()), "{:?}", status.details());
-        assert!(Status::from(timeout_error(Outcome::Unknown)).details().is_empty());
+        let timeout = error_to_status(timeout_error(Outcome::Unknown));
+        assert_eq!(v1::ConditionFailed::from_details(timeout.details()), None);
+    }
+
+    #[test]
+    fn status_details_agree_with_trailers() {
+        for (error, _, _, error_code) in all_error_cases() {
+            let outcome = error.outcome().name();
+            let retry_delay = to_batch_item_error(&error).retry_after_ms.map(Duration::from_millis);
+            let status = error_to_status(error);
+            let info = status.get_details_error_info().expect("an ErrorInfo");
+            assert_eq!((info.reason.as_str(), info.domain.as_str()), (error_code, "coterie"));
+            assert_eq!(info.metadata["outcome"], outcome, "{status:?}");
+            let retry = status.get_details_retry_info();
+            assert_eq!(retry.and_then(|retry| retry.retry_delay), retry_delay, "{status:?}");
+        }
     }
 
     #[test]

@@ -11,6 +11,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_node::service::Node;
+use coterie_proto::v1::admin_server::AdminServer;
+use coterie_proto::v1::kv_server::KvServer;
 use futures_util::stream;
 use tonic::codegen::BoxStream;
 use tonic::server::NamedService;
@@ -19,12 +22,9 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::Health;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use crate::api::admin::AdminService;
-use crate::api::error::GrpcResult;
-use crate::api::kv::KvService;
-use crate::node::service::Node;
-use crate::proto::v1::admin_server::AdminServer;
-use crate::proto::v1::kv_server::KvServer;
+use crate::admin::AdminService;
+use crate::error::GrpcResult;
+use crate::kv::KvService;
 
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -39,7 +39,7 @@ impl Health for HealthService {
 
     async fn check(&self, request: Request<HealthCheckRequest>) -> GrpcResult<HealthCheckResponse> {
         let service = request.into_inner().service;
-        match service_status(&service, self.node.readiness().ready) {
+        match service_status(&service, self.node.cluster().readiness().ready) {
             ServingStatus::ServiceUnknown => Err(Status::not_found(format!(
                 "unknown health check service {service:?}; use \"coterie.v1.Kv\", \
                      \"coterie.v1.Admin\" or the empty string"
@@ -51,7 +51,7 @@ impl Health for HealthService {
     async fn watch(&self, request: Request<HealthCheckRequest>) -> GrpcResult<Self::WatchStream> {
         let node = Arc::clone(&self.node);
         let service = request.into_inner().service;
-        let poll = move || service_status(&service, node.readiness().ready);
+        let poll = move || service_status(&service, node.cluster().readiness().ready);
         let changes = stream::unfold((None, poll), |(last, poll)| async move {
             let status = wait_for_status_change(last, &poll).await;
             Some((Ok(health_response(status)), (Some(status), poll)))

@@ -1,11 +1,12 @@
 //! Reports each replica's copy of a key. Shared by `Admin/Inspect` and `GET /inspect`.
 
+use coterie_core::inspection::KeyCopyView;
+use coterie_core::kv::Guarantee;
+use coterie_node::service::Node;
+use coterie_node::service::inspection::PreferenceListEntryView;
+use coterie_proto::v1;
+
 use crate::codec::{self, RequestOrigin, Result, ToProto, same_fields};
-use crate::node::context::status::PreferenceListEntryView;
-use crate::node::service::Node;
-use crate::proto::v1;
-use crate::protocol::inspection::KeyCopyView;
-use crate::protocol::kv::Guarantee;
 
 /// Fetches each replica's copy of the requested key and reports whether the copies agree.
 pub(crate) async fn inspect(
@@ -16,7 +17,7 @@ pub(crate) async fn inspect(
     let options = codec::request_options(request.keyspace, Guarantee::Default, "", origin)?;
     let keyspace = options.keyspace_name().to_owned();
     let key = codec::parse_key(request.key)?;
-    let inspection = node.inspect_key(&key, options).await?;
+    let inspection = node.inspection().inspect_key(&key, options).await?;
     let replicas: Vec<_> = inspection
         .replicas
         .into_iter()

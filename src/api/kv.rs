@@ -7,31 +7,32 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::group::command::Action;
+use coterie_core::group::reply::TxnOpResult;
+use coterie_core::kv::{self, Guarantee, Operation, Reply, RequestError, RequestOptions};
+use coterie_core::listing::MAX_LIST_ROWS;
+use coterie_core::types::{Key, NodeId, Version};
+use coterie_core::watch::{KeySelection, WatchEvent};
+use coterie_node::frontend::admission::check_item_count;
+use coterie_node::frontend::batch::{BatchItem, execute_batch};
+use coterie_node::service::Node;
+use coterie_node::service::listing::{KeyPage, ListRequest, ListedRow};
+use coterie_node::service::watch::{
+    LogEntryChanges, LostWatchPosition, Watch, WatchMessage, WatchRequest, WatchUpdate,
+};
+use coterie_proto::v1;
+use coterie_proto::v1::kv_server::Kv;
+use coterie_proto::v1::watch_response::Kind as WatchResponseKind;
 use futures_util::stream::{self, Stream, StreamExt, try_unfold};
 use tonic::codegen::BoxStream;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::api::batch::{self, ReplyBudget};
-use crate::api::deadline::grpc_service;
-use crate::api::error::{self, GrpcResult};
-use crate::api::pipeline;
+use crate::batch::{self, BatchGetEncoder, BatchPutEncoder};
 use crate::codec::{self, RequestOrigin, Result, ToProto, invalid, same_fields};
-use crate::node::service::Node;
-use crate::node::service::listing::{KeyPage, ListRequest, ListedRow};
-use crate::node::service::watch::{
-    LogEntryChanges, LostWatchPosition, Watch, WatchMessage, WatchRequest, WatchUpdate,
-};
-use crate::proto::v1;
-use crate::proto::v1::kv_server::Kv;
-use crate::proto::v1::watch_response::Kind as WatchResponseKind;
-use crate::protocol::group::command::Action;
-use crate::protocol::group::reply::TxnOpResult;
-use crate::protocol::kv::{self, Guarantee, Operation, Reply, RequestError, RequestOptions};
-use crate::protocol::listing::MAX_LIST_ROWS;
-use crate::protocol::quorum::Outcome;
-use crate::protocol::watch::{KeySelection, WatchEvent};
-use crate::types::{Key, NodeId, Version};
+use crate::deadline::grpc_service;
+use crate::error::{self, GrpcResult, error_to_status};
+use crate::pipeline;
 
 /// The implementation of the `Kv` gRPC service.
 #[derive(Clone)]
@@ -44,7 +45,7 @@ pub(crate) struct KvService {
 pub(crate) fn leader_address(node: &Node, leader: Option<NodeId>) -> Option<SocketAddr> {
     // Fast path: most requests go to quorum keyspaces, which have no leader.
     let leader = leader?;
-    Some(node.system_state()?.members().get(&leader)?.member.client_address)
+    Some(node.cluster().system_state()?.members().get(&leader)?.member.client_address)
 }
 
 /// Returns the client address of the leader of `key`'s partition, to attach to an error response.
@@ -57,7 +58,9 @@ pub(crate) fn leader_for_error(node: &Node, key: &Key, error: &RequestError) -> 
         | RequestError::WrongValue { .. }
         | RequestError::Session(_)
         | RequestError::NoLeader { .. }
-        | RequestError::OutcomeUnknown { .. } => leader_address(node, node.leader_for_key(key)),
+        | RequestError::OutcomeUnknown { .. } => {
+            leader_address(node, node.cluster().leader_for_key(key))
+        }
         // All other errors can also occur in quorum keyspaces, which have no leader to report.
         _ => None,
     }
@@ -67,7 +70,7 @@ pub(crate) fn leader_for_error(node: &Node, key: &Key, error: &RequestError) -> 
 fn insert_leader_address(metadata: &mut MetadataMap, address: Option<SocketAddr>) {
     let value = address.and_then(|addr| AsciiMetadataValue::try_from(addr.to_string()).ok());
     if let Some(value) = value {
-        metadata.insert(codec::LEADER_HEADER, value);
+        metadata.insert(coterie_proto::LEADER_HEADER, value);
     }
 }
 
@@ -94,11 +97,11 @@ grpc_service! { Kv for KvService as (node, origin):
         let Some(value) = value else {
             let mut status = error::key_not_found_status(&request.key, &receipt);
             insert_leader_address(status.metadata_mut(), leader_address(node, receipt.leader));
-            return Err(status);
+            return Err(status.into());
         };
         let leader = receipt.leader;
         let data = Some(value.into());
-        let proto_receipt = Some(receipt.into());
+        let proto_receipt = Some(receipt.to_proto());
         let siblings = siblings.into_iter().map(Into::into).collect();
         let response = v1::GetResponse { key: request.key, data, receipt: proto_receipt, siblings, elements };
         response_with_leader(node, leader, response)
@@ -160,7 +163,7 @@ grpc_service! { Kv for KvService as (node, origin):
         let guarantee = codec::write_guarantee(request.session, None)?;
         let options = codec::request_options(request.keyspace, guarantee, "", origin)?;
         let missing =
-            || invalid("expect", "a condition is required; use Put or Delete if you have none");
+            || invalid("expect", "a condition is required; use Put or Delete to write without one");
         let expect = codec::parse_condition(request.expect.ok_or_else(missing)?)?;
         let new_value = request.data.map(Into::into);
         let operation = single_operation(&request.key, Action::CompareAndSet { expect, new_value })?;
@@ -181,59 +184,33 @@ grpc_service! { Kv for KvService as (node, origin):
 
     async fn transact(request: v1::TransactRequest) -> v1::TransactResponse {
         let v1::TransactRequest { keyspace, operations, session } = request;
-        batch::check_item_count("operations", operations.len(), node.limits())?;
+        check_item_count("operations", operations.len(), node.limits())?;
         let options = codec::request_options(keyspace, codec::write_guarantee(session, None)?, "", origin)?;
         let Reply { results, receipt, .. } = execute(node, codec::parse_transaction(operations, options)?).await?;
         let leader = receipt.leader;
-        let results = results.into_iter().map(Into::into).collect();
-        response_with_leader(node, leader, v1::TransactResponse { results, receipt: Some(receipt.into()) })
+        let results = results.into_iter().map(ToProto::to_proto).collect();
+        response_with_leader(node, leader, v1::TransactResponse { results, receipt: Some(receipt.to_proto()) })
     }
 
     async fn batch_get(request: v1::BatchGetRequest) -> v1::BatchGetResponse {
         let v1::BatchGetRequest { keys, level, r, keyspace } = request;
-        batch::check_item_count("keys", keys.len(), node.limits())?;
+        check_item_count("keys", keys.len(), node.limits())?;
         let options = codec::request_options(keyspace, codec::quorum_guarantee(level, r, None)?, "", origin)?;
-        authorize_batch(node, &keys, &Operation::Get { one: false }, &options)?;
-        let budget = ReplyBudget::new(node.limits(), &node.clients.pending);
-        let start = async |key: String| {
-            let operation = budget.check_not_exhausted().map(|()| Operation::Get { one: false });
-            let outcome = execute_item(node, &key, operation, &options).await;
-            budget.replace_with_error_if_over_budget(batch::to_batch_get_result(key, outcome))
-        };
-        // A read changes nothing, so a read that times out is known to have had no effect. Its
-        // outcome is therefore `Failed` instead of `Unknown`.
-        let timeout = batch_timeout(node, &options);
-        let timeout_outcome = |_| Outcome::Failed;
-        let outputs = batch::run_batch(&keys, keys.clone(), timeout, timeout_outcome, start).await;
-        let results = keys
-            .into_iter()
-            .zip(outputs)
-            .map(|(key, output)| output.unwrap_or_else(|timeout_error| batch::to_batch_get_result(key, Err(timeout_error))));
-        v1::BatchGetResponse { results: results.collect() }
+        let items = keys.into_iter().map(|key| batch::parse_item(key, Operation::Get { one: false })).collect();
+        v1::BatchGetResponse { results: execute_batch::<BatchGetEncoder>(node, items, &options).await? }
     }
 
     async fn batch_put(request: v1::BatchPutRequest) -> v1::BatchPutResponse {
         let v1::BatchPutRequest { items, level, w, sloppy, keyspace } = request;
-        batch::check_item_count("items", items.len(), node.limits())?;
+        check_item_count("items", items.len(), node.limits())?;
         let options = codec::request_options(keyspace, codec::quorum_guarantee(level, w, sloppy)?, "", origin)?;
-        let keys: Vec<String> = items.iter().map(|item| item.key.clone()).collect();
-        authorize_batch(node, &keys, &Operation::Put { value: Bytes::new(), ttl: None }, &options)?;
-        let start = async |v1::BatchPutItem { key, data, ttl_ms }| {
-            let outcome = execute_item(node, &key, put_operation(data, ttl_ms), &options).await;
-            batch::to_batch_put_result(key, outcome)
-        };
-        let timeout = batch_timeout(node, &options);
-        let outputs = batch::run_batch(&keys, items, timeout, |_| Outcome::Unknown, start).await;
-        let results = keys
-            .into_iter()
-            .zip(outputs)
-            .map(|(key, output)| output.unwrap_or_else(|timeout_error| batch::to_batch_put_result(key, Err(timeout_error))));
-        v1::BatchPutResponse { results: results.collect() }
+        let items = items.into_iter().map(parse_put_item).collect();
+        v1::BatchPutResponse { results: execute_batch::<BatchPutEncoder>(node, items, &options).await? }
     }
 
     async fn list(message: v1::ListRequest) -> v1::ListResponse {
         let (request, options) = parse_list_request(message, origin)?;
-        page_to_proto(node.list_keys(request, options).await?)
+        page_to_proto(node.listing().list_keys(request, options).await?)
     }
 
     async fn scan(message: v1::ListRequest) -> BoxStream<v1::ListResponse> {
@@ -249,7 +226,7 @@ grpc_service! { Kv for KvService as (node, origin):
             let options = options.clone();
             async move {
                 let Some(request) = remaining else { return Ok::<_, Status>(None) };
-                Ok(Some(next_page(&node, request, options).await?))
+                Ok(Some(next_page(&node, request, options).await.map_err(error_to_status)?))
             }
         };
         Box::pin(try_unfold(Some(request), next)) as BoxStream<v1::ListResponse>
@@ -265,7 +242,7 @@ grpc_service! { Kv for KvService as (node, origin):
             None => KeySelection::Prefix(Bytes::new()),
         };
         let from = (!from.is_empty()).then_some(from);
-        let watch = node.watch(WatchRequest { selection, from }, options).await?;
+        let watch = node.watches().watch(WatchRequest { selection, from }, options).await?;
         let kind = Some(WatchResponseKind::Created(v1::WatchCreated {}));
         let created = v1::WatchResponse { kind, token: watch.resume_token() };
         Box::pin(watch_stream(watch, created)) as BoxStream<v1::WatchResponse>
@@ -288,19 +265,23 @@ async fn execute_single<T>(
     options: RequestOptions,
     respond: impl FnOnce(String, Reply, Option<v1::Receipt>) -> T,
 ) -> Result<Response<T>, Status> {
-    let request = kv::Request { key: codec::parse_key(key.clone())?, operation, options };
+    let request = kv::Request {
+        key: codec::parse_key(key.clone()).map_err(error_to_status)?,
+        operation,
+        options,
+    };
     let mut reply = execute(node, request).await?;
     let leader = reply.receipt.leader;
-    let receipt = Some(take(&mut reply.receipt).into());
+    let receipt = Some(take(&mut reply.receipt).to_proto());
     Ok(response_with_leader(node, leader, respond(key, reply, receipt)))
 }
 
 /// Executes a request. On error, adds the address of the partition's leader to the status.
 async fn execute(node: &Node, request: kv::Request) -> Result<Reply, Status> {
     let key = request.key.clone();
-    node.call(request).await.map_err(|error| {
+    node.kv().call(request).await.map_err(|error| {
         let address = leader_for_error(node, &key, &error);
-        let mut status = Status::from(error);
+        let mut status = error_to_status(error);
         insert_leader_address(status.metadata_mut(), address);
         status
     })
@@ -323,41 +304,16 @@ fn single_operation(key: &str, action: Action) -> Result<Operation> {
     Ok(Operation::Transact(vec![(codec::parse_key(key.to_owned())?, action)]))
 }
 
-/// Executes one item of a batch. If the item was already rejected, for example because it could not
-/// be parsed, `operation` holds the error, which is returned as the item's result.
-async fn execute_item(
-    node: &Node,
-    key: &str,
-    operation: Result<Operation>,
-    options: &RequestOptions,
-) -> Result<Reply, v1::Error> {
-    let reply = async {
-        let operation = operation?;
-        let key = codec::parse_key(key.to_owned())?;
-        let options = options.clone();
-        node.call(kv::Request { key, operation, options }).await
-    };
-    reply.await.map_err(|error| error::to_batch_item_error(&error))
-}
-
-/// Checks that the caller may perform `operation` on every key of a batch.
-fn authorize_batch(
-    node: &Node,
-    keys: &[String],
-    operation: &Operation,
-    options: &RequestOptions,
-) -> Result<()> {
-    let item = |key: &String| {
-        let key = Key::from(key.as_str());
-        let operation = operation.clone();
-        kv::Request { key, operation, options: options.clone() }
-    };
-    node.authorize_batch(options, keys.iter().map(item))
-}
-
-/// Returns the timeout of a whole batch.
-pub(crate) fn batch_timeout(node: &Node, options: &RequestOptions) -> Duration {
-    options.timeout.unwrap_or_else(|| node.request_timeout())
+/// Parses one item of a `BatchPut` request. A missing value fails only that item.
+fn parse_put_item(v1::BatchPutItem { key, data, ttl_ms }: v1::BatchPutItem) -> BatchItem {
+    match put_operation(data, ttl_ms) {
+        Ok(operation) => batch::parse_item(key, operation),
+        Err(error) => {
+            // This operation is never executed. It only determines the required permissions.
+            let operation = Operation::Put { value: Bytes::new(), ttl: None };
+            BatchItem { key: Key::from(key), operation, rejection: Some(error) }
+        }
+    }
 }
 
 fn parse_list_request(
@@ -383,9 +339,10 @@ async fn next_page(
     request: ListRequest,
     options: RequestOptions,
 ) -> Result<(v1::ListResponse, Option<ListRequest>)> {
-    node.check_not_drained()?;
+    node.draining().check_not_drained()?;
     let limit = Some(request.limit.unwrap_or(MAX_LIST_ROWS).min(MAX_LIST_ROWS));
-    let listing = node.list_keys(ListRequest { limit, ..request.clone() }, options).await?;
+    let listing =
+        node.listing().list_keys(ListRequest { limit, ..request.clone() }, options).await?;
     let rows = u32::try_from(listing.rows.len()).unwrap_or(u32::MAX);
     let limit = request.limit.map(|limit| limit.saturating_sub(rows));
     let cursor = listing.cursor.clone().filter(|_| limit != Some(0));
@@ -437,7 +394,7 @@ fn watch_response(message: WatchMessage) -> Result<v1::WatchResponse, Status> {
                 oldest: oldest.0,
             })
         }
-        WatchUpdate::Ended(error) => return Err(error.into()),
+        WatchUpdate::Ended(error) => return Err(error_to_status(error)),
     };
     Ok(v1::WatchResponse { kind: Some(kind), token })
 }

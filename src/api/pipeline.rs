@@ -1,27 +1,45 @@
 //! The `Kv/Pipeline` RPC, which multiplexes many calls over one gRPC stream.
 //!
 //! Each call is dispatched to the method that also serves it as a unary RPC. A separate task runs
-//! all calls of a stream, so the calls make progress even if the client is not reading results.
-//! Results that are ready at the same time are sent in one message. The task stops reading calls
-//! while too many calls are in flight or too many results are unsent.
+//! all calls of a stream on an [`Executor`], so the calls make progress even if the client is not
+//! reading results. This module adds the flow control of the stream: results that are ready at the
+//! same time are sent in one message, and the task stops reading calls while too many calls are in
+//! flight or too many results are unsent.
 //!
-//! Per-key permissions are not checked here. `Node::call` checks each call against the permissions
-//! that are in effect when the call runs.
+//! Per-key permissions are not checked here. The node checks each call against the permissions that
+//! are in effect when the call runs.
 //!
 //! A stream is closed gracefully, because if it were reset, the client could not know which calls
 //! had started. The node sets the `closing` flag in a response, and the client ends the stream once
 //! it has sent its pending calls. If the node has to end the stream itself, it first returns the
 //! results of all started calls and then reports that no other call was attempted.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::mem;
+use std::collections::VecDeque;
+use std::convert::identity;
 use std::sync::Arc;
 use std::time::Duration;
-use std::vec;
+use std::{iter, mem, vec};
 
-use futures_util::StreamExt;
+use coterie_core::access::{Caller, RequiredAccess};
+use coterie_core::kv::RequestError;
+use coterie_core::quorum::Outcome;
+use coterie_core::system::keyspace::DEFAULT_KEYSPACE_NAME;
+use coterie_core::types::Moment;
+use coterie_net::bodies::MessageConsumedSignal;
+use coterie_net::budget::ByteReservation;
+use coterie_net::connections::ConnectionState;
+use coterie_node::frontend::admission::response_dropped_error;
+use coterie_node::frontend::callers::log_denied_request;
+use coterie_node::frontend::executor::Executor;
+use coterie_node::service::Node;
+use coterie_proto::MAX_PIPELINED_CALLS;
+use coterie_proto::OUTCOME_TRAILER;
+use coterie_proto::v1;
+use coterie_proto::v1::any_request::Request as CallRequest;
+use coterie_proto::v1::any_response::Response as CallResponse;
+use coterie_proto::v1::kv_server::Kv;
 use futures_util::future::BoxFuture;
-use futures_util::stream::{self, FuturesUnordered};
+use futures_util::stream;
 use prost::Message;
 use tokio::sync::{mpsc, watch};
 use tokio::task::coop::consume_budget;
@@ -31,21 +49,9 @@ use tonic::codegen::BoxStream;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::api::{audit, auth, deadline, error};
-use crate::codec::{MAX_PIPELINED_CALLS, OUTCOME_TRAILER, RequestOrigin};
-use crate::net::bodies::MessageConsumedSignal;
-use crate::net::budget::ByteReservation;
-use crate::net::connections::ConnectionState;
-use crate::node::service::Node;
-use crate::proto::v1;
-use crate::proto::v1::any_request::Request as CallRequest;
-use crate::proto::v1::any_response::Response as CallResponse;
-use crate::proto::v1::kv_server::Kv;
-use crate::protocol::access::{Caller, RequiredAccess};
-use crate::protocol::kv::RequestError;
-use crate::protocol::quorum::Outcome;
-use crate::protocol::system::keyspace::DEFAULT_KEYSPACE_NAME;
-use crate::types::Moment;
+use crate::codec::RequestOrigin;
+use crate::error::error_to_status;
+use crate::{audit, auth, deadline};
 
 /// The gRPC method path of the `Kv/Pipeline` RPC.
 pub(crate) const PATH: &str = "/coterie.v1.Kv/Pipeline";
@@ -71,6 +77,15 @@ type CallStream = Streaming<v1::PipelineRequest>;
 type ResponseSender = mpsc::Sender<Result<v1::PipelineResponse, Status>>;
 /// The result of a pipelined call, paired with its encoded size in bytes.
 type ResultWithSize = (v1::PipelinedResult, usize);
+/// A call in flight. It resolves to its result and the size of its request.
+type CallFuture = BoxFuture<'static, (ResultWithSize, usize)>;
+
+/// A key in a keyspace. Calls that share one run in order.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct QualifiedKey {
+    keyspace: Arc<str>,
+    key: Arc<str>,
+}
 
 /// Serves one `Kv/Pipeline` RPC and returns its response stream. Dropping the stream cancels the
 /// calls in flight.
@@ -88,8 +103,7 @@ pub(crate) fn serve<K: Kv + Clone>(
         queued: Vec::new().into_iter(),
         received_at: Moment::default(),
         unordered: false,
-        key_queues: KeyQueues::default(),
-        running: FuturesUnordered::new(),
+        executor: Executor::new(MAX_CALLS_PER_STREAM, identity),
         ready: VecDeque::new(),
         unsent: node.clients.pending.new_reservation(),
         buffered_bytes: 0,
@@ -125,9 +139,8 @@ struct Pipeline<K> {
     /// Whether the calls in the client's most recent message may run in any order, even if they
     /// access the same key.
     unordered: bool,
-    key_queues: KeyQueues,
-    /// Calls in flight. Each resolves to its result and the size of its request.
-    running: FuturesUnordered<BoxFuture<'static, (ResultWithSize, usize)>>,
+    /// The calls in flight, including those that are waiting for an earlier call on the same key.
+    executor: Executor<QualifiedKey, CallFuture, fn(CallFuture) -> CallFuture, CallFuture>,
     /// Results that are waiting to be sent.
     ready: VecDeque<ResultWithSize>,
     /// The reservation that charges the results in `ready` to the node's memory budget for client
@@ -149,7 +162,7 @@ struct Pipeline<K> {
 
 impl<K: Kv + Clone> Pipeline<K> {
     async fn run(mut self, mut calls: CallStream, messages: ResponseSender) {
-        let mut ending = self.node.watches.subscribe_closing();
+        let mut ending = self.node.watches().registry().subscribe_closing();
         let mut interval = tokio::time::interval(IDLE_INTERVAL);
         // If the process was paused, do not fire the missed ticks in a burst. Two ticks in quick
         // succession would end the stream as idle without giving the client a full interval to
@@ -174,8 +187,8 @@ impl<K: Kv + Clone> Pipeline<K> {
             let may_read = self.end.is_none() && self.has_capacity();
             let has_output = !self.ready.is_empty() || self.is_closing != self.closing_sent;
             tokio::select! { biased;
-                Some((result, request_bytes)) = self.running.next() => {
-                    if self.ready.is_empty() && !self.running.is_empty() {
+                Some((result, request_bytes)) = self.executor.next_output() => {
+                    if self.ready.is_empty() && !self.executor.is_empty() {
                         // Yield first, in case other calls are about to finish. Their results can
                         // then be sent in the same response message as this result.
                         yield_now().await;
@@ -218,12 +231,12 @@ impl<K: Kv + Clone> Pipeline<K> {
 
     /// Returns whether no call is running and no result is waiting to be sent.
     fn is_drained(&self) -> bool {
-        self.running.is_empty() && self.ready.is_empty()
+        self.executor.is_empty() && self.ready.is_empty()
     }
 
     /// Returns whether the stream may start another call.
     fn has_capacity(&self) -> bool {
-        let calls = self.running.len() + self.ready.len();
+        let calls = self.executor.len() + self.ready.len();
         calls < MAX_CALLS_PER_STREAM && self.buffered_bytes < MAX_BUFFERED_BYTES
     }
 
@@ -233,12 +246,13 @@ impl<K: Kv + Clone> Pipeline<K> {
     /// Each of the client's calls would be rejected anyway. Ending the whole stream also prevents
     /// an unauthenticated client from filling the node's memory with requests.
     fn check_caller_is_authenticated(&self) -> Result<(), RequestError> {
-        if !self.node.requires_auth() {
+        if !self.node.access().requires_auth() {
             return Ok(());
         }
-        let permitted = self.node.authorize(self.caller.as_deref(), RequiredAccess::Authenticated);
+        let permitted =
+            self.node.access().authorize(self.caller.as_deref(), RequiredAccess::Authenticated);
         if let (Some(caller), Err(denial)) = (&self.caller, &permitted) {
-            audit::log_denied_request(&self.node, audit::audit_event_name(PATH), caller, denial);
+            log_denied_request(&self.node, audit::audit_event_name(PATH), caller, denial);
         }
         permitted.map(|_user| ())
     }
@@ -249,7 +263,7 @@ impl<K: Kv + Clone> Pipeline<K> {
         self.message_consumed.mark_consumed();
         self.was_used = true;
         if let Err(rejection) = self.check_caller_is_authenticated() {
-            self.end = Some(Err(rejection.into()));
+            self.end = Some(Err(error_to_status(rejection)));
             return;
         }
         // Limit the number of calls per message, because a decoded call takes far more memory than
@@ -279,28 +293,27 @@ impl<K: Kv + Clone> Pipeline<K> {
         self.buffered_bytes += request_bytes;
         let v1::PipelinedCall { number, timeout_ms, request } = call;
         let inner = request.and_then(|any| any.request);
-        let ticket = inner.as_ref().filter(|_| !self.unordered).map(|inner| {
-            // A call that is queued behind another call on the same key is not yet covered by the
-            // node's limit on in-flight requests. Bound the memory of such calls by charging each
-            // one to the node's memory budget for client data while it waits.
+        let ordered = inner.as_ref().filter(|_| !self.unordered);
+        let keys = ordered.map(qualified_keys).unwrap_or_default();
+        // A call that is queued behind another call on the same key is not yet covered by the
+        // node's limit on in-flight requests. Bound the memory of such calls by charging each one
+        // to the node's memory budget for client data while it waits.
+        let waiting_share = ordered.map(|_| {
             let mut share = self.node.clients.pending.new_reservation();
             share.force_grow(CALL_OVERHEAD_BYTES + request_bytes);
-            (self.key_queues.enqueue(inner), share)
+            share
         });
         let limits = self.node.limits();
         let received_at = self.received_at;
         let timeout = match timeout_ms {
-            0 => self.node.request_timeout(),
+            0 => self.node.requests().request_timeout(),
             _ => deadline::capped_timeout(Duration::from_millis(timeout_ms), limits),
         };
         let kv = self.kv.clone();
         let node = Arc::clone(&self.node);
         let caller = self.caller.clone();
-        self.running.push(Box::pin(async move {
-            let _guard = match ticket {
-                Some((ticket, _share)) => Some(ticket.wait_for_earlier_calls().await),
-                None => None,
-            };
+        let call: CallFuture = Box::pin(async move {
+            drop(waiting_share);
             let is_read_only = matches!(inner, Some(CallRequest::Get(_) | CallRequest::Exists(_)));
             // Time spent in the queue counts against the call's timeout.
             let waited = node.local.env.now().since(received_at);
@@ -310,11 +323,12 @@ impl<K: Kv + Clone> Pipeline<K> {
                     let origin = RequestOrigin { caller, timeout: Some(remaining) };
                     dispatch_call(&kv, &node, inner, origin).await
                 }
-                None => Err(queue_timeout_error(waited).into()),
+                None => Err(error_to_status(queue_timeout_error(waited))),
             };
             let result = v1::PipelinedResult::new(number, outcome);
             (limit_result_to_budget(&node, result, is_read_only), request_bytes)
-        }));
+        });
+        self.executor.submit(keys, call);
     }
 
     /// Builds the next response message from the ready results.
@@ -373,8 +387,8 @@ fn limit_result_to_budget(
     if budget.admit_message(bytes) {
         return (result, bytes);
     }
-    let rejection = error::response_dropped_error(is_read_only, budget.max_bytes);
-    let rejected = v1::PipelinedResult::new(result.number, Err(rejection.into()));
+    let rejection = response_dropped_error(is_read_only, budget.max_bytes);
+    let rejected = v1::PipelinedResult::new(result.number, Err(error_to_status(rejection)));
     let bytes = rejected.encoded_len();
     (rejected, bytes)
 }
@@ -387,7 +401,7 @@ async fn dispatch_call<K: Kv>(
     request: Option<CallRequest>,
     origin: RequestOrigin,
 ) -> Result<Response<CallResponse>, Status> {
-    node.check_not_drained()?;
+    node.draining().check_not_drained().map_err(error_to_status)?;
     let Some(request) = request else {
         return Err(Status::unimplemented(
             "this node does not support the pipelined request type; if the client is newer than \
@@ -414,61 +428,20 @@ async fn dispatch_call<K: Kv>(
     }
 }
 
-/// Per-key queues that make pipelined calls on the same key run one after another.
-#[derive(Default)]
-struct KeyQueues {
-    /// For each keyspace and key, a channel that closes when the most recent call on it finishes.
-    last: BTreeMap<(String, String), watch::Receiver<()>>,
-    /// When `last` reaches this size, the entries of finished calls are removed.
-    max_entries: usize,
-}
-
-/// A call's position in the per-key queues. The call uses it to wait for earlier calls on the same
-/// keys.
-struct QueueTicket {
-    predecessors: Vec<watch::Receiver<()>>,
-    done: watch::Sender<()>,
-}
-
-impl KeyQueues {
-    /// Queues a call behind the most recent call on each of its keys.
-    fn enqueue(&mut self, request: &CallRequest) -> QueueTicket {
-        let (done, finished) = watch::channel(());
-        let (keyspace, keys) = keyspace_and_keys_of(request);
-        let keyspace = if keyspace.is_empty() { DEFAULT_KEYSPACE_NAME } else { keyspace };
-        if self.last.len() >= self.max_entries {
-            self.last.retain(|_, finished| finished.has_changed().is_ok());
-            // Clean up again only when the map has doubled in size, which keeps the amortized cost
-            // of removing finished calls constant.
-            self.max_entries = MAX_CALLS_PER_STREAM.max(2 * self.last.len());
-        }
-        let enqueue_key =
-            |key: &str| self.last.insert((keyspace.to_owned(), key.to_owned()), finished.clone());
-        QueueTicket { predecessors: keys.into_iter().filter_map(enqueue_key).collect(), done }
+/// Returns the keys that a request accesses.
+fn qualified_keys(request: &CallRequest) -> Vec<QualifiedKey> {
+    fn qualify<'a>(keyspace: &str, keys: impl Iterator<Item = &'a str>) -> Vec<QualifiedKey> {
+        let keyspace: Arc<str> =
+            Arc::from(if keyspace.is_empty() { DEFAULT_KEYSPACE_NAME } else { keyspace });
+        keys.map(|key| QualifiedKey { keyspace: Arc::clone(&keyspace), key: key.into() }).collect()
     }
-}
-
-impl QueueTicket {
-    /// Waits for the earlier calls on the same keys to finish. The caller holds the returned sender
-    /// while its own call runs. Dropping the sender unblocks the calls that are queued behind that
-    /// call.
-    async fn wait_for_earlier_calls(self) -> watch::Sender<()> {
-        for mut finished in self.predecessors {
-            let _closed = finished.changed().await;
-        }
-        self.done
-    }
-}
-
-/// Returns the keyspace and the distinct keys of a request.
-fn keyspace_and_keys_of(request: &CallRequest) -> (&str, BTreeSet<&str>) {
     macro_rules! single_key_calls {
         ($($kind:ident)*) => {
             match request {
                 CallRequest::Transact(txn) => {
-                    (&*txn.keyspace, txn.operations.iter().map(|operation| &*operation.key).collect())
+                    qualify(&txn.keyspace, txn.operations.iter().map(|operation| &*operation.key))
                 }
-                $(CallRequest::$kind(call) => (&*call.keyspace, BTreeSet::from([&*call.key])),)*
+                $(CallRequest::$kind(call) => qualify(&call.keyspace, iter::once(&*call.key)),)*
             }
         };
     }

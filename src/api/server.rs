@@ -20,6 +20,32 @@ use axum::body::HttpBody;
 use axum::http::{HeaderValue, Method, Request, StatusCode, Version, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
+use coterie_core::kv::RequestError;
+use coterie_core::trace::TraceParent;
+use coterie_net::bodies::{
+    BodyLimits, LimitExceeded, LimitedBody, MessageConsumedSignal, ResponseFuture, ServiceFuture,
+    is_grpc,
+};
+use coterie_net::budget::ByteBudget;
+use coterie_net::connections::ConnectionState;
+use coterie_net::connections::port::{
+    self, ConnectionHandler, HttpServerBuilder, RedisClient, RedisFuture,
+};
+use coterie_net::peer::enrollment::{decode_certificate_request, enrollment_result_to_response};
+use coterie_net::proto::peer_server::{Peer, PeerServer};
+use coterie_net::proto::{EnrollReply, EnrollRequest};
+use coterie_net::tls::PortKind;
+use coterie_net::tls::peer_certificate::PeerCertificate;
+use coterie_node::config::Limits;
+use coterie_node::frontend::admission::{
+    check_connection_limit, memory_budget_exhausted_error, response_dropped_error,
+};
+use coterie_node::frontend::callers::{identify_caller, log_denied_request};
+use coterie_node::service::Node;
+use coterie_proto::v1;
+use coterie_proto::v1::admin_server::AdminServer;
+use coterie_proto::v1::kv_server::KvServer;
+use coterie_redis::RedisServer;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use tokio::net::TcpListener;
@@ -29,37 +55,14 @@ use tonic::codegen::Service;
 use tonic::server::NamedService;
 use tonic_health::pb::health_server::HealthServer;
 
-use crate::api::admin::AdminService;
-use crate::api::auth::AccessRequirement;
-use crate::api::error::{self, GrpcResult, memory_budget_exhausted_error};
-use crate::api::health::HealthService;
-use crate::api::http::HttpError;
-use crate::api::kv::KvService;
-use crate::api::redis::connection;
-use crate::api::redis::scan::ScanCursors;
-use crate::api::{audit, auth, batch, http, pipeline};
+use crate::admin::AdminService;
+use crate::auth::AccessRequirement;
 use crate::codec::invalid;
-use crate::config::Limits;
-use crate::net::bodies::{
-    BodyLimits, LimitExceeded, LimitedBody, MessageConsumedSignal, ResponseFuture, ServiceFuture,
-    is_grpc,
-};
-use crate::net::budget::ByteBudget;
-use crate::net::connections::ConnectionState;
-use crate::net::connections::port::{
-    self, ConnectionHandler, HttpServerBuilder, RedisClient, RedisFuture,
-};
-use crate::net::peer::enrollment::{decode_certificate_request, enrollment_result_to_response};
-use crate::node::service::Node;
-use crate::proto::cluster::peer_server::{Peer, PeerServer};
-use crate::proto::cluster::{EnrollReply, EnrollRequest};
-use crate::proto::v1;
-use crate::proto::v1::admin_server::AdminServer;
-use crate::proto::v1::kv_server::KvServer;
-use crate::protocol::kv::RequestError;
-use crate::protocol::trace::TraceParent;
-use crate::tls::PortKind;
-use crate::tls::peer_certificate::PeerCertificate;
+use crate::error::{GrpcResult, error_to_status};
+use crate::health::HealthService;
+use crate::http::HttpError;
+use crate::kv::KvService;
+use crate::{audit, auth, batch, http, pipeline};
 
 /// Grace period for open connections at shutdown. It is longer than the default request timeout and
 /// shorter than the ten seconds after which container runtimes kill the process.
@@ -115,7 +118,7 @@ pub async fn serve(
         shutdown.await;
         // Close the watch streams, which would otherwise keep their connections open during
         // shutdown. They are already closed if the node was drained first.
-        node.watches.set_closed(true);
+        node.watches().registry().set_closed(true);
     };
     let protocol = configure_http(node.limits());
     let listener_tls = (Arc::clone(&node.tls), PortKind::Clients);
@@ -158,15 +161,13 @@ struct RequestRouter {
     kv: KvServer<KvService>,
     /// Handles all gRPC and HTTP requests that are not for the `Kv` service.
     fallback: Router,
-    max_connections: usize,
     /// Memory, size and time limits on the bodies of requests that read or write keys.
     data: Arc<BodyLimits>,
     /// Memory, size and time limits on the bodies of admin requests.
     admin: Arc<BodyLimits>,
     /// Memory, size and time limits on the bodies of requests that need no authentication.
     public: Arc<BodyLimits>,
-    /// Cursors of the Redis `SCAN` commands in progress.
-    cursors: Arc<ScanCursors>,
+    redis: Arc<RedisServer>,
 }
 
 impl RequestRouter {
@@ -182,16 +183,16 @@ impl RequestRouter {
                 reject: status_for_exceeded_body_limit,
             })
         };
+        let public_budget = ByteBudget::new(MAX_PUBLIC_BYTES);
         Ok(RequestRouter {
             kv,
-            max_connections: node.clients.max,
             // Set no size limit here. Each protocol enforces its own request size limit, so that
             // its error message can name the limit that was exceeded.
             data: limits(Arc::clone(&node.clients.pending), usize::MAX),
             admin: limits(ByteBudget::new(MAX_ADMIN_BYTES), usize::MAX),
-            public: limits(ByteBudget::new(MAX_PUBLIC_BYTES), MAX_PUBLIC_REQUEST_BYTES),
+            public: limits(Arc::clone(&public_budget), MAX_PUBLIC_REQUEST_BYTES),
             fallback: fallback_router(Arc::clone(&node))?,
-            cursors: Arc::default(),
+            redis: Arc::new(RedisServer::new(Arc::clone(&node), public_budget)),
             node,
         })
     }
@@ -212,7 +213,7 @@ impl RequestRouter {
             if budget.admit_message(usize::try_from(bytes).unwrap_or(usize::MAX)) {
                 return Ok(response.map(Body::new));
             }
-            let rejection = error::response_dropped_error(is_read_only, budget.max_bytes);
+            let rejection = response_dropped_error(is_read_only, budget.max_bytes);
             Ok(HttpError::from(rejection).into_response().map(Body::new))
         })
     }
@@ -241,27 +242,21 @@ impl ConnectionHandler for RequestRouter {
         // disabled. Admin requests always need the caller's identity, because some of them manage
         // users. A pipeline (a long-lived gRPC stream of many requests) also always needs it,
         // because authentication may be enabled while the stream is open.
-        let needs_caller =
-            !is_data || is_pipeline || self.node.requires_auth() || self.node.audit.is_some();
+        let needs_caller = !is_data
+            || is_pipeline
+            || self.node.access().requires_auth()
+            || self.node.audit().log().is_some();
         let trace = self.node.local.tracer.as_ref().and_then(|_| parse_trace_parent(&request));
         let denied = (needs_caller || trace.is_some()).then(|| {
-            let mut caller = auth::identify_caller(
-                &self.node,
-                auth::bearer_token(request.headers()),
-                connection,
-            );
+            let mut caller =
+                identify_caller(&self.node, auth::bearer_token(request.headers()), connection);
             if trace.is_some() {
                 Arc::make_mut(&mut caller).trace = trace;
             }
             let path = request.uri().path();
             let denied = auth::check_path_access(&self.node, path, &caller).err();
             if let Some(denial) = &denied {
-                audit::log_denied_request(
-                    &self.node,
-                    audit::audit_event_name(path),
-                    &caller,
-                    denial,
-                );
+                log_denied_request(&self.node, audit::audit_event_name(path), &caller, denial);
             }
             request.extensions_mut().insert(caller);
             denied
@@ -272,11 +267,10 @@ impl ConnectionHandler for RequestRouter {
             Box::pin(std::future::ready(Ok(rejection.map(Body::new))))
         } else if let Some(denial) = denied.flatten() {
             error_reply(denial, &request)
-        } else if is_data && let Err(rejection) = self.node.check_not_drained() {
+        } else if is_data && let Err(rejection) = self.node.draining().check_not_drained() {
             error_reply(rejection, &request)
-        } else if is_data && !connection.is_within_connection_limit() {
-            let max = self.max_connections;
-            error_reply(RequestError::Overloaded { limit: "--max-connections", max }, &request)
+        } else if is_data && let Err(rejection) = check_connection_limit(&self.node, connection) {
+            error_reply(rejection, &request)
         } else {
             let request = LimitedBody::wrap(request, body_limits, None);
             match is_kv {
@@ -288,18 +282,12 @@ impl ConnectionHandler for RequestRouter {
     }
 
     fn on_connection_rejected(&self, address: Option<SocketAddr>) {
-        self.node.audit_rejected_connection("connect", address);
+        self.node.audit().audit_rejected_connection("connect", address);
     }
 
     fn serve_redis(&self, client: RedisClient) -> RedisFuture {
-        let node = Arc::clone(&self.node);
-        let cursors = Arc::clone(&self.cursors);
-        Box::pin(connection::serve_redis_client(
-            node,
-            cursors,
-            Arc::clone(&self.public.budget),
-            client,
-        ))
+        let redis = Arc::clone(&self.redis);
+        Box::pin(async move { redis.serve(client).await })
     }
 }
 
@@ -315,7 +303,7 @@ fn error_reply<B>(error: RequestError, request: &Request<B>) -> ServiceFuture {
     // they are idle.
     let closes = matches!(error, RequestError::NotServing { .. });
     let mut response = match is_grpc(request.headers()) {
-        true => Status::from(error).into_http(),
+        true => error_to_status(error).into_http(),
         false => HttpError::from(error).into_response().map(Body::new),
     };
     if closes && request.version() < Version::HTTP_2 {
@@ -375,7 +363,7 @@ fn status_for_exceeded_body_limit(excess: LimitExceeded) -> Status {
             invalid("body", format!("the request was not fully received within {limit}"))
         }
     };
-    let mut status = Status::from(error.clone());
+    let mut status = error_to_status(error.clone());
     status.set_source(Arc::new(error));
     status
 }
@@ -396,9 +384,9 @@ fn oversized_response_error_builder(path: &str) -> Option<fn(usize) -> Status> {
         None
     } else if is_service_path(KvServer::<KvService>::NAME, path) && !READ_METHODS.contains(&method)
     {
-        Some(|max| error::response_dropped_error(false, max).into())
+        Some(|max| error_to_status(response_dropped_error(false, max)))
     } else {
-        Some(|max| error::response_dropped_error(true, max).into())
+        Some(|max| error_to_status(response_dropped_error(true, max)))
     }
 }
 
@@ -443,6 +431,7 @@ impl Peer for EnrollmentService {
         let peer = (address, PeerCertificate::default());
         enrollment_result_to_response(
             self.node
+                .enrollment()
                 .enroll_node_and_audit(decode_certificate_request(request.into_inner()), &peer)
                 .await,
         )
@@ -458,14 +447,16 @@ fn grpc_reflection_builder() -> tonic_reflection::server::Builder<'static> {
     tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(v1::DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+        // Tools such as grpcurl need these descriptors to print the details of an error.
+        .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
 }
 
 #[cfg(test)]
 mod tests {
+    use coterie_proto::OUTCOME_TRAILER;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::codec::OUTCOME_TRAILER;
 
     #[test]
     fn service_path_matches_exactly() {

@@ -4,6 +4,10 @@
 use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
+use coterie_core::access::{ADMIN_ROLE, Permission};
+use coterie_node::config::units::human_millis;
+use coterie_node::context::env::{Env, SystemEnv};
+use coterie_proto::v1;
 use serde_json::json;
 
 use crate::cli::connection::{ClusterEndpoints, ca_verification_flag};
@@ -12,10 +16,6 @@ use crate::cli::keyspace::{NameArg, confirm_irreversible_action, find_unique};
 use crate::cli::login::format_login_command;
 use crate::cli::output::{OutputFormat, columns};
 use crate::cli::positive_duration;
-use crate::config::units::human_millis;
-use crate::node::context::env::{Env, SystemEnv};
-use crate::proto::v1;
-use crate::protocol::access::{ADMIN_ROLE, Permission};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum UserCommand {

@@ -3,25 +3,25 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use coterie_client::ClientError;
+use coterie_node::backup::catalog::{BackupRepository, RepositoryError};
+use coterie_node::backup::encryption::BackupKeys;
+use coterie_node::config::units::{format_duration, human_millis, human_size};
+use coterie_node::context::env::{Env, SystemEnv, run_blocking};
+use coterie_proto::v1;
 use serde_json::json;
 
-use crate::backup::catalog::BackupRepository;
-use crate::backup::encryption::BackupKeys;
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{Failure, RequestKind, Result};
 use crate::cli::output::{self, OutputFormat, columns};
 use crate::cli::positive_duration;
-use crate::client::ClientError;
-use crate::config::units::{format_duration, human_millis, human_size};
-use crate::node::context::env::{Env, SystemEnv, run_blocking};
-use crate::proto::v1;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BackupCommand {
     /// Create a backup. To resume an interrupted backup, pass its name with --name.
     Create {
-        /// An absolute directory path (shared by all nodes, or local to each), or
-        /// s3://BUCKET/PREFIX.
+        /// An absolute directory path (shared by all nodes, or local to each),
+        /// s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
         destination: String,
         #[command(flatten)]
         scope: KeyspaceFilterArgs,
@@ -55,7 +55,8 @@ pub(crate) enum BackupCommand {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ScheduleArgs {
-    /// An absolute directory path (shared by all nodes, or local to each), or s3://BUCKET/PREFIX.
+    /// An absolute directory path (shared by all nodes, or local to each), s3://BUCKET/PREFIX,
+    /// gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
     #[arg(requires = "how")]
     destination: Option<String>,
     /// Create a backup at this interval, such as 1d.
@@ -218,13 +219,16 @@ pub(crate) async fn restore(
 /// Opens the backup repository directly from this machine and runs `action` on it.
 async fn with_offline_repository<T: Send + 'static>(
     location: BackupSourceArgs,
-    action: impl FnOnce(&BackupRepository) -> Result<T, String> + Send + 'static,
+    action: impl FnOnce(&BackupRepository) -> Result<T, RepositoryError> + Send + 'static,
 ) -> Result<T> {
     let job = move || {
-        let keys = BackupKeys::from_key_file(location.backup_key_file.as_deref())?;
-        action(&BackupRepository::open(&location.source, keys)?)
+        let keys = BackupKeys::from_key_file(location.backup_key_file.as_deref())
+            .map_err(|error| Failure::from_message(error.to_string()))?;
+        BackupRepository::open(&location.source, keys)
+            .and_then(|repository| action(&repository))
+            .map_err(|error| Failure::from_message(error.to_string()))
     };
-    run_blocking(&SystemEnv::new(), job).await.map_err(Failure::from_message)
+    run_blocking(&SystemEnv::new(), job).await
 }
 
 /// Runs a backup, verify or restore job to completion, with a progress bar on a terminal.

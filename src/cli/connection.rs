@@ -10,6 +10,16 @@ use std::path::{self, Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
+use coterie_client::low_level::{
+    BearerToken, Idempotency, NODE_TIMEOUT_BACKSTOP, add_token, bearer_token, connect_with,
+    validate_address,
+};
+use coterie_client::{Call, Client, ClientBuilder};
+use coterie_core::types::Sha256;
+use coterie_net::tls::TlsOptions;
+use coterie_net::tls::key_dir::{KeyDir, certificate_file_fingerprint, write_secret};
+use coterie_net::tls::{self, Connector, pinned};
+use coterie_proto::v1;
 use rustls::ClientConfig;
 use tokio::time::timeout;
 use tonic::Request;
@@ -17,15 +27,6 @@ use tonic::transport::Endpoint;
 
 use crate::cli::credentials::{CredentialStore, SavedLogin};
 use crate::cli::failure::{Failure, RequestKind, Result};
-use crate::client::{
-    self, BearerToken, Call, Client, ClientBuilder, NODE_TIMEOUT_BACKSTOP, add_token, bearer_token,
-    validate_address,
-};
-use crate::config::TlsOptions;
-use crate::proto::v1;
-use crate::tls::key_dir::{KeyDir, certificate_file_fingerprint, write_secret};
-use crate::tls::{self, Connector, pinned};
-use crate::types::Sha256;
 
 /// Options for verifying nodes and authenticating to them.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -197,8 +198,8 @@ pub(crate) fn init_security(args: &SecurityArgs, login: SavedLogin) -> Result<()
 /// The flag is `--ca-fingerprint` if the node presents its CA certificate, and `--ca` otherwise.
 pub(crate) async fn ca_verification_flag(node: &str) -> Result<Option<String>> {
     let Some(ca) = client_security().ca else { return Ok(None) };
-    let fingerprint =
-        certificate_file_fingerprint(&ca).map_err(Failure::with_action_context("read --ca"))?;
+    let fingerprint = certificate_file_fingerprint(&ca)
+        .map_err(Failure::with_action_context("read the --ca file"))?;
     let tls = pinned::pinned_client_config(fingerprint)
         .map_err(Failure::with_action_context("configure TLS"))?;
     Ok(Some(match fetch_ca_certs(node, Some(tls)).await {
@@ -280,7 +281,7 @@ impl ClusterEndpoints {
     fn build_client(&self, client: ClientBuilder, token: Option<BearerToken>) -> Result<Client> {
         let client =
             self.timeout.into_iter().fold(client.nodes(&self.nodes), ClientBuilder::timeout);
-        let client = client.connect_with(client_security().tls, token);
+        let client = connect_with(client, client_security().tls, token);
         client.map_err(|error| Failure::from_client_error(error, RequestKind::Read))
     }
 
@@ -289,7 +290,7 @@ impl ClusterEndpoints {
     /// The request is not sent to the next node if a failed attempt may already have changed the
     /// cluster.
     pub(crate) async fn call<C: Call>(&self, message: C) -> Result<C::Response> {
-        let is_read = C::IDEMPOTENCY == client::Idempotency::ReadOnly;
+        let is_read = C::IDEMPOTENCY == Idempotency::ReadOnly;
         let effect = if is_read { RequestKind::Read } else { RequestKind::Admin };
         let result = self.client()?.admin().send(message).await;
         result.map_err(|error| Failure::from_client_error(error, effect))
@@ -300,7 +301,7 @@ impl ClusterEndpoints {
     /// As a side effect, updates the login that `coterie login` saved. The member addresses in the
     /// response are added to the login, so that it applies to those members too. The update is
     /// skipped if the node is not ready, because the node's member list may then be stale.
-    pub(crate) async fn fetch_status(&self) -> Result<v1::StatusResponse> {
+    pub(crate) async fn fetch_status(&self) -> Result<v1::NodeReport> {
         let status = self.call(v1::StatusRequest {}).await?;
         let is_serving = status.serving.as_ref().is_some_and(|serving| serving.ready);
         let login =

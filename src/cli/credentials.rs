@@ -5,11 +5,11 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use coterie_net::tls::key_dir::write_secret;
 use serde::Deserialize;
 use serde_json::json;
 
 use crate::cli::failure::{Failure, Result};
-use crate::tls::key_dir::write_secret;
 
 const CREDENTIALS_FILE: &str = "credentials.toml";
 

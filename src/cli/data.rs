@@ -5,6 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_client::{
+    ClientError, Condition, Consistency, GetAndSetResult, Level, Receipt, Value as Found,
+};
+use coterie_proto::v1;
 use serde_json::json;
 
 use crate::cli::connection::ClusterEndpoints;
@@ -13,10 +17,6 @@ use crate::cli::output::{
     self, OutputFormat, format_receipt, key_response_json, print_receipt, value_json_field,
 };
 use crate::cli::positive_duration;
-use crate::client::{
-    ClientError, Condition, Consistency, GetAndSetResult, Level, Receipt, Value as Found,
-};
-use crate::proto::v1;
 
 /// Timeout for the status request that translates the node IDs in a [`Receipt`] (the metadata of a
 /// response) to node names. If the timeout expires, the IDs are printed instead.
@@ -348,7 +348,7 @@ async fn get_and_set(
     let value = read_value_from_arg_or_stdin(args.value.as_deref())?;
     let request =
         cluster.client()?.keyspace(args.target.keyspace.name).get_and_set(&args.target.key, value);
-    let GetAndSetResult { existed, previous, receipt } =
+    let GetAndSetResult { existed, previous, receipt, .. } =
         request.await.map_err(write_error_to_failure)?;
     if out == OutputFormat::Json {
         let mut body = key_response_json(
@@ -569,9 +569,9 @@ fn read_value_from_arg_or_stdin(arg: Option<&str>) -> Result<Bytes> {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use coterie_client::CurrentValue;
 
     use super::*;
-    use crate::client::CurrentValue;
 
     #[derive(Debug, Parser)]
     struct CasArgsParser {
@@ -609,8 +609,8 @@ mod tests {
     #[test]
     fn failed_condition_shows_current_value() {
         let failed = |value: Option<&'static [u8]>| {
-            let current =
-                CurrentValue { value: value.map(Bytes::from_static), version: "1".into() };
+            let mut current = CurrentValue::default();
+            current.value = value.map(Bytes::from_static);
             let current = Some(current);
             let message = "no".to_owned();
             add_current_value_to_error(ClientError::ConditionFailed {

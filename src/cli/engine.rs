@@ -2,14 +2,26 @@
 
 use std::path::{Path, PathBuf};
 
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use coterie_node::config::units::human_size;
+use coterie_node::launch::migration::{RowTotals, migrate};
+use coterie_storage::EngineKind;
 use serde_json::json;
 
 use crate::cli::failure::{Failure, Result};
 use crate::cli::output::{self, OutputFormat};
-use crate::config::EngineKind;
-use crate::config::settings::value_name;
-use crate::config::units::human_size;
-use crate::node::launch::migration::{RowTotals, migrate};
+
+/// Returns the parser for the name of a storage engine.
+fn engine_parser() -> impl TypedValueParser<Value = EngineKind> {
+    let choices = EngineKind::ALL.map(|kind| {
+        PossibleValue::new(kind.name()).help(match kind {
+            EngineKind::Sled => "A B-tree, for data sets that fit in memory",
+            EngineKind::Lsm => "A log-structured merge tree, for larger data sets",
+        })
+    });
+    PossibleValuesParser::new(choices)
+        .try_map(|name| EngineKind::named(&name).ok_or("unknown engine"))
+}
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum EngineCommand {
@@ -17,7 +29,7 @@ pub(crate) enum EngineCommand {
     /// data.
     Migrate {
         /// The target engine.
-        #[arg(long, value_enum, value_name = "ENGINE")]
+        #[arg(long, value_parser = engine_parser(), value_name = "ENGINE")]
         to: EngineKind,
         #[command(flatten)]
         node: DataDirArg,
@@ -55,7 +67,7 @@ pub(crate) fn run(command: EngineCommand, out: OutputFormat) -> Result<()> {
         "copied {rows} rows and tombstones ({copied_size}); newer writes remain in the WAL. Disk \
          usage was {size_before} and is now {size_after}"
     );
-    let Some(to) = to.as_ref().map(value_name) else {
+    let Some(to) = to.map(EngineKind::name) else {
         let text = || format!("compacted {dir}: {summary}\n");
         let result = json!({"rows": rows, "bytes": bytes, "disk_before": before, "disk": after});
         return out.print_result(|| result, text);

@@ -2,11 +2,9 @@
 
 use std::fmt::Display;
 
-use tonic::Code;
-
-use crate::client::{ClientError, Outcome};
-pub(crate) use crate::protocol::kv::CliExitCode;
-use crate::protocol::kv::ErrorKind;
+use coterie_client::{ClientError, Outcome, StatusCode};
+pub(crate) use coterie_core::kv::CliExitCode;
+use coterie_core::kv::ErrorKind;
 
 /// The list of exit codes that `coterie --help` prints.
 pub(crate) const EXIT_CODES: &str = "\
@@ -114,16 +112,16 @@ pub(crate) enum RequestKind {
 fn exit_code_for_error(error: &ClientError, request_kind: RequestKind) -> CliExitCode {
     let status = match error {
         ClientError::Rejected { status, .. } => *status,
-        _ => Code::Unknown,
+        _ => StatusCode::Unknown,
     };
     let exit = match (ErrorKind::ALL.iter().find(|kind| kind.code == error.code()), status) {
         (Some(kind), _) => kind.exit,
         // Report `watch_lost` (the watch cannot be resumed) as a general failure. The "unavailable"
         // exit code would suggest a retry, which would fail again.
         _ if error.code() == "watch_lost" => Some(CliExitCode::Failed),
-        (_, Code::NotFound) => Some(CliExitCode::NotFound),
-        (_, Code::FailedPrecondition) => Some(CliExitCode::Failed),
-        (_, Code::InvalidArgument | Code::OutOfRange | Code::Unimplemented) => {
+        (_, StatusCode::NotFound) => Some(CliExitCode::NotFound),
+        (_, StatusCode::FailedPrecondition) => Some(CliExitCode::Failed),
+        (_, StatusCode::InvalidArgument | StatusCode::OutOfRange | StatusCode::Unimplemented) => {
             Some(CliExitCode::Usage)
         }
         _ => None,
@@ -131,7 +129,7 @@ fn exit_code_for_error(error: &ClientError, request_kind: RequestKind) -> CliExi
     exit.unwrap_or(match (status, error.outcome()) {
         (_, Outcome::NotAttempted) => CliExitCode::Unavailable,
         // A failed read has no side effects, so it is always safe to retry.
-        (_, Outcome::Unknown) | (Code::DeadlineExceeded | Code::Unknown, _)
+        (_, Outcome::Unknown) | (StatusCode::DeadlineExceeded | StatusCode::Unknown, _)
             if request_kind == RequestKind::Read =>
         {
             CliExitCode::Unavailable
@@ -158,22 +156,20 @@ fn retry_hint(exit: CliExitCode, kind: RequestKind) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use tonic::Status;
+    use coterie_client::low_level::{Idempotency, error_from_status};
+    use coterie_proto::CODE_TRAILER;
+    use coterie_proto::OUTCOME_TRAILER;
     use tonic::metadata::MetadataMap;
+    use tonic::{Code, Status};
 
     use super::*;
-    use crate::client;
-    use crate::codec::{CODE_TRAILER, OUTCOME_TRAILER};
 
     /// Returns the failure of a request whose only attempt returned `status`.
     fn failure_from_status(status: &Status, kind: RequestKind) -> Failure {
         let is_read = kind == RequestKind::Read;
-        let client_effect = if is_read {
-            client::Idempotency::ReadOnly
-        } else {
-            client::Idempotency::NonIdempotent
-        };
-        Failure::from_client_error(ClientError::from_status(status, client_effect), kind)
+        let client_effect =
+            if is_read { Idempotency::ReadOnly } else { Idempotency::NonIdempotent };
+        Failure::from_client_error(error_from_status(status, client_effect), kind)
     }
 
     fn status_with_outcome(code: Code, outcome: Option<&'static str>) -> Status {
@@ -239,12 +235,16 @@ mod tests {
         };
         use Outcome::{Failed, NotAttempted, Unknown};
         let cases = [
-            (rejected(Code::Unavailable, "no_leader", NotAttempted), RequestKind::Write, 4),
-            (rejected(Code::DeadlineExceeded, "timeout", Unknown), RequestKind::Write, 5),
-            (rejected(Code::DeadlineExceeded, "timeout", Failed), RequestKind::Read, 4),
-            (rejected(Code::Aborted, "quorum_failed", Failed), RequestKind::Read, 1),
-            (rejected(Code::NotFound, "unknown_keyspace", NotAttempted), RequestKind::Read, 2),
-            (rejected(Code::OutOfRange, "too_large", NotAttempted), RequestKind::Write, 2),
+            (rejected(StatusCode::Unavailable, "no_leader", NotAttempted), RequestKind::Write, 4),
+            (rejected(StatusCode::DeadlineExceeded, "timeout", Unknown), RequestKind::Write, 5),
+            (rejected(StatusCode::DeadlineExceeded, "timeout", Failed), RequestKind::Read, 4),
+            (rejected(StatusCode::Aborted, "quorum_failed", Failed), RequestKind::Read, 1),
+            (
+                rejected(StatusCode::NotFound, "unknown_keyspace", NotAttempted),
+                RequestKind::Read,
+                2,
+            ),
+            (rejected(StatusCode::OutOfRange, "too_large", NotAttempted), RequestKind::Write, 2),
             (no_response("unreachable", NotAttempted), RequestKind::Write, 4),
             (no_response("no_answer", Unknown), RequestKind::Write, 5),
             (no_response("no_answer", Failed), RequestKind::Read, 4),

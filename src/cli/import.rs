@@ -3,7 +3,11 @@
 use std::io::BufRead;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use bytes::Bytes;
+use coterie_client::{ClientError, Keyspace};
+use coterie_core::types::from_hex;
+use coterie_node::context::env::{Env, SystemEnv};
 use futures_util::future::try_join_all;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -13,9 +17,6 @@ use crate::cli::connection::ClusterEndpoints;
 use crate::cli::data::KeyspaceArg;
 use crate::cli::failure::{Failure, RequestKind, Result};
 use crate::cli::output::OutputFormat;
-use crate::client::{ClientError, Keyspace};
-use crate::node::context::env::{Env, SystemEnv};
-use crate::types::from_hex;
 
 /// Number of keys that `import` writes concurrently.
 const IMPORT_CONCURRENCY: usize = 128;
@@ -67,7 +68,8 @@ pub(crate) async fn run_import(
             let line = line.map_err(Failure::with_action_context("read stdin"))?;
             let invalid =
                 |reason: String| Failure::invalid_usage(format!("line {count}: {reason}"));
-            let (line, value) = ExportedRow::parse_exported_row(&line).map_err(invalid)?;
+            let (line, value) = ExportedRow::parse_exported_row(&line)
+                .map_err(|error| invalid(error.to_string()))?;
             batch.push(import_row(&keyspace, &merge, line, value));
         }
         if batch.is_empty() {
@@ -111,7 +113,7 @@ async fn import_row(
             }
             let delta = total
                 .checked_sub(current.unwrap_or(0))
-                .ok_or_else(|| invalid("within one 64-bit increment of the current count"))?;
+                .ok_or_else(|| invalid("reachable from the current total without overflow"))?;
             keyspace.increment(&key, delta).await.map(drop)
         }
         "set" => keyspace.update_set(&key).insert(elements()?).await.map(drop),
@@ -137,21 +139,20 @@ async fn import_row(
 
 impl ExportedRow {
     /// Parses a line and decodes its value.
-    fn parse_exported_row(text: &str) -> Result<(ExportedRow, Bytes), String> {
+    fn parse_exported_row(text: &str) -> anyhow::Result<(ExportedRow, Bytes)> {
         // `serde_json` parses one input line at a time, so its errors always refer to "line 1".
         // Remove that text, because the caller adds the real line number.
-        let describe = |error: serde_json::Error| error.to_string().replace(" at line 1 ", " at ");
+        let describe =
+            |error: serde_json::Error| anyhow!(error.to_string().replace(" at line 1 ", " at "));
         let line: ExportedRow = serde_json::from_str(text).map_err(describe)?;
         let value: Bytes = match (&line.value, &line.value_hex) {
             (Some(text), None) => text.clone().into(),
             (None, Some(digits)) => from_hex(digits)
-                .ok_or_else(|| format!("value_hex of {:?} is not hexadecimal", line.key))?
+                .ok_or_else(|| anyhow!("value_hex of {:?} is not hexadecimal", line.key))?
                 .into(),
-            (None, None) => return Err("missing field `value` or `value_hex`".to_owned()),
+            (None, None) => bail!("missing field `value` or `value_hex`"),
             (Some(_), Some(_)) => {
-                return Err(
-                    "the row has both `value` and `value_hex`; keep only one of them".to_owned()
-                );
+                bail!("the row has both `value` and `value_hex`; keep only one of them");
             }
         };
         Ok((line, value))
@@ -177,7 +178,9 @@ mod tests {
         ] {
             match (ExportedRow::parse_exported_row(line), expected) {
                 (Ok((_, value)), Ok(expected)) => assert_eq!(value, expected, "{line}"),
-                (Err(error), Err(expected)) => assert!(error.contains(expected), "{line}: {error}"),
+                (Err(error), Err(expected)) => {
+                    assert!(error.to_string().contains(expected), "{line}: {error}")
+                }
                 (read, _) => panic!("{line}: {read:?}"),
             }
         }

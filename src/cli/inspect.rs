@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use coterie_node::config::units::{human_duration, human_size};
+use coterie_proto::v1;
 use serde_json::json;
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::Result;
 use crate::cli::output::{OutputFormat, columns};
-use crate::config::units::{human_duration, human_size};
-use crate::proto::v1;
 
 /// Maximum width, in characters, of the summary line at the top of the `coterie inspect` output. A
 /// longer summary is split into several lines at its semicolons.

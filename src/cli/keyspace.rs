@@ -2,15 +2,14 @@
 
 use std::io::IsTerminal;
 
+use coterie_node::config::units::{format_size, parse_size};
+use coterie_proto::v1;
 use serde_json::json;
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::groups;
 use crate::cli::output::{self, OutputFormat, columns};
-use crate::config::settings::value_name;
-use crate::config::units::{format_size, parse_size};
-use crate::proto::v1;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum KeyspaceCommand {
@@ -261,6 +260,11 @@ fn describe_keyspace_with_guarantee(keyspace: &v1::Keyspace) -> String {
         (_, true) => "reads may miss the latest acknowledged write, because R + W <= N",
     };
     format!("{} (id {})\n{guarantee}", format_keyspace_summary(keyspace), keyspace.id)
+}
+
+/// Returns the name of an enum value as it appears on the command line and in the API.
+fn value_name(choice: &impl clap::ValueEnum) -> String {
+    choice.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
 #[cfg(test)]

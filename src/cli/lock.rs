@@ -5,6 +5,8 @@ use std::io::{ErrorKind, IsTerminal, stdin};
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
+use coterie_client::LockGuard;
+use coterie_node::config::units::parse_duration;
 use tokio::process::Command;
 
 use crate::cli::connection::ClusterEndpoints;
@@ -12,8 +14,6 @@ use crate::cli::data::KeyspaceArg;
 use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
 use crate::cli::signal::{self, StopSignals};
 use crate::cli::{output, positive_duration};
-use crate::client::LockGuard;
-use crate::config::units::parse_duration;
 
 /// How long the child command may take to exit after SIGTERM before it is killed. It receives
 /// SIGTERM when the lock is lost, for example. Service managers use a similar grace period.

@@ -2,15 +2,15 @@
 
 use std::io::{self, Write};
 
+use coterie_node::config::load::{LoadedConfig, SettingSource, SettingValue};
+use coterie_node::config::running::LogLevelSetter;
+use coterie_node::config::settings::{self, LOG_LEVEL_NAME};
+use coterie_node::config::{LogFormat, LogOptions};
+use coterie_node::context::audit::escape_control_chars;
 use tracing_subscriber::{EnvFilter, reload};
 
 use crate::cli::failure::{Failure, Result};
 use crate::cli::output;
-use crate::config::load::{LoadedConfig, SettingSource, SettingValue};
-use crate::config::running::LogLevelSetter;
-use crate::config::settings::{self, LOG_LEVEL_NAME};
-use crate::config::{LogFormat, LogOptions};
-use crate::node::context::audit::escape_control_chars;
 
 /// Log filter directives that limit third-party crates to warnings and errors.
 ///
@@ -69,9 +69,10 @@ fn new_log_level_setter<S: 'static>(
     initial: String,
 ) -> LogLevelSetter {
     Box::new(move |level| {
-        let directives = level.map_or(Ok(initial.clone()), filter_directives_for_runtime_level)?;
-        let filter = EnvFilter::try_new(directives).map_err(|error| error.to_string())?;
-        handle.reload(filter).map_err(|error| error.to_string())
+        let directives =
+            level.map_or_else(|| Ok(initial.clone()), filter_directives_for_runtime_level)?;
+        let filter = EnvFilter::try_new(directives)?;
+        Ok(handle.reload(filter)?)
     })
 }
 
@@ -80,19 +81,21 @@ fn new_log_level_setter<S: 'static>(
 /// Only the levels of Coterie's own modules can be changed at runtime. Third-party crates are
 /// excluded because at verbose levels they log entire frames and requests, including stored values
 /// and authentication tokens.
-fn filter_directives_for_runtime_level(level: &str) -> Result<String, String> {
+fn filter_directives_for_runtime_level(level: &str) -> anyhow::Result<String> {
     let is_identifier =
         |word: &str| word.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
     let is_coterie_module = |path: &str| {
-        path.split("::").next() == Some("coterie") && path.split("::").all(is_identifier)
+        let crate_name = path.split("::").next().unwrap_or_default();
+        (crate_name == "coterie" || crate_name.starts_with("coterie_"))
+            && path.split("::").all(is_identifier)
     };
     let mut directives = format!("{DEPENDENCY_DIRECTIVES},coterie=info");
     for item in level.split(',').map(str::trim) {
         let (module, module_level) = item.split_once('=').unwrap_or(("coterie", item));
         if !is_coterie_module(module) || !LEVELS.contains(&module_level) {
-            return Err(format!(
+            return Err(anyhow::anyhow!(
                 "log-level is {level:?}: expected error, warn, info, debug or trace, or levels \
-                 for Coterie modules such as info,coterie::net=debug; changing the level of a \
+                 for Coterie modules such as info,coterie_net=debug; changing the level of a \
                  dependency requires a restart, because its logs can expose values and tokens"
             ));
         }
@@ -174,11 +177,11 @@ mod tests {
 
     #[test]
     fn runtime_level_applies_only_to_coterie_modules() {
-        let directives = filter_directives_for_runtime_level("error, coterie::net=debug")
+        let directives = filter_directives_for_runtime_level("error, coterie_net=debug")
             .expect("valid directives");
         let filter = EnvFilter::new(directives).to_string();
         assert!(filter.contains("coterie=error") && !filter.contains("coterie=info"), "{filter}");
-        assert!(filter.contains("coterie::net=debug"), "{filter}");
+        assert!(filter.contains("coterie_net=debug"), "{filter}");
         for other in ["h2=trace", "debug,ureq=trace", "=trace", "coterie::[x]=trace", "h2", ""] {
             assert!(filter_directives_for_runtime_level(other).is_err(), "{other}");
         }

@@ -8,6 +8,15 @@ use std::io::{self, IsTerminal};
 use std::path;
 
 use console::Term;
+use coterie_client::low_level::{bearer_token, validate_address};
+use coterie_core::access::{AccessControl, INITIAL_USER};
+use coterie_core::kv::RequestError;
+use coterie_core::types::Sha256;
+use coterie_net::tls::key_dir::write_secret;
+use coterie_net::tls::{self, pinned};
+use coterie_node::config::EnrollmentOptions;
+use coterie_node::service::Node;
+use coterie_proto::v1;
 use serde_json::json;
 
 use crate::cli::build_current_thread_runtime;
@@ -17,15 +26,6 @@ use crate::cli::connection::{
 use crate::cli::credentials::{CredentialStore, SavedLogin};
 use crate::cli::failure::{Failure, RequestKind, Result};
 use crate::cli::output::{self, OutputFormat};
-use crate::client::{bearer_token, validate_address};
-use crate::config::EnrollmentOptions;
-use crate::node::service::Node;
-use crate::proto::v1;
-use crate::protocol::access::{AccessControl, INITIAL_USER};
-use crate::protocol::kv::RequestError;
-use crate::tls::key_dir::write_secret;
-use crate::tls::{self, pinned};
-use crate::types::Sha256;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct LoginArgs {
@@ -94,9 +94,9 @@ pub(crate) async fn log_in(
             )))?;
             Some(credentials.write_private_file(&format!("ca-{fingerprint}.pem"), &ca_certs)?)
         }
-        (None, Some(ca)) => {
-            Some(path::absolute(ca).map_err(Failure::with_action_context("resolve --ca"))?)
-        }
+        (None, Some(ca)) => Some(
+            path::absolute(ca).map_err(Failure::with_action_context("resolve the --ca path"))?,
+        ),
         (None, None) => existing.and_then(|login| login.ca),
     };
     init_security(&SecurityArgs { ca: ca.clone(), ..security.clone() }, SavedLogin::default())?;
@@ -206,28 +206,29 @@ pub(crate) async fn write_join_token_and_print_next_steps(node: &Node) {
 
 /// Creates a join token and writes it to the `--join-token-out` file. Does nothing if that option
 /// is not set or the cluster is insecure.
-async fn write_join_token(node: &Node) -> Result<(), String> {
+async fn write_join_token(node: &Node) -> anyhow::Result<()> {
     use RequestError::{NoLeader, OutcomeUnknown};
     let EnrollmentOptions { join_token_out, insecure, .. } = &node.config.enrollment;
     let Some(file) = join_token_out.clone().filter(|_| !insecure) else { return Ok(()) };
     let token = loop {
-        match node.create_join_token(TOKEN_FILE_MAX_JOINS, None).await {
+        match node.enrollment().create_join_token(TOKEN_FILE_MAX_JOINS, None).await {
             // The system Raft group may have no leader yet because other nodes are still starting,
             // so retry. Each attempt blocks for a few seconds, so no backoff is needed.
             Err(error @ (NoLeader { .. } | OutcomeUnknown { .. })) => {
                 tracing::warn!(%error, "cannot create a join token for --join-token-out; retrying");
             }
-            created => break created.map_err(|error| error.to_string())?,
+            created => break created?,
         }
     };
     let written = tokio::task::spawn_blocking(move || write_secret(&file, &token.to_string()));
-    written.await.map_err(io::Error::from).flatten().map_err(|error| error.to_string())
+    Ok(written.await??)
 }
 
 /// Returns the getting-started message if `node` is the bootstrap node of a secure cluster that no
 /// user has logged in to yet. Returns an empty string otherwise.
 async fn getting_started_message(node: &Node) -> Result<String, RequestError> {
-    let state = node.system_state().filter(|_| node.local.identity.get().is_bootstrap_node);
+    let state =
+        node.cluster().system_state().filter(|_| node.local.identity.get().is_bootstrap_node);
     // The cluster counts as new only if it has no tokens and no user besides the initial one.
     // Checking the tokens is not enough, because users who authenticate with certificates have
     // none.
@@ -243,10 +244,10 @@ async fn getting_started_message(node: &Node) -> Result<String, RequestError> {
     if !io::stdout().is_terminal() {
         return Ok(setup_instructions(node));
     }
-    let code = node.create_token(INITIAL_USER.to_owned(), None, true).await?.secret;
+    let code = node.access().create_token(INITIAL_USER.to_owned(), None, true).await?.secret;
     let credentials = node_credentials(node);
     let (trust_flag, join_command) = if credentials.as_node.is_some() {
-        let token = node.create_join_token(0, None).await?;
+        let token = node.enrollment().create_join_token(0, None).await?;
         let trust_flag = format!("--ca-fingerprint {}", token.ca_fingerprint);
         (trust_flag, format!("{SERVE_COMMAND} --join-token {token}"))
     } else if node.config.tls.client_certs {
@@ -258,7 +259,7 @@ async fn getting_started_message(node: &Node) -> Result<String, RequestError> {
         )
     };
     let login = format_login_command(
-        &node.initial_gossip_metadata().client_address.to_string(),
+        &node.cluster().initial_gossip_metadata().client_address.to_string(),
         Some(trust_flag),
         &code,
     );
@@ -275,7 +276,7 @@ fn setup_instructions(node: &Node) -> String {
     let base_command = format!(
         "coterie {} --node {}",
         credentials.to_flags(),
-        node.initial_gossip_metadata().client_address
+        node.cluster().initial_gossip_metadata().client_address
     );
     let join_instructions = match credentials.as_node {
         Some(_) => {
@@ -303,6 +304,6 @@ fn node_credentials(node: &Node) -> SecurityArgs {
 
 /// Returns the command that starts an additional node with operator-provided certificates.
 fn format_join_command_with_certificates(node: &Node) -> String {
-    let seed = node.initial_gossip_metadata().peer_address;
+    let seed = node.cluster().initial_gossip_metadata().peer_address;
     format!("{SERVE_COMMAND} --seeds {seed} --tls-cert FILE --tls-key FILE --tls-ca FILE")
 }

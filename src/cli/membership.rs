@@ -10,6 +10,10 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use coterie_client::ChangeRing;
+use coterie_node::config::ParseError;
+use coterie_node::config::units::human_size;
+use coterie_proto::v1;
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -17,9 +21,6 @@ use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{Failure, Result};
 use crate::cli::operator::has_name_or_id;
 use crate::cli::output::{self, OutputFormat, columns};
-use crate::client::ChangeRing;
-use crate::config::units::human_size;
-use crate::proto::v1;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MembershipCommand {
@@ -101,9 +102,9 @@ const ROTATE_CA_NOTE: &str = "note: if the node's machine may be compromised, ru
     may have created";
 
 /// Parses an `OLD=NEW` argument that names a node and its replacement.
-fn parse_replacement(text: &str) -> Result<v1::Replacement, String> {
+fn parse_replacement(text: &str) -> Result<v1::Replacement, ParseError> {
     let pair = text.split_once('=').filter(|(old, new)| !old.is_empty() && !new.is_empty());
-    let (old, new) = pair.ok_or("expected OLD=NEW, such as n2=n5")?;
+    let (old, new) = pair.ok_or(ParseError::Expected("OLD=NEW, such as n2=n5"))?;
     Ok(v1::Replacement { old: old.to_owned(), new: new.to_owned() })
 }
 
@@ -284,7 +285,7 @@ impl RingSnapshot {
     /// Fetches the members and then the transfers, so that the transfers are at least as recent as
     /// the member list.
     async fn fetch(cluster: &ClusterEndpoints) -> Result<RingSnapshot> {
-        let v1::StatusResponse { members, ring, .. } = cluster.fetch_status().await?;
+        let v1::NodeReport { members, ring, .. } = cluster.fetch_status().await?;
         let epoch = ring.map_or(0, |ring| ring.epoch);
         let transfers = cluster.call(v1::TransfersRequest {}).await?;
         Ok(RingSnapshot { members, epoch, transfers })
@@ -309,7 +310,7 @@ impl RingSnapshot {
             [] => format_transfer_progress(&self.transfers),
             missing => format!("still waiting for {}", missing.join("; ")),
         };
-        Failure::from_message(format!("timed out (--timeout) before the ring was ready: {pending}"))
+        Failure::from_message(format!("--timeout expired before the ring was ready: {pending}"))
     }
 
     /// Describes each of `nodes` that is not on the ring, with the reason.
@@ -384,7 +385,7 @@ mod tests {
     #[test]
     fn replacement_argument_requires_old_and_new_node() {
         let expected = v1::Replacement { old: "a".to_owned(), new: "b".to_owned() };
-        assert_eq!(parse_replacement("a=b"), Ok(expected));
+        assert_eq!(parse_replacement("a=b").ok(), Some(expected));
         for invalid in ["a", "=b", "a=", ""] {
             assert!(parse_replacement(invalid).is_err(), "{invalid}");
         }

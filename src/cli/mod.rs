@@ -7,6 +7,7 @@
 mod access;
 mod backup;
 pub mod bench;
+mod config_file;
 mod connection;
 mod credentials;
 mod data;
@@ -42,13 +43,13 @@ use std::time::Duration;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use coterie_node::config::units::parse_duration;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cli::connection::{ClusterEndpoints, SecurityArgs};
 use crate::cli::failure::{Failure, Result};
 use crate::cli::groups::view::parse_group;
 use crate::cli::output::OutputFormat;
-use crate::config::units::parse_duration;
 
 /// The parsed command line.
 #[derive(Debug, Parser)]
@@ -87,9 +88,9 @@ struct ClientArgs {
 }
 
 /// Parses a duration argument that must be greater than zero.
-fn positive_duration(text: &str) -> Result<Duration, String> {
+fn positive_duration(text: &str) -> anyhow::Result<Duration> {
     match parse_duration(text)? {
-        Duration::ZERO => Err(String::from("must be greater than 0")),
+        Duration::ZERO => anyhow::bail!("must be greater than 0"),
         duration => Ok(duration),
     }
 }

@@ -1,24 +1,13 @@
-//! Operator commands that each query or act on one node: `status --verbose`, `ring`, `cluster
-//! members`, `cluster finalize`, `node drain` and `node resume`.
+//! Operator commands that each query or act on one node: `ring`, `cluster members`, `cluster
+//! finalize`, `node drain` and `node resume`.
 
-use serde_json::{Value, json};
+use coterie_proto::v1;
+use serde_json::json;
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::groups::view::SYSTEM_GROUP;
-use crate::cli::output::{self, OutputFormat, columns, fields, json_array};
-use crate::config::units::human_size;
-use crate::node::context::status::QuorumAvailability;
-use crate::proto::v1;
-
-/// Prints the limited status that is available without the `observe` permission.
-pub(crate) fn print_limited_status(status: &v1::StatusResponse, out: OutputFormat) -> Result<()> {
-    output::print_diagnostic(format_args!("note: the full status requires the observe permission"));
-    out.print_result(
-        || limited_status_json(status),
-        || format_limited_members_table(&status.members),
-    )
-}
+use crate::cli::output::{OutputFormat, columns, json_array};
 
 /// Lists the members and their roles in the system group, as seen by the responding node.
 pub(crate) async fn list_members(cluster: &ClusterEndpoints, out: OutputFormat) -> Result<()> {
@@ -116,60 +105,8 @@ pub(crate) async fn show_ring(
 /// member with the most partitions.
 const BAR_WIDTH: usize = 24;
 
-/// Returns the status fields that are visible without the `observe` permission.
-fn limited_status_json(status: &v1::StatusResponse) -> Value {
-    let member = |it: &v1::Member| fields!(it => node_id name state client_address zone);
-    let members = json_array(&status.members, member);
-    fields!(status => cluster_id node_id name ring, "members": members)
-}
-
-/// Formats the member columns that are visible without the `observe` permission.
-fn format_limited_members_table(members: &[v1::Member]) -> String {
-    columns!(sorted_by_name(members), member => "NAME" name, "ID" node_id, "STATE" state,
-        "ZONE" (or_dash(&member.zone)), "CLIENT ADDRESS" client_address)
-}
-
-/// Formats the additional details about the contacted node that `coterie status` prints with
-/// `--verbose`.
-pub(crate) fn format_node_status(status: &v1::StatusResponse) -> String {
-    let mut text = format_node_status_heading(status);
-    let mut add = |title: &str, body: String| {
-        if !body.is_empty() {
-            text.push_str(&format!("\n{title}\n{}", indent_lines(&body)));
-        }
-    };
-    add("Members", format_members_table(&status.members));
-    if !status.hot_keys.is_empty() {
-        add("Hot keys", format_hot_keys_table(&status.hot_keys));
-    }
-    if status.concurrent_writes_discarded > 0 {
-        let conflicts = status.concurrent_writes_discarded;
-        let description = "writes conflicted with a concurrent version";
-        add(
-            "Conflicts",
-            format!("{conflicts} {description}; in each case one version was discarded"),
-        );
-    }
-    add("Background work", format_activities_table(&status.activities));
-    add("Warnings", status.warnings.join("\n"));
-    text
-}
-
-fn format_node_status_heading(status: &v1::StatusResponse) -> String {
-    let cluster = if status.cluster_id.is_empty() { "none yet" } else { &status.cluster_id };
-    let node = format!("{} ({}), version {}", status.name, status.node_id, status.binary_version);
-    let rows = [
-        ("State", format_serving_state_line(status)),
-        ("Cluster", cluster.to_owned()),
-        ("Node", node),
-        ("Ring", format_ring_summary_line(&status.ring.clone().unwrap_or_default())),
-        ("Replicas", format_replication_line(status.replication.as_ref())),
-        ("Raft", format_raft_status_line(status)),
-    ];
-    rows.iter().map(|(name, text)| format!("{name:<9} {text}\n")).collect()
-}
-
-fn format_ring_summary_line(ring: &v1::RingSummary) -> String {
+/// Formats the epoch, size and digest of the ring.
+pub(crate) fn format_ring_summary_line(ring: &v1::RingSummary) -> String {
     let v1::RingSummary { epoch, partitions, vnodes, digest, moving: moving_count } = ring;
     let moving = match moving_count {
         0 => String::new(),
@@ -178,83 +115,6 @@ fn format_ring_summary_line(ring: &v1::RingSummary) -> String {
     format!(
         "epoch {epoch}, {partitions} partitions{moving}, {vnodes} virtual nodes, digest {digest}"
     )
-}
-
-/// Describes whether the node is serving and how many partitions have a quorum.
-fn format_serving_state_line(status: &v1::StatusResponse) -> String {
-    let serving = status.serving.clone().unwrap_or_default();
-    match quorum_availability(status) {
-        _ if !serving.ready => format!("not serving: {}", serving.reason),
-        Some(quorums) => format!("serving; {quorums}"),
-        None => String::from("serving"),
-    }
-}
-
-/// Returns how many partitions have a read quorum and how many have a write quorum, or `None` if
-/// the node did not report these counts.
-fn quorum_availability(status: &v1::StatusResponse) -> Option<QuorumAvailability> {
-    let v1::Quorums { partitions, readable, writable, missing } = status.quorums.clone()?;
-    Some(QuorumAvailability { partitions, readable, writable, missing })
-}
-
-/// Returns the reason why the node or some partitions are unavailable, if any.
-pub(crate) fn unavailability_reason(status: &v1::StatusResponse) -> Option<String> {
-    let serving = status.serving.clone().unwrap_or_default();
-    if !serving.ready {
-        return Some(format!("{} is not serving: {}", status.name, serving.reason));
-    }
-    quorum_availability(status)
-        .filter(|quorums| !quorums.is_fully_available())
-        .map(|quorums| quorums.to_string())
-}
-
-/// Formats the replication factor (N), read quorum (R) and write quorum (W) that are in effect.
-/// Also shows the configured values if they differ, which happens when the cluster has too few
-/// members.
-fn format_replication_line(replication: Option<&v1::ReplicationStatus>) -> String {
-    let r = replication.copied().unwrap_or_default();
-    let configured = (r.replication_factor, r.read_quorum, r.write_quorum);
-    let in_effect = (r.replicas_in_effect, r.read_quorum_in_effect, r.write_quorum_in_effect);
-    let show = |(n, r, w): (u32, u32, u32)| format!("N={n} R={r} W={w}");
-    let effective_text = show(in_effect);
-    let configured_text = show(configured);
-    if effective_text == configured_text {
-        return effective_text;
-    }
-    format!(
-        "{effective_text} in effect, {configured_text} configured (the cluster has too few members)"
-    )
-}
-
-fn format_raft_status_line(status: &v1::StatusResponse) -> String {
-    let raft = status.raft.clone().unwrap_or_default();
-    let leader = status.members.iter().find(|member| member.node_id == raft.system_leader);
-    let system = match leader.map_or(&raft.system_leader, |member| &member.name).as_str() {
-        "" => "has no leader".to_owned(),
-        name => format!("led by {name}"),
-    };
-    let text = format!(
-        "system group {system}; this node hosts {} groups and leads {}",
-        raft.groups, raft.led
-    );
-    match raft.leaderless {
-        0 => text,
-        count => format!("{text}, {count} without a leader"),
-    }
-}
-
-fn format_members_table(members: &[v1::Member]) -> String {
-    columns!(sorted_by_name(members), member => "NAME" name, "ID" node_id, "STATE" state,
-        "ZONE" (or_dash(&member.zone)), "CLIENT ADDRESS" client_address,
-        "PEER ADDRESS" peer_address,
-        ">PARTITIONS" partitions, ">REQ/S" load_per_second,
-        ">HINTS" (human_size(member.hint_bytes)), "NOTES" (notes(member)))
-}
-
-fn format_hot_keys_table(keys: &[v1::HotKey]) -> String {
-    // Quote and escape the key, because it can contain any character.
-    columns!(keys, hot => "KEYSPACE" keyspace, "KEY" (format!("{:?}", hot.key)),
-        ">REQ/S" requests_per_second, ">SHARE" (format!("{} %", hot.share_percent)))
 }
 
 /// Formats the output of `coterie cluster members`.
@@ -276,14 +136,15 @@ fn system_group_role(member: &v1::Member, system: &v1::Group) -> &'static str {
     }
 }
 
-fn sorted_by_name(members: &[v1::Member]) -> Vec<&v1::Member> {
+/// Returns the members in the order in which tables list them.
+pub(crate) fn sorted_by_name(members: &[v1::Member]) -> Vec<&v1::Member> {
     let mut members: Vec<&v1::Member> = members.iter().collect();
     members.sort_by_key(|member| (&member.name, &member.node_id));
     members
 }
 
 /// Formats a member's NOTES table column, which lists anomalies such as "not connected" or "slow".
-fn notes(member: &v1::Member) -> String {
+pub(crate) fn notes(member: &v1::Member) -> String {
     let up = member.state == "up";
     let notes = [
         (member.is_self, "this node"),
@@ -297,11 +158,6 @@ fn notes(member: &v1::Member) -> String {
     ];
     let applicable = notes.into_iter().filter_map(|(applies, note)| applies.then_some(note));
     applicable.collect::<Vec<&str>>().join(", ")
-}
-
-fn format_activities_table(activities: &[v1::Activity]) -> String {
-    let lines = columns!(activities, activity => "" name, "" state, "" detail);
-    lines.lines().skip(1).collect::<Vec<&str>>().join("\n")
 }
 
 /// Formats the output of `coterie ring`.
@@ -343,10 +199,6 @@ pub(crate) fn or_dash(text: &str) -> String {
     if text.is_empty() { String::from("-") } else { text.to_owned() }
 }
 
-fn indent_lines(text: &str) -> String {
-    text.lines().map(|line| format!("  {}\n", line.trim_end())).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -365,99 +217,6 @@ mod tests {
             vnodes: 128,
             ..v1::Member::default()
         }
-    }
-
-    #[test]
-    fn status_shows_effective_and_configured_values() {
-        let replication = v1::ReplicationStatus {
-            replication_factor: 3,
-            read_quorum: 2,
-            write_quorum: 2,
-            replicas_in_effect: 1,
-            read_quorum_in_effect: 1,
-            write_quorum_in_effect: 1,
-        };
-        let page = format_node_status(&v1::StatusResponse {
-            name: "a".into(),
-            serving: Some(v1::Serving { ready: false, reason: "joining".into() }),
-            members: vec![v1::Member { is_self: true, ..sample_member("a", "up", 256) }],
-            replication: Some(replication),
-            raft: Some(v1::RaftSummary {
-                groups: 3,
-                led: 2,
-                leaderless: 1,
-                system_leader: "a-id".into(),
-                ..v1::RaftSummary::default()
-            }),
-            activities: vec![v1::Activity {
-                name: "hinted handoff".into(),
-                state: "idle".into(),
-                detail: "nothing kept".into(),
-            }],
-            hot_keys: vec![v1::HotKey {
-                keyspace: "orders".into(),
-                key: "k\n".into(),
-                requests_per_second: 700,
-                share_percent: 61,
-            }],
-            warnings: vec!["the disk is full".into()],
-            ..v1::StatusResponse::default()
-        });
-        let expected = [
-            "Cluster   none yet",
-            "State     not serving: joining",
-            "N=1 R=1 W=1 in effect, N=3 R=2 W=2 configured",
-            "Raft      system group led by a; this node hosts 3 groups and leads 2, 1 without a \
-             leader",
-            "this node",
-            "orders    \"k\\n\"    700   61 %",
-            "hinted handoff  idle  nothing kept",
-            "  the disk is full",
-        ];
-        for text in expected {
-            assert!(page.contains(text), "{text:?} is not in\n{page}");
-        }
-    }
-
-    #[test]
-    fn json_has_null_for_unknown_and_omits_skipped_fields() {
-        let members = vec![sample_member("a", "up", 1)];
-        let raft = Some(v1::RaftSummary::default());
-        let status = json!(v1::StatusResponse { members, raft, ..v1::StatusResponse::default() });
-        let partition = json!(v1::Partition::default());
-        let unknown =
-            [&status["cluster_id"], &status["raft"]["system_leader"], &partition["leader"]];
-        assert!(unknown.iter().all(|value| value.is_null()), "{unknown:?}");
-        for omitted in ["hot_keys", "concurrent_writes_discarded"] {
-            assert_eq!(status.get(omitted), None);
-        }
-        for omitted in ["read_latency_us", "write_latency_us", "slow"] {
-            assert_eq!(status["members"][0].get(omitted), None);
-        }
-    }
-
-    #[test]
-    fn serving_state_line_shows_quorums_and_missing_nodes() {
-        let first_line = |readable, writable, missing: &[&str]| {
-            let missing = missing.iter().map(|&name| name.to_owned()).collect();
-            let quorums = v1::Quorums { partitions: 256, readable, writable, missing };
-            let status = v1::StatusResponse {
-                serving: Some(v1::Serving { ready: true, reason: String::new() }),
-                quorums: Some(quorums),
-                ..v1::StatusResponse::default()
-            };
-            let text = format_node_status(&status);
-            (
-                text.lines().next().unwrap_or_default().to_owned(),
-                unavailability_reason(&status).is_some(),
-            )
-        };
-        let healthy = "State     serving; all 256 partitions are readable and writable at QUORUM";
-        assert_eq!(first_line(256, 256, &[]), (healthy.to_owned(), false));
-        assert_eq!(first_line(256, 256, &["n3"]), (format!("{healthy}; missing: n3"), false));
-        let degraded = "State     serving; 189 of 256 partitions are readable and 190 are writable \
-                       at QUORUM; missing: n4, n5";
-        assert_eq!(first_line(189, 190, &["n4", "n5"]), (degraded.to_owned(), true));
     }
 
     #[test]

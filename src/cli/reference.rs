@@ -13,14 +13,13 @@ use std::fs;
 use std::path::Path;
 
 use clap::{Arg, Command};
+use coterie_core::kv::error::ErrorKind;
+use coterie_node::config::settings;
+use coterie_node::telemetry::Metrics;
+use coterie_proto::v1::DESCRIPTORS;
 use prost::Message;
 use prost_types::field_descriptor_proto::Label;
 use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet};
-
-use crate::config::settings;
-use crate::proto::v1::DESCRIPTORS;
-use crate::protocol::kv::error::ErrorKind;
-use crate::telemetry::Metrics;
 
 /// Separates the hand-written introduction of a page from the generated part.
 const MARKER: &str = "<!-- Generated below: COTERIE_GOLDEN=update cargo test --lib reference -->\n";

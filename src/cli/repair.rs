@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use coterie_proto::v1;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -9,7 +10,6 @@ use tokio::time::{sleep, timeout};
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::output::{OutputFormat, columns, fields, json_array};
-use crate::proto::v1;
 
 /// How often to poll a node for the progress of its repair.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -24,8 +24,8 @@ pub(crate) struct RepairArgs {
     keyspace: Option<String>,
 }
 
-/// A node's name and the result of its repair: either the final counts or an error message.
-type NodeRepairResult = (String, Result<v1::RepairResponse, String>);
+/// A node's name and the result of its repair: the final counts, or the failure.
+type NodeRepairResult = (String, Result<v1::RepairResponse>);
 
 /// Starts a repair on all members concurrently and waits for them to finish.
 pub(crate) async fn run(
@@ -38,12 +38,12 @@ pub(crate) async fn run(
     // --timeout bounds each node's whole repair, not the individual requests.
     let time_limit = cluster.timeout.take().unwrap_or(Duration::MAX);
     let repairs = status.members.iter().map(async |member| {
-        let timed_out = "timed out (--timeout); the repair continues in the background";
+        let timed_out = "--timeout expired before the repair finished; it continues on the nodes";
         let repair = repair_node(cluster.with_only_node(&member.client_address), &args);
         let outcome = timeout(time_limit, repair)
             .await
             .unwrap_or_else(|_| Err(Failure::from_message(timed_out)));
-        (member.name.clone(), outcome.map_err(|failure| failure.message))
+        (member.name.clone(), outcome)
     });
     let reports = join_all(repairs).await;
     out.print_result(
@@ -84,7 +84,7 @@ fn format_results_table(reports: &[NodeRepairResult]) -> String {
 fn repair_result_json(result: &NodeRepairResult) -> Value {
     let (name, outcome) = result;
     match outcome {
-        Err(reason) => json!({ "name": name, "error": reason }),
+        Err(failure) => json!({ "name": name, "error": failure.message }),
         Ok(response) => {
             fields!(response => pairs compared failed rows_differing rows_sent rows_fetched,
             "name": name,
@@ -97,7 +97,7 @@ fn repair_result_json(result: &NodeRepairResult) -> Value {
 fn repair_error_message(result: &NodeRepairResult) -> Option<String> {
     let (name, outcome) = result;
     match outcome {
-        Err(reason) => Some(format!("repair failed on {name}: {reason}")),
+        Err(failure) => Some(format!("repair failed on {name}: {}", failure.message)),
         Ok(response) if response.failed == 0 => None,
         Ok(response) => {
             let reasons: Vec<&str> =
@@ -105,7 +105,7 @@ fn repair_error_message(result: &NodeRepairResult) -> Option<String> {
             let failed = response.failed;
             let pairs = response.pairs;
             let reasons = reasons.join(", ");
-            Some(format!("{name} could not compare {failed} of {pairs} replicas: {reasons}"))
+            Some(format!("{failed} of {pairs} replica comparisons failed on {name}: {reasons}"))
         }
     }
 }
@@ -126,8 +126,8 @@ mod tests {
         assert_eq!(repair_error_message(&sample_repair_result_with_failures(0)), None);
         let message =
             repair_error_message(&sample_repair_result_with_failures(3)).expect("incomplete");
-        assert_eq!(message, "n1 could not compare 3 of 4 replicas: no connection");
-        let down = ("n2".to_owned(), Err("refused".to_owned()));
+        assert_eq!(message, "3 of 4 replica comparisons failed on n1: no connection");
+        let down = ("n2".to_owned(), Err(Failure::from_message("refused")));
         assert_eq!(repair_error_message(&down).as_deref(), Some("repair failed on n2: refused"));
         assert!(
             format_results_table(&[sample_repair_result_with_failures(3), down]).contains("n2")

@@ -2,6 +2,7 @@
 //!
 //! `export` is a complete scan with JSON output.
 
+use coterie_client::{Level, Row};
 use serde_json::Value;
 
 use crate::cli::connection::ClusterEndpoints;
@@ -9,7 +10,6 @@ use crate::cli::data::KeyspaceArg;
 use crate::cli::failure::{Failure, RequestKind, Result};
 use crate::cli::output::{self, OutputFormat};
 use crate::cli::row_format::{format_row, key_value_json};
-use crate::client::{Level, Row};
 
 /// Maximum number of keys to fetch in one request.
 const PAGE_SIZE: u32 = 1000;
@@ -121,15 +121,12 @@ mod tests {
     use super::*;
 
     fn sample_row(value: Option<&'static [u8]>) -> Row {
-        let value = value.map(Bytes::from_static);
-        Row {
-            key: "a\tb".to_owned(),
-            value,
-            version: "01-02".to_owned(),
-            expires_at_ms: None,
-            siblings: 1,
-            is_set: false,
-        }
+        let mut row = Row::default();
+        row.key = "a\tb".to_owned();
+        row.value = value.map(Bytes::from_static);
+        row.version = "01-02".to_owned();
+        row.siblings = 1;
+        row
     }
 
     #[derive(clap::Parser)]
@@ -150,8 +147,10 @@ mod tests {
     fn row_json_matches_http_api() {
         let expected = json!({ "key": "a\tb", "value": "v", "version": "01-02" });
         assert_eq!(row_to_json(&sample_row(Some(b"v"))), expected);
-        let expiring = Row { expires_at_ms: Some(9), ..sample_row(Some(&[0xff])) };
-        let with_siblings = Row { siblings: 2, ..sample_row(Some(b"v")) };
+        let mut expiring = sample_row(Some(&[0xff]));
+        expiring.expires_at_ms = Some(9);
+        let mut with_siblings = sample_row(Some(b"v"));
+        with_siblings.siblings = 2;
         assert_eq!(row_to_json(&with_siblings)["siblings"], 2);
         let json = row_to_json(&expiring);
         let hex = json!("ff");

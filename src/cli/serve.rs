@@ -10,22 +10,23 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use coterie_api::server;
+use coterie_node::config::Config;
+use coterie_node::config::load::{LoadedConfig, SettingSource, SettingValue};
+use coterie_node::config::running::{LogLevelSetter, RunningSettings};
+use coterie_node::config::settings::{self, Setting};
+use coterie_node::launch::launch_node;
+use coterie_node::service::Node;
+use coterie_node::telemetry::process::resident_bytes;
 use tokio::net::TcpSocket;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use crate::api::server;
+use crate::cli::config_file;
 use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::login::write_join_token_and_print_next_steps;
 use crate::cli::signal::StopSignals;
 use crate::cli::{build_multi_thread_runtime, logging, output};
-use crate::config::Config;
-use crate::config::load::{LoadedConfig, SettingSource, SettingValue, load};
-use crate::config::running::{LogLevelSetter, RunningSettings};
-use crate::config::settings::{self, Setting};
-use crate::node::launch::launch_node;
-use crate::node::service::Node;
-use crate::telemetry::process::resident_bytes;
 
 /// How long the process waits for a drained node to stop. When this timeout elapses, the process
 /// exits anyway. Exiting before the node has stopped does not lose data.
@@ -75,7 +76,7 @@ async fn serve(loaded: LoadedConfig, set_log_level: LogLevelSetter) -> Result<()
         _ = signals.recv() => return Ok(()),
         node = launch_node(config) => node.map_err(|error| Failure::from_message(error.to_string()))?,
     };
-    node.settings.get_or_init(|| RunningSettings::new(loaded, &node.config, set_log_level));
+    node.settings().install(RunningSettings::new(loaded, &node.config, set_log_level));
     let listener = socket.listen(BACKLOG).map_err(listen_error_mapper(address))?;
     let (stop, stopped) = oneshot::channel::<()>();
     let shutdown = async { stopped.await.unwrap_or(()) };
@@ -90,7 +91,7 @@ async fn serve(loaded: LoadedConfig, set_log_level: LogLevelSetter) -> Result<()
     // second stop signal skips the rest of the drain.
     tokio::select! { biased;
         signal = signals.recv() => tracing::warn!(signal, "received a second stop signal; stopping the node before the drain has finished"),
-        _ = node.drain() => {}
+        _ = node.draining().drain() => {}
     }
     stop.send(()).unwrap_or(());
     shut_down(&mut signals, &node, server).await
@@ -176,7 +177,7 @@ fn describe_listen_addresses(config: &Config) -> String {
 /// Prints a message once the node is ready to serve requests. The future then stays pending
 /// forever, so that it does not end the caller's `select!`.
 async fn print_message_when_ready(name: &str, node: &Node) -> Infallible {
-    while !node.readiness().ready {
+    while !node.cluster().readiness().ready {
         tokio::time::sleep(READY_POLL_INTERVAL).await;
     }
     print_line_best_effort(format!("{name} is ready"));
@@ -245,7 +246,8 @@ impl ServeArgs {
 
     /// Builds the configuration from these settings and the configuration file, if any.
     pub(crate) fn load_config(&self) -> Result<LoadedConfig> {
-        load(self.file.as_deref(), &self.values).map_err(Failure::invalid_usage)
+        config_file::load_config(self.file.as_deref(), &self.values)
+            .map_err(|error| Failure::invalid_usage(error.to_string()))
     }
 }
 

@@ -1,6 +1,9 @@
 //! `coterie config`: shows the settings of running nodes and changes them at runtime. Changes are
 //! not persisted.
 
+use coterie_client::Call;
+use coterie_node::config::load::SettingSource;
+use coterie_proto::v1;
 use futures_util::future::join_all;
 use serde::Serialize;
 use serde_json::json;
@@ -9,9 +12,6 @@ use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{Failure, Result};
 use crate::cli::operator::has_name_or_id;
 use crate::cli::output::{self, OutputFormat, format_table};
-use crate::client::Call;
-use crate::config::load::SettingSource;
-use crate::proto::v1;
 
 const NOT_PERSISTED_NOTE: &str =
     "This change lasts until the node restarts. To keep it, update the node's configuration.";

@@ -1,22 +1,24 @@
 //! `coterie status` and `coterie top`: render the cluster overview for a 100-column terminal.
 
+mod local;
+
 use std::io::{IsTerminal, stdout};
 use std::pin::pin;
 
 use console::{Term, style, truncate_str};
+use coterie_node::config::units::{human_count, human_latency, human_millis, human_size};
+use coterie_node::overview::join_names;
+use coterie_node::overview::load::SAMPLE_INTERVAL;
+use coterie_proto::v1::{
+    self, DegradedPartitions, KeyspaceReport, Load, Member, NodeReport, Overview, Task,
+};
 use serde_json::{Value, json};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
-use crate::cli::operator::{self, or_dash};
+use crate::cli::operator::or_dash;
 use crate::cli::output::{self, OutputFormat, columns};
-use crate::config::units::{human_count, human_latency, human_millis, human_size};
-use crate::overview::join_names;
-use crate::overview::load::SAMPLE_INTERVAL;
-use crate::proto::v1::{
-    self, DegradedPartitions, KeyspaceReport, Load, NodeReport, Overview, Task,
-};
 
 /// The column at which text is wrapped.
 const WIDTH: usize = 100;
@@ -48,39 +50,25 @@ pub(crate) async fn run_status(
     verbose: bool,
     out: OutputFormat,
 ) -> Result<()> {
-    let local = cluster.fetch_status().await?;
+    let report = cluster.fetch_status().await?;
     // The node omits the `serving` field if the user lacks the `observe` permission. Such users get
     // only a limited status.
-    if local.serving.is_none() {
-        return operator::print_limited_status(&local, out);
+    if report.serving.is_none() {
+        return local::print_limited_status(&report, out);
     }
-    let overview = match cluster.call(v1::OverviewRequest::default()).await {
-        // A usage error here means that the node runs an older version without the Overview RPC.
-        // Fall back to showing only that node's own status.
-        Err(failure) if failure.exit == CliExitCode::Usage => None,
-        result => Some(result?),
-    };
-    match &overview {
-        Some(overview) if verbose => {
-            let local_text =
-                format!("Local view of {}\n{}", local.name, operator::format_node_status(&local));
-            let text = || format!("{}\n{local_text}", format_cluster_status(overview, true));
-            out.print_result(|| with_json_field(json!(overview), "node", json!(local)), text)?;
-        }
-        Some(overview) => {
-            out.print_result(|| overview_json(overview), || format_cluster_status(overview, false))?
-        }
-        None => {
-            output::print_diagnostic(
-                "note: this node runs an older version and reports only its own status",
-            );
-            out.print_result(|| json!({ "node": local }), || operator::format_node_status(&local))?;
-        }
+    let overview = cluster.call(v1::OverviewRequest::default()).await?;
+    if verbose {
+        let text = || {
+            let cluster_text = format_cluster_status(&overview, true);
+            let local_text = local::format_node_status(&report);
+            format!("{cluster_text}\nLocal view of {}\n{local_text}", report.name)
+        };
+        out.print_result(|| with_json_field(json!(overview), "node", json!(report)), text)?;
+    } else {
+        out.print_result(|| overview_json(&overview), || format_cluster_status(&overview, false))?;
     }
-    let outage = overview
-        .filter(|overview| !overview.is_fully_available())
-        .map(|_| "some partitions are unavailable");
-    let problem = operator::unavailability_reason(&local).or(outage.map(str::to_owned));
+    let outage = (!overview.is_fully_available()).then_some("some partitions are unavailable");
+    let problem = local::unavailability_reason(&report).or(outage.map(str::to_owned));
     problem.map_or(Ok(()), |reason| Err(Failure::new(CliExitCode::Unavailable, reason)))
 }
 
@@ -150,14 +138,21 @@ fn with_json_field(mut object: Value, name: &str, field: Value) -> Value {
 /// Returns the overview as JSON, without the free-text fields, whose wording is not stable.
 fn overview_json(overview: &Overview) -> Value {
     let mut json = json!(overview);
-    for (list, text_fields) in [("findings", ["text", "remedy"]), ("nodes", ["reason", "warnings"])]
-    {
-        let items = json[list].as_array_mut().into_iter().flatten();
-        for item in items.filter_map(Value::as_object_mut) {
-            item.retain(|name, _| !text_fields.contains(&name.as_str()));
-        }
+    for finding in json["findings"].as_array_mut().into_iter().flatten() {
+        remove_json_fields(finding, &["text", "remedy"]);
+    }
+    let nodes = json["nodes"].as_array_mut().into_iter().flatten();
+    for report in nodes.filter_map(|node| node.get_mut("report")) {
+        remove_json_fields(report, &["warnings"]);
+        remove_json_fields(&mut report["serving"], &["reason"]);
     }
     json
+}
+
+fn remove_json_fields(object: &mut Value, names: &[&str]) {
+    if let Some(fields) = object.as_object_mut() {
+        fields.retain(|name, _| !names.contains(&name.as_str()));
+    }
 }
 
 fn format_cluster_status(overview: &Overview, verbose: bool) -> String {
@@ -167,12 +162,13 @@ fn format_cluster_status(overview: &Overview, verbose: bool) -> String {
         if verbose { usize::MAX } else { MAX_DEGRADED_GROUPS },
     ));
     let nodes = columns!(&overview.nodes, node => "NODE" name, "STATE" (format_node_state(node)),
-        "ZONE" (or_dash(&node.zone)), "VERSION" (or_dash(&node.binary_version)),
+        "ZONE" (or_dash(&node.zone)),
+        "VERSION" (report_cell(node, |report| report.binary_version.clone())),
         ">PARTITIONS" partitions,
-        ">KEYS" (dash_unless_reported(node, human_count(node.keys as f64))),
-        ">DATA" (dash_unless_reported(node, human_size(node.data_bytes))),
-        ">DISK FREE" (size_or_dash(node.disk_free_bytes, "")),
-        ">REQ/S" (dash_unless_reported(node, human_count(request_rate(&load_or_default(&node.load))))));
+        ">KEYS" (report_cell(node, |report| human_count(report.keys as f64))),
+        ">DATA" (report_cell(node, |report| human_size(report.data_bytes))),
+        ">DISK FREE" (report_cell(node, |report| size_or_dash(report.disk_free_bytes, ""))),
+        ">REQ/S" (load_cell(node, |load| human_count(request_rate(load)))));
     let keyspaces = columns!(&overview.keyspaces, keyspace => "KEYSPACE" name, "KIND" (format_keyspace_kind(keyspace)),
         ">REPLICAS" replicas, ">KEYS" (human_count(keyspace.keys as f64)),
         ">DATA" (human_size(keyspace.data_bytes)), ">REQ/S" (human_count(request_rate(&load_or_default(&keyspace.load)))));
@@ -191,11 +187,13 @@ fn format_top_screen(overview: &Overview) -> String {
     text.push_str(&format!("\nrequests/s {rate:>8}  {}\n", sparkline(&rates)));
     text.push_str(&format!("p99        {p99:>8}  {}\n", sparkline(&latencies)));
     let nodes = columns!(&overview.nodes, node => "NODE" name, "STATE" (format_node_state(node)),
-        ">READS/S" (dash_unless_reported(node, human_count(load_or_default(&node.load).reads_per_second))),
-        ">WRITES/S" (dash_unless_reported(node, human_count(load_or_default(&node.load).writes_per_second))),
-        ">ERRORS/S" (dash_unless_reported(node, human_count(load_or_default(&node.load).errors_per_second))),
-        ">P50" (format_latency(load_or_default(&node.load).p50_us)), ">P99" (format_latency(load_or_default(&node.load).p99_us)),
-        ">DISK SYNC" (format_latency(node.disk_sync_us)), ">DATA" (dash_unless_reported(node, human_size(node.data_bytes))));
+        ">READS/S" (load_cell(node, |load| human_count(load.reads_per_second))),
+        ">WRITES/S" (load_cell(node, |load| human_count(load.writes_per_second))),
+        ">ERRORS/S" (load_cell(node, |load| human_count(load.errors_per_second))),
+        ">P50" (load_cell(node, |load| format_latency(load.p50_us))),
+        ">P99" (load_cell(node, |load| format_latency(load.p99_us))),
+        ">DISK SYNC" (report_cell(node, |report| format_latency(report.disk_sync_us))),
+        ">DATA" (report_cell(node, |report| human_size(report.data_bytes))));
     let mut busiest: Vec<&KeyspaceReport> = overview.keyspaces.iter().collect();
     busiest.sort_by(|a, b| {
         request_rate(&load_or_default(&b.load)).total_cmp(&request_rate(&load_or_default(&a.load)))
@@ -242,25 +240,12 @@ fn format_health(overview: &Overview, max_findings: usize) -> String {
 /// (those that are missing a replica or a leader). Partitions that are missing the same nodes form
 /// one group, and at most `max_degraded` groups are listed.
 fn format_quorum_availability(overview: &Overview, max_degraded: usize) -> String {
-    let Overview {
-        partitions, partitions_readable: readable, partitions_writable: writable, ..
-    } = *overview;
-    let mut text = match partitions {
-        0 => return String::new(),
-        _ if overview.is_fully_available() => {
-            format!("All {partitions} partitions are readable and writable at QUORUM.\n")
-        }
-        _ => {
-            let verb = |count| if count == 1 { "is" } else { "are" };
-            let counts = format!(
-                "{readable} of {partitions} partitions {} readable and {writable} {} writable at \
-                 QUORUM.",
-                verb(readable),
-                verb(writable)
-            );
-            format!("{}\n", style(counts).red())
-        }
-    };
+    let Some(quorums) = &overview.quorums else { return String::new() };
+    let partitions = quorums.partitions;
+    let mut summary = quorums.summary() + ".";
+    summary[..1].make_ascii_uppercase();
+    let summary = if quorums.is_fully_available() { style(summary) } else { style(summary).red() };
+    let mut text = format!("{summary}\n");
     for degraded in overview.degraded.iter().take(max_degraded) {
         text.push_str(&word_wrap("  ", &format_degraded_partitions(degraded, partitions)));
     }
@@ -297,15 +282,16 @@ fn format_degraded_partitions(degraded: &DegradedPartitions, total_partitions: u
 
 /// Formats the node table, colored by node health, followed by the task and keyspace tables.
 fn format_status_tables(overview: &Overview, nodes: &str, keyspaces: &str) -> String {
-    let has_finding = |node: &NodeReport| {
+    let has_finding = |node: &Member| {
         let mut faults = overview.findings.iter().filter(|finding| finding.kind != "warning");
         faults.any(|finding| finding.nodes.contains(&node.name))
     };
+    let has_failed = |node: &Member| node.report.as_ref().is_some_and(|report| report.failed);
     let mut text = String::from("\n");
     for (row, line) in nodes.lines().enumerate() {
         let line = match row.checked_sub(1).and_then(|row| overview.nodes.get(row)) {
             None => style(line).bold(),
-            Some(node) if node.state != "up" || node.failed => style(line).red(),
+            Some(node) if node.state != "up" || has_failed(node) => style(line).red(),
             Some(node) if has_finding(node) => style(line).yellow(),
             Some(_) => style(line),
         };
@@ -339,7 +325,7 @@ fn size_or_dash(bytes: u64, suffix: &str) -> String {
 
 /// Formats the STATE column of a node: its liveness, such as `up`, followed by its state in the
 /// ring. The ring state is omitted if it is `active`.
-fn format_node_state(node: &NodeReport) -> String {
+fn format_node_state(node: &Member) -> String {
     match node.ring_state.as_str() {
         "" | "active" => node.state.clone(),
         ring_state => format!("{}, {ring_state}", node.state),
@@ -350,9 +336,14 @@ fn format_keyspace_kind(keyspace: &KeyspaceReport) -> &str {
     if keyspace.kind == "lww" { "last write wins" } else { &keyspace.kind }
 }
 
-/// Returns `value` if the node has reported its statistics, and a dash otherwise.
-fn dash_unless_reported(node: &NodeReport, value: String) -> String {
-    if node.has_reported() { value } else { "-".to_owned() }
+/// Formats a table cell from a member's report. Returns a dash if the member did not respond.
+fn report_cell(node: &Member, format: impl FnOnce(&NodeReport) -> String) -> String {
+    node.report.as_ref().map_or_else(|| "-".to_owned(), format)
+}
+
+/// Like [`report_cell`], but formats the member's request load.
+fn load_cell(node: &Member, format: impl FnOnce(&Load) -> String) -> String {
+    report_cell(node, |report| format(&load_or_default(&report.load)))
 }
 
 /// Returns the reported request load, or zero load if none was reported.

@@ -1,5 +1,6 @@
 //! The `watch` command, which streams the changes to a strong keyspace, one line per change.
 
+use coterie_client::{ChangeBatch, ClientError, WatchEvent, WatchStream};
 use serde_json::{Value, json};
 
 use crate::cli::connection::ClusterEndpoints;
@@ -7,7 +8,6 @@ use crate::cli::failure::{Failure, RequestKind, Result};
 use crate::cli::output::{self, OutputFormat};
 use crate::cli::row_format::{format_row, key_value_json};
 use crate::cli::signal::StopSignals;
-use crate::client::{ChangeBatch, ClientError, WatchEvent, WatchStream};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct WatchArgs {
@@ -89,7 +89,7 @@ fn print_resume_hint(stream: &WatchStream) {
 /// Formats one line per event. JSON output ends with a progress line that contains the resume
 /// token.
 fn format_change_batch(changes: &ChangeBatch, out: OutputFormat) -> String {
-    let ChangeBatch { events, token } = changes;
+    let ChangeBatch { events, token, .. } = changes;
     match out {
         OutputFormat::Table => {
             events.iter().map(|event| format!("{}\n", format_watch_event(event))).collect()
@@ -124,8 +124,18 @@ mod tests {
     use super::*;
 
     fn sample_event(value: Option<&'static [u8]>) -> WatchEvent {
-        let value = value.map(Bytes::from_static);
-        WatchEvent { key: "a\tb".to_owned(), value, version: "01-02".to_owned() }
+        let mut event = WatchEvent::default();
+        event.key = "a\tb".to_owned();
+        event.value = value.map(Bytes::from_static);
+        event.version = "01-02".to_owned();
+        event
+    }
+
+    fn sample_batch(events: Vec<WatchEvent>) -> ChangeBatch {
+        let mut batch = ChangeBatch::default();
+        batch.events = events;
+        batch.token = "t".to_owned();
+        batch
     }
 
     #[test]
@@ -138,8 +148,7 @@ mod tests {
     #[test]
     fn json_output_includes_resume_token() {
         let events = vec![sample_event(Some(b"v")), sample_event(None)];
-        let lines =
-            format_change_batch(&ChangeBatch { events, token: "t".to_owned() }, OutputFormat::Json);
+        let lines = format_change_batch(&sample_batch(events), OutputFormat::Json);
         let lines: Vec<Value> =
             lines.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
         let expected = [
@@ -148,7 +157,7 @@ mod tests {
             json!({ "event": "progress", "token": "t" }),
         ];
         assert_eq!(lines, expected);
-        let empty = ChangeBatch { events: Vec::new(), token: "t".to_owned() };
+        let empty = sample_batch(Vec::new());
         assert_eq!(format_change_batch(&empty, OutputFormat::Table), "");
     }
 }

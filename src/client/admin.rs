@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coterie_proto::v1;
 
-use crate::client::call::ClientCore;
-use crate::client::error::Result;
-use crate::client::messages::{FromResponse, RawResponse};
-use crate::client::transport::{Call, calls};
-use crate::proto::v1;
-use crate::protocol::system::keyspace::Mode;
+use crate::call::ClientCore;
+use crate::error::Result;
+use crate::messages::{FromResponse, RawResponse};
+use crate::options::Mode;
+use crate::transport::{Call, calls};
 
 calls! { "coterie.v1.Admin":
-    StatusRequest => v1::StatusResponse, Status reads;
+    StatusRequest => v1::NodeReport, Status reads;
     OverviewRequest => v1::Overview, Overview reads;
     RingRequest => v1::RingResponse, Ring reads;
     OwnersRequest => v1::OwnersResponse, Owners reads;
@@ -79,14 +79,50 @@ pub struct Admin {
 impl Admin {
     /// Sends any admin request, such as [`v1::ListUsersRequest`] or [`v1::AlterKeyspaceRequest`].
     ///
+    /// The request types are defined in the `coterie-proto` crate.
+    ///
     /// Some requests, such as [`v1::DenyRequest`], apply only to the node that receives them. To
-    /// choose that node, use a [strict](crate::client::ClientBuilder::strict) client that is
+    /// choose that node, use a [strict](crate::ClientBuilder::strict) client that is
     /// configured with only that node's address.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`](crate::ClientError) if the node rejects the request, or if no node
+    /// responds in time.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use coterie_proto::v1::ListUsersRequest;
+    ///
+    /// # use coterie_client::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let response = client.admin().send(ListUsersRequest::default()).await?;
+    /// println!("{} users", response.users.len());
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn send<C: Call>(&self, request: C) -> Result<C::Response> {
         self.core.call_any_node(request).await
     }
 
     /// Creates a keyspace with the cluster's default replication factor and quorums.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`](crate::ClientError) if the name is invalid or already in use, the
+    /// user lacks the permission, or the change cannot be confirmed in time.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use coterie_client::Mode;
+    ///
+    /// # use coterie_client::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let created = client.admin().create_keyspace("orders", Mode::Strong).await?;
+    /// println!("{} replicas of each key", created.replication_factor);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn create_keyspace(&self, name: &str, mode: Mode) -> Result<v1::Keyspace> {
         let name = name.to_owned();
         let mode = mode.name().to_owned();
@@ -97,6 +133,20 @@ impl Admin {
     }
 
     /// Drops a keyspace and deletes all its keys.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`](crate::ClientError) if the keyspace does not exist or cannot be
+    /// dropped, the user lacks the permission, or the change cannot be confirmed in time.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// client.admin().drop_keyspace("orders").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn drop_keyspace(&self, name: &str) -> Result<()> {
         let dropped =
             self.core.call_any_node(v1::DropKeyspaceRequest { name: name.to_owned() }).await;
@@ -105,11 +155,43 @@ impl Admin {
     }
 
     /// Returns all keyspaces, sorted by name.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`](crate::ClientError) if authentication fails, or if no node
+    /// responds in time.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// for keyspace in client.admin().list_keyspaces().await? {
+    ///     println!("{} ({})", keyspace.name, keyspace.mode);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn list_keyspaces(&self) -> Result<Vec<v1::Keyspace>> {
         Ok(self.core.call_any_node(v1::ListKeyspacesRequest {}).await?.keyspaces)
     }
 
     /// Returns the cluster's members, as seen by the node that responds.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`](crate::ClientError) if authentication fails, or if no node
+    /// responds in time.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// for member in client.admin().nodes().await? {
+    ///     println!("{} at {}", member.node_id, member.client_address);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn nodes(&self) -> Result<Vec<v1::Member>> {
         Ok(self.core.call_any_node(v1::StatusRequest {}).await?.members)
     }

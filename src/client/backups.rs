@@ -4,12 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::client::admin::Admin;
-use crate::client::call::ClientCore;
-use crate::client::error::{AttemptError, ClientError, ErrorSource, Outcome, Result};
-use crate::client::messages::MessageStream;
-use crate::client::transport::calls;
-use crate::proto::v1;
+use coterie_proto::v1;
+
+use crate::admin::Admin;
+use crate::call::ClientCore;
+use crate::error::{AttemptError, ClientError, ErrorSource, Outcome, Result, StatusCode};
+use crate::messages::MessageStream;
+use crate::transport::calls;
 
 calls! { "coterie.v1.Admin":
     BackupRequest => MessageStream<v1::BackupProgress>, RunBackup idempotent streams;
@@ -41,6 +42,20 @@ pub struct BackupOperation {
 impl Admin {
     /// Creates, verifies or restores a backup. The operation starts on the first call to
     /// [`BackupOperation::next`].
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let request = coterie_proto::v1::BackupRequest::default();
+    /// let mut backup = client.admin().run_backup(request);
+    /// while !backup.next().await?.done {
+    ///     println!("the backup is running");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn run_backup(&self, request: v1::BackupRequest) -> BackupOperation {
         BackupOperation { core: self.core.clone(), request, stream: None, failures: 0 }
     }
@@ -76,6 +91,7 @@ impl BackupOperation {
             let is_final = error.source == ErrorSource::Node && !error.is_retryable_elsewhere();
             if is_final || self.failures > MAX_STREAM_FAILURES {
                 let AttemptError { code: status, error_code: code, message, .. } = error;
+                let status = StatusCode::from_grpc(status);
                 let outcome = error.outcome.unwrap_or(Outcome::Unknown);
                 return Err(ClientError::Rejected { status, code, message, outcome });
             }

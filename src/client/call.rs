@@ -5,23 +5,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coterie_primitives::DEFAULT_KEYSPACE_NAME;
+use coterie_primitives::error_code::{NOT_SERVING, UNKNOWN_KEYSPACE};
+use coterie_primitives::placement::tagged_token_of;
+use coterie_proto::v1;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::time::timeout_at;
-use tonic::Code;
 
-use crate::client::clock::{Deadline, now, random_u64};
-use crate::client::error::{AttemptError, ClientError, ErrorSource, Outcome, Result};
-use crate::client::messages::{EncodedRequest, RawResponse};
-use crate::client::pipeline::NodeResponse;
-use crate::client::retry::{Idempotency, RetryDecision, RetryPolicy, RetryState, backoff_delay};
-use crate::client::routing::RoutingTable;
-use crate::client::session::{SessionTicket, Sessions};
-use crate::client::transport::{BearerToken, Call, Connection, ErasedCall, is_loopback};
-use crate::proto::v1;
-use crate::protocol::kv::error::{NOT_SERVING, UNKNOWN_KEYSPACE};
-use crate::protocol::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
-use crate::types::{Key, PartitionId};
+use crate::clock::{Deadline, now, random_u64};
+use crate::error::{AttemptError, ClientError, ErrorSource, Outcome, Result, StatusCode};
+use crate::messages::{EncodedRequest, RawResponse};
+use crate::options::Mode;
+use crate::pipeline::NodeResponse;
+use crate::retry::{Idempotency, RetryDecision, RetryPolicy, RetryState, backoff_delay};
+use crate::routing::{PartitionId, RoutingTable};
+use crate::session::{SessionTicket, Sessions};
+use crate::transport::{BearerToken, Call, Connection, ErasedCall, is_loopback};
 
 /// Default timeout of a call.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -277,14 +277,15 @@ impl ClientCore {
         loop {
             self.refresh_members_if_stale(deadline).await?;
             if let Some(partitioning) = self.routing.lock().partitioning {
-                return Ok(partitioning.partition_for_tagged_key(&Key::from(key)));
+                let token = tagged_token_of(key.as_bytes());
+                return Ok(PartitionId(partitioning.partition_for_token(token)));
             }
             attempts += 1;
             let is_last = self.retry_policy == RetryPolicy::Strict
                 && attempts as usize >= self.routing.lock().node_count();
             if is_last || !sleep_before_retry(backoff_delay(attempts, random_u64()), deadline).await
             {
-                let status = Code::Unavailable;
+                let status = StatusCode::Unavailable;
                 let code = NOT_SERVING.to_owned();
                 let message =
                     "cannot route the request: none of the reachable nodes has joined a cluster \
@@ -308,7 +309,12 @@ impl ClientCore {
 }
 
 fn ticket_to_proto_session(ticket: &Option<SessionTicket>) -> Option<v1::Session> {
-    ticket.as_ref().map(|ticket| ticket.sequence_id.into())
+    let tag = &ticket.as_ref()?.sequence_id;
+    Some(v1::Session {
+        client: tag.client.to_string(),
+        sequence: tag.sequence,
+        acknowledged: tag.acknowledged,
+    })
 }
 
 /// Returns the error for a response that cannot be decoded.
@@ -374,7 +380,7 @@ impl ClientCore {
                 return Ok(info);
             }
         }
-        let status = Code::NotFound;
+        let status = StatusCode::NotFound;
         let code = UNKNOWN_KEYSPACE.to_owned();
         let message = format!("keyspace {name:?} does not exist");
         let outcome = Outcome::NotAttempted;

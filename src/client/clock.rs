@@ -16,7 +16,7 @@ pub(crate) fn random_u64() -> u64 {
 ///
 /// The node applies its own timeout to such a request. This value is longer than the node's default
 /// `max_request_timeout`, so that the node normally times out before the client does.
-pub(crate) const NODE_TIMEOUT_BACKSTOP: Duration = Duration::from_secs(70);
+pub const NODE_TIMEOUT_BACKSTOP: Duration = Duration::from_secs(70);
 
 /// Upper bound on any timeout, so that adding it to an `Instant` cannot overflow.
 const MAX_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 3600);

@@ -1,15 +1,17 @@
 //! Client errors, and the classification of individual failed attempts.
 
 use std::error::Error;
+use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_primitives::error_code::{CONDITION_FAILED, INVALID_ARGUMENT};
+use coterie_proto::CODE_TRAILER;
+use coterie_proto::LEADER_HEADER;
+use coterie_proto::OUTCOME_TRAILER;
+use coterie_proto::RETRY_AFTER_TRAILER;
+use coterie_proto::v1;
 use tonic::{Code, ConnectError, Status};
-
-use crate::codec::{CODE_TRAILER, LEADER_HEADER, OUTCOME_TRAILER, RETRY_AFTER_TRAILER};
-use crate::proto::v1;
-use crate::protocol::kv::error::CONDITION_FAILED;
-pub use crate::protocol::quorum::Outcome;
 
 pub(crate) type Result<T, E = ClientError> = std::result::Result<T, E>;
 
@@ -18,6 +20,7 @@ pub(crate) type Result<T, E = ClientError> = std::result::Result<T, E>;
 /// Use [`ClientError::outcome`] to find out whether a failed write may have taken effect, and
 /// [`ClientError::code`] to match on specific errors.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ClientError {
     /// An argument is invalid. Nothing was sent.
     #[error("{field}: {problem}")]
@@ -41,7 +44,7 @@ pub enum ClientError {
     #[error("{message}")]
     Rejected {
         /// The gRPC status code.
-        status: tonic::Code,
+        status: StatusCode,
         /// A stable error code such as `quorum_unavailable`, or empty if the response had none.
         code: String,
         /// The node's error message.
@@ -72,8 +75,109 @@ pub enum ClientError {
     },
 }
 
+/// The effect of a failed request, as far as it is known.
+///
+/// These three cases are complete, so the enum can be matched exhaustively.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// Nothing was sent to any replica. The request is safe to retry.
+    NotAttempted,
+    /// The request was rejected and had no effect.
+    Failed,
+    /// The request may have been applied, or may still be applied later.
+    Unknown,
+}
+
+impl Outcome {
+    /// Returns the name used in the API and the CLI.
+    pub fn name(self) -> &'static str {
+        match self {
+            Outcome::NotAttempted => "not-attempted",
+            Outcome::Failed => "failed",
+            Outcome::Unknown => "unknown",
+        }
+    }
+
+    /// Returns the outcome with this name, if there is one.
+    pub fn named(name: &str) -> Option<Outcome> {
+        let all = [Outcome::NotAttempted, Outcome::Failed, Outcome::Unknown];
+        all.into_iter().find(|outcome| outcome.name() == name)
+    }
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+/// The gRPC status code of an error response.
+///
+/// Prefer [`ClientError::code`], which is more specific. The status code is useful for errors that
+/// have no error code, such as those from a proxy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StatusCode {
+    /// The call was canceled.
+    Cancelled,
+    /// The error has no more specific status.
+    Unknown,
+    /// The request is malformed.
+    InvalidArgument,
+    /// The request timed out.
+    DeadlineExceeded,
+    /// The key or keyspace does not exist.
+    NotFound,
+    /// The resource already exists.
+    AlreadyExists,
+    /// The user lacks a permission.
+    PermissionDenied,
+    /// A limit was reached, or the node is overloaded.
+    ResourceExhausted,
+    /// The request conflicts with the current state.
+    FailedPrecondition,
+    /// The request started but did not complete.
+    Aborted,
+    /// The request exceeds a size limit.
+    OutOfRange,
+    /// The node does not support the request.
+    Unimplemented,
+    /// An unexpected error occurred.
+    Internal,
+    /// The node cannot serve the request now.
+    Unavailable,
+    /// Data was lost or is corrupt.
+    DataLoss,
+    /// The credentials are missing or invalid.
+    Unauthenticated,
+}
+
+impl StatusCode {
+    pub(crate) fn from_grpc(code: Code) -> StatusCode {
+        match code {
+            Code::Cancelled => StatusCode::Cancelled,
+            Code::Ok | Code::Unknown => StatusCode::Unknown,
+            Code::InvalidArgument => StatusCode::InvalidArgument,
+            Code::DeadlineExceeded => StatusCode::DeadlineExceeded,
+            Code::NotFound => StatusCode::NotFound,
+            Code::AlreadyExists => StatusCode::AlreadyExists,
+            Code::PermissionDenied => StatusCode::PermissionDenied,
+            Code::ResourceExhausted => StatusCode::ResourceExhausted,
+            Code::FailedPrecondition => StatusCode::FailedPrecondition,
+            Code::Aborted => StatusCode::Aborted,
+            Code::OutOfRange => StatusCode::OutOfRange,
+            Code::Unimplemented => StatusCode::Unimplemented,
+            Code::Internal => StatusCode::Internal,
+            Code::Unavailable => StatusCode::Unavailable,
+            Code::DataLoss => StatusCode::DataLoss,
+            Code::Unauthenticated => StatusCode::Unauthenticated,
+        }
+    }
+}
+
 /// The current value and version of a key, returned when a conditional write to that key fails.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct CurrentValue {
     /// The value, or `None` if it is empty or the node omitted it. A node omits large values, and
     /// may omit the value when it responds to a retried write. Read the key to get the omitted
@@ -87,6 +191,22 @@ pub struct CurrentValue {
 impl ClientError {
     /// Returns whether the call may have taken effect. This is never [`Outcome::Unknown`] for a
     /// read.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use coterie_client::Outcome;
+    ///
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// match keyspace.put("43", "placed").await {
+    ///     Ok(receipt) => println!("written at version {}", receipt.version),
+    ///     Err(error) if error.outcome() == Outcome::Unknown => println!("unknown: {error}"),
+    ///     Err(error) => println!("not applied: {error}"),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn outcome(&self) -> Outcome {
         match self {
             ClientError::Invalid { .. } => Outcome::NotAttempted,
@@ -100,7 +220,7 @@ impl ClientError {
     /// Returns the stable error code. Codes from a node are the same as in the HTTP API.
     pub fn code(&self) -> &str {
         match self {
-            ClientError::Invalid { .. } => "invalid_argument",
+            ClientError::Invalid { .. } => INVALID_ARGUMENT,
             ClientError::ConditionFailed { .. } => CONDITION_FAILED,
             ClientError::WatchLost { .. } => "watch_lost",
             ClientError::Rejected { code, .. } => code,
@@ -118,14 +238,15 @@ impl ClientError {
         ClientError::NoResponse { code, message, outcome }
     }
 
-    pub(crate) fn invalid_argument(field: &'static str, problem: impl Into<String>) -> ClientError {
+    /// Creates a [`ClientError::Invalid`] for the argument `field`.
+    pub fn invalid_argument(field: &'static str, problem: impl Into<String>) -> ClientError {
         ClientError::Invalid { field, problem: problem.into() }
     }
 }
 
 /// Where the failure of an attempt was detected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ErrorSource {
+pub enum ErrorSource {
     /// A node, or a gRPC proxy between the client and the node, returned an error.
     Node,
     /// The request may have been sent, but no response arrived.
@@ -136,27 +257,29 @@ pub(crate) enum ErrorSource {
 
 /// The failure of a single attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct AttemptError {
-    pub(crate) source: ErrorSource,
+pub struct AttemptError {
+    /// Where the failure was detected.
+    pub source: ErrorSource,
     /// The gRPC status code.
-    pub(crate) code: Code,
+    pub code: Code,
     /// Coterie's stable error code, such as `no_leader`, or empty if the response had none.
     pub(crate) error_code: String,
     /// The outcome of this attempt, if the node reported one.
-    pub(crate) outcome: Option<Outcome>,
+    pub outcome: Option<Outcome>,
     /// The client address of the partition's leader, if the node reported it.
-    pub(crate) leader: Option<String>,
-    pub(crate) message: String,
+    pub leader: Option<String>,
+    /// A human-readable description.
+    pub message: String,
     /// Set if a write condition failed. Contains the index of the failed operation and the current
     /// value of its key, if the key has one.
-    pub(crate) condition: Option<(u32, Option<CurrentValue>)>,
+    pub condition: Option<(u32, Option<CurrentValue>)>,
     /// The delay that the node requested before a retry.
     pub(crate) retry_after: Option<Duration>,
 }
 
 impl AttemptError {
     /// Converts a gRPC status and its trailers into the error of one attempt.
-    pub(crate) fn from_status(status: &Status) -> AttemptError {
+    pub fn from_status(status: &Status) -> AttemptError {
         let error_code = trailer_value(status, CODE_TRAILER).unwrap_or_default();
         let outcome = trailer_value(status, OUTCOME_TRAILER).and_then(|name| Outcome::named(&name));
         let source = classify_error_source(status, outcome.is_some() || !error_code.is_empty());
@@ -185,7 +308,7 @@ impl AttemptError {
 
     /// Returns whether the request can be retried on another node. This is the case if the node was
     /// unavailable or overloaded and reported that it did not attempt the request.
-    pub(crate) fn is_retryable_elsewhere(&self) -> bool {
+    pub fn is_retryable_elsewhere(&self) -> bool {
         let may_differ = matches!(self.code, Code::Unavailable | Code::ResourceExhausted);
         may_differ && self.outcome == Some(Outcome::NotAttempted)
     }
@@ -220,7 +343,7 @@ fn trailer_value(status: &Status, name: &str) -> Option<String> {
 }
 
 /// Returns the message of the innermost error, which is usually the actionable one.
-pub(crate) fn root_cause_message(error: &(dyn Error + 'static)) -> String {
+pub fn root_cause_message(error: &(dyn Error + 'static)) -> String {
     let mut cause = error;
     while let Some(inner) = cause.source() {
         cause = inner;

@@ -3,15 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::client::call::{CallOptions, ClientCore};
-use crate::client::error::{ClientError, Outcome, Result};
-use crate::client::retry::Idempotency;
-use crate::client::transport::Call;
-use crate::proto::v1;
-use crate::protocol::consistency::Consistency;
-use crate::protocol::kv::error::{NOT_AVAILABLE, UNKNOWN_KEYSPACE};
-use crate::protocol::quorum::level::Level;
-use crate::protocol::system::keyspace::Mode;
+use coterie_primitives::error_code::{NOT_AVAILABLE, UNKNOWN_KEYSPACE};
+use coterie_proto::v1;
+
+use crate::call::{CallOptions, ClientCore};
+use crate::error::{ClientError, Outcome, Result};
+use crate::options::{Consistency, Level, Mode};
+use crate::retry::Idempotency;
+use crate::transport::Call;
 
 /// A handle to a keyspace, returned by [`Client::keyspace`](crate::Client::keyspace).
 ///
@@ -113,7 +112,8 @@ impl<C: Call> PendingCall<C> {
     }
 }
 
-pub(crate) fn level_to_proto(level: Option<Level>) -> i32 {
+/// Converts a level to the value of a request's `level` field.
+pub fn level_to_proto(level: Option<Level>) -> i32 {
     let level = match level {
         None => v1::Level::Unspecified,
         Some(Level::One) => v1::Level::One,
@@ -150,7 +150,7 @@ macro_rules! call_option {
         /// Sets how many replicas must respond to a read or durably store a write. Quorum keyspaces
         /// only.
         pub fn level(mut self, level: impl Into<Option<Level>>) -> Self {
-            self.call.request.level = $crate::client::keyspace::level_to_proto(level.into());
+            self.call.request.level = $crate::keyspace::level_to_proto(level.into());
             self
         }
     };
@@ -181,7 +181,7 @@ macro_rules! call_option {
         /// Stale reads are spread over all nodes. Other single-key reads go to the partition's
         /// leader.
         pub fn consistency(mut self, consistency: impl Into<Option<Consistency>>) -> Self {
-            let (level, ms) = $crate::client::keyspace::consistency_to_proto(consistency.into());
+            let (level, ms) = $crate::keyspace::consistency_to_proto(consistency.into());
             self.call.any_replica = level == v1::Consistency::Stale;
             self.call.request.consistency = level.into();
             self.call.request.max_staleness_ms = ms;
@@ -248,7 +248,7 @@ macro_rules! builders {
         #[derive(Clone, Debug)]
         #[must_use = "a request does nothing until it is awaited"]
         pub struct $name {
-            call: $crate::client::keyspace::PendingCall<v1::$request>,
+            call: $crate::keyspace::PendingCall<v1::$request>,
         }
 
         impl $name {
@@ -258,7 +258,7 @@ macro_rules! builders {
                 Self { call: keyspace.new_call(request) }
             }
 
-            $($crate::client::keyspace::call_option!($option);)*
+            $($crate::keyspace::call_option!($option);)*
 
             /// Sets the timeout of the call, including all retries and backoff.
             ///
@@ -270,15 +270,19 @@ macro_rules! builders {
             }
 
             $(
-                /// Sends the request.
-                pub async fn send(self) -> $crate::client::error::Result<$output> {
+                /// Sends the request. Awaiting the builder has the same effect.
+                ///
+                /// # Errors
+                /// Returns a [`ClientError`](crate::ClientError) if the request fails. The method
+                /// that created this builder lists the specific errors.
+                pub async fn send(self) -> $crate::error::Result<$output> {
                     self.call.send().await.map($convert)
                 }
             )?
         }
 
         impl std::future::IntoFuture for $name {
-            type Output = $crate::client::error::Result<$output>;
+            type Output = $crate::error::Result<$output>;
             type IntoFuture = std::pin::Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 
             fn into_future(self) -> Self::IntoFuture {

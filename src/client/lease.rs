@@ -17,16 +17,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use coterie_proto::v1::Receipt;
 use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
 
-use crate::client::clock::{now, random_u64};
-use crate::client::error::{ClientError, CurrentValue, Result};
-use crate::client::keyspace::Keyspace;
-use crate::client::lock::{LockGuard, RENEWALS_PER_TTL, revision_and_granted_ttl};
-use crate::client::write::Condition;
-use crate::proto::v1::Receipt;
-use crate::types::Revision;
+use crate::clock::{now, random_u64};
+use crate::error::{ClientError, CurrentValue, Result};
+use crate::keyspace::Keyspace;
+use crate::lock::{LockGuard, RENEWALS_PER_TTL, revision_and_granted_ttl};
+use crate::revision::Revision;
+use crate::write::Condition;
 
 /// Maximum timeout of one lease write. Without this cap, a write that hangs could use up the whole
 /// of a long TTL and leave no time for a retry.
@@ -43,6 +43,21 @@ impl Keyspace {
     /// # Errors
     /// Returns [`ClientError::ConditionFailed`] if the lease expired before the response arrived,
     /// or any other [`ClientError`] if the write fails.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use std::time::Duration;
+    ///
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// let lease = keyspace.lease("web:{7}", Duration::from_secs(10)).await?;
+    /// lease.put("web:{7}:address", "10.0.0.7:8080").await?;
+    /// // Serve requests. On shutdown, delete the keys:
+    /// lease.revoke().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn lease(&self, name: impl Into<String>, ttl: Duration) -> Result<Lease> {
         let marker = format!("{}#{:016x}", name.into(), random_u64());
         let sent_at = now();
@@ -97,6 +112,16 @@ impl Lease {
     /// If the put fails with an unknown outcome, call this method again. The value may have been
     /// written without being added to the lease's renewals, and would then expire before the lease
     /// does.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Lease;
+    /// # async fn example(lease: Lease) -> Result<(), Box<dyn std::error::Error>> {
+    /// lease.put("web:{7}:address", "10.0.0.7:8080").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn put(&self, key: impl Into<String>, value: impl Into<Bytes>) -> Result<Receipt> {
         self.state.run_lease_transaction(&LeaseWrite::Put(key.into(), value.into())).await
     }
@@ -108,6 +133,17 @@ impl Lease {
 
     /// Waits until the lease is lost. That happens if it could not be renewed in time, or if the
     /// marker key that represents the lease was deleted.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Lease;
+    /// # async fn example(lease: Lease) -> Result<(), Box<dyn std::error::Error>> {
+    /// lease.lost().await;
+    /// eprintln!("the lease was lost; create a new one");
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn lost(&self) {
         self.guard.lost().await;
     }
@@ -117,6 +153,18 @@ impl Lease {
     /// # Errors
     /// Returns a [`ClientError`] if the deletion could not be confirmed. The keys then expire after
     /// the TTL.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Lease;
+    /// # async fn example(lease: Lease) -> Result<(), Box<dyn std::error::Error>> {
+    /// if !lease.revoke().await? {
+    ///     eprintln!("the lease had already expired");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn revoke(self) -> Result<bool> {
         self.guard.release().await
     }

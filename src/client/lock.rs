@@ -12,17 +12,18 @@ use std::future::pending;
 use std::pin::Pin;
 use std::time::{Duration, Instant};
 
+use coterie_primitives::CONDITIONAL_WRITE;
+use coterie_primitives::error_code::NOT_AVAILABLE;
+use coterie_proto::v1::Receipt;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout, timeout_at};
 
-use crate::client::clock::{Deadline, now, random_u64};
-use crate::client::error::{ClientError, Outcome, Result};
-use crate::client::keyspace::Keyspace;
-use crate::client::write::Condition;
-use crate::proto::v1::Receipt;
-use crate::protocol::kv::error::{CONDITIONAL_WRITE, NOT_AVAILABLE};
-use crate::types::Revision;
+use crate::clock::{Deadline, now, random_u64};
+use crate::error::{ClientError, Outcome, Result};
+use crate::keyspace::Keyspace;
+use crate::revision::Revision;
+use crate::write::Condition;
 
 /// Default TTL of a lock.
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
@@ -43,7 +44,24 @@ impl Keyspace {
     /// Strong keyspaces only.
     ///
     /// The key must not be used for anything else. Awaiting the builder returns a
-    /// [`LockGuard`](crate::client::LockGuard).
+    /// [`LockGuard`].
+    ///
+    /// # Errors
+    /// See [`Lock::send`].
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use std::time::Duration;
+    ///
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// let guard = keyspace.lock("nightly").holder("worker-1").wait(Duration::from_secs(5)).await?;
+    /// println!("acquired the lock with fencing token {}", guard.token());
+    /// guard.release().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn lock(&self, key: impl Into<String>) -> Lock {
         let keyspace = self.clone();
         let key = key.into();
@@ -237,7 +255,7 @@ impl IntoFuture for Lock {
 /// value's expiry time minus the time of the write. It can be shorter than the requested TTL if a
 /// node with a fast clock has advanced the group's clock.
 pub(super) fn revision_and_granted_ttl(receipt: &Receipt) -> (u64, Duration) {
-    let revision = receipt.version.parse().ok().and_then(Revision::from_version);
+    let revision = Revision::parse(&receipt.version);
     // If the version cannot be parsed as a revision, use the maximum revision, which makes the
     // granted TTL zero.
     let revision = revision.unwrap_or(Revision(u64::MAX));
@@ -301,6 +319,21 @@ impl LockGuard {
 
     /// Waits until the lock is lost. That happens if another client changes the key, or if the lock
     /// cannot be renewed before it expires.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn run_job(_fencing_token: u64) {}
+    /// let guard = keyspace.lock("nightly").await?;
+    /// tokio::select! {
+    ///     () = run_job(guard.token()) => {}
+    ///     () = guard.lost() => eprintln!("the lock was lost"),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn lost(&self) {
         let mut valid_until = self.valid_until.subscribe();
         while self.is_held() {
@@ -314,6 +347,18 @@ impl LockGuard {
     /// # Errors
     /// Returns a [`ClientError`] if the release could not be confirmed. The lock then expires after
     /// its TTL.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::LockGuard;
+    /// # async fn example(guard: LockGuard) -> Result<(), Box<dyn std::error::Error>> {
+    /// if !guard.release().await? {
+    ///     eprintln!("the lock was lost before it was released");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn release(self) -> Result<bool> {
         let LockGuard { release_on_drop, task, .. } = self;
         drop(release_on_drop);
@@ -326,25 +371,26 @@ impl LockGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Timestamp;
 
     #[test]
     fn granted_ttl_is_computed_from_raft_group_clock() {
-        let revision = Revision(Timestamp::from_wall_ms(5000).0 + 3);
+        let revision: u64 = (5000 << 16) + 3;
+        let version = format!("{revision:016x}-0000000000000000");
         let ttl_ms = |version: String, expires_at_ms: Option<u64>| {
             revision_and_granted_ttl(&Receipt { version, expires_at_ms, ..Receipt::default() })
                 .1
                 .as_millis()
         };
-        assert_eq!(ttl_ms(revision.to_string(), Some(7000)), 1999);
-        assert_eq!(ttl_ms(revision.to_string(), Some(5000)), 0, "expires immediately");
-        assert_eq!(ttl_ms(revision.to_string(), Some(4000)), 0, "the group's clock is ahead");
-        assert_eq!(ttl_ms(revision.to_string(), None), 0);
+        assert_eq!(ttl_ms(version.clone(), Some(7000)), 1999);
+        assert_eq!(ttl_ms(version.clone(), Some(5000)), 0, "expires immediately");
+        assert_eq!(ttl_ms(version.clone(), Some(4000)), 0, "the group's clock is ahead");
+        assert_eq!(ttl_ms(version.clone(), None), 0);
         assert_eq!(ttl_ms("v7".to_owned(), Some(7000)), 0, "not a revision");
-        let version = revision.to_string();
+        let quorum_version = format!("{revision:016x}-0000000000000001");
+        assert_eq!(ttl_ms(quorum_version, Some(7000)), 0, "not from a strong keyspace");
         assert_eq!(
             revision_and_granted_ttl(&Receipt { version, ..Receipt::default() }).0,
-            revision.0
+            revision
         );
     }
 }

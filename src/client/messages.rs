@@ -11,7 +11,7 @@ use prost::{Message, decode_length_delimiter};
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::{Status, Streaming};
 
-use crate::client::error::AttemptError;
+use crate::error::AttemptError;
 
 /// Maximum size of a protobuf field's tag and length prefix.
 const FIELD_HEADER_BYTES: usize = 11;
@@ -103,8 +103,13 @@ pub enum RawResponse {
     /// A unary response.
     Message(Bytes),
     /// A streaming response.
-    Stream(Box<Streaming<Bytes>>),
+    Stream(RawStream),
 }
+
+/// A stream of undecoded messages. The wrapper keeps tonic types out of the [`Call`](crate::Call)
+/// trait.
+#[derive(Debug)]
+pub struct RawStream(pub(crate) Box<Streaming<Bytes>>);
 
 /// Decodes a [`RawResponse`].
 pub(crate) trait FromResponse: Sized {
@@ -125,7 +130,9 @@ impl<M: Message + Default> FromResponse for M {
 impl<M> FromResponse for MessageStream<M> {
     fn from_response(response: RawResponse) -> Option<MessageStream<M>> {
         match response {
-            RawResponse::Stream(stream) => Some(MessageStream { stream, kind: PhantomData }),
+            RawResponse::Stream(RawStream(stream)) => {
+                Some(MessageStream { stream, kind: PhantomData })
+            }
             RawResponse::Message(_) => None,
         }
     }

@@ -16,6 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_proto::LEADER_HEADER;
+use coterie_proto::MAX_PIPELINED_CALLS;
+use coterie_proto::v1;
 use futures_util::stream::{self, Stream};
 use http::uri::PathAndQuery;
 use parking_lot::Mutex;
@@ -26,10 +29,8 @@ use tonic::client::Grpc;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use crate::client::error::{AttemptError, ErrorSource, Outcome, Result};
-use crate::client::messages::{PassthroughCodec, RawResponse, strip_field_header};
-use crate::codec::{LEADER_HEADER, MAX_PIPELINED_CALLS};
-use crate::proto::v1;
+use crate::error::{AttemptError, ErrorSource, Outcome, Result};
+use crate::messages::{PassthroughCodec, RawResponse, strip_field_header};
 
 /// Maximum size of a response. This limit is larger than any value size that a node can be
 /// configured to accept.
@@ -341,14 +342,15 @@ fn error_for_pending_calls(status: &Status) -> AttemptError {
 
 #[cfg(test)]
 mod tests {
+    use coterie_proto::ErrorDetails;
+    use coterie_proto::v1::any_request::Request as CallRequest;
     use futures_util::FutureExt;
     use futures_util::future::BoxFuture;
     use tonic::Code;
     use tonic::metadata::MetadataMap;
 
     use super::*;
-    use crate::client::messages::encode_field;
-    use crate::proto::v1::any_request::Request as CallRequest;
+    use crate::messages::encode_field;
 
     type PendingResult<'p> = BoxFuture<'p, Option<Result<NodeResponse, AttemptError>>>;
 
@@ -440,9 +442,8 @@ mod tests {
             trailers.insert(name, value.parse().expect("a value"));
         }
         let failed = v1::ConditionFailed { operation_index: 3, found: true, ..Default::default() };
-        let details = failed.to_details(Code::FailedPrecondition, "no");
-        let code = Code::FailedPrecondition;
-        let status = Status::with_details_and_metadata(code, "no", details, trailers);
+        let details = ErrorDetails { condition: Some(failed), ..ErrorDetails::default() };
+        let status = details.into_status(Code::FailedPrecondition, "no".to_owned(), trailers);
         for status in [status, Status::unavailable("proxy"), Status::cancelled("late")] {
             let pipeline = Pipeline::default();
             let pending = submit_get(&pipeline, "a");

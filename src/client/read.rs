@@ -1,29 +1,79 @@
 //! Reading single keys and listing a keyspace.
 
 use bytes::Bytes;
+use coterie_proto::NOT_FOUND;
+use coterie_proto::v1;
+use coterie_proto::v1::Receipt;
 
-use crate::client::error::ClientError;
-use crate::client::keyspace::{Keyspace, builders};
-use crate::client::transport::calls;
-use crate::codec::NOT_FOUND;
-use crate::proto::v1;
-use crate::proto::v1::Receipt;
-use crate::protocol::consistency::Consistency;
-use crate::protocol::quorum::level::Level;
+use crate::error::ClientError;
+use crate::keyspace::{Keyspace, builders};
+use crate::options::{Consistency, Level};
+use crate::transport::calls;
 
 impl Keyspace {
     /// Reads the value of a key. The result is `None` if the key has no value.
+    ///
+    /// # Errors
+    /// Fails with a [`ClientError`] if the keyspace does not exist, or if too few replicas respond
+    /// in time. A missing key is not an error.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use coterie_client::Level;
+    ///
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// if let Some(value) = keyspace.get("greeting").level(Level::Quorum).await? {
+    ///     println!("{:?} at version {}", value.bytes, value.version);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn get(&self, key: impl Into<String>) -> Get {
         Get::for_key(self, key)
     }
 
     /// Checks whether a key has a value, without fetching the value.
+    ///
+    /// # Errors
+    /// Fails with a [`ClientError`] if the keyspace does not exist, or if too few replicas respond
+    /// in time.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// if !keyspace.exists("sessions/42").await? {
+    ///     println!("the session has expired");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn exists(&self, key: impl Into<String>) -> Exists {
         Exists::for_key(self, key)
     }
 
     /// Lists keys and their values. Await the builder for one page, or use [`List::pages`] to
     /// iterate over all pages.
+    ///
+    /// # Errors
+    /// Fails with a [`ClientError`] if the keyspace does not exist, or if too few replicas respond
+    /// in time. The code is `invalid_argument` if the limit or the cursor is invalid.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// let page = keyspace.list().prefix("sessions/").limit(10).await?;
+    /// for row in page.rows {
+    ///     println!("{}", row.key);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn list(&self) -> List {
         List::new(self)
     }
@@ -53,6 +103,9 @@ impl Get {
     }
 
     /// Sends the request. Returns `None` if the key has no value.
+    ///
+    /// # Errors
+    /// See [`Keyspace::get`].
     pub async fn send(self) -> Result<Option<Value>, ClientError> {
         match self.call.send().await {
             Ok(response) => Ok(Some(value_from_proto(response))),
@@ -63,7 +116,8 @@ impl Get {
 }
 
 /// The result of a read.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Value {
     /// The value. If there are siblings, this is the most recently written one. A counter is
     /// returned as decimal digits, and a set as a JSON array.
@@ -94,6 +148,7 @@ fn value_from_proto(response: v1::GetResponse) -> Value {
 
 /// One page of keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Page {
     /// The rows, ordered by partition and then by key. A page may be short or empty even if more
     /// pages follow.
@@ -103,7 +158,8 @@ pub struct Page {
 }
 
 /// A key in a [`Page`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Row {
     /// The key.
     pub key: String,
@@ -146,6 +202,9 @@ impl List {
     }
 
     /// Fetches one page.
+    ///
+    /// # Errors
+    /// See [`Keyspace::list`].
     pub async fn send(self) -> Result<Page, ClientError> {
         let response = self.call.send_to_any_node().await?;
         let cursor = Some(response.cursor).filter(|cursor| !cursor.is_empty());
@@ -171,6 +230,21 @@ impl Pages {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails. Calling this method again retries the same
     /// page.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut pages = keyspace.list().keys_only(true).pages();
+    /// while let Some(page) = pages.next().await? {
+    ///     for row in page.rows {
+    ///         println!("{}", row.key);
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn next(&mut self) -> Result<Option<Page>, ClientError> {
         let Some(list) = self.next.clone() else { return Ok(None) };
         let page = list.clone().send().await?;

@@ -10,16 +10,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tonic::Code;
-
-use crate::client::error::{AttemptError, ClientError, ErrorSource, Outcome};
-use crate::protocol::kv::error::{
+use coterie_primitives::backoff::BackoffPolicy;
+use coterie_primitives::error_code::{
     CONDITION_FAILED, OVERLOADED, SESSION_ACKNOWLEDGED, SESSION_REUSED, SESSION_UNKNOWN,
     SESSION_WINDOW_EXCEEDED, UNKNOWN_KEYSPACE,
 };
+use tonic::Code;
 
-const INITIAL_BACKOFF_MS: u64 = 10;
-const MAX_BACKOFF_MS: u64 = 500;
+use crate::error::{AttemptError, ClientError, ErrorSource, Outcome, StatusCode};
+
+/// The delay between attempts.
+const BACKOFF: BackoffPolicy =
+    BackoffPolicy::new(Duration::from_millis(10), Duration::from_millis(500));
 /// Minimum timeout of an attempt that can be retried. If the call has less time left than this, the
 /// attempt gets all of the remaining time.
 const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -285,6 +287,7 @@ impl RetryState {
             _ => error,
         };
         let AttemptError { source, code: status, error_code: code, message, condition, .. } = error;
+        let status = StatusCode::from_grpc(status);
         match (condition, source) {
             (Some((operation_index, current)), _) => {
                 ClientError::ConditionFailed { operation_index, current, message }
@@ -344,9 +347,7 @@ fn classify_status_code(code: Code) -> FailureKind {
 /// Returns the exponential backoff after `attempts` failed attempts, shortened by a random amount
 /// of up to 50%.
 pub(crate) fn backoff_delay(attempts: u32, random: u64) -> Duration {
-    let doublings = attempts.saturating_sub(1).min(16);
-    let max_ms = (INITIAL_BACKOFF_MS << doublings).min(MAX_BACKOFF_MS);
-    Duration::from_millis(max_ms - random % (max_ms / 2 + 1))
+    BACKOFF.jittered_delay(attempts.saturating_sub(1), random)
 }
 
 /// Adds up to 50% of random jitter to the retry delay that a node requested. Without jitter,
@@ -354,15 +355,6 @@ pub(crate) fn backoff_delay(attempts: u32, random: u64) -> Duration {
 fn with_jitter(requested: Duration, random: u64) -> Duration {
     let ms = u64::try_from(requested.as_millis()).unwrap_or(u64::MAX);
     Duration::from_millis(ms.saturating_add(random % (ms / 2 + 1)))
-}
-
-#[cfg(test)]
-impl ClientError {
-    /// Returns the error of a call whose only attempt failed with `status`.
-    pub(crate) fn from_status(status: &tonic::Status, idempotency: Idempotency) -> ClientError {
-        RetryState::new(idempotency, RetryPolicy::Strict)
-            .into_error(AttemptError::from_status(status))
-    }
 }
 
 #[cfg(test)]

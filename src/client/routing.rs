@@ -9,17 +9,19 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::client::error::{AttemptError, ErrorSource, Outcome};
-use crate::client::retry::RetryPolicy;
-use crate::proto::v1;
-use crate::protocol::kv::error::NOT_SERVING;
-use crate::protocol::ring::Partitioning;
-use crate::types::PartitionId;
+use coterie_primitives::backoff::BackoffPolicy;
+use coterie_primitives::error_code::NOT_SERVING;
+use coterie_primitives::placement::PartitionCount;
+use coterie_proto::v1;
+
+use crate::error::{AttemptError, ErrorSource, Outcome};
+use crate::retry::RetryPolicy;
 
 /// How long an unresponsive node is avoided after its first failure. The period doubles with each
 /// further failure.
 const NODE_BACKOFF: Duration = Duration::from_millis(500);
-const MAX_BACKOFF_DOUBLINGS: u32 = 6;
+/// Maximum time for which an unresponsive node is avoided.
+const MAX_NODE_BACKOFF: Duration = Duration::from_secs(32);
 /// Age after which the member list is refreshed.
 const MAX_MEMBERS_AGE: Duration = Duration::from_secs(30);
 /// Age after which the member list is refreshed if there is a sign that it is out of date: a node
@@ -27,6 +29,10 @@ const MAX_MEMBERS_AGE: Duration = Duration::from_secs(30);
 const MIN_MEMBERS_AGE: Duration = Duration::from_secs(2);
 /// Maximum number of known nodes, far above any real cluster size.
 const MAX_NODES: usize = 1024;
+
+/// The number of a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PartitionId(pub(crate) u16);
 
 /// A node to which the client can send requests, with its failure count and backoff.
 #[derive(Clone, Debug)]
@@ -64,7 +70,7 @@ pub(crate) struct RoutingTable {
     /// The last known leader of each partition, identified by its address or its node ID.
     leaders: BTreeMap<PartitionId, Arc<str>>,
     /// Maps keys to partitions. `None` until a node has reported the cluster's partition count.
-    pub(crate) partitioning: Option<Partitioning>,
+    pub(crate) partitioning: Option<PartitionCount>,
     refreshed_at: Option<Instant>,
     /// Whether the member list may be out of date, because a node has failed or a response has
     /// named a leader that is not in the list.
@@ -136,13 +142,13 @@ impl RoutingTable {
 
     /// Updates the node list and the partition count from a status response. `from` is the address
     /// of the node that sent the response.
-    pub(crate) fn update_members(&mut self, from: &str, status: &v1::StatusResponse, now: Instant) {
+    pub(crate) fn update_members(&mut self, from: &str, status: &v1::NodeReport, now: Instant) {
         self.mark_refreshed(now);
-        match Partitioning::new(status.ring.as_ref().map_or(0, |ring| ring.partitions)) {
-            Ok(partitioning) => self.partitioning = Some(partitioning),
+        match PartitionCount::new(status.ring.as_ref().map_or(0, |ring| ring.partitions)) {
+            Some(partitioning) => self.partitioning = Some(partitioning),
             // The responding node reports no ring, so it has not joined a cluster yet. Put it in
             // backoff, so that other nodes are preferred.
-            Err(_no_ring) => self.start_backoff(from, now),
+            None => self.start_backoff(from, now),
         }
         if let Some(node) = self.nodes.iter_mut().find(|node| *node.address == *from) {
             node.id = Some(status.node_id.as_str().into());
@@ -233,8 +239,8 @@ impl RoutingTable {
     fn start_backoff(&mut self, address: &str, now: Instant) {
         self.members_may_be_stale = true;
         if let Some(node) = self.nodes.iter_mut().find(|node| *node.address == *address) {
-            node.backoff_until =
-                Some(now + NODE_BACKOFF * (1 << node.failures.min(MAX_BACKOFF_DOUBLINGS)));
+            let delay = BackoffPolicy::new(NODE_BACKOFF, MAX_NODE_BACKOFF).delay(node.failures);
+            node.backoff_until = Some(now + delay);
             node.failures = node.failures.saturating_add(1);
         }
     }

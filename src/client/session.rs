@@ -11,14 +11,35 @@
 //! session, with a random ID, for each partition.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::sync::Arc;
 
+use coterie_primitives::SESSION_WINDOW;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::client::clock::random_u64;
-use crate::protocol::group::command::{SESSION_WINDOW, SessionTag};
-use crate::types::{ClientId, PartitionId};
+use crate::clock::random_u64;
+use crate::routing::PartitionId;
+
+/// The ID of a session. It is random and is never reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ClientId(u64);
+
+impl fmt::Display for ClientId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// Identifies one write in a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SessionTag {
+    pub(crate) client: ClientId,
+    /// The write's sequence number, starting at 1.
+    pub(crate) sequence: u64,
+    /// The highest sequence number whose response the client no longer needs.
+    pub(crate) acknowledged: u64,
+}
 
 /// The sequence numbers of one client session. At most [`SESSION_WINDOW`] of them can be
 /// unacknowledged at a time, which makes them a sliding window.
@@ -53,7 +74,7 @@ impl SequenceWindow {
         self.in_flight.insert(sequence);
         let client = self.client;
         let acknowledged = self.highest_acknowledged();
-        Some(SessionTag { client, sequence, acknowledged, can_open: true, request: None })
+        Some(SessionTag { client, sequence, acknowledged })
     }
 
     /// Marks a write as finished. Writes from a previous session are ignored.

@@ -1,3 +1,5 @@
+//! Connections to nodes, and the [`Call`] trait that describes each request type.
+//!
 //! Each connection records whether it was ever established. If the connection was never
 //! established, no request was sent over it, so a failed request can be reported as not attempted.
 
@@ -7,6 +9,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_proto::LEADER_HEADER;
+use coterie_proto::v1;
 use http::uri::PathAndQuery;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
@@ -16,12 +20,12 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-use crate::client::error::{AttemptError, ClientError, Result};
-use crate::client::messages::{EncodedRequest, PassthroughCodec, RawResponse, strip_field_header};
-use crate::client::pipeline::{MAX_RESPONSE_BYTES, NodeResponse, Pipeline};
-use crate::client::retry::Idempotency;
-use crate::codec::LEADER_HEADER;
-use crate::proto::v1;
+use crate::error::{AttemptError, ClientError, Result};
+use crate::messages::{
+    EncodedRequest, PassthroughCodec, RawResponse, RawStream, strip_field_header,
+};
+use crate::pipeline::{MAX_RESPONSE_BYTES, NodeResponse, Pipeline};
+use crate::retry::Idempotency;
 use crate::tls::Connector;
 
 /// How long to wait for a connection to a node to be established before the client tries another
@@ -153,7 +157,7 @@ impl Connection {
         let (metadata, reply) = if request.is_streaming {
             let response = grpc.server_streaming(message, path, PassthroughCodec).await?;
             let (metadata, stream, _) = response.into_parts();
-            (metadata, RawResponse::Stream(Box::new(stream)))
+            (metadata, RawResponse::Stream(RawStream(Box::new(stream))))
         } else {
             let (metadata, message, _) =
                 grpc.unary(message, path, PassthroughCodec).await?.into_parts();
@@ -174,14 +178,14 @@ fn leader_from_metadata(metadata: &MetadataMap) -> Option<String> {
 }
 
 /// A token as the value of an `authorization` header. `Debug` output redacts it.
-pub(crate) type BearerToken = AsciiMetadataValue;
+pub type BearerToken = AsciiMetadataValue;
 
 /// Converts a token to an `authorization` header value.
 ///
 /// # Errors
 /// Returns [`ClientError::Invalid`] if the token contains characters that are not allowed in a
 /// header.
-pub(crate) fn bearer_token(token: &str) -> Result<BearerToken> {
+pub fn bearer_token(token: &str) -> Result<BearerToken> {
     let value = format!("Bearer {}", token.trim()).parse();
     let problem =
         "contains invalid characters; use it exactly as `coterie token create` printed it";
@@ -192,9 +196,36 @@ pub(crate) fn bearer_token(token: &str) -> Result<BearerToken> {
 }
 
 /// Adds the `authorization` header to a request, if there is a token.
-pub(crate) fn add_token<T>(request: &mut Request<T>, token: Option<&BearerToken>) {
+pub fn add_token<T>(request: &mut Request<T>, token: Option<&BearerToken>) {
     if let Some(token) = token {
         request.metadata_mut().insert("authorization", token.clone());
+    }
+}
+
+/// Validates a node address and normalizes it to `host:port`.
+///
+/// Set `sends_plaintext_secret` if the client would send a token without TLS. Only loopback
+/// addresses are accepted then.
+///
+/// # Errors
+/// Returns [`ClientError::Invalid`] if the address is malformed or is not accepted.
+pub fn validate_address(node: &str, sends_plaintext_secret: bool) -> Result<String> {
+    let address = node.trim().trim_start_matches("http://").trim_end_matches('/');
+    let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
+    let authority: Option<http::uri::Authority> = address.parse().ok();
+    match (port, authority) {
+        (Some(_), Some(_)) if sends_plaintext_secret && !is_loopback(address) => {
+            let problem = format!(
+                "required to send a token to {address}, because tokens are never sent to another \
+                 machine in plaintext; specify the cluster's CA certificate file"
+            );
+            Err(ClientError::invalid_argument("ca", problem))
+        }
+        (Some(_), Some(_)) => Ok(address.to_owned()),
+        _ => Err(ClientError::invalid_argument(
+            "nodes",
+            format!("invalid address {node:?}; use host:port, such as 127.0.0.1:7400"),
+        )),
     }
 }
 
@@ -205,43 +236,54 @@ pub(crate) fn is_loopback(node: &str) -> bool {
     host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
-/// A request message of the [`v1`] API.
+/// A request message of the [`v1`] API, which [`Admin::send`](crate::Admin::send) can send.
+///
+/// This trait is sealed: it cannot be implemented outside this crate.
 pub trait Call: Send + Sync + 'static {
     /// The response type.
     type Response: Send + 'static;
 
     /// The gRPC method, as `/service/method`.
+    #[doc(hidden)]
     const PATH: &'static str;
 
     /// The number of the field that carries this request in the protobuf message `AnyRequest`, or 0
     /// if the request cannot be pipelined.
+    #[doc(hidden)]
     const FIELD: u8 = 0;
 
     /// Whether the response is a stream.
+    #[doc(hidden)]
     const IS_STREAMING: bool = false;
 
     /// Whether the request is safe to retry when it carries no session ID and sequence number, in
     /// which case the node cannot detect a duplicate.
+    #[doc(hidden)]
     const IDEMPOTENCY: Idempotency = Idempotency::NonIdempotent;
 
     /// Whether the request needs a long timeout. This is the case for backup requests that may scan
     /// the files of many backups.
+    #[doc(hidden)]
     const IS_SLOW: bool = false;
 
     /// Returns the key that determines the partition to which the request is routed. For a
     /// transaction, this is the key of the first operation.
+    #[doc(hidden)]
     fn key(&self) -> &str {
         ""
     }
 
     /// Attaches a session ID and sequence number, which let a strong keyspace deduplicate retries
     /// of a write. Does nothing for request types without a session field.
+    #[doc(hidden)]
     fn set_session(&mut self, _session: v1::Session) {}
 
     /// Encodes the request as field [`Self::FIELD`] of `AnyRequest`.
+    #[doc(hidden)]
     fn encode(&self) -> Bytes;
 
     /// Decodes the response, or returns `None` if it is malformed.
+    #[doc(hidden)]
     fn decode_response(reply: RawResponse) -> Option<Self::Response>;
 }
 
@@ -264,12 +306,10 @@ impl<C: Call> ErasedCall for C {
 /// item: for example, `slow` expands to `const IS_SLOW: bool = true`.
 macro_rules! part {
     (reads) => {
-        const IDEMPOTENCY: $crate::client::retry::Idempotency =
-            $crate::client::retry::Idempotency::ReadOnly;
+        const IDEMPOTENCY: $crate::retry::Idempotency = $crate::retry::Idempotency::ReadOnly;
     };
     (idempotent) => {
-        const IDEMPOTENCY: $crate::client::retry::Idempotency =
-            $crate::client::retry::Idempotency::Idempotent;
+        const IDEMPOTENCY: $crate::retry::Idempotency = $crate::retry::Idempotency::Idempotent;
     };
     (slow) => {
         const IS_SLOW: bool = true;
@@ -304,21 +344,21 @@ macro_rules! calls {
     ($service:literal:
     $($request:ident => $response:ty, $method:ident $($field:literal)? $($part:ident)*;)*) => {
         $(
-            impl $crate::client::transport::Call for v1::$request {
+            impl $crate::transport::Call for v1::$request {
                 type Response = $response;
 
                 const PATH: &'static str = concat!("/", $service, "/", stringify!($method));
 
                 $(const FIELD: u8 = $field;)?
 
-                $($crate::client::transport::part!($part);)*
+                $($crate::transport::part!($part);)*
 
                 fn encode(&self) -> bytes::Bytes {
-                    $crate::client::messages::encode_field(Self::FIELD, self)
+                    $crate::messages::encode_field(Self::FIELD, self)
                 }
 
-                fn decode_response(reply: $crate::client::messages::RawResponse) -> Option<Self::Response> {
-                    $crate::client::messages::FromResponse::from_response(reply)
+                fn decode_response(reply: $crate::messages::RawResponse) -> Option<Self::Response> {
+                    $crate::messages::FromResponse::from_response(reply)
                 }
             }
         )*
@@ -328,8 +368,8 @@ macro_rules! calls {
         #[cfg(test)]
         pub(crate) const CALLS: &[(&str, &str, u8)] = &[$((
             stringify!($request),
-            <v1::$request as $crate::client::transport::Call>::PATH,
-            <v1::$request as $crate::client::transport::Call>::FIELD,
+            <v1::$request as $crate::transport::Call>::PATH,
+            <v1::$request as $crate::transport::Call>::FIELD,
         )),*];
     };
 }

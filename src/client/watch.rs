@@ -3,20 +3,38 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_proto::v1;
+use coterie_proto::v1::watch_request::Selection;
+use coterie_proto::v1::watch_response::Kind;
 
-use crate::client::error::ClientError;
-use crate::client::keyspace::{Keyspace, builders};
-use crate::client::messages::MessageStream;
-use crate::client::transport::calls;
-use crate::proto::v1;
-use crate::proto::v1::watch_request::Selection;
-use crate::proto::v1::watch_response::Kind;
+use crate::error::ClientError;
+use crate::keyspace::{Keyspace, builders};
+use crate::messages::MessageStream;
+use crate::transport::calls;
 
 impl Keyspace {
     /// Watches for changes. Strong keyspaces only.
     ///
     /// The watch covers all keys unless [`Watch::key`] or [`Watch::prefix`] narrows it. Awaiting
-    /// the builder returns a [`WatchStream`](crate::client::WatchStream).
+    /// the builder returns a [`WatchStream`].
+    ///
+    /// # Errors
+    /// Fails with [`ClientError::WatchLost`] if the changes after the resume token are no longer
+    /// retained, or with another [`ClientError`] if no node could start the watch in time. The code
+    /// is `not_available` in a quorum keyspace.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut watch = keyspace.watch().prefix("orders/").await?;
+    /// for event in watch.next().await?.events {
+    ///     println!("{} is now {:?}", event.key, event.value);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn watch(&self) -> Watch {
         Watch::new(self)
     }
@@ -43,6 +61,7 @@ pub struct WatchStream {
 
 /// A batch of changes and the position of the watch after them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ChangeBatch {
     /// The changes in this batch. Empty if the node only reports that the watch's position has
     /// advanced. Changes to one key are in order. The changes of one transaction are adjacent and
@@ -53,7 +72,8 @@ pub struct ChangeBatch {
 }
 
 /// A change to one key.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct WatchEvent {
     /// The key.
     pub key: String,
@@ -85,6 +105,9 @@ impl Watch {
 
     /// Starts the watch. The watch reports every write to the selected keys that begins after this
     /// method has returned.
+    ///
+    /// # Errors
+    /// See [`Keyspace::watch`].
     pub async fn send(self) -> Result<WatchStream, ClientError> {
         let mut stream = WatchStream { watch: self, stream: None };
         // Wait for the node's first message, which confirms that the watch is established and
@@ -109,6 +132,21 @@ impl WatchStream {
     ///
     /// Other errors mean that no node could serve the watch in time. After such an error, call this
     /// method again to retry.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut watch = keyspace.watch().key("config").await?;
+    /// let batch = watch.next().await?;
+    /// drop(watch);
+    ///
+    /// // The new watch starts after `batch`, so no change is missed.
+    /// let watch = keyspace.watch().key("config").resume_from(batch.token).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn next(&mut self) -> Result<ChangeBatch, ClientError> {
         loop {
             let Some(stream) = &mut self.stream else {

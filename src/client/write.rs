@@ -3,19 +3,36 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_proto::v1;
+use coterie_proto::v1::condition::Expect;
+use coterie_proto::v1::operation::Action;
+use coterie_proto::v1::{OperationResult, Receipt};
 
-use crate::client::error::ClientError;
-use crate::client::keyspace::{Keyspace, builders};
-use crate::client::retry::Idempotency;
-use crate::client::transport::calls;
-use crate::proto::v1;
-use crate::proto::v1::condition::Expect;
-use crate::proto::v1::operation::Action;
-use crate::proto::v1::{OperationResult, Receipt};
-use crate::protocol::quorum::level::Level;
+use crate::error::ClientError;
+use crate::keyspace::{Keyspace, builders};
+use crate::options::Level;
+use crate::retry::Idempotency;
+use crate::transport::calls;
 
 impl Keyspace {
     /// Sets the value of a key.
+    ///
+    /// # Errors
+    /// Fails with a [`ClientError`] if the write is rejected or cannot be confirmed in time.
+    /// [`ClientError::outcome`] reports whether it may have taken effect.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use std::time::Duration;
+    ///
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// let receipt = keyspace.put("sessions/42", "active").ttl(Duration::from_secs(1800)).await?;
+    /// println!("written at version {}", receipt.version);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn put(&self, key: impl Into<String>, value: impl Into<Bytes>) -> Put {
         let mut put = Put::for_key(self, key);
         put.call.request.data = Some(v1::put_request::Data::ValueBytes(value.into()));
@@ -23,11 +40,41 @@ impl Keyspace {
     }
 
     /// Deletes a key. Deleting a key that has no value succeeds.
+    ///
+    /// # Errors
+    /// Fails with a [`ClientError`] if the write is rejected or cannot be confirmed in time.
+    /// [`ClientError::outcome`] reports whether it may have taken effect.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// keyspace.delete("sessions/42").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn delete(&self, key: impl Into<String>) -> Delete {
         Delete::for_key(self, key)
     }
 
     /// Appends to the value of a key. A missing value counts as empty. Strong keyspaces only.
+    ///
+    /// # Errors
+    /// Fails with a [`ClientError`] if the write is rejected or cannot be confirmed in time.
+    /// [`ClientError::outcome`] reports whether it may have taken effect. The code is
+    /// `not_available` in a quorum keyspace.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// let result = keyspace.append("log", "started\n").await?;
+    /// println!("the log has {} bytes", result.value_bytes);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn append(&self, key: impl Into<String>, value: impl Into<Bytes>) -> Append {
         let mut append = Append::for_key(self, key);
         append.call.request.data = Some(v1::append_request::Data::ValueBytes(value.into()));
@@ -35,6 +82,22 @@ impl Keyspace {
     }
 
     /// Adds `by` to an integer value. Requires a `counter` keyspace or a strong keyspace.
+    ///
+    /// # Errors
+    /// Fails with a [`ClientError`] if the write is rejected or cannot be confirmed in time.
+    /// [`ClientError::outcome`] reports whether it may have taken effect. The write is rejected if
+    /// the value is not an integer or would overflow.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// let result = keyspace.increment("visits", 1).await?;
+    /// println!("{} visits", result.total);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn increment(&self, key: impl Into<String>, by: i64) -> Increment {
         let mut increment = Increment::for_key(self, key);
         increment.call.request.by = Some(by);
@@ -44,6 +107,22 @@ impl Keyspace {
     /// Updates a set. Requires a `set` keyspace or a strong keyspace.
     ///
     /// Specify the changes with [`insert`](UpdateSet::insert) and [`remove`](UpdateSet::remove).
+    ///
+    /// # Errors
+    /// Fails with a [`ClientError`] if the write is rejected or cannot be confirmed in time.
+    /// [`ClientError::outcome`] reports whether it may have taken effect. The write is rejected if
+    /// the value is not a set or would become too large.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// let result = keyspace.update_set("cart").insert(["tea", "milk"]).remove(["coffee"]).await?;
+    /// println!("the cart has {} items", result.size);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn update_set(&self, key: impl Into<String>) -> UpdateSet {
         UpdateSet::for_key(self, key)
     }
@@ -52,6 +131,27 @@ impl Keyspace {
     ///
     /// Call [`put`](CompareAndSet::put) or [`delete`](CompareAndSet::delete) on the returned
     /// builder to choose the write.
+    ///
+    /// # Errors
+    /// Fails with [`ClientError::ConditionFailed`] if the condition does not hold, and with the
+    /// code `not_available` in a quorum keyspace. For other errors, [`ClientError::outcome`]
+    /// reports whether the write may have taken effect.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use coterie_client::{ClientError, Condition};
+    ///
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// match keyspace.compare_and_set("43", Condition::Absent).put("placed").await {
+    ///     Ok(receipt) => println!("created at version {}", receipt.version),
+    ///     Err(ClientError::ConditionFailed { .. }) => println!("the order already exists"),
+    ///     Err(error) => return Err(error.into()),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn compare_and_set(&self, key: impl Into<String>, expect: Condition) -> CompareAndSet {
         let mut write = ConditionalWrite::for_key(self, key);
         write.call.request.expect = Some(expect.into());
@@ -59,6 +159,22 @@ impl Keyspace {
     }
 
     /// Sets the value of a key and returns the previous value. Strong keyspaces only.
+    ///
+    /// # Errors
+    /// Fails with a [`ClientError`] if the write is rejected or cannot be confirmed in time.
+    /// [`ClientError::outcome`] reports whether it may have taken effect. The code is
+    /// `not_available` in a quorum keyspace.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// let result = keyspace.get_and_set("color", "green").await?;
+    /// println!("the previous value was {:?}", result.previous);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn get_and_set(&self, key: impl Into<String>, value: impl Into<Bytes>) -> GetAndSet {
         let mut write = GetAndSet::for_key(self, key);
         write.call.request.data = Some(v1::get_and_set_request::Data::ValueBytes(value.into()));
@@ -69,6 +185,26 @@ impl Keyspace {
     ///
     /// All keys must be in the same partition, so give them the same hash tag, as in
     /// `cart:{42}:items` and `cart:{42}:total`.
+    ///
+    /// # Errors
+    /// See [`Transaction::send`].
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use coterie_client::Condition;
+    ///
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// keyspace
+    ///     .transact()
+    ///     .check("{bank}alice", Condition::Value("100".into()))
+    ///     .increment("{bank}alice", -40)
+    ///     .increment("{bank}bob", 40)
+    ///     .await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn transact(&self) -> Transaction {
         Transaction::new(self)
     }
@@ -130,6 +266,7 @@ builders! {
 
 /// A condition on a key in a strong keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Condition {
     /// The key has no value.
     Absent,
@@ -173,7 +310,8 @@ impl Put {
 }
 
 /// The result of [`Keyspace::increment`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct IncrementResult {
     /// The value after the increment. In a quorum keyspace, this is the total on the replica that
     /// applied the increment, so it may not include concurrent increments on other replicas.
@@ -184,7 +322,8 @@ pub struct IncrementResult {
 }
 
 /// The result of [`Keyspace::update_set`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct UpdateSetResult {
     /// The number of elements after the update. In a quorum keyspace, this is the size of the set
     /// on the replica that applied the update, so it may not reflect concurrent updates on other
@@ -196,7 +335,8 @@ pub struct UpdateSetResult {
 }
 
 /// The result of [`Keyspace::append`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct AppendResult {
     /// The length of the value after the append, in bytes.
     pub value_bytes: u64,
@@ -206,7 +346,8 @@ pub struct AppendResult {
 }
 
 /// The result of a [`Transaction`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct TransactionResult {
     /// The result of each operation, in order.
     ///
@@ -220,7 +361,8 @@ pub struct TransactionResult {
 }
 
 /// The result of [`Keyspace::get_and_set`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct GetAndSetResult {
     /// Whether the key had a value.
     pub existed: bool,

@@ -15,39 +15,56 @@ use hyper::{Request, Response, Version};
 use tokio::time::Sleep;
 use tonic::Status;
 
-use crate::net::budget::{ByteBudget, ByteReservation};
-use crate::net::connections::{ConnectionState, RequestGuard};
+use crate::budget::{ByteBudget, ByteReservation};
+use crate::connections::{ConnectionState, RequestGuard};
 
 /// The limits on the HTTP request bodies that are received on one listening port.
-pub(crate) struct BodyLimits {
+pub struct BodyLimits {
     /// The memory budget that all buffered bodies on this port share.
-    pub(crate) budget: Arc<ByteBudget>,
-    pub(crate) max_request_bytes: usize,
+    pub budget: Arc<ByteBudget>,
+    /// The maximum size of one request body, in bytes. For a streaming request that carries a
+    /// `MessageConsumedSignal`, the limit applies to each message separately.
+    pub max_request_bytes: usize,
     /// How long it may take to receive a complete request.
-    pub(crate) max_request_time: Duration,
+    pub max_request_time: Duration,
     /// Converts an exceeded limit into the error returned to the client.
-    pub(crate) reject: fn(LimitExceeded) -> Status,
+    pub reject: fn(LimitExceeded) -> Status,
 }
 
 /// A limit that a request body exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum LimitExceeded {
+pub enum LimitExceeded {
+    /// Buffering more of the body would exceed the shared memory budget. The client can retry
+    /// later.
     #[error("node is overloaded: --max-pending-bytes ({max}) reached; retry later")]
-    Budget { max: usize },
+    Budget {
+        /// The size of the shared budget, in bytes.
+        max: usize,
+    },
+    /// The body is larger than the limit for a single request.
     #[error("request exceeds {max} bytes")]
-    Size { max: usize },
+    Size {
+        /// The maximum size of a request body, in bytes.
+        max: usize,
+    },
+    /// The body did not arrive in full before the timeout.
     #[error("request body was not received within {} ms", max.as_millis())]
-    Time { max: Duration },
+    Time {
+        /// The time allowed for receiving the body.
+        max: Duration,
+    },
 }
 
-pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
+/// Returns true if the `Content-Type` header starts with `application/grpc`, which includes
+/// variants such as `application/grpc+proto`.
+pub fn is_grpc(headers: &HeaderMap) -> bool {
     let content_type = headers.get(CONTENT_TYPE);
     content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
 }
 
 /// A handle for removing the limits on a request body after the sender has been authenticated.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct LimitExemption(Arc<AtomicBool>);
+pub struct LimitExemption(Arc<AtomicBool>);
 
 impl LimitExemption {
     /// Removes the limits on the request body.
@@ -60,10 +77,12 @@ impl LimitExemption {
 /// signal resets the body's byte count and timer, so that the size and time limits apply to each
 /// message separately. A streaming request carries this handle in its extensions.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct MessageConsumedSignal(Arc<AtomicBool>);
+pub struct MessageConsumedSignal(Arc<AtomicBool>);
 
 impl MessageConsumedSignal {
-    pub(crate) fn mark_consumed(&self) {
+    /// Signals that the handler has consumed a message. The next time the body is polled, it
+    /// releases its reserved memory and resets its byte count and timer.
+    pub fn mark_consumed(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
@@ -73,7 +92,7 @@ impl MessageConsumedSignal {
 ///
 /// Once the body has returned a [`LimitExceeded`] error, the limits no longer apply, so that the
 /// caller can read and discard the rest of the body.
-pub(crate) struct LimitedBody {
+pub struct LimitedBody {
     body: Incoming,
     is_http_2: bool,
     limits: Arc<BodyLimits>,
@@ -89,7 +108,7 @@ pub(crate) struct LimitedBody {
 impl LimitedBody {
     /// Wraps the body of `request`. The limits apply until the body is complete or `exemption` is
     /// granted.
-    pub(crate) fn wrap(
+    pub fn wrap(
         request: Request<Incoming>,
         limits: &Arc<BodyLimits>,
         exemption: Option<LimitExemption>,
@@ -220,18 +239,18 @@ impl Body for LimitedBody {
 }
 
 /// The boxed future of a response that an HTTP or gRPC service returns.
-pub(crate) type ServiceFuture =
+pub type ServiceFuture =
     Pin<Box<dyn Future<Output = Result<Response<tonic::body::Body>, Infallible>> + Send>>;
 
 /// The limits on a response body. The first element is the memory budget that the body counts
 /// against. The second is an optional function that takes the budget's size and builds an overload
 /// error. If the function is set, a gRPC response that does not fit in the budget ends with that
 /// error.
-pub(crate) type ResponseLimits = (Arc<ByteBudget>, Option<fn(usize) -> Status>);
+pub type ResponseLimits = (Arc<ByteBudget>, Option<fn(usize) -> Status>);
 
 /// A future that resolves to the response to a request, and marks the request's connection as busy
 /// in the meantime.
-pub(crate) struct ResponseFuture {
+pub struct ResponseFuture {
     reply: ServiceFuture,
     /// A guard that marks the connection as busy. When the response is ready, the guard is moved
     /// into the response body and this field becomes `None`.
@@ -242,7 +261,7 @@ pub(crate) struct ResponseFuture {
 impl ResponseFuture {
     /// Wraps the service's response future. If `limits` is `None`, the response body does not count
     /// against any memory budget.
-    pub(crate) fn new(
+    pub fn new(
         reply: ServiceFuture,
         connection: &Arc<ConnectionState>,
         limits: Option<ResponseLimits>,
@@ -270,7 +289,7 @@ impl Future for ResponseFuture {
 /// A gRPC response that does not fit in the budget ends with an error in its trailers. A plain HTTP
 /// response sends its status before its body and so cannot report an error later. The size of a
 /// plain HTTP response is therefore checked earlier, before the handler returns the response.
-pub(crate) struct ResponseBody {
+pub struct ResponseBody {
     body: tonic::body::Body,
     request: RequestGuard,
     limits: Option<ResponseLimits>,

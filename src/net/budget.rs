@@ -14,10 +14,10 @@ const MAX_SMALL_MESSAGE_BYTES: usize = 16 << 10;
 
 /// A limit on the total number of buffered bytes.
 #[derive(Debug)]
-pub(crate) struct ByteBudget {
+pub struct ByteBudget {
     /// The maximum number of buffered bytes. Only small messages may raise the total above it, by
     /// up to 25%.
-    pub(crate) max_bytes: usize,
+    pub max_bytes: usize,
     used: AtomicUsize,
     rejected: AtomicU64,
 }
@@ -25,34 +25,37 @@ pub(crate) struct ByteBudget {
 /// The share of a [`ByteBudget`] that is reserved for one buffered message. Dropping the
 /// reservation returns its bytes to the budget.
 #[derive(Debug)]
-pub(crate) struct ByteReservation {
+pub struct ByteReservation {
     budget: Arc<ByteBudget>,
     bytes: usize,
 }
 
 impl ByteBudget {
-    pub(crate) fn new(max_bytes: usize) -> Arc<ByteBudget> {
+    /// Creates a shared budget of `max_bytes` bytes, with nothing reserved.
+    pub fn new(max_bytes: usize) -> Arc<ByteBudget> {
         Arc::new(ByteBudget { max_bytes, used: AtomicUsize::new(0), rejected: AtomicU64::new(0) })
     }
 
-    pub(crate) fn used_bytes(&self) -> usize {
+    /// Returns the total number of bytes currently reserved. Small messages and forced reservations
+    /// can raise it above `max_bytes`.
+    pub fn used_bytes(&self) -> usize {
         self.used.load(Ordering::Relaxed)
     }
 
     /// Returns the number of messages rejected since startup because they did not fit in the
     /// budget.
-    pub(crate) fn rejected_count(&self) -> u64 {
+    pub fn rejected_count(&self) -> u64 {
         self.rejected.load(Ordering::Relaxed)
     }
 
     /// Creates a reservation of zero bytes in this budget. It grows as a message is buffered.
-    pub(crate) fn new_reservation(self: &Arc<Self>) -> ByteReservation {
+    pub fn new_reservation(self: &Arc<Self>) -> ByteReservation {
         ByteReservation { budget: Arc::clone(self), bytes: 0 }
     }
 
     /// Returns whether a message of `bytes` bytes fits in the remaining budget. If it does not, the
     /// count of rejected messages is incremented.
-    pub(crate) fn admit_message(&self, bytes: usize) -> bool {
+    pub fn admit_message(&self, bytes: usize) -> bool {
         self.check_usage_within_limit(self.used_bytes().saturating_add(bytes), bytes)
     }
 
@@ -72,7 +75,7 @@ impl ByteBudget {
 impl ByteReservation {
     /// Reserves `bytes` more bytes. Returns false, and leaves the reservation unchanged, if the
     /// budget would be exceeded.
-    pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
+    pub fn try_grow(&mut self, bytes: usize) -> bool {
         self.force_grow(bytes);
         let fits = self.budget.check_usage_within_limit(self.budget.used_bytes(), self.bytes);
         if !fits {
@@ -82,12 +85,13 @@ impl ByteReservation {
     }
 
     /// Reserves more bytes, even if they exceed the budget.
-    pub(crate) fn force_grow(&mut self, bytes: usize) {
+    pub fn force_grow(&mut self, bytes: usize) {
         self.budget.used.fetch_add(bytes, Ordering::Relaxed);
         self.bytes += bytes;
     }
 
-    pub(crate) fn release_all(&mut self) {
+    /// Returns all reserved bytes to the budget. The reservation remains usable and can grow again.
+    pub fn release_all(&mut self) {
         self.release(self.bytes);
     }
 
@@ -96,7 +100,7 @@ impl ByteReservation {
     }
 
     /// Returns `bytes` of the reserved bytes to the budget.
-    pub(crate) fn release(&mut self, bytes: usize) {
+    pub fn release(&mut self, bytes: usize) {
         self.budget.used.fetch_sub(bytes, Ordering::Relaxed);
         self.bytes -= bytes;
     }

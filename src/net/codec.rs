@@ -15,13 +15,14 @@
 //! heartbeat replies can overtake other Raft messages, which is safe because Raft tolerates
 //! reordering.
 
-pub(crate) use crate::net::codec::convert::ConversionError;
-use crate::net::codec::convert::{Result, Wire, missing};
-use crate::proto::cluster as wire;
-use crate::protocol::clock_skew::ClockReading;
-use crate::protocol::message::{Message, RequestId, WriteAck, WriteReply};
-use crate::protocol::trace::TraceParent;
-use crate::types::Moment;
+use coterie_core::clock_skew::ClockReading;
+use coterie_core::message::{Message, RequestId, WriteAck, WriteReply};
+use coterie_core::trace::TraceParent;
+use coterie_core::types::Moment;
+
+pub(crate) use crate::codec::convert::ConversionError;
+use crate::codec::convert::{Result, Wire, missing};
+use crate::proto as wire;
 
 mod convert;
 mod forward;
@@ -42,7 +43,7 @@ fn encode_message(message: Message, frame: &mut wire::Frame) {
     match message {
         Message::ClockReading(ClockReading { wall_ms, sent_at, echo }) => {
             frame.wall_ms = Some(wall_ms);
-            frame.sent_us = sent_at.map(|value| value.0);
+            frame.sent_us = sent_at.0;
             frame.returned_us = echo.map(|value| value.0);
         }
         Message::Write(write) => frame.writes.push(write.into_wire()),
@@ -85,7 +86,7 @@ fn encode_message(message: Message, frame: &mut wire::Frame) {
 /// Returns a [`ConversionError`] naming the first invalid field. The whole frame is then discarded.
 pub(crate) fn decode(frame: wire::Frame) -> Result<Vec<Message>> {
     if frame.hello.is_some() {
-        return Err(ConversionError("unexpected Hello after the handshake".to_owned()));
+        return Err(ConversionError::UnexpectedHello);
     }
     if frame.snapshots.iter().any(|chunk| chunk.last && chunk.start.is_none()) {
         return Err(missing("SnapshotChunk.start"));
@@ -95,7 +96,7 @@ pub(crate) fn decode(frame: wire::Frame) -> Result<Vec<Message>> {
     let replies = frame.acknowledged.len() + frame.read_replies.len();
     let requests = frame.reads.len() + frame.writes.len();
     let mut messages = Vec::with_capacity(replies + requests);
-    let sent_at = frame.sent_us.map(Moment);
+    let sent_at = Moment(frame.sent_us);
     let echo = frame.returned_us.map(Moment);
     let time = |wall_ms| Message::ClockReading(ClockReading { wall_ms, sent_at, echo });
     messages.extend(frame.wall_ms.map(time));

@@ -13,7 +13,7 @@
 //! Timeouts are measured with a counter that the accept loop increments once per second, so that
 //! requests never have to read the system clock.
 
-pub(crate) mod port;
+pub mod port;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::net::budget::{ByteBudget, ByteReservation};
+use crate::budget::{ByteBudget, ByteReservation};
 use crate::tls::peer_certificate::PeerCertificate;
 
 /// How long a connection may be idle, in seconds.
@@ -40,13 +40,13 @@ const EVICTION_BATCH_DIVISOR: usize = 64;
 /// Tracks the open connections of one listening port, and enforces its connection limit and
 /// timeouts.
 #[derive(Debug)]
-pub(crate) struct PortConnections {
+pub struct PortConnections {
     /// The maximum number of connections on this port, not counting the spare ones for operators
     /// and health checks.
-    pub(crate) max: usize,
+    pub max: usize,
     /// The limit on the memory used by partially received requests and by responses that clients
     /// have not read yet.
-    pub(crate) pending: Arc<ByteBudget>,
+    pub pending: Arc<ByteBudget>,
     /// The port's open connections, by sequence number. A connection is removed as soon as it is
     /// evicted, even if its socket has not closed yet.
     open: Mutex<ConnectionMap>,
@@ -59,7 +59,7 @@ pub(crate) struct PortConnections {
     seconds: AtomicU64,
     /// Whether the node is draining. If it is, connections are closed once they are idle, so that
     /// clients move to other nodes.
-    pub(crate) draining: AtomicBool,
+    pub draining: AtomicBool,
 }
 
 /// The open connections of a port, by sequence number.
@@ -67,9 +67,9 @@ type ConnectionMap = BTreeMap<u64, Arc<ConnectionState>>;
 
 /// The state of one connection, shared between its task and the accept loop.
 #[derive(Debug)]
-pub(crate) struct ConnectionState {
+pub struct ConnectionState {
     /// The connection's sequence number on its port.
-    pub(crate) number: u64,
+    pub number: u64,
     connections: Arc<PortConnections>,
     /// Whether the connection is within the port's connection limit, as opposed to being a spare
     /// connection above it.
@@ -91,10 +91,14 @@ pub(crate) struct ConnectionState {
 }
 
 /// The address and certificate of the remote end of a connection.
-pub(crate) type RemoteIdentity = (Option<SocketAddr>, PeerCertificate);
+pub type RemoteIdentity = (Option<SocketAddr>, PeerCertificate);
 
 impl PortConnections {
-    pub(crate) fn new(max: usize, pending: Arc<ByteBudget>) -> Arc<PortConnections> {
+    /// Creates the connection tracker for a port, with no open connections.
+    ///
+    /// `max` limits the number of connections, not counting the spare ones for operators and health
+    /// checks. `pending` limits the memory for partially received requests and unread responses.
+    pub fn new(max: usize, pending: Arc<ByteBudget>) -> Arc<PortConnections> {
         Arc::new(PortConnections {
             max,
             pending,
@@ -107,14 +111,14 @@ impl PortConnections {
     }
 
     /// Returns the number of open connections and the number of idle ones.
-    pub(crate) fn open_and_idle_counts(&self) -> (usize, usize) {
+    pub fn open_and_idle_counts(&self) -> (usize, usize) {
         let open = self.open.lock();
         (open.len(), open.values().filter(|state| state.is_idle()).count())
     }
 
     /// Returns the number of connections that this node has closed because of eviction, a timeout
     /// or draining.
-    pub(crate) fn closed_connection_count(&self) -> u64 {
+    pub fn closed_connection_count(&self) -> u64 {
         self.closed.load(Ordering::Relaxed)
     }
 
@@ -202,7 +206,7 @@ impl ConnectionState {
     /// Returns whether this connection is within the port's connection limit. A connection that was
     /// accepted above the limit serves only operator requests and health checks. It counts as
     /// within the limit once enough other connections have closed.
-    pub(crate) fn is_within_connection_limit(&self) -> bool {
+    pub fn is_within_connection_limit(&self) -> bool {
         if !self.admitted.load(Ordering::Relaxed) {
             let has_capacity = self.connections.open.lock().len() <= self.connections.max;
             self.admitted.store(has_capacity, Ordering::Relaxed);
@@ -211,12 +215,12 @@ impl ConnectionState {
     }
 
     /// Returns the remote address and certificate, if known.
-    pub(crate) fn remote_identity(&self) -> RemoteIdentity {
+    pub fn remote_identity(&self) -> RemoteIdentity {
         self.peer.get().cloned().unwrap_or_default()
     }
 
     /// Returns whether the connection has been asked to close.
-    pub(crate) fn is_closing(&self) -> bool {
+    pub fn is_closing(&self) -> bool {
         self.is_closing.load(Ordering::Relaxed)
     }
 
@@ -249,10 +253,12 @@ impl Drop for ConnectionGuard {
 
 /// A guard for an in-flight request. The connection is not idle while it exists.
 #[derive(Debug)]
-pub(crate) struct RequestGuard(Arc<ConnectionState>);
+pub struct RequestGuard(Arc<ConnectionState>);
 
 impl RequestGuard {
-    pub(crate) fn new(connection: &Arc<ConnectionState>) -> RequestGuard {
+    /// Records the start of a request on `connection`. The request counts as in flight until the
+    /// guard is dropped.
+    pub fn new(connection: &Arc<ConnectionState>) -> RequestGuard {
         connection.had_request.store(true, Ordering::Relaxed);
         connection.requests.fetch_add(1, Ordering::Relaxed);
         connection.record_activity();
@@ -261,7 +267,7 @@ impl RequestGuard {
 
     /// Wraps a chunk of a response body to track it. The chunk is charged to `budget` and counts as
     /// unread on this connection until hyper has written or dropped it.
-    pub(crate) fn track_response_chunk(&self, chunk: Bytes, budget: &Arc<ByteBudget>) -> Bytes {
+    pub fn track_response_chunk(&self, chunk: Bytes, budget: &Arc<ByteBudget>) -> Bytes {
         let connection = Arc::clone(&self.0);
         let period = unread_counter_index(connection.connections.seconds.load(Ordering::Relaxed));
         connection.unread[period].fetch_add(1, Ordering::Relaxed);

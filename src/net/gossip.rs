@@ -27,24 +27,26 @@ use chitchat::{
     ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ProtocolVersion,
     spawn_chitchat,
 };
+use coterie_core::types::ClusterId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use self::driver::GossipDriver;
 use self::liveness::SuspectedNodes;
-pub(crate) use self::sealer::GossipSealer;
+pub use self::sealer::GossipSealer;
 use self::socket::EncryptedGossipTransport;
-use crate::net::transport::{DiscoveredNode, Discovery, DiscoveryHealth, NodeMetadata};
-use crate::types::ClusterId;
+use crate::transport::{DiscoveredNode, Discovery, DiscoveryHealth, NodeMetadata};
 
 mod decompression;
 mod driver;
 mod liveness;
 mod sealer;
 mod socket;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 /// The interval between gossip rounds. In each round, a node exchanges state with up to three
 /// peers. In a three-node cluster, this was measured to use 0.1 to 0.2% of a CPU core per node.
@@ -83,35 +85,35 @@ const DEAD_NODE_GRACE: Duration = Duration::from_secs(15 * 60);
 const DELETED_KEY_GRACE: Duration = Duration::from_secs(3600);
 
 /// The key under which a node publishes its metadata in its gossip state.
-const METADATA_KEY: &str = "facts";
+const METADATA_KEY: &str = "metadata";
 
 /// The key that a node sets in its gossip state to announce that it is shutting down cleanly.
 const LEAVING_KEY: &str = "leaving";
 
 /// The settings and shared state needed to start gossip.
 #[derive(Clone, Debug)]
-pub(crate) struct GossipOptions {
+pub struct GossipOptions {
     /// The ID of this node's cluster. Datagrams from other clusters are ignored.
-    pub(crate) cluster_id: ClusterId,
+    pub cluster_id: ClusterId,
     /// This node's initial metadata.
-    pub(crate) metadata: NodeMetadata,
+    pub metadata: NodeMetadata,
     /// The gossip generation, which distinguishes this run of the node from earlier ones. It must
     /// increase with every start of the node, so it has to be persisted. Each restart of the gossip
     /// server increments it further.
-    pub(crate) generation: u64,
+    pub generation: u64,
     /// The UDP address to listen on. The port must be explicit, because peers dial it.
-    pub(crate) listen: SocketAddr,
+    pub listen: SocketAddr,
     /// The address advertised to other nodes.
-    pub(crate) advertise: SocketAddr,
+    pub advertise: SocketAddr,
     /// The nodes to gossip with first, as `host:port`: the configured seeds and previously known
     /// members. Host names are resolved again every second while this node sees no other live node.
-    pub(crate) seeds: Vec<String>,
+    pub seeds: Vec<String>,
     /// Encrypts and authenticates datagrams. Shared across restarts of the gossip server.
-    pub(crate) sealer: Arc<GossipSealer>,
+    pub sealer: Arc<GossipSealer>,
 }
 
 /// [`Discovery`] over UDP gossip.
-pub(crate) struct ChitchatDiscovery {
+pub struct ChitchatDiscovery {
     metadata: watch::Sender<NodeMetadata>,
     discovered: watch::Receiver<Arc<Vec<DiscoveredNode>>>,
     health: watch::Receiver<DiscoveryHealth>,
@@ -120,12 +122,20 @@ pub(crate) struct ChitchatDiscovery {
     driver: Mutex<Option<JoinHandle<()>>>,
 }
 
+/// The error for a gossip server that cannot bind its UDP socket.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot listen for gossip on {listen}/UDP: {cause:#}")]
+pub struct GossipListenError {
+    listen: SocketAddr,
+    cause: anyhow::Error,
+}
+
 impl ChitchatDiscovery {
     /// Starts the gossip server and its driver task.
     ///
     /// # Errors
     /// Fails if the UDP socket cannot be bound. The message includes the address.
-    pub(crate) async fn start(options: GossipOptions) -> Result<ChitchatDiscovery, String> {
+    pub async fn start(options: GossipOptions) -> Result<ChitchatDiscovery, GossipListenError> {
         let handle = spawn_gossip_server(&options).await?;
         let local = DiscoveredNode { metadata: options.metadata.clone(), alive: true };
         let (metadata_tx, metadata) = watch::channel(options.metadata.clone());
@@ -152,7 +162,7 @@ impl ChitchatDiscovery {
     }
 
     /// Announces to peers that this node is shutting down, then stops gossip. Idempotent.
-    pub(crate) async fn stop(&self) {
+    pub async fn stop(&self) {
         self.stop.send_replace(true);
         let driver = self.driver.lock().take();
         if let Some(driver) = driver
@@ -186,7 +196,7 @@ impl Discovery for ChitchatDiscovery {
 }
 
 /// Binds the socket and starts the chitchat server.
-async fn spawn_gossip_server(options: &GossipOptions) -> Result<ChitchatHandle, String> {
+async fn spawn_gossip_server(options: &GossipOptions) -> Result<ChitchatHandle, GossipListenError> {
     let (literal, _names) = split_seeds_into_ips_and_host_names(&options.seeds);
     let node_id = options.metadata.node_id.to_string();
     let listen = options.listen;
@@ -215,7 +225,7 @@ async fn spawn_gossip_server(options: &GossipOptions) -> Result<ChitchatHandle, 
         &EncryptedGossipTransport(Arc::clone(&options.sealer)),
     )
     .await;
-    spawned.map_err(|error| format!("cannot listen for gossip on {listen}/UDP: {error:#}"))
+    spawned.map_err(|cause| GossipListenError { listen, cause })
 }
 
 /// Serializes a node's metadata for gossip.

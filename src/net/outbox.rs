@@ -8,14 +8,14 @@
 use std::collections::VecDeque;
 use std::task::{Context, Poll, Waker};
 
+use coterie_core::message::{Message, TrafficClass};
+use coterie_core::types::NodeId;
 use parking_lot::Mutex;
 
-use crate::net::outbox::cost::estimated_message_bytes;
-use crate::net::transport::SendError;
-use crate::protocol::message::{Message, TrafficClass};
-use crate::types::NodeId;
+use crate::outbox::cost::estimated_message_bytes;
+use crate::transport::SendError;
 
-pub(crate) mod cost;
+pub mod cost;
 #[cfg(test)]
 mod tests;
 
@@ -175,6 +175,10 @@ impl TrafficClassQueue {
     fn pop(&mut self) -> Option<Message> {
         let queued = self.messages.pop_front()?;
         self.bytes -= queued.bytes;
+        debug_assert!(
+            !self.messages.is_empty() || self.bytes == 0,
+            "invariant: an empty queue has no size"
+        );
         Some(queued.message)
     }
 }

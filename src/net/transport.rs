@@ -5,12 +5,11 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::message::{Message, TrafficClass};
+use coterie_core::types::{Epoch, Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-
-use crate::protocol::compatibility::ProtocolVersion;
-use crate::protocol::message::{Message, TrafficClass};
-use crate::types::{Epoch, Incarnation, NodeId};
 
 /// An error queuing a message. The message was definitely not sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -81,7 +80,7 @@ pub trait Transport: Send + Sync {
 
 /// Intercepts each outgoing message before it is queued, and may send additional ones. Used for
 /// tracing.
-pub(crate) trait SendInterceptor: Send + Sync {
+pub trait SendInterceptor: Send + Sync {
     /// Handles an outgoing `message` for node `to`. The implementation must pass it to `queue`,
     /// which adds a message to the send queue. It may call `queue` again to send additional
     /// messages.
@@ -152,12 +151,9 @@ pub struct NodeMetadata {
     /// member lists differ.
     pub members_digest: u64,
     /// The version of the ring (ring epoch) that the node currently uses to serve requests.
-    #[serde(default)]
     pub epoch: Epoch,
     /// The oldest ring version (ring epoch) that a client request in flight on the node may still
-    /// be using. 0 if the node does not report it.
-    #[serde(default)]
-    #[serde(rename = "requests_since")]
+    /// be using.
     pub oldest_request_epoch: Epoch,
     /// The recent rate of client requests per second, for status output.
     pub load_per_second: u64,
@@ -165,21 +161,13 @@ pub struct NodeMetadata {
     /// other nodes after data loss.
     pub complete: bool,
     /// The newest protocol version that the node supports.
-    #[serde(default)]
-    #[serde(rename = "speaks")]
     pub max_protocol_version: ProtocolVersion,
     /// Whether the node accepts only TLS connections.
-    #[serde(default)]
-    #[serde(rename = "encrypts")]
     pub requires_tls: bool,
-    /// The version of the list of built-in CAs that the node currently uses. 0 if the node does not
-    /// report it.
-    #[serde(default)]
-    #[serde(rename = "authorities")]
+    /// The version of the list of built-in CAs that the node currently uses.
     pub ca_version: u64,
     /// Whether the node has been drained for maintenance. A drained node should not serve clients
     /// or lead Raft groups.
-    #[serde(default)]
     pub drained: bool,
 }
 

@@ -6,37 +6,38 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crate::net::transport::{Inbox, SendError, Transport};
-use crate::node::backups::BackupWorker;
-use crate::node::dispatcher::non_members::{
-    MemberFilter, NonMemberAcceptPolicy, accept_policy_for_message, is_from_system_leader,
-};
-use crate::node::hints::HintedHandoff;
-use crate::node::partitions::anti_entropy::{AntiEntropy, serving};
-use crate::node::partitions::copying::PartitionCopier;
-use crate::node::partitions::scans::{self, ScanService};
-use crate::node::partitions::tombstone_gc::TombstoneGc;
-use crate::node::partitions::transfers::TransferReceiver;
-use crate::node::peers::calls::PeerCalls;
-use crate::node::peers::deferred_requests::DeferredRequests;
-use crate::node::peers::pending::RequestKind;
-use crate::node::quorum::Coordinator;
-use crate::node::quorum::lists::ListService;
-use crate::node::raft::gateway::DriverEvent;
-use crate::node::raft::machine::validate_command;
-use crate::node::raft::startup::GroupHandles;
-use crate::node::replica::KeyLookup;
-use crate::node::replica::committer::{CommitListener, CommittedWrite, ReplyTo};
-use crate::node::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
-use crate::node::topology::members::MembershipTracker;
-use crate::node::topology::{Topology, TopologyCell};
-use crate::protocol::message::{
+use coterie_core::message::{
     CrdtUpdate, CrdtUpdateReply, Forward, ForwardRejection, ForwardReply, GroupRequest,
     GroupResponse, List, ListReply, Message, OpaqueMessage, Read, ReadReply, ReplicaReadResult,
     ReplicaRejection, RequestId, TrafficClass, Write, WriteAck, WriteReply,
 };
-use crate::protocol::version::merging::is_valid_record;
-use crate::types::{Key, Moment, NodeId, Record};
+use coterie_core::types::{Key, Moment, NodeId, Record};
+use coterie_core::version::merging::is_valid_record;
+use coterie_net::transport::{Inbox, SendError, Transport};
+
+use crate::backups::BackupWorker;
+use crate::dispatcher::non_members::{
+    MemberFilter, NonMemberAcceptPolicy, accept_policy_for_message, is_from_system_leader,
+};
+use crate::hints::HintedHandoff;
+use crate::partitions::anti_entropy::{AntiEntropy, serving};
+use crate::partitions::copying::PartitionCopier;
+use crate::partitions::scans::{self, ScanService};
+use crate::partitions::tombstone_gc::TombstoneGc;
+use crate::partitions::transfers::TransferReceiver;
+use crate::peers::calls::PeerCalls;
+use crate::peers::deferred_requests::DeferredRequests;
+use crate::peers::pending::RequestKind;
+use crate::quorum::Coordinator;
+use crate::quorum::lists::ListService;
+use crate::raft::gateway::DriverEvent;
+use crate::raft::machine::validate_command;
+use crate::raft::startup::GroupHandles;
+use crate::replica::KeyLookup;
+use crate::replica::committer::{CommitListener, CommittedWrite, ReplyTo};
+use crate::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
+use crate::topology::members::MembershipTracker;
+use crate::topology::{Topology, TopologyCell};
 
 /// How often the node checks whether requests that are waiting for a newer topology have timed out.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -50,7 +51,7 @@ const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const SEND_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The components of a node that are created only after it has bootstrapped or joined a cluster.
-pub(crate) struct ClusterComponents {
+pub struct ClusterComponents {
     /// The time at which these components were attached to the dispatcher.
     pub(crate) attached_at: Moment,
     /// Whether the node is joining its cluster for the first time. Cleared once it has been
@@ -60,8 +61,8 @@ pub(crate) struct ClusterComponents {
     /// before the node started. Until it has, its copy of the permissions may be stale.
     pub(crate) permissions_current: AtomicBool,
     pub(crate) transport: Arc<dyn Transport>,
-    pub(crate) topology: Arc<TopologyCell>,
-    pub(crate) members: Arc<MembershipTracker>,
+    pub topology: Arc<TopologyCell>,
+    pub members: Arc<MembershipTracker>,
     pub(crate) member_filter: MemberFilter,
     pub(crate) ownership: Arc<OwnershipCheckedReplica>,
     pub(crate) calls: Arc<PeerCalls>,

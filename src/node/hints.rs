@@ -1,7 +1,7 @@
 //! Hinted handoff: stores writes for unreachable primaries, and delivers each write once its
 //! primary is reachable again.
 //!
-//! [`crate::protocol::hints`] decides which hints to store and how fast to deliver them. This
+//! [`coterie_core::hints`] decides which hints to store and how fast to deliver them. This
 //! module performs the I/O. It runs one delivery state machine per target node, all on one
 //! background task. A request that stores a hint only appends it to an in-memory buffer. The
 //! background task writes and syncs the buffered hints in batches.
@@ -10,27 +10,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::exchange::schedule::ReplicaPair;
+use coterie_core::hints::delivery::FetchedHint;
+use coterie_core::hints::{
+    DeliveryConfig, DeliveryEffect, HintDelivery, HintPolicy, HintRejection,
+};
+use coterie_core::message::{Message, ReplicaRejection, TrafficClass, Write};
+use coterie_core::plant;
+use coterie_core::types::{Moment, NodeId, Row};
+use coterie_net::transport::Transport;
+use coterie_proto::v1::Activity;
+use coterie_storage::hint_log::{Hint, HintLog, HintLogError};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::config::units::human_size;
-use crate::net::transport::Transport;
-use crate::node::context::env::run_blocking;
-use crate::node::context::status::ActivityStatus;
-use crate::node::context::tasks::StopSignal;
-use crate::node::peers::pending::{OP_ID_COUNT, RequestKind, first_op_id};
-use crate::node::replica::committer::{CommitListener, CommittedWrite, ReplyTo};
-use crate::node::replica::ownership_check::OwnershipCheckedReplica;
-use crate::node::topology::members::MembershipTracker;
-use crate::protocol::exchange::schedule::ReplicaPair;
-use crate::protocol::hints::delivery::FetchedHint;
-use crate::protocol::hints::{
-    DeliveryConfig, DeliveryEffect, HintDelivery, HintPolicy, HintRejection,
-};
-use crate::protocol::message::{Message, ReplicaRejection, TrafficClass, Write};
-use crate::protocol::planted::{PlantedBug, planted};
-use crate::storage::hint_log::{Hint, HintLog, HintLogError};
-use crate::types::{Moment, NodeId, Row};
+use crate::context::env::run_blocking;
+use crate::context::tasks::StopSignal;
+use crate::peers::pending::{OP_ID_COUNT, RequestKind, first_op_id};
+use crate::replica::committer::{CommitListener, CommittedWrite, ReplyTo};
+use crate::replica::ownership_check::OwnershipCheckedReplica;
+use crate::topology::members::MembershipTracker;
 
 /// How long hints are buffered in memory before they are written to disk. A crash loses the
 /// buffered hints, in which case anti-entropy later copies the missed writes.
@@ -278,7 +278,7 @@ impl HintedHandoff {
         }
     }
 
-    pub(crate) fn activity_status(&self) -> ActivityStatus {
+    pub(crate) fn activity_status(&self) -> Activity {
         let targets = self.log.stats_by_target();
         let hints: u64 = targets.iter().map(|backlog| backlog.hints).sum();
         let bytes = human_size(targets.iter().map(|backlog| backlog.bytes).sum());
@@ -291,7 +291,7 @@ impl HintedHandoff {
         let delivered = self.gate.replica.metrics.hints_delivered.get();
         let detail =
             format!("{hints} hints ({bytes}) for {} nodes, {delivered} delivered", targets.len());
-        ActivityStatus { name: "hinted handoff", state, detail }
+        Activity::new("hinted handoff", state, detail)
     }
 
     fn check_can_store_hint(&self, target: NodeId, row: &Row) -> Result<(), HintRejection> {
@@ -472,27 +472,32 @@ impl HintedHandoff {
         row: &Row,
         owners: Vec<NodeId>,
     ) -> Result<(), HintLogError> {
-        if !planted(PlantedBug::HintForPreviousOwnerDropped) {
-            for owner in owners {
-                if owner != self.gate.local_id {
-                    self.append_hint(owner, row.clone());
-                } else if let Err(error) = self.write_to_local_replica(row).await {
-                    tracing::debug!(%error, "cannot apply a redirected hint locally; will retry");
-                    self.with_delivery_state(target, |delivery, now| {
-                        delivery.on_send_failed(id, now)
-                    });
-                    return Ok(());
-                }
+        plant!(HintForPreviousOwnerDropped, {
+            self.finish_redirected_hint(target, id);
+            return Ok(());
+        });
+        for owner in owners {
+            if owner != self.gate.local_id {
+                self.append_hint(owner, row.clone());
+            } else if let Err(error) = self.write_to_local_replica(row).await {
+                tracing::debug!(%error, "cannot apply a redirected hint locally; will retry");
+                self.with_delivery_state(target, |delivery, now| delivery.on_send_failed(id, now));
+                return Ok(());
             }
-            let log = Arc::clone(&self.log);
-            run_blocking(&*self.gate.env, move || log.flush()).await?;
         }
+        let log = Arc::clone(&self.log);
+        run_blocking(&*self.gate.env, move || log.flush()).await?;
+        self.finish_redirected_hint(target, id);
+        Ok(())
+    }
+
+    /// Marks the hint `id` for `target` as done, now that it has been redirected.
+    fn finish_redirected_hint(&self, target: NodeId, id: u64) {
         let now = self.gate.env.now();
         if let Some(state) = self.targets_by_id.lock().get_mut(&target) {
             state.finish_hint(id, now);
         }
         self.gate.replica.metrics.hints_redirected.inc();
-        Ok(())
     }
 
     async fn write_to_local_replica(&self, row: &Row) -> Result<(), ReplicaRejection> {

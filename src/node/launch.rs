@@ -8,7 +8,7 @@ mod activities;
 pub mod assembly;
 mod enrollment;
 mod gossip_keys;
-pub(crate) mod migration;
+pub mod migration;
 mod removal_check;
 
 use std::collections::BTreeSet;
@@ -17,36 +17,38 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use coterie_core::compatibility::{AdvertisedVersions, ProtocolVersion};
+use coterie_core::kv::RequestError;
+use coterie_core::membership::{Member, MemberSet};
+use coterie_core::system::settings::ClusterSettings;
+use coterie_core::types::{ClusterId, NodeId};
+use coterie_net::connections::RemoteIdentity;
+use coterie_net::gossip::{ChitchatDiscovery, GossipOptions, GossipSealer};
+use coterie_net::peer::PeerTransport;
+use coterie_net::peer::introduce::{ClusterInfo, fetch_cluster_info, probe_unjoined_seed};
+use coterie_net::peer::link::PeerInfo;
+use coterie_net::peer::server::{ClusterInfoProvider, PeerServer, serve};
+use coterie_net::tls::ca::{CertificateRequest, IssuedCertificate};
+use coterie_storage::data_keys;
+use coterie_storage::disk::DiskFiles;
+use coterie_storage::encryption::RandomSource;
+use coterie_storage::engine_dir::EngineDir;
+use coterie_storage::identity::NodeIdentity;
+use coterie_storage::prerelease;
 use futures_util::future::join_all;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::backup::encryption::BackupKeys;
-use crate::config::{ClusterSettings, Config, Limits, Trigger};
-use crate::net::connections::RemoteIdentity;
-use crate::net::gossip::{ChitchatDiscovery, GossipOptions, GossipSealer};
-use crate::net::peer::PeerTransport;
-use crate::net::peer::introduce::{ClusterInfo, fetch_cluster_info, probe_unjoined_seed};
-use crate::net::peer::link::PeerInfo;
-use crate::net::peer::server::{ClusterInfoProvider, PeerServer, serve};
-use crate::node::context::env::{Env, SystemEnv};
-use crate::node::context::identity::StartMode;
-use crate::node::context::start_error::StartError;
-use crate::node::launch::assembly::ClusterAttachment;
-use crate::node::launch::removal_check::{RecentCallers, RemovalCheck};
-use crate::node::replica::local::NodeResources;
-use crate::node::service::backups::schedules;
-use crate::node::service::{Node, report};
-use crate::protocol::compatibility::{AdvertisedVersions, ProtocolVersion};
-use crate::protocol::kv::RequestError;
-use crate::protocol::membership::{Member, MemberSet};
-use crate::storage::data_keys;
-use crate::storage::disk::DiskFiles;
-use crate::storage::encryption::RandomSource;
-use crate::storage::engine_dir::EngineDir;
-use crate::storage::identity::NodeIdentity;
-use crate::tls::ca::{CertificateRequest, IssuedCertificate};
-use crate::types::{ClusterId, NodeId};
+use crate::config::{Config, Limits, Trigger};
+use crate::context::env::{Env, SystemEnv};
+use crate::context::identity::StartMode;
+use crate::context::start_error::StartError;
+use crate::launch::assembly::{ClusterAttachment, attach_to_cluster};
+use crate::launch::removal_check::{RecentCallers, RemovalCheck};
+use crate::replica::local::NodeResources;
+use crate::service::Node;
+use crate::service::backups::schedules;
 
 /// Timeout of a request to one seed.
 const SEED_TIMEOUT: Duration = Duration::from_secs(1);
@@ -70,8 +72,9 @@ const RESERVED_FILES: usize = 256;
 
 /// Starts a node: opens and recovers its data directory, and listens for peers.
 ///
-/// The node joins or bootstraps its cluster in the background. [`Node::readiness`] reports when it
-/// is ready.
+/// The node joins or bootstraps its cluster in the background.
+/// [`ClusterService::readiness`](crate::service::cluster::ClusterService::readiness) reports when
+/// it is ready.
 ///
 /// # Errors
 /// Returns [`StartError`] if the data directory, the WAL or a socket cannot be used.
@@ -91,7 +94,7 @@ pub async fn launch_node(mut config: Config) -> Result<Arc<Node>, StartError> {
     enrollment::ensure_certificate(&mut config, identity.as_ref(), &*env).await?;
     let warning = enrollment::plaintext_exposure_warning(&config);
     let node = run_blocking_step(move || open_node(config, files, env)).await?;
-    if node.audit.is_some() {
+    if node.audit().log().is_some() {
         // Log rotation tools may send SIGHUP, which terminates a process that has no handler for
         // it.
         let _handler = signal(SignalKind::hangup())
@@ -157,6 +160,7 @@ fn lock_data_dir(
     let directory = &config.data_dir;
     let context = format!("cannot use the data directory {}", directory.display());
     let files = DiskFiles::open(directory).map_err(|error| StartError::new(&context, &error))?;
+    prerelease::check_data_dir(&files).map_err(|error| StartError::new(&context, &error))?;
     let random_env = Arc::clone(env);
     let random: RandomSource = Arc::new(move || random_env.random());
     // Check the encryption key before reading anything else. With the wrong key, all encrypted data
@@ -204,7 +208,7 @@ async fn enter_cluster(
         node: node.local.identity.node_id(),
         generation: node.local.identity.startup_count(),
         cluster: cluster.cluster_id,
-        address: node.initial_gossip_metadata().peer_address,
+        address: node.cluster().initial_gossip_metadata().peer_address,
         seeds: node.config.seeds.clone(),
         tls: Arc::clone(&node.tls),
         recent_callers,
@@ -216,22 +220,22 @@ async fn enter_cluster(
     if start_mode == StartMode::Resuming && !check.verify_at_startup(&node).await {
         return;
     }
-    if let Err(error) =
-        attach_to_cluster(&node, &server, cluster, members, start_mode, sealer).await
+    if let Err(error) = start_networking(&node, &server, cluster, members, start_mode, sealer).await
     {
         tracing::error!(%error, "failed to join the cluster");
-        *node.not_joined_reason.lock() = error.to_string();
+        node.cluster().set_not_joined_reason(error.to_string());
         return;
     }
-    node.start_overview_reporting();
-    if let Some(warning) = report::replication_mismatch_warning(&node) {
+    node.reports().start_overview_reporting();
+    if let Some(warning) = node.reports().replication_mismatch_warning() {
         tracing::warn!("{warning}");
     }
     node.tasks.spawn(check.run(Arc::downgrade(&node), node.tasks.stop_signal()));
     node.tasks.spawn_until_stop(enrollment::run_certificate_renewal(Arc::downgrade(&node)));
-    node.tasks.spawn(schedules::run_scheduler(Arc::downgrade(&node), node.tasks.stop_signal()));
-    node.sync_permissions().await;
-    if let Some(warning) = node.auth_disabled_warning() {
+    let scheduler = Arc::downgrade(node.backup_schedules());
+    node.tasks.spawn(schedules::run_scheduler(scheduler, node.tasks.stop_signal()));
+    node.access().sync_permissions().await;
+    if let Some(warning) = node.access().auth_disabled_warning() {
         tracing::warn!("{warning}");
     }
 }
@@ -261,7 +265,7 @@ async fn find_cluster(node: &Node) -> (ClusterSettings, MemberSet, StartMode) {
 /// if this node should bootstrap a new cluster instead.
 async fn poll_seeds(node: &Node) -> Option<ClusterInfo> {
     let seeds = &node.config.seeds;
-    let local_address = node.initial_gossip_metadata().peer_address.to_string();
+    let local_address = node.cluster().initial_gossip_metadata().peer_address.to_string();
     let may_bootstrap = node.config.bootstrap_node.as_ref() == Some(&node.config.name);
     let mut logged = BTreeSet::new();
     loop {
@@ -307,7 +311,7 @@ async fn all_seeds_are_new(node: &Node) -> bool {
 /// to return, and this node's join would wait for those partitions. The check is skipped for manual
 /// joins, because the operator can then replace the old member with this node.
 fn find_conflicting_member(node: &Node, members: &MemberSet) -> Option<String> {
-    let local_address = node.initial_gossip_metadata().peer_address;
+    let local_address = node.cluster().initial_gossip_metadata().peer_address;
     let by_name = node.config.bootstrap_node.is_some();
     let is_predecessor = |member: &Member| match by_name {
         true => member.name == node.config.name,
@@ -343,12 +347,12 @@ fn report_join_wait_reason(node: &Node, reason: String, logged: &mut BTreeSet<St
     if logged.insert(reason.clone()) {
         tracing::info!("cannot join the cluster yet: {reason}");
     }
-    *node.not_joined_reason.lock() = reason;
+    node.cluster().set_not_joined_reason(reason);
 }
 
 /// Starts the peer transport and gossip, and then creates the node's cluster components and
-/// background tasks (see `Node::attach_to_cluster`).
-async fn attach_to_cluster(
+/// background tasks (see `attach_to_cluster`).
+async fn start_networking(
     node: &Arc<Node>,
     server: &PeerServer,
     cluster: ClusterSettings,
@@ -381,7 +385,7 @@ async fn attach_to_cluster(
         Arc::clone(&transport),
         sealer,
     );
-    node.attach_to_cluster(ClusterAttachment {
+    let attachment = ClusterAttachment {
         transport,
         discovery,
         settings: cluster,
@@ -391,8 +395,9 @@ async fn attach_to_cluster(
             closing.0.stop().await;
             closing.1.stop().await;
         }),
-    })?;
-    // Start accepting peer connections only after `Node::attach_to_cluster` has created the
+    };
+    attach_to_cluster(node, attachment)?;
+    // Start accepting peer connections only after `attach_to_cluster` has created the
     // components that handle peer messages. Any message that arrived earlier would be dropped.
     server.attach_transport(server_transport);
     node.tasks.spawn_until_stop(key_updates);
@@ -407,7 +412,7 @@ async fn start_gossip(
     introduced: &MemberSet,
     sealer: &Arc<GossipSealer>,
 ) -> Result<Arc<ChitchatDiscovery>, StartError> {
-    let metadata = node.initial_gossip_metadata();
+    let metadata = node.cluster().initial_gossip_metadata();
     let local_address = metadata.peer_address;
     let known = node.local.identity.get().members;
     let addresses = known.iter().chain(introduced.iter()).map(|(_, member)| member.peer_address);
@@ -424,10 +429,7 @@ async fn start_gossip(
         sealer: Arc::clone(sealer),
     };
     let discovery = ChitchatDiscovery::start(options).await.map_err(|error| {
-        StartError::with_message(
-            &format!("cannot start gossip on {}", node.config.peer_listen),
-            error,
-        )
+        StartError::new(&format!("cannot start gossip on {}", node.config.peer_listen), &error)
     })?;
     Ok(Arc::new(discovery))
 }
@@ -481,7 +483,7 @@ impl ClusterInfoProvider for NodeIntroducer {
 
     fn on_connection_rejected(&self, from: Option<SocketAddr>) {
         if let Some(node) = self.node.upgrade() {
-            node.audit_rejected_connection("connect_peer", from);
+            node.audit().audit_rejected_connection("connect_peer", from);
         }
     }
 
@@ -494,10 +496,10 @@ impl ClusterInfoProvider for NodeIntroducer {
             .node
             .upgrade()
             .ok_or_else(|| RequestError::not_serving("node is shutting down"))?;
-        node.enroll_node_and_audit(application, from).await
+        node.enrollment().enroll_node_and_audit(application, from).await
     }
 
     fn client_address(&self) -> Option<SocketAddr> {
-        Some(self.node.upgrade()?.initial_gossip_metadata().client_address)
+        Some(self.node.upgrade()?.cluster().initial_gossip_metadata().client_address)
     }
 }

@@ -3,7 +3,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod committer;
-pub(crate) mod encryption;
+pub mod encryption;
 pub(crate) mod fence;
 pub(crate) mod flusher;
 pub(crate) mod group_rows;
@@ -15,42 +15,46 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
+use coterie_core::merkle::{BRANCHES, BucketSet};
+use coterie_core::message::{
+    List, ListPage, ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, Scan, ScanPage,
+    TrafficClass, TreeQuery, TreeResult,
+};
+use coterie_core::types::{Epoch, Key, KeyspaceId, Moment, PartitionId, Record, Row, Timestamp};
+use coterie_storage::data_keys::KeyRotation;
+use coterie_storage::files::Files;
+use coterie_storage::hint_log::HintLog;
+use coterie_storage::store::{RefreshMode, Store, StoreError};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::config::live::LiveSettings;
-use crate::node::context::clock::Clock;
-use crate::node::context::env::Env;
-use crate::node::context::health::NodeHealth;
-use crate::node::context::hot_keys::HotKeySampler;
-use crate::node::context::identity::IdentityStore;
-use crate::node::context::meters::KeyspaceRateLimiters;
-use crate::node::context::traces::Tracer;
-use crate::node::replica::admission::AdmissionControl;
-use crate::node::replica::committer::{ClientCrdtUpdate, Committer, ReplyTo, RowSubmission};
-use crate::protocol::merkle::{BRANCHES, BucketSet};
-use crate::protocol::message::{
-    List, ListPage, ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, Scan, ScanPage,
-    TrafficClass, TreeQuery, TreeResult,
-};
-use crate::storage::data_keys::KeyRotation;
-use crate::storage::files::Files;
-use crate::storage::hint_log::HintLog;
-use crate::storage::store::{RefreshMode, Store, StoreError};
+use crate::context::clock::Clock;
+use crate::context::env::Env;
+use crate::context::health::NodeHealth;
+use crate::context::hot_keys::HotKeySampler;
+use crate::context::identity::IdentityStore;
+use crate::context::meters::KeyspaceRateLimiters;
+use crate::context::traces::Tracer;
+use crate::replica::admission::AdmissionControl;
+use crate::replica::committer::{ClientCrdtUpdate, Committer, ReplyTo, RowSubmission};
 use crate::telemetry::Metrics;
-use crate::types::{Epoch, Key, KeyspaceId, Moment, PartitionId, Record, Row, Timestamp};
 
 /// The maximum size of a scan page, regardless of the requested size.
 const MAX_SCAN_PAGE_BYTES: usize = 1 << 20;
 
 /// The components of a node that do not depend on the rest of the cluster, such as its store, clock
 /// and metrics. Serves the requests that this node receives as a replica.
-pub(crate) struct LocalNode {
-    pub(crate) env: Arc<dyn Env>,
+pub struct LocalNode {
+    /// The node's source of time, randomness and threads for blocking work.
+    pub env: Arc<dyn Env>,
     pub(crate) live: LiveSettings,
-    pub(crate) identity: Arc<IdentityStore>,
+    /// The node's ID, cluster membership and other state persisted in `identity.json`.
+    pub identity: Arc<IdentityStore>,
     pub(crate) health: Arc<NodeHealth>,
-    pub(crate) clock: Arc<Clock>,
+    /// The hybrid logical clock that assigns write timestamps. It also tracks the clocks of peers
+    /// to detect skew.
+    pub clock: Arc<Clock>,
     pub(crate) store: Arc<Store>,
     pub(crate) committer: Arc<Committer>,
     pub(crate) admission: AdmissionControl,
@@ -60,7 +64,7 @@ pub(crate) struct LocalNode {
     encryption: EncryptionState,
     pub(crate) metrics: Arc<Metrics>,
     /// The tracer for distributed tracing, or `None` if no trace collector is configured.
-    pub(crate) tracer: Option<Arc<Tracer>>,
+    pub tracer: Option<Arc<Tracer>>,
     /// Access to the files in the data directory, other than those that the storage engine manages.
     files: Arc<dyn Files>,
 }

@@ -1,214 +1,296 @@
-//! The running node: the entry point that the gRPC, HTTP and Redis APIs call into.
+//! The running node and its services, which the gRPC, HTTP and Redis APIs call into.
 //!
-//! [`Node`] is defined here. Its methods are grouped by topic in the submodules. [`Node::call`]
-//! handles ordinary key-value requests.
+//! Each submodule defines one service, a type that holds its own state and references to the
+//! components and services that it uses. [`Node`] creates the services and owns them. For example,
+//! `node.kv().call(request)` serves a key-value request.
+//!
+//! A service can depend only on services that were created before it, and never on the [`Node`].
+//! Background tasks refer to a service through a `Weak` pointer. There are therefore no reference
+//! cycles, and dropping the node releases its files and tasks.
 
 pub mod access;
-pub(crate) mod audit;
-pub(crate) mod backups;
-pub(crate) mod call;
+pub mod audit;
+pub mod backups;
+pub mod cluster;
 pub mod drain;
-pub(crate) mod enrollment;
-pub(crate) mod inspection;
+pub mod enrollment;
+pub mod inspection;
+pub mod kv;
 pub mod listing;
-pub(crate) mod overview;
-pub(crate) mod recovery;
+pub mod raft_admin;
 pub mod repair;
-pub(crate) mod report;
+pub mod report;
+pub mod requests;
 pub mod ring_admin;
-mod settings;
-pub(crate) mod upgrade;
+pub mod settings;
+pub mod upgrade;
 pub mod watch;
 
+use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
+use std::sync::Arc;
 
+use coterie_core::kv::RequestError;
+use coterie_net::budget::ByteBudget;
+use coterie_net::connections::PortConnections;
+use coterie_net::tls::NodeTls;
+use coterie_net::transport::Inbox;
+use coterie_storage::store::Store;
 use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
 
-use self::drain::DRAINED_REASON;
-use self::watch::WatchRegistry;
-use crate::backup::BackupProgress;
-use crate::config::running::RunningSettings;
+use self::access::AccessService;
+use self::audit::AuditService;
+use self::backups::BackupService;
+use self::backups::schedules::BackupScheduler;
+use self::cluster::ClusterService;
+use self::drain::DrainService;
+use self::enrollment::EnrollmentService;
+use self::inspection::InspectionService;
+use self::kv::KvService;
+use self::listing::ListingService;
+use self::raft_admin::RaftAdminService;
+use self::repair::RepairService;
+use self::report::{ReportService, ReportSources};
+use self::requests::RequestService;
+use self::ring_admin::RingService;
+use self::settings::SettingsService;
+use self::upgrade::UpgradeService;
+use self::watch::WatchService;
 use crate::config::{Config, Limits};
-use crate::net::connections::PortConnections;
-use crate::node::context::audit::AuditLog;
-use crate::node::context::status::Readiness;
-use crate::node::context::tasks::NodeTasks;
-use crate::node::dispatcher::{ClusterComponents, Dispatcher};
-use crate::node::partitions::sizes::SizeEstimator;
-use crate::node::raft::report::GroupStatus;
-use crate::node::raft::strong::StrongKeyspaceCoordinator;
-use crate::node::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
-use crate::node::replica::LocalNode;
-use crate::overview::load::LoadHistory;
-use crate::overview::tasks::TaskTracker;
-use crate::protocol::kv::RequestError;
-use crate::protocol::membership::MemberSet;
-use crate::protocol::ring::Ring;
-use crate::protocol::system::keyspace::Keyspace;
-use crate::protocol::system::{SystemCommand, SystemReply, SystemState};
-use crate::storage::store::Store;
-use crate::tls::NodeTls;
-use crate::types::{GroupId, Key, Moment, NodeId};
-
-/// How long a node that has just started waits to connect to a quorum of peers. After this time it
-/// reports that it is ready even without a quorum, because it can still serve reads at level ONE.
-const STARTUP_QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::context::audit::AuditLog;
+use crate::context::start_error::StartError;
+use crate::context::tasks::NodeTasks;
+use crate::dispatcher::Dispatcher;
+use crate::partitions::sizes::SizeEstimator;
+use crate::replica::LocalNode;
+use crate::replica::local::NodeResources;
 
 /// A running node.
 pub struct Node {
     /// The configuration at startup. Settings that can change at runtime are in `local.live`.
-    pub(crate) config: Config,
-    /// The source of each setting, and the changes made to settings at runtime. Set only if the
-    /// node was started by `coterie serve`.
-    pub(crate) settings: OnceLock<RunningSettings>,
-    pub(crate) local: Arc<LocalNode>,
+    pub config: Arc<Config>,
+    /// The node's storage, identity, health and metrics.
+    pub local: Arc<LocalNode>,
+    /// The node's background tasks.
     pub(crate) tasks: Arc<NodeTasks>,
     pub(crate) dispatcher: Arc<Dispatcher>,
     /// The open connections on the client port.
-    pub(crate) clients: Arc<PortConnections>,
-    pub(crate) watches: WatchRegistry,
-    pub(crate) tls: Arc<NodeTls>,
-    pub(crate) audit: Option<Arc<AuditLog>>,
-    pub(crate) sizes: Arc<SizeEstimator>,
-    /// Recent samples of the node's counters, and the progress of its long-running tasks.
-    pub(crate) samples: Mutex<(LoadHistory, TaskTracker)>,
-    pub(crate) backup_runs: Mutex<Vec<TrackedBackupOperation>>,
-    /// Why the node has not joined a cluster yet.
-    pub(crate) not_joined_reason: Mutex<String>,
+    pub clients: Arc<PortConnections>,
+    /// The node's certificate and the CAs that it trusts.
+    pub tls: Arc<NodeTls>,
+    reports: Arc<ReportService>,
+    backup_schedules: Arc<BackupScheduler>,
+    backups: Arc<BackupService>,
+    enrollment: Arc<EnrollmentService>,
+    upgrades: Arc<UpgradeService>,
+    settings: Arc<SettingsService>,
+    repairs: Arc<RepairService>,
+    raft: Arc<RaftAdminService>,
+    ring: Arc<RingService>,
+    inspection: Arc<InspectionService>,
+    listing: Arc<ListingService>,
+    kv: Arc<KvService>,
+    draining: Arc<DrainService>,
+    watches: Arc<WatchService>,
+    requests: Arc<RequestService>,
+    audit: Arc<AuditService>,
+    access: Arc<AccessService>,
+    cluster: Arc<ClusterService>,
     /// A future that shuts down the peer network. Set once the node has joined a cluster.
     pub(crate) close: Mutex<Option<PeerShutdownFuture>>,
 }
 
-/// A backup, restore or verification that this node coordinates. The string names the kind of
-/// operation. The weak reference points to the operation's progress, and becomes invalid when the
-/// operation ends.
-type TrackedBackupOperation = (&'static str, Weak<Mutex<BackupProgress>>);
-
 /// A future that shuts down a node's peer network.
 pub type PeerShutdownFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
+/// The components from which the services are built. Each service keeps only those that it uses.
+pub(crate) struct SharedComponents {
+    config: Arc<Config>,
+    local: Arc<LocalNode>,
+    tasks: Arc<NodeTasks>,
+    tls: Arc<NodeTls>,
+    clients: Arc<PortConnections>,
+    dispatcher: Arc<Dispatcher>,
+    sizes: Arc<SizeEstimator>,
+    cluster: Arc<ClusterService>,
+}
+
 impl Node {
-    /// Proposes a change of cluster metadata, such as creating a keyspace, to the system group (the
-    /// Raft group that stores the metadata), and waits until the change is committed.
+    /// Opens and recovers a node's storage, and creates its services. Blocks on disk I/O.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] or [`RequestError::Rejected`] if the system group rejects the
-    /// command. Other errors explain why it could not be committed.
-    pub async fn propose(&self, command: SystemCommand) -> Result<SystemReply, RequestError> {
-        let attached = self.require_cluster_components()?;
-        attached.groups.system.propose(command, SYSTEM_PROPOSAL_TIMEOUT).await
-    }
-
-    /// Like [`Node::propose`], but also waits until this node has applied the change.
-    ///
-    /// `find_result` receives the reply and the local system state, and returns `Some` once the
-    /// state reflects the change.
-    ///
-    /// # Errors
-    /// Same as [`Node::propose`], and [`RequestError::OutcomeUnknown`] if the change is not applied
-    /// locally before the timeout.
-    pub async fn propose_and_wait_until_applied<T>(
-        &self,
-        command: SystemCommand,
-        timeout: Option<Duration>,
-        find_result: impl Fn(&SystemReply, &SystemState) -> Option<T>,
-    ) -> Result<T, RequestError> {
-        let attached = self.require_cluster_components()?;
-        let started = self.local.env.now();
-        let timeout = timeout.unwrap_or(SYSTEM_PROPOSAL_TIMEOUT);
-        let reply = attached.groups.system.propose(command, timeout).await?;
-        let applied = self
-            .wait_for_system_state(attached, started + timeout, |state| find_result(&reply, state))
-            .await;
-        let waited_ms = self.local.env.now().since(started).as_millis() as u64;
-        applied.ok_or(RequestError::OutcomeUnknown { group: GroupId::SYSTEM, waited_ms })
-    }
-
-    /// Waits until `find` returns `Some` for this node's copy of the cluster metadata, and until
-    /// the node's topology has the same keyspaces as that metadata. Returns the found value, or
-    /// `None` if the deadline passes first.
-    async fn wait_for_system_state<T>(
-        &self,
-        attached: &ClusterComponents,
-        deadline: Moment,
-        find: impl Fn(&SystemState) -> Option<T>,
-    ) -> Option<T> {
-        let mut topologies = attached.topology.subscribe();
-        let mut states = attached.groups.gateway.subscribe_to_system_state();
-        let found = async {
-            loop {
-                // Mark both channels as seen before checking, so that no later change is missed.
-                topologies.borrow_and_update();
-                states.borrow_and_update();
-                // The topology (ring and keyspace placement) is derived from the cluster metadata
-                // and can lag behind it, so check both. Some metadata changes, such as new rate
-                // limits, do not change the topology, so the loop wakes up when either the metadata
-                // or the topology changes.
-                let state = attached.groups.gateway.durable_system_state();
-                let state = state.filter(|s| attached.topology.load().has_same_keyspaces(s));
-                if let Some(found) = state.and_then(|state| find(&state)) {
-                    return Some(found);
-                }
-                tokio::select! { biased;
-                    changed = topologies.changed() => changed.ok()?,
-                    changed = states.changed() => changed.ok()?,
-                }
-            }
+    /// Returns [`StartError`] if the WAL, the hints or the identity file cannot be used.
+    pub fn assemble(config: Config, parts: NodeResources) -> Result<Arc<Node>, StartError> {
+        let tls = NodeTls::open(config.tls.clone())
+            .map_err(|error| StartError::new("cannot load the TLS certificates", &error))?;
+        let open = |path: &PathBuf| {
+            let context = format!("cannot open the audit log {} (--audit-log)", path.display());
+            let opened = AuditLog::open(path, &config.name, &parts.env);
+            opened.map_err(|error| StartError::new(&context, &error))
         };
-        tokio::select! { biased;
-            found = found => found,
-            () = self.local.env.sleep_until(deadline) => None,
-        }
+        let audit_log = config.audit.log.as_ref().map(open).transpose()?;
+        let local = LocalNode::open(&config, parts, tls.node_name().map(|name| name.node))?;
+        let pending = ByteBudget::new(config.limits.effective_max_pending_bytes());
+        let clients = PortConnections::new(config.limits.max_connections, pending);
+        let config = Arc::new(config);
+        let dispatcher = Arc::new(Dispatcher::default());
+        let shared = SharedComponents {
+            cluster: Arc::new(ClusterService::new(&config, &local, &tls, &dispatcher)),
+            tasks: Arc::new(NodeTasks::new()),
+            sizes: Arc::default(),
+            config,
+            local,
+            tls,
+            clients,
+            dispatcher,
+        };
+        let access = Arc::new(AccessService::new(&shared));
+        let audit = Arc::new(AuditService::new(&shared, &access, audit_log));
+        let requests = Arc::new(RequestService::new(&shared, &access));
+        let kv = Arc::new(KvService::new(&shared, &audit, &requests));
+        let listing = Arc::new(ListingService::new(&shared, &access, &audit, &requests));
+        let watches = Arc::new(WatchService::new(&shared, &access, &audit, &requests));
+        let inspection = Arc::new(InspectionService::new(&shared, &access, &audit, &requests));
+        let draining = Arc::new(DrainService::new(&shared, &watches));
+        let ring = Arc::new(RingService::new(&shared));
+        let raft = Arc::new(RaftAdminService::new(&shared));
+        let repairs = Arc::new(RepairService::new(&shared));
+        let settings = Arc::new(SettingsService::new(&shared));
+        let upgrades = Arc::new(UpgradeService::new(&shared));
+        let enrollment = Arc::new(EnrollmentService::new(&shared, &access, &audit, &raft));
+        let backups = Arc::new(BackupService::new(&shared, &access, &listing));
+        let backup_schedules = Arc::new(BackupScheduler::new(&shared, &backups));
+        let sources = ReportSources {
+            access: Arc::clone(&access),
+            audit: Arc::clone(&audit),
+            watches: Arc::clone(&watches),
+            ring: Arc::clone(&ring),
+            upgrades: Arc::clone(&upgrades),
+            enrollment: Arc::clone(&enrollment),
+            backups: Arc::clone(&backups),
+            backup_schedules: Arc::clone(&backup_schedules),
+        };
+        let reports = Arc::new(ReportService::new(&shared, sources));
+        let SharedComponents { config, local, tasks, tls, clients, dispatcher, cluster, .. } =
+            shared;
+        Ok(Arc::new(Node {
+            config,
+            local,
+            tasks,
+            dispatcher,
+            clients,
+            tls,
+            reports,
+            backup_schedules,
+            backups,
+            enrollment,
+            upgrades,
+            settings,
+            repairs,
+            raft,
+            ring,
+            inspection,
+            listing,
+            kv,
+            draining,
+            watches,
+            requests,
+            audit,
+            access,
+            cluster,
+            close: Mutex::default(),
+        }))
     }
 
-    /// Returns this node's latest copy of the cluster metadata, or `None` before the node has
-    /// joined.
-    pub fn system_state(&self) -> Option<Arc<SystemState>> {
-        self.dispatcher.attached.get()?.groups.gateway.durable_system_state()
+    /// Returns the service for membership, readiness and the cluster metadata.
+    pub fn cluster(&self) -> &ClusterService {
+        &self.cluster
     }
 
-    /// Like [`Node::system_state`], but fails if the state is unavailable or its permissions may be
-    /// stale.
-    pub(crate) fn require_system_state(&self) -> Result<Arc<SystemState>, RequestError> {
-        self.check_permissions_synced()?;
-        let reason = "this node has not received the cluster metadata yet";
-        self.system_state().ok_or_else(|| RequestError::not_serving(reason))
+    /// Returns the service for authentication, permissions, users and tokens.
+    pub fn access(&self) -> &Arc<AccessService> {
+        &self.access
     }
 
-    /// Returns the last known leader of the Raft group that serves `key` in strong keyspaces.
-    pub fn leader_for_key(&self, key: &Key) -> Option<NodeId> {
-        let attached = self.dispatcher.attached.get()?;
-        let partition = attached.topology.load().ring.partitioning().partition_for_tagged_key(key);
-        attached.groups.gateway.known_leader_of(GroupId::from_partition(partition))
+    /// Returns the service for audit events.
+    pub fn audit(&self) -> &AuditService {
+        &self.audit
     }
 
-    /// Returns the status of each Raft group with a replica on this node, ordered by group ID.
-    pub async fn group_statuses(&self) -> Vec<GroupStatus> {
-        match self.dispatcher.attached.get() {
-            Some(attached) => attached.groups.gateway.group_statuses().await,
-            None => Vec::new(),
-        }
+    /// Returns the service for the steps that all client requests share.
+    pub fn requests(&self) -> &RequestService {
+        &self.requests
     }
 
-    /// Transfers leadership of a group from this node to another node.
-    ///
-    /// # Errors
-    /// [`RequestError::NotServing`] before the node has joined. [`RequestError::Rejected`] if this
-    /// node is not the leader or the target is not a voter. [`RequestError::NoLeader`] while a
-    /// transfer to a different node is in progress.
-    pub async fn transfer_leader(&self, group: GroupId, to: NodeId) -> Result<(), RequestError> {
-        self.require_cluster_components()?.groups.gateway.transfer_leadership(group, to).await
+    /// Returns the service for key-value requests.
+    pub fn kv(&self) -> &KvService {
+        &self.kv
     }
 
-    /// Looks up a member by ID or name.
-    ///
-    /// # Errors
-    /// [`RequestError::Invalid`] if no member matches or the name is ambiguous.
-    pub fn find_member(&self, node: &str) -> Result<NodeId, RequestError> {
-        self.require_cluster_components()?.members.find_member_id("node", node)
+    /// Returns the service for listing keys.
+    pub fn listing(&self) -> &ListingService {
+        &self.listing
+    }
+
+    /// Returns the service for watches.
+    pub fn watches(&self) -> &WatchService {
+        &self.watches
+    }
+
+    /// Returns the service for locating and inspecting a key's replicas.
+    pub fn inspection(&self) -> &InspectionService {
+        &self.inspection
+    }
+
+    /// Returns the service for draining and resuming the node.
+    pub fn draining(&self) -> &DrainService {
+        &self.draining
+    }
+
+    /// Returns the service for ring changes.
+    pub fn ring(&self) -> &RingService {
+        &self.ring
+    }
+
+    /// Returns the service for the administration of Raft groups.
+    pub fn raft(&self) -> &RaftAdminService {
+        &self.raft
+    }
+
+    /// Returns the service for repairs that an operator requests.
+    pub fn repairs(&self) -> &RepairService {
+        &self.repairs
+    }
+
+    /// Returns the service for listing and changing settings.
+    pub fn settings(&self) -> &SettingsService {
+        &self.settings
+    }
+
+    /// Returns the service for rolling upgrades.
+    pub fn upgrades(&self) -> &UpgradeService {
+        &self.upgrades
+    }
+
+    /// Returns the service for join tokens and node certificates.
+    pub fn enrollment(&self) -> &EnrollmentService {
+        &self.enrollment
+    }
+
+    /// Returns the service for backups and restores.
+    pub fn backups(&self) -> &BackupService {
+        &self.backups
+    }
+
+    /// Returns the service for scheduled backups.
+    pub fn backup_schedules(&self) -> &Arc<BackupScheduler> {
+        &self.backup_schedules
+    }
+
+    /// Returns the service for status reports and metrics.
+    pub fn reports(&self) -> &Arc<ReportService> {
+        &self.reports
     }
 
     /// Returns the limits on client requests.
@@ -216,54 +298,9 @@ impl Node {
         &self.config.limits
     }
 
-    /// Returns the timeout for requests that do not specify one.
-    pub(crate) fn request_timeout(&self) -> Duration {
-        self.local.live.request_timeout.get()
-    }
-
-    /// Returns whether the node is ready to serve clients and, if not, why.
-    pub fn readiness(&self) -> Readiness {
-        let health = &self.local.health;
-        let fatal_reason =
-            health.disabled_reason().map(str::to_owned).or_else(|| health.failure_cause());
-        let reason = match (fatal_reason, self.dispatcher.attached.get()) {
-            (Some(fatal_reason), _) => fatal_reason,
-            (None, None) => self.not_joined_reason.lock().clone(),
-            (None, Some(attached)) => self.not_ready_reason(attached).unwrap_or_default(),
-        };
-        let ready = reason.is_empty();
-        // If the node is ready but its clock is skewed, put the skew warning in `reason` so that
-        // operators see it. The node still counts as ready.
-        let fault = self.local.clock.skew_warning().filter(|_| ready);
-        Readiness { ready, reason: fault.unwrap_or(reason) }
-    }
-
-    /// Returns this node's view of the membership, which it also sends to joining nodes.
-    pub fn members(&self) -> MemberSet {
-        self.dispatcher
-            .attached
-            .get()
-            .map(|attached| attached.members.member_set())
-            .unwrap_or_default()
-    }
-
-    /// Stops serving, makes all data durable and closes the node. Idempotent.
-    ///
-    /// Call [`Node::drain`] first to transfer leadership. Otherwise the groups that this node leads
-    /// are unavailable until they elect new leaders.
-    pub async fn stop(&self) {
-        let close = self.close.lock().take();
-        tokio::join!(self.tasks.stop(), OptionFuture::from(close));
-        if let Some(attached) = self.dispatcher.attached.get() {
-            attached.handoff.flush(&*self.dispatcher).await;
-        }
-        self.local.flush_and_close_wal().await;
-        OptionFuture::from(self.audit.as_ref().map(|audit| audit.close())).await;
-    }
-
-    /// Aborts all tasks without flushing anything, as a crash would.
-    pub fn abort(&self) {
-        self.tasks.abort();
+    /// Returns the inbox to which the transport delivers incoming messages.
+    pub fn inbox(&self) -> Arc<dyn Inbox> {
+        Arc::clone(&self.dispatcher) as Arc<dyn Inbox>
     }
 
     /// Returns the local store, for inspection. Very recent writes may not be visible yet.
@@ -271,79 +308,25 @@ impl Node {
     /// # Errors
     /// [`RequestError::NotServing`] before the node has joined.
     pub fn store(&self) -> Result<&Store, RequestError> {
-        self.require_cluster_components().map(|_| &*self.local.store)
+        self.cluster.require_cluster_components().map(|_| &*self.local.store)
     }
 
-    /// Returns a handle for serving requests in a strong keyspace.
-    pub(crate) fn strong_coordinator<'a>(
-        &'a self,
-        attached: &'a ClusterComponents,
-        ring: &'a Ring,
-        keyspace: &'a Keyspace,
-    ) -> StrongKeyspaceCoordinator<'a> {
-        let client = &*attached.groups.client;
-        let clock = &*self.local.clock;
-        let limits = &self.config.limits;
-        StrongKeyspaceCoordinator {
-            client,
-            clock,
-            limits,
-            timeout: self.request_timeout(),
-            ring,
-            keyspace,
-        }
-    }
-
-    /// Returns the components that exist only while the node belongs to a cluster.
+    /// Stops serving, makes all data durable and closes the node. Idempotent.
     ///
-    /// Fails with [`RequestError::NotServing`] if the node has not joined yet or must no longer
-    /// serve, for example because it was removed.
-    pub(crate) fn require_cluster_components(&self) -> Result<&ClusterComponents, RequestError> {
-        let disabled_reason = self.local.health.disabled_reason();
-        self.dispatcher.attached.get().filter(|_| disabled_reason.is_none()).ok_or_else(|| {
-            let reason = disabled_reason
-                .map_or_else(|| self.not_joined_reason.lock().clone(), str::to_owned);
-            RequestError::NotServing { reason }
-        })
+    /// Call [`DrainService::drain`] first to transfer leadership. Otherwise the groups that this
+    /// node leads are unavailable until they elect new leaders.
+    pub async fn stop(&self) {
+        let close = self.close.lock().take();
+        tokio::join!(self.tasks.stop(), OptionFuture::from(close));
+        if let Some(attached) = self.dispatcher.attached.get() {
+            attached.handoff.flush(&*self.dispatcher).await;
+        }
+        self.local.flush_and_close_wal().await;
+        OptionFuture::from(self.audit.log().map(|audit| audit.close())).await;
     }
 
-    /// Returns why a node that has joined a cluster is not ready, or `None` if it is ready.
-    fn not_ready_reason(&self, attached: &ClusterComponents) -> Option<String> {
-        if attached.topology.load().drained.contains(&attached.ownership.local_id) {
-            return Some(DRAINED_REASON.to_owned());
-        }
-        let reason = self.join_in_progress_reason(attached);
-        // Ignore gossip errors in a single-node cluster: they can only be caused by a non-member,
-        // such as a node that has left but is still running.
-        let is_alone = attached.members.other_members().is_empty();
-        let gossip_error = || attached.members.gossip_health().problem.filter(|_| !is_alone);
-        if let Some(reason) = reason.or_else(gossip_error) {
-            return Some(reason);
-        }
-        if let Some(reason) = attached.permission_sync_rejection_reason() {
-            return Some(reason.to_owned());
-        }
-        if self.local.health.is_rebuilding() {
-            let (done, total) = attached.refill.refill_progress();
-            return Some(format!(
-                "refilling from other replicas: {done} of {total} partition transfers complete"
-            ));
-        }
-        // Finally, wait up to `STARTUP_QUORUM_TIMEOUT` for connections to a quorum of nodes.
-        let topology = attached.topology.load();
-        let placement = topology.default_placement();
-        let required = placement
-            .effective_quorum(placement.replication.read_quorum)
-            .max(placement.effective_quorum(placement.replication.write_quorum));
-        let connected = report::reachable_members(attached).len() as u32;
-        if connected == 1
-            && required > 1
-            && let Some((_, reason)) = attached.transport.connection_rejections().pop()
-        {
-            return Some(format!("cannot connect to any other node: {reason}"));
-        }
-        let waited = self.local.env.now().since(attached.attached_at);
-        (connected < required && waited < STARTUP_QUORUM_TIMEOUT)
-            .then(|| format!("waiting for a quorum: {connected} of {required} nodes connected"))
+    /// Aborts all tasks without flushing anything, as a crash would.
+    pub fn abort(&self) {
+        self.tasks.abort();
     }
 }

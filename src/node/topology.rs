@@ -1,7 +1,7 @@
 //! An immutable snapshot of data placement and node liveness, which is replaced atomically.
 //!
 //! Every quorum keyspace has its own [`Placement`], which holds its rings. Each ring is built from
-//! a *layout*, a list of members ([`crate::protocol::system::partition_map`]). A membership change
+//! a *layout*, a list of members ([`coterie_core::system::partition_map`]). A membership change
 //! creates a new layout and partitions move to it gradually, so several layouts can be in use at
 //! once, each with its own ring. Keyspaces with the same replication factor share these rings. A
 //! key maps to the same partition on every ring. While a keyspace's replication factor (N) is being
@@ -19,21 +19,21 @@ pub(crate) mod members;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use coterie_core::kv::{QuorumSize, RequestError};
+use coterie_core::message::ReplicaRejection;
+use coterie_core::plant;
+use coterie_core::quorum::level::default_quorum_size;
+use coterie_core::reaping::ReapFloor;
+use coterie_core::ring::{Ring, RingError};
+use coterie_core::system::SystemState;
+use coterie_core::system::keyspace::{Keyspace, Mode};
+use coterie_core::system::partition_map::{LayoutRings, PartitionLocation, partition_ids};
+use coterie_core::system::replication::LayoutId;
+use coterie_core::system::replication::Replication;
+use coterie_core::types::{Epoch, KeyspaceId, KeyspacePartition, Moment, NodeId, PartitionId};
 use tokio::sync::{Notify, watch};
 
-use crate::config::Replication;
-use crate::node::context::env::Env;
-use crate::protocol::kv::{QuorumSize, RequestError};
-use crate::protocol::message::ReplicaRejection;
-use crate::protocol::planted::{PlantedBug, planted};
-use crate::protocol::quorum::level::default_quorum_size;
-use crate::protocol::reaping::ReapFloor;
-use crate::protocol::ring::{Ring, RingError};
-use crate::protocol::system::SystemState;
-use crate::protocol::system::keyspace::{Keyspace, Mode};
-use crate::protocol::system::partition_map::{LayoutRings, PartitionLocation, partition_ids};
-use crate::protocol::system::replication::LayoutId;
-use crate::types::{Epoch, KeyspaceId, KeyspacePartition, Moment, NodeId, PartitionId};
+use crate::context::env::Env;
 
 /// The replica placement and quorum sizes of a keyspace.
 #[derive(Clone, Debug)]
@@ -222,17 +222,17 @@ impl Placement {
 
 /// A snapshot of the cluster's members and data placement. A request uses one snapshot, so that its
 /// view of the ring does not change while it is routed.
-pub(crate) struct Topology {
+pub struct Topology {
     /// The ring that the default keyspace uses once all partition moves are complete. Callers also
     /// use it to look up the members or a key's partition, which are the same for every keyspace.
-    pub(crate) ring: Arc<Ring>,
+    pub ring: Arc<Ring>,
     pub(crate) epoch: Epoch,
     /// All members, including those that are not on the ring.
     pub(crate) members: BTreeSet<NodeId>,
     /// The members that gossip considers alive, including this node.
     pub(crate) up: BTreeSet<NodeId>,
     /// Drained nodes, possibly including this one. Leadership is never transferred to them.
-    pub(crate) drained: BTreeSet<NodeId>,
+    pub drained: BTreeSet<NodeId>,
     /// Whether `state` lists this node with its current incarnation (an ID that changes whenever
     /// the node's data directory is created or loses data). If so, `state` is recent enough to
     /// include every keyspace that was created before this node joined.
@@ -305,14 +305,13 @@ impl Topology {
         epoch: Epoch,
     ) -> Result<(), RejectReason> {
         let (keyspace, partition) = partition_key;
-        let bug = match access {
-            AccessKind::Write => PlantedBug::WriteFenceIgnored,
-            AccessKind::Read => PlantedBug::ReadFenceIgnored,
-        };
         // Reject a request that was routed with a ring older than the partition's fence (the oldest
         // ring epoch that it still accepts). With such a ring, the coordinator may have skipped new
         // owners of the partition, which the quorum must now include.
-        if epoch < self.oldest_accepted_epoch(partition, access) && !planted(bug) {
+        let is_stale = epoch < self.oldest_accepted_epoch(partition, access);
+        plant!(WriteFenceIgnored if matches!(access, AccessKind::Write), let is_stale = false);
+        plant!(ReadFenceIgnored if matches!(access, AccessKind::Read), let is_stale = false);
+        if is_stale {
             return Err(RejectReason::Rejected(ReplicaRejection::StaleRing));
         }
         match self
@@ -425,7 +424,7 @@ impl Topology {
 }
 
 /// Holds the current topology and notifies waiters when it is replaced.
-pub(crate) struct TopologyCell {
+pub struct TopologyCell {
     current: watch::Sender<Arc<Topology>>,
     changed: Notify,
 }
@@ -436,7 +435,7 @@ impl TopologyCell {
     }
 
     /// Returns a snapshot of the current topology.
-    pub(crate) fn load(&self) -> Arc<Topology> {
+    pub fn load(&self) -> Arc<Topology> {
         Arc::clone(&self.current.borrow())
     }
 

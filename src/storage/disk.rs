@@ -17,8 +17,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::storage::encryption::Cipher;
-use crate::storage::files::{FileHandle, Files};
+use crate::encryption::Cipher;
+use crate::files::{FileHandle, Files};
 
 const LOCK_NAME: &str = "LOCK";
 
@@ -62,7 +62,7 @@ impl DiskFiles {
     }
 
     /// Sets the cipher that encrypts user data in this directory. `None` disables encryption.
-    pub(crate) fn with_cipher(self, cipher: Option<Arc<Cipher>>) -> DiskFiles {
+    pub fn with_cipher(self, cipher: Option<Arc<Cipher>>) -> DiskFiles {
         DiskFiles { cipher, ..self }
     }
 
@@ -212,7 +212,7 @@ fn lock_directory(dir: &Path) -> io::Result<File> {
 ///
 /// # Errors
 /// Returns an error if the path remains accessible to all users.
-pub(crate) fn restrict_to_owner(path: &Path) -> io::Result<()> {
+pub fn restrict_to_owner(path: &Path) -> io::Result<()> {
     const STICKY: u32 = 0o1000;
     let mode = fs::metadata(path)?.permissions().mode();
     // Leave sticky directories such as /tmp alone, because they are meant to be shared.

@@ -1,8 +1,8 @@
 //! Encryption at rest: user data is encrypted before it reaches the data directory.
 //!
 //! Each unit of data (a WAL commit, a hint or an engine row) is encrypted separately with a random
-//! nonce (see `crate::sealing`), so truncating, copying or restoring files cannot cause nonce
-//! reuse. The unit's location is passed as associated data (AAD), so it cannot be decrypted
+//! nonce (see `coterie_core::sealing`), so truncating, copying or restoring files cannot cause
+//! nonce reuse. The unit's location is passed as associated data (AAD), so it cannot be decrypted
 //! anywhere else.
 //!
 //! ```text
@@ -14,13 +14,13 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coterie_core::message::Page;
+use coterie_core::sealing::{NONCE_BYTES, SecretKey, TAG_BYTES};
+use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, random_bytes};
 use parking_lot::RwLock;
 
-use crate::protocol::message::Page;
-use crate::sealing::{KEY_BYTES, MessageKey, NONCE_BYTES, TAG_BYTES};
-use crate::storage::engine::{Engine, EngineError, EngineStats, RowChange};
-use crate::storage::record_codec::FORMAT_ENCRYPTED;
-use crate::types::{Key, KeyspaceId, KeyspacePartition, Lsn, random_bytes};
+use crate::engine::{Engine, EngineError, EngineStats, RowChange};
+use crate::record_codec::FORMAT_ENCRYPTED;
 
 /// The number of bytes that encryption adds to a plaintext.
 pub(super) const ENCRYPTION_OVERHEAD_BYTES: usize = TAG_BYTES + NONCE_BYTES + KEY_INDEX_BYTES;
@@ -33,7 +33,7 @@ pub type RandomSource = Arc<dyn Fn() -> u64 + Send + Sync>;
 /// decrypts with any of them. A key must never be removed, because each ciphertext refers to its
 /// key by index.
 pub struct Cipher {
-    pub(super) keys: RwLock<Vec<[u8; KEY_BYTES]>>,
+    pub(super) keys: RwLock<Vec<SecretKey>>,
     pub(super) random: RandomSource,
 }
 
@@ -45,7 +45,7 @@ impl fmt::Debug for Cipher {
 
 impl Cipher {
     /// Creates a cipher with the given keys. It needs at least one key before it can encrypt.
-    pub(super) fn new(keys: &[[u8; KEY_BYTES]], random: &RandomSource) -> Cipher {
+    pub(super) fn new(keys: &[SecretKey], random: &RandomSource) -> Cipher {
         Cipher { keys: RwLock::new(keys.to_vec()), random: Arc::clone(random) }
     }
 
@@ -56,7 +56,7 @@ impl Cipher {
         let (key, key_index) = (keys.last())
             .zip(u32::try_from(keys.len() - 1).ok())
             .expect("invariant: a cipher has at least one key and fewer than 2^32");
-        MessageKey::derive(key, &nonce).seal(aad, buffer, from);
+        key.seal(&nonce, aad, buffer, from);
         buffer.extend_from_slice(&nonce);
         buffer.extend_from_slice(&key_index.to_le_bytes());
     }
@@ -66,8 +66,8 @@ impl Cipher {
     pub(super) fn decrypt(&self, aad: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
         let (rest, key_index) = encrypted.split_last_chunk::<KEY_INDEX_BYTES>()?;
         let (sealed, nonce) = rest.split_last_chunk::<NONCE_BYTES>()?;
-        let key = *self.keys.read().get(u32::from_le_bytes(*key_index) as usize)?;
-        MessageKey::derive(&key, nonce).open(aad, sealed)
+        let keys = self.keys.read();
+        keys.get(u32::from_le_bytes(*key_index) as usize)?.open(nonce, aad, sealed)
     }
 }
 
@@ -76,9 +76,12 @@ impl Cipher {
 ///
 /// Reads return a value unchanged if it was stored in plaintext. They also return a value unchanged
 /// if it cannot be decrypted, and the record decoder then reports it as corrupt.
-pub(crate) struct EncryptedEngine {
-    pub(crate) engine: Arc<dyn Engine>,
-    pub(crate) cipher: Arc<Cipher>,
+pub struct EncryptedEngine {
+    /// The underlying engine, which stores the encrypted values.
+    pub engine: Arc<dyn Engine>,
+    /// Encrypts values on write and decrypts them on read. Each ciphertext is bound to its keyspace
+    /// and row key as associated data.
+    pub cipher: Arc<Cipher>,
 }
 
 impl EncryptedEngine {
@@ -173,5 +176,7 @@ impl Engine for EncryptedEngine {
     }
 }
 
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

@@ -3,7 +3,7 @@
 //! Writes go to the WAL first. They are later flushed to the engine in WAL order, by one caller at
 //! a time. The engine only has to make them durable at a checkpoint, because everything since the
 //! last checkpoint can be replayed from the WAL. Engines store opaque bytes. Record encoding,
-//! versions and checksums are handled by [`crate::storage::store`].
+//! versions and checksums are handled by [`crate::store`].
 
 pub(crate) mod guard;
 mod markers;
@@ -12,9 +12,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-
-use crate::protocol::message::Page;
-use crate::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
+use coterie_core::message::Page;
+use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 
 /// A scan ends its page once the values in the page reach this total size, even if more rows were
 /// requested. Without this limit, a page of 256 maximum-size rows would take 256 MiB.

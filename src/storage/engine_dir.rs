@@ -10,18 +10,18 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use bytes::Bytes;
+use coterie_core::types::{Key, KeyspacePartition, Lsn, PartitionId};
 
-use crate::config::settings::value_name;
-use crate::config::{EngineKind, StorageOptions};
-use crate::storage::disk::sync_parent_dir;
-use crate::storage::engine::guard::{ErrorContext, open_or_quarantine};
-use crate::storage::engine::{Engine, EngineError, QuarantinedEngineDir, RowChange};
-use crate::storage::lsm::LsmEngine;
-use crate::storage::sled::SledEngine;
-use crate::types::{Key, KeyspacePartition, Lsn, PartitionId};
+use crate::EngineKind;
+use crate::StorageOptions;
+use crate::disk::sync_parent_dir;
+use crate::engine::guard::{ErrorContext, open_or_quarantine};
+use crate::engine::{Engine, EngineError, QuarantinedEngineDir, RowChange};
+use crate::lsm::LsmEngine;
+use crate::sled::SledEngine;
 
 /// The name of the subdirectory of the data directory that holds the storage engine's files.
-pub(crate) const DIR_NAME: &str = "engine";
+pub const DIR_NAME: &str = "engine";
 
 /// The number of rows that a migration reads per page.
 const PAGE_ROWS: usize = 32;
@@ -71,8 +71,6 @@ impl EngineDir {
     pub fn open(&self) -> Result<(Arc<dyn Engine>, Option<QuarantinedEngineDir>), EngineError> {
         let kind = self.detect_engine_kind().or(self.options.engine).unwrap_or(EngineKind::Sled);
         if let Some(configured) = self.options.engine.filter(|configured| *configured != kind) {
-            let configured = value_name(&configured);
-            let kind = value_name(&kind);
             let detail = format!(
                 "--engine is {configured}, but the data directory uses {kind}; omit the setting, or \
                  run `coterie engine migrate --to {configured} --data-dir DIR` first"

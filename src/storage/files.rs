@@ -7,10 +7,10 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::storage::encryption::Cipher;
+use crate::encryption::Cipher;
 
-#[cfg(test)]
-pub(crate) mod testing;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 
 /// An open file that supports positional reads and writes.
 pub trait FileHandle: Send + Sync {

@@ -3,7 +3,7 @@
 //! Raft entries, votes and log start positions are stored only in the WAL and are never flushed to
 //! the storage engine. An old WAL segment can therefore be deleted only after the Raft state in it
 //! has been rewritten to a newer segment. The mirror tracks the oldest LSN that each group needs,
-//! and produces the records for the rewrite ([`GroupLogs::records_to_rewrite`]).
+//! and produces the records for the rewrite (`GroupLogs::records_to_rewrite`).
 //!
 //! A *base* record (`GroupChange::Base`) starts a complete copy of a group's Raft log, from which
 //! the log can be reconstructed without any earlier record.
@@ -26,12 +26,12 @@ mod replica_log;
 
 use std::collections::BTreeMap;
 
+use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogStart};
+use coterie_core::types::{GroupId, LogIndex, Lsn, ReplicaId};
 use parking_lot::Mutex;
 
 use self::replica_log::{GroupLogError, ReplicaLog};
-use crate::protocol::raft::entry::{Entry, HardState, LogPosition, LogStart};
-use crate::storage::wal::{GroupChange, GroupRecord, Wal, WalError, WalRecord};
-use crate::types::{GroupId, LogIndex, Lsn, ReplicaId};
+use crate::wal::{GroupChange, GroupRecord, Wal, WalError, WalRecord};
 
 /// The maximum size of one WAL record when a Raft log is rewritten to a newer WAL segment. A record
 /// is larger only if it holds a single Raft entry that exceeds this size.
@@ -191,7 +191,11 @@ impl GroupLogs {
     /// repeats the call and the commit until the result is empty. The caller must not commit other
     /// Raft records between a call and its commit. No record exceeds `max_record_bytes` unless a
     /// single entry does.
-    pub fn records_to_rewrite(&self, through: Lsn, max_record_bytes: usize) -> Vec<GroupRecord> {
+    pub(crate) fn records_to_rewrite(
+        &self,
+        through: Lsn,
+        max_record_bytes: usize,
+    ) -> Vec<GroupRecord> {
         let mut records: Vec<GroupRecord> = Vec::new();
         let mut bytes = 0;
         for current in self.replica_logs().filter(|current| current.base_lsn <= through) {

@@ -8,80 +8,91 @@
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 
+use coterie_core::access::DenyEntry;
+use coterie_core::membership::MemberSet;
+use coterie_core::system::settings::ClusterSettings;
+use coterie_core::types::{Incarnation, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::config::ClusterSettings;
-use crate::protocol::access::DenyEntry;
-use crate::protocol::membership::MemberSet;
-use crate::storage::files::{Files, replace_atomically};
-use crate::types::{Incarnation, NodeId, Timestamp};
+use crate::files::{Files, replace_atomically};
 
-pub(crate) const FILE_NAME: &str = "identity.json";
+/// The path of the identity file, relative to the data directory.
+pub const FILE_NAME: &str = "identity.json";
 const FORMAT: u32 = 1;
-const ENVELOPE_PREFIX: &str = "{\"format\":";
+const ENVELOPE_PREFIX: &str = "{\"magic\":\"COTR-IDN\",\"format\":";
 
 /// The contents of `identity.json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct NodeIdentity {
-    pub(crate) node_id: NodeId,
+pub struct NodeIdentity {
+    /// Identifies the node in the cluster. It is preserved across restarts.
+    pub node_id: NodeId,
     /// Identifies this instance of the node's data directory. It is part of every version that the
     /// node assigns to a write, and breaks ties between equal timestamps.
-    pub(crate) incarnation: Incarnation,
+    pub incarnation: Incarnation,
     /// Increases on every startup, so that gossip can distinguish this run from previous ones.
-    pub(crate) generation: u64,
+    pub generation: u64,
     /// The cluster that the node belongs to, or `None` until it has bootstrapped or joined one.
-    pub(crate) cluster: Option<ClusterSettings>,
+    pub cluster: Option<ClusterSettings>,
     /// Whether this node bootstrapped the cluster.
-    #[serde(default)]
-    #[serde(rename = "founder")]
-    pub(crate) is_bootstrap_node: bool,
+    pub is_bootstrap_node: bool,
     /// The cluster members that this node knows about, and the IDs of the nodes that were removed
     /// from the cluster.
-    pub(crate) members: MemberSet,
+    pub members: MemberSet,
     /// A lower bound for the node's clock that survives restarts. The node must never again assign
     /// a write a timestamp at or below this one.
-    pub(crate) clock_floor: Timestamp,
+    pub clock_floor: Timestamp,
     /// New writes and hints with a timestamp at or below this one are rejected. Tombstones up to
     /// this timestamp may already have been purged (reaped), so such a write could resurrect a
-    /// deleted key. See [`crate::protocol::reaping`].
-    #[serde(default)]
-    pub(crate) reap_fence: Timestamp,
+    /// deleted key. See [`coterie_core::reaping`].
+    pub reap_fence: Timestamp,
     /// Whether the rows on disk were found to be missing writes that this node had already
     /// acknowledged. If so, the next startup treats the stored rows as lost.
-    #[serde(default)]
-    pub(crate) outdated: bool,
+    pub outdated: bool,
     /// Whether the node is missing rows because the data in its storage engine was lost. It must
     /// copy its partitions from the other replicas (a refill) before it counts toward read quorums
     /// again.
-    pub(crate) rebuilding: bool,
+    pub rebuilding: bool,
     /// Whether all user data in the directory is encrypted.
-    #[serde(default)]
-    pub(crate) encrypted: bool,
+    pub encrypted: bool,
     /// Whether the node has ever had a certificate from the cluster's CA. If so, it never uses
     /// plaintext connections again.
-    #[serde(default)]
-    pub(crate) certified: bool,
+    pub certified: bool,
     /// This node's local deny list: the users, tokens and nodes whose requests it rejects,
     /// regardless of their cluster-wide permissions.
-    #[serde(default)]
-    pub(crate) denied: BTreeSet<DenyEntry>,
+    pub denied: BTreeSet<DenyEntry>,
 }
 
 /// An error while reading or writing `identity.json`.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum IdentityError {
+pub enum IdentityError {
+    /// The file is malformed or does not match its checksum.
     #[error(
         "identity.json is corrupt ({reason}); restore it from a copy, or move the data directory \
          away so that the node joins as a new member and refills from its replicas"
     )]
-    Corrupt { reason: String },
+    Corrupt {
+        /// A description of the check that failed.
+        reason: String,
+    },
+    /// The file has a format version that this binary cannot read.
     #[error(
         "identity.json has unsupported format {got}; this version supports format {supported}. Run \
          the version that wrote the file, or a newer one"
     )]
-    UnknownFormat { got: u32, supported: u32 },
+    UnknownFormat {
+        /// The format version in the file.
+        got: u32,
+        /// The only format version that this binary reads and writes.
+        supported: u32,
+    },
+    /// The file could not be opened, read, serialized or replaced.
     #[error("failed to {operation} identity.json: {source}")]
-    Io { operation: &'static str, source: io::Error },
+    Io {
+        /// The operation that failed, as a verb for the error message.
+        operation: &'static str,
+        /// The underlying I/O error.
+        source: io::Error,
+    },
 }
 
 impl NodeIdentity {
@@ -91,7 +102,7 @@ impl NodeIdentity {
     /// If the previous process was killed while storing the file, the contents that are read here
     /// may not be durable yet. The caller must therefore increment `generation` and store the
     /// identity again before relying on it.
-    pub(crate) fn load(files: &dyn Files) -> Result<Option<NodeIdentity>, IdentityError> {
+    pub fn load(files: &dyn Files) -> Result<Option<NodeIdentity>, IdentityError> {
         let file = match files.open(FILE_NAME) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             opened => opened.map_err(map_io_error("open"))?,
@@ -105,7 +116,7 @@ impl NodeIdentity {
     ///
     /// # Errors
     /// After [`IdentityError::Io`], the file holds either the previous identity or this one.
-    pub(crate) fn store(&self, files: &dyn Files) -> Result<(), IdentityError> {
+    pub fn store(&self, files: &dyn Files) -> Result<(), IdentityError> {
         let body = serde_json::to_string_pretty(self).map_err(io::Error::other);
         let body = body.map_err(map_io_error("serialize"))?;
         replace_atomically(files, FILE_NAME, wrap_in_envelope(&body).as_bytes())
@@ -154,10 +165,11 @@ fn map_io_error(operation: &'static str) -> impl FnOnce(io::Error) -> IdentityEr
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::system::replication::Replication;
+    use coterie_core::types::{ClusterId, Sha256};
+
     use super::*;
-    use crate::config::Replication;
-    use crate::storage::files::testing::{DiskOperation, MemoryFiles};
-    use crate::types::{ClusterId, Sha256};
+    use crate::files::testing::{DiskOperation, MemoryFiles};
 
     fn sample_identity(generation: u64) -> NodeIdentity {
         NodeIdentity {
@@ -213,6 +225,18 @@ mod tests {
             serde_json::from_slice(&files_with_identity(7).file_contents("identity.json")).unwrap();
         assert_eq!(file["identity"]["generation"], 7);
         assert_eq!(file["identity"]["cluster"]["cluster_id"], "0000000000000003");
+    }
+
+    /// Field names are the keys of the stored JSON, so renaming a field changes the format.
+    #[test]
+    fn identity_encoding_is_stable() {
+        let bytes = files_with_identity(7).file_contents(FILE_NAME);
+        assert!(bytes.starts_with(br#"{"magic":"COTR-IDN","format":1,"crc32c":""#));
+        let file: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
+        let keys = file["identity"].as_object().unwrap().keys().map(String::as_str);
+        let expected = "node_id incarnation generation cluster is_bootstrap_node members \
+                        clock_floor reap_fence outdated rebuilding encrypted certified denied";
+        assert_eq!(keys.collect::<BTreeSet<_>>(), expected.split(' ').collect::<BTreeSet<_>>());
     }
 
     #[test]

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coterie_core::types::{Key, KeyspaceId, Lsn, PartitionId};
 
-use crate::storage::engine::conformance::{Harness, conformance_tests};
-use crate::storage::engine::{Engine, RowChange};
-use crate::storage::memory::{MemoryDisk, MemoryEngine};
-use crate::types::{Key, KeyspaceId, Lsn, PartitionId};
+use crate::engine::conformance::{Harness, conformance_tests};
+use crate::engine::{Engine, RowChange};
+use crate::memory::{MemoryDisk, MemoryEngine};
 
 struct MemoryHarness {
     disk: Arc<MemoryDisk>,

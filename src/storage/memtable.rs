@@ -15,14 +15,13 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
-
-use crate::protocol::message::Page;
-use crate::protocol::version::lww::supersedes;
-use crate::types::{
+use coterie_core::message::Page;
+use coterie_core::types::{
     Key, KeyspaceId, KeyspacePartition, Lsn, Moment, PartitionId, Record, Row, Timestamp, Version,
     cost_bytes,
 };
+use coterie_core::version::lww::supersedes;
+use parking_lot::{Mutex, RwLock};
 
 /// An in-memory table of recently committed rows that have not yet been flushed to the storage
 /// engine.
@@ -249,6 +248,7 @@ impl MemtableTotals {
             self.rows -= 1;
             self.bytes -= cost_bytes(&key, &record);
         }
+        debug_assert!(self.rows > 0 || self.bytes == 0, "invariant: an empty memtable has no size");
         self.first_write_at.get_or_insert(now);
     }
 }
@@ -261,8 +261,9 @@ fn copy_record(record: Record) -> Record {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::types::{Incarnation, Version};
+
     use super::*;
-    use crate::types::{Incarnation, Version};
 
     const KEYSPACE: KeyspaceId = KeyspaceId(3);
     const PARTITION: PartitionId = PartitionId(9);

@@ -14,40 +14,55 @@
 //! that returns another key's bytes. In testing, engines silently lost or mixed up bytes after a
 //! bit flip, so this checksum is what prevents a wrong value from being served.
 //!
-//! A record without an expiry still uses format 1. An older version that supports only format 1
-//! rejects a format 2 record instead of treating it as a value that never expires.
+//! Backups store their rows in this encoding, so every format must stay readable.
 //!
-//! Format 3 marks a record that [`crate::storage::encryption`] has encrypted in its entirety.
+//! Format 3 marks a record that [`crate::encryption`] has encrypted in its entirety.
 
 use bytes::{Buf, Bytes};
-
-use crate::types::{Expiry, Incarnation, Key, Record, Timestamp, Version};
+use coterie_core::types::{Expiry, Incarnation, Key, Record, Timestamp, Version};
 
 /// The reason why stored bytes could not be decoded as a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CorruptRecord {
+    /// The bytes end before the header, including any expiry, is complete.
     #[error("record is too short: {found} bytes, expected at least {HEADER_BYTES}")]
-    TooShort { found: usize },
+    TooShort {
+        /// The length of the stored record, in bytes.
+        found: usize,
+    },
     /// The record was written by a newer version, or its format byte is corrupt.
     #[error(
         "unsupported record format {found} (this version supports formats {FORMAT_NO_EXPIRY} to \
          {FORMAT_EXPIRING}); the record is corrupt or was written by a newer version"
     )]
-    UnknownFormat { found: u8 },
+    UnknownFormat {
+        /// The record's first byte, which holds its format version.
+        found: u8,
+    },
     /// The record is encrypted, and decrypting or authenticating it failed.
     #[error("encrypted record is corrupt: it could not be decrypted and authenticated")]
     Encrypted,
+    /// The record is corrupt, or belongs to a different key.
     #[error("record checksum mismatch: stored {stored:08x}, computed {computed:08x}")]
-    Checksum { stored: u32, computed: u32 },
+    Checksum {
+        /// The CRC32C in the record header.
+        stored: u32,
+        /// The CRC32C computed from the key and the bytes that were read.
+        computed: u32,
+    },
+    /// The checksum is valid, but a flag other than the tombstone bit is set.
     #[error(
         "record has unknown flags {found:#04x} in its header; it is corrupt or was written by a \
          newer version"
     )]
-    UnknownFlags { found: u8 },
+    UnknownFlags {
+        /// The whole flags byte from the record header.
+        found: u8,
+    },
 }
 
 /// Encodes `record` for storage under `key`.
-pub(crate) fn encode(key: &Key, record: &Record) -> Bytes {
+pub fn encode(key: &Key, record: &Record) -> Bytes {
     let format = record.expires_at.map_or(FORMAT_NO_EXPIRY, |_| FORMAT_EXPIRING);
     let mut stored = Vec::with_capacity(HEADER_BYTES + EXPIRY_BYTES + record.value_len());
     stored.push(format);
@@ -68,7 +83,7 @@ pub(crate) fn encode(key: &Key, record: &Record) -> Bytes {
 ///
 /// # Errors
 /// Returns [`CorruptRecord`] unless [`encode`] produced `bytes` for the same key.
-pub(crate) fn decode(key: &Key, bytes: &Bytes) -> Result<Record, CorruptRecord> {
+pub fn decode(key: &Key, bytes: &Bytes) -> Result<Record, CorruptRecord> {
     if bytes.len() < HEADER_BYTES {
         return Err(CorruptRecord::TooShort { found: bytes.len() });
     }

@@ -45,6 +45,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use coterie_core::plant;
+use coterie_core::reaping::ReapFloor;
+use coterie_core::types::{
+    Key, KeyspaceId, KeyspacePartition, Lsn, Moment, PartitionId, Record, Row,
+};
+use coterie_core::version::lww::merge_optional_records;
 use parking_lot::{Mutex, RwLock};
 
 pub use self::flush::FlushProgress;
@@ -52,13 +58,10 @@ use self::flush::FlushState;
 pub use self::reap::ReapProgress;
 pub use self::trees::{MerkleRefreshResult, RefreshMode};
 use self::trees::{MerkleTreeCache, bucket_changed_by_row};
-use crate::protocol::reaping::ReapFloor;
-use crate::protocol::version::lww::merge_optional_records;
-use crate::storage::engine::{Engine, EngineError, EngineStats};
-use crate::storage::memtable::Memtable;
-pub use crate::storage::memtable::SupersededRow;
-use crate::storage::record_codec::{self, CorruptRecord};
-use crate::types::{Key, KeyspaceId, KeyspacePartition, Lsn, Moment, PartitionId, Record, Row};
+use crate::engine::{Engine, EngineError, EngineStats};
+use crate::memtable::Memtable;
+pub use crate::memtable::SupersededRow;
+use crate::record_codec::{self, CorruptRecord};
 
 /// An error returned by a [`Store`].
 #[derive(Debug, thiserror::Error)]
@@ -253,8 +256,10 @@ impl Store {
         let rows = rows.enumerate().map(|(index, (partition, row))| (index, partition, row));
         let rows = rows.filter(|(_, _, row)| !tables.dropped.contains(&row.keyspace));
         let mut marks = Vec::new();
-        let rows = rows
-            .inspect(|(_, partition, row)| marks.extend(bucket_changed_by_row(*partition, row)));
+        let rows = rows.inspect(|(_, partition, row)| {
+            plant!(TreeMissesDeletes if row.record.value.is_none(), return);
+            marks.push(bucket_changed_by_row(*partition, row));
+        });
         let superseded = tables.active.insert_committed_rows(last_lsn, rows, now);
         drop(tables);
         // Mark the rows' Merkle tree buckets as stale only after the rows are visible. If a

@@ -12,8 +12,11 @@ use std::process::{Command, Stdio};
 
 use axum::body::Body;
 use bytes::Bytes;
-use coterie::Client;
-use coterie::proto::v1;
+use coterie_client::Client;
+use coterie_proto::v1;
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
+};
 use futures_util::stream;
 use hyper::body::{Body as _, Incoming};
 use hyper::client::conn::http2;
@@ -27,7 +30,6 @@ use self::calls::{
     served_routes,
 };
 use crate::enrollment::assert_node_refuses_to_start_in_plaintext;
-use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until};
 use crate::tls::{TlsFiles, connect_tls, create_certificates};
 
 /// A raw HTTP/2 connection to a node, for both gRPC and HTTP requests.

@@ -7,10 +7,14 @@ use std::net::SocketAddr;
 use std::sync::atomic::AtomicUsize;
 use std::task::{Context, Poll};
 
-use coterie::proto::cluster::peer_client::PeerClient;
-use coterie::proto::cluster::{EnrollRequest, Frame, Hello, IntroduceRequest, Read};
-use coterie::protocol::access::join_token::JoinToken;
-use coterie::protocol::compatibility::ProtocolVersion;
+use coterie_core::access::join_token::JoinToken;
+use coterie_core::compatibility::ProtocolVersion;
+use coterie_net::proto::peer_client::PeerClient;
+use coterie_net::proto::{EnrollRequest, Frame, Hello, IntroduceRequest, MAGIC, Read};
+use coterie_test_support::certificates::{DAY, unix_time};
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+};
 use hyper_util::rt::TokioIo;
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use serde_json::Value;
@@ -24,12 +28,10 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::access::RawConnection;
 use crate::access::calls::grpc;
-use crate::certify::{DAY, unix_time};
 use crate::enrollment::{
     certificate_names, create_join_token, run_with_node_certificate, sign_with_cluster_ca,
     start_prepared_cluster_securely, start_writer, wait_for_more_writes,
 };
-use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 use crate::tls::{build_tls_acceptor, connect_tls, create_certificates};
 use crate::wiretap::{Wiretap, send_http_request};
 
@@ -308,7 +310,9 @@ fn enrolled_non_member_cannot_read() {
     let identity = sign_with_cluster_ca(bootstrap_node, None, identity, unix_time() + DAY);
     let ca = bootstrap_node.spec.data_dir.join("keys/ca.pem").display().to_string();
     let hello = Hello {
+        magic: MAGIC,
         protocol_version: ProtocolVersion::NEWEST.0,
+        protocol_version_newest: ProtocolVersion::NEWEST.0,
         cluster_id,
         node_id: 1,
         partitions: 8,

@@ -3,9 +3,9 @@
 use std::fs;
 use std::process::Command;
 
+use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 use serde_json::Value;
 
-use crate::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 use crate::tls::create_certificates;
 
 #[test]

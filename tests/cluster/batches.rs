@@ -1,10 +1,9 @@
 //! Batch requests: per-item results, and limits on item count and size.
 
-use coterie::proto::v1::{self, batch_get_result, batch_put_item};
+use coterie_proto::v1::{self, batch_get_result, batch_put_item};
+use coterie_test_support::harness::{Cluster, GrpcClients, NodeProcess};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
-
-use crate::harness::{Cluster, GrpcClients, NodeProcess};
 
 fn batch_put_text_item(key: &str, value: &str) -> v1::BatchPutItem {
     let data = Some(batch_put_item::Data::Value(value.to_owned()));

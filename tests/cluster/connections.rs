@@ -4,13 +4,12 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use coterie::proto::v1::{BatchGetRequest, GetRequest, Operation, TransactRequest, operation};
-use serde_json::json;
-use tonic::Code;
-
-use crate::harness::{
+use coterie_proto::v1::{BatchGetRequest, GetRequest, Operation, TransactRequest, operation};
+use coterie_test_support::harness::{
     Cluster, HTTP_TIMEOUT, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
+use serde_json::json;
+use tonic::Code;
 
 /// Opens `count` idle connections.
 fn open_idle_connections(node: &NodeProcess, count: usize) -> Vec<TcpStream> {

@@ -1,10 +1,12 @@
 //! Tests of counter and set keyspaces (CRDTs).
 
-use coterie::proto::v1;
+use coterie_proto::v1;
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+};
 use serde_json::{Value, json};
 
 use crate::grpc::key_exists_via_grpc_and_cli;
-use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 use crate::siblings::start_cluster_with_merge_strategy;
 
 /// Starts five nodes, so that some are not replicas of a given key, and creates a keyspace with the

@@ -3,13 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use coterie::Client;
-use coterie::client::Keyspace;
+use coterie_client::Client;
+use coterie_client::Keyspace;
+use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
-
-use crate::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 
 /// The number of writers per keyspace.
 const WRITERS_PER_KEYSPACE: usize = 3;

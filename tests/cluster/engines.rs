@@ -3,7 +3,7 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
-use crate::harness::{Cluster, NodeProcess};
+use coterie_test_support::harness::{Cluster, NodeProcess};
 
 const KEYS: usize = 50;
 

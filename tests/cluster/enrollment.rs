@@ -8,18 +8,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
-use coterie::Client;
-use coterie::protocol::access::join_token::JoinToken;
-use coterie::types::Sha256;
+use coterie_client::Client;
+use coterie_core::access::join_token::JoinToken;
+use coterie_core::types::Sha256;
+use coterie_test_support::certificates;
+use coterie_test_support::certificates::{DAY, soon_expiring_certificate_pem, unix_time};
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
+};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
 use crate::access::CliUser;
-use crate::certify;
-use crate::certify::{DAY, soon_expiring_certificate_pem, unix_time};
-use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until};
 
 /// Runs a command against `node`, authenticated with the certificate of `owner`.
 pub(crate) fn run_with_node_certificate(
@@ -79,7 +81,7 @@ pub(crate) fn create_join_token(cluster: &Cluster, nodes: &str) -> String {
 
 /// Returns the DNS names in a node's certificate.
 pub(crate) fn certificate_names(node: &NodeProcess) -> Vec<String> {
-    certify::certificate_names(&fetch_status(node).expect("a status"))
+    certificates::certificate_names(&fetch_status(node).expect("a status"))
 }
 
 /// Reads a file from a node's key directory.
@@ -87,7 +89,7 @@ fn read_key_file(node: &NodeProcess, name: &str) -> String {
     fs::read_to_string(node.spec.data_dir.join("keys").join(name)).expect("a file")
 }
 
-/// Signs a certificate with the cluster's CA key. See [`certify::sign_certificate`].
+/// Signs a certificate with the cluster's CA key. See [`certificates::sign_certificate`].
 pub(crate) fn sign_with_cluster_ca(
     bootstrap_node: &NodeProcess,
     key: Option<&str>,
@@ -96,7 +98,7 @@ pub(crate) fn sign_with_cluster_ca(
 ) -> String {
     let status = fetch_status(bootstrap_node).expect("a status");
     let ca_key = read_key_file(bootstrap_node, "ca.key");
-    certify::sign_certificate(&status, &ca_key, key, names, not_after)
+    certificates::sign_certificate(&status, &ca_key, key, names, not_after)
 }
 
 /// Runs `coterie user list` with the given client certificate.
@@ -171,7 +173,10 @@ fn cluster_bootstraps_securely_and_nodes_join_with_token() {
     assert!(login.1.starts_with("coterie login 127.0.0.1:"), "{login:?}");
     // The bootstrap node's log explains how to log in, but must not contain a secret.
     let log = first.read_log();
-    assert!(log.contains("token create admin --login") && !log.contains("coterie_"), "{log}");
+    // Secrets start with `coterie_`, and so do log targets, which are module paths.
+    let is_secret = |word: &str| word.contains("coterie_") && !word.contains("::");
+    assert!(log.contains("token create admin --login"), "{log}");
+    assert!(!log.split_whitespace().any(is_secret), "{log}");
     // The CA key is replicated, so that the cluster survives the loss of the bootstrap node.
     wait_until("another voter has the CA key", WAIT_TIMEOUT, || {
         let has_key = |node: &&NodeProcess| node.spec.data_dir.join("keys/ca.key").exists();

@@ -1,6 +1,9 @@
 //! Tests that the most common errors name the keyspace or the nodes involved, and the remedy.
 
-use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until};
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+};
+
 use crate::redis::{RespConnection, RespReply};
 
 const USAGE_EXIT_CODE: i32 = 2;

@@ -2,13 +2,13 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use coterie::proto::v1::{self, batch_put_item};
+use coterie_proto::v1::{self, batch_put_item};
+use coterie_test_support::harness::{
+    Cluster, GrpcClients, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+};
 use tonic::Code;
 
 use crate::grpc::{get_request, put_text_request};
-use crate::harness::{
-    Cluster, GrpcClients, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
-};
 
 /// A TTL (one hour) that is long enough that the value does not expire during a test.
 const LONG_TTL_MS: u64 = 3_600_000;
@@ -155,7 +155,7 @@ fn http_accepts_ttl_and_returns_expiry() {
     assert_eq!(read.header("x-coterie-expires-at").parse().ok(), expiry);
     assert!(node.put("/kv/stays", "v").expect_status(200).json().get("expires_at_ms").is_none());
     for (query, part) in [
-        ("ttl=30", "expected a duration: an integer with ms, s, m, h or d"),
+        ("ttl=30", "expected a duration: a number with ms, s, m, h or d"),
         ("ttl=0s", "ttl: must be between 1 ms and 315360000000 ms (ten years), got 0 ms"),
         ("ttl=3651d", "got 315446400000 ms"),
     ] {
@@ -197,7 +197,7 @@ fn client_accepts_ttl_and_returns_expiry() {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
         let nodes = [address.to_string()];
-        let client = coterie::Client::builder().nodes(nodes).connect().expect("a client");
+        let client = coterie_client::Client::builder().nodes(nodes).connect().expect("a client");
         let keyspace = client.keyspace("default");
         let sent_ms = unix_time_ms();
         let put = keyspace.put("k", "v").ttl(Duration::from_millis(LONG_TTL_MS));

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use coterie::proto::v1;
+use coterie_proto::v1;
+use coterie_test_support::harness::{
+    Cluster, HttpReply, NodeProcess, WAIT_TIMEOUT, wait_for, wait_until,
+};
 use serde_json::Value;
 use tonic::Code;
 
 use crate::grpc::put_text_request;
-use crate::harness::{Cluster, HttpReply, NodeProcess, WAIT_TIMEOUT, wait_for, wait_until};
 
 /// The number of keys written while a node is down.
 const MISSED_KEYS: usize = 500;

@@ -5,11 +5,10 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use serde_json::Value;
-
-use crate::harness::{
+use coterie_test_support::harness::{
     Cluster, HTTP_TIMEOUT, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
+use serde_json::Value;
 
 /// The number of concurrent clients.
 const CLIENTS: usize = 4;
@@ -137,7 +136,7 @@ fn partition_count_of(node: &NodeProcess, name: &str) -> u64 {
 }
 
 #[test]
-#[ignore = "slow; run explicitly by .ci/run"]
+#[ignore = "slow; run by cargo xtask ci"]
 fn growing_and_shrinking_under_load_loses_no_writes() {
     let mut cluster = Cluster::start(3);
     let (code, _, stderr) =
@@ -182,7 +181,7 @@ fn growing_and_shrinking_under_load_loses_no_writes() {
 }
 
 #[test]
-#[ignore = "slow; run explicitly by .ci/run"]
+#[ignore = "slow; run by cargo xtask ci"]
 fn replacement_node_takes_over_dead_nodes_partitions() {
     let mut cluster = Cluster::start(4);
     let mut owned: Vec<Value> = Vec::new();

@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::proto::v1::{self, get_response, put_request};
+use coterie_proto::v1::{self, get_response, put_request};
+use coterie_test_support::harness::{Cluster, GrpcClients, NodeProcess, run_coterie_cli};
 use tonic::{Code, Request, Status};
-
-use crate::harness::{Cluster, GrpcClients, NodeProcess, run_coterie_cli};
 
 /// Builds a put request for a text value at the default consistency level.
 pub(crate) fn put_text_request(key: &str, value: &str) -> v1::PutRequest {
@@ -276,9 +275,10 @@ fn client_accepts_causal_context_and_reports_conflicts() {
     let address = cluster.nodes[2].spec.client_address.to_string();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
-        let client = coterie::Client::builder().nodes([address]).connect().expect("a client");
+        let client =
+            coterie_client::Client::builder().nodes([address]).connect().expect("a client");
         let keyspace = client.keyspace("default");
-        let put = |value: &'static str| keyspace.put("k", value).level(coterie::client::Level::All);
+        let put = |value: &'static str| keyspace.put("k", value).level(coterie_client::Level::All);
         let seen = put("seen").await.expect("written").version;
         let one = put("one").context(seen.as_str()).await.expect("written");
         assert!(one.unseen.is_empty(), "{one:?}");

@@ -4,9 +4,8 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use coterie_test_support::harness::{Cluster, HttpReply, NodeProcess, WAIT_TIMEOUT};
 use serde_json::Value;
-
-use crate::harness::{Cluster, HttpReply, NodeProcess, WAIT_TIMEOUT};
 
 const OCTET_STREAM: &str = "application/octet-stream";
 
@@ -27,7 +26,7 @@ const ERROR_CASES: [ErrorCase; 25] = [
     ("GET", "/kv/k?r=0", "", 400, "invalid_argument", "r: invalid replica count \"0\""),
     ("GET", "/kv/k?r=x", "", 400, "invalid_argument", "r: invalid replica count \"x\""),
     ("GET", "/kv/k?level=most", "", 400, "invalid_argument", "level: invalid level \"most\""),
-    ("GET", "/kv/k?timeout=1h", "", 400, "invalid_argument", "500ms"),
+    ("GET", "/kv/k?timeout=soon", "", 400, "invalid_argument", "500ms"),
     ("GET", "/kv/k?timeout=1000s", "", 400, "invalid_argument", "--max-request-timeout"),
     ("PUT", "/kv/k?r=1", "{\"value\":\"v\"}", 400, "invalid_argument", "a PUT accepts w"),
     ("PUT", "/kv/k?context=1", "{\"value\":\"v\"}", 400, "invalid_argument", "context: "),

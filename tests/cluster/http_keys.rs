@@ -1,10 +1,9 @@
 //! Keys and values over HTTP: key encoding, text and raw values, ETags, and receipts (the version
 //! and quorum details in a response).
 
+use coterie_test_support::harness::{Cluster, HttpReply};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
-
-use crate::harness::{Cluster, HttpReply};
 
 const OCTET_STREAM: &str = "application/octet-stream";
 
@@ -230,7 +229,7 @@ fn write_reports_overwritten_concurrent_version() {
     assert_eq!(third["unseen"], serde_json::json!([second["version"]]), "{third}");
     let blind = other.put("/kv/foo?level=all", "silent").expect_status(200).json();
     assert_eq!(blind.get("unseen"), None, "{blind}");
-    let conflict_count = |node: &crate::harness::NodeProcess| {
+    let conflict_count = |node: &coterie_test_support::harness::NodeProcess| {
         let metrics = node.get("/metrics").expect_status(200);
         let text = String::from_utf8_lossy(&metrics.body).into_owned();
         let line = text.lines().find(|it| it.starts_with("coterie_concurrent_writes_discarded"));

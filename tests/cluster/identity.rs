@@ -4,9 +4,10 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use crate::harness::{
-    Cluster, NodeProcess, NodeSpec, WAIT_TIMEOUT, free_address, run_coterie_cli, wait_until,
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
+use coterie_test_support::ports::free_address;
 
 /// Waits until a node is not serving. Then checks its `/readyz` response and its error for a client
 /// request. Each must contain every string in `fragments`.

@@ -1,8 +1,9 @@
 //! `coterie inspect` and `/inspect`, which show each replica's copy of a key.
 
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
+};
 use serde_json::{Value, json};
-
-use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until};
 
 /// Flags that disable hints and anti-entropy, so that only reads repair replicas.
 const NO_BACKGROUND_REPAIR: [&str; 4] = [

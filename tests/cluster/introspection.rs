@@ -1,6 +1,9 @@
 //! Introspection endpoints: reflection, health, status, ring and metrics.
 
-use coterie::proto::v1;
+use coterie_proto::v1;
+use coterie_test_support::harness::{
+    Cluster, GrpcClients, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+};
 use futures_util::{StreamExt, stream};
 use serde_json::Value;
 use tonic::Code;
@@ -9,9 +12,6 @@ use tonic_health::pb::health_client::HealthClient;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use crate::grpc::put_text_request;
-use crate::harness::{
-    Cluster, GrpcClients, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, wait_until,
-};
 
 /// Lists all service names through one version of the reflection service.
 macro_rules! reflected_services {
@@ -81,9 +81,9 @@ fn node_without_peers_is_live_but_not_ready() {
     let mut cluster = Cluster::prepare(2, &[]);
     let isolated = &mut cluster.nodes[1];
     isolated.start();
-    crate::harness::wait_until(
+    coterie_test_support::harness::wait_until(
         "the node passes its liveness check",
-        crate::harness::WAIT_TIMEOUT,
+        coterie_test_support::harness::WAIT_TIMEOUT,
         || {
             isolated
                 .try_http_request("GET", "/healthz", &[], b"")

@@ -1,12 +1,11 @@
 //! Tests of creating, describing, altering and dropping keyspaces in a running cluster.
 
-use coterie::proto::v1::{self, put_request};
-use serde_json::Value;
-use tonic::{Code, Status};
-
-use crate::harness::{
+use coterie_proto::v1::{self, put_request};
+use coterie_test_support::harness::{
     Cluster, GrpcClients, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
+use serde_json::Value;
+use tonic::{Code, Status};
 
 fn create_keyspace(
     grpc: &GrpcClients,

@@ -1,6 +1,6 @@
 //! Tests of large values in strong keyspaces.
 
-use crate::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
+use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 
 /// Regression test: a Raft log must be compacted when it takes too many bytes, even if it has few
 /// entries. Logs used to be compacted by entry count only, so each group kept up to 256 large

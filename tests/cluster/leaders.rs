@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use coterie::proto::v1;
+use coterie_proto::v1;
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
+};
 use serde_json::Value;
 use tonic::{Code, Status};
-
-use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until};
 
 pub(crate) const SYSTEM_GROUP_ID: u32 = 65_535;
 

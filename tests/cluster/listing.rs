@@ -3,14 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coterie::Client;
-use coterie::proto::v1::{self, batch_put_item};
-use serde_json::Value;
-use tonic::{Code, Status};
-
-use crate::harness::{
+use coterie_client::Client;
+use coterie_proto::v1::{self, batch_put_item};
+use coterie_test_support::harness::{
     Cluster, GrpcClients, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
+use serde_json::Value;
+use tonic::{Code, Status};
 
 /// The number of keys with the prefix `user:`.
 const USER_KEYS: usize = 2000;

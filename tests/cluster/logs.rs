@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::harness::{NodeProcess, NodeSpec};
+use coterie_test_support::harness::{NodeProcess, NodeSpec};
 
 /// The default capacity of a pipe on Linux. Writing this many bytes fills the pipe.
 const PIPE_BYTES: usize = 64 << 10;

@@ -3,13 +3,14 @@
 //! Each test starts its own nodes on free loopback ports, with data in a temporary directory. Tests
 //! wait for conditions and never sleep for a fixed time. When a test fails, the end of each node's
 //! log is printed.
+#![allow(clippy::print_stdout, reason = "tests print their diagnostics")]
 
 mod access;
 mod attacks;
 mod audit;
 mod backups;
 mod batches;
-mod certify;
+mod client_names;
 mod connections;
 mod crdts;
 mod draining;
@@ -21,7 +22,6 @@ mod expiry;
 mod failures;
 mod growth;
 mod grpc;
-mod harness;
 mod http_errors;
 mod http_keys;
 mod identity;
@@ -35,6 +35,7 @@ mod logs;
 mod membership;
 mod memory;
 mod monitoring;
+mod old_backups;
 mod overload;
 mod overview;
 mod page;

@@ -1,8 +1,9 @@
 //! Tests of node discovery, full cluster restarts and member removal.
 
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+};
 use serde_json::Value;
-
-use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 
 #[test]
 fn cluster_forms_in_any_start_order() {

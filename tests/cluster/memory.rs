@@ -8,13 +8,12 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::client::{ClientError, Keyspace};
-use coterie::proto::v1;
-use coterie::proto::v1::operation::Action;
+use coterie_client::{ClientError, Keyspace};
+use coterie_proto::v1;
+use coterie_proto::v1::operation::Action;
+use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli};
 use futures_util::future::join_all;
 use tonic::Code;
-
-use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli};
 
 /// The node's `--memory` limit in these tests, in MiB. At the smallest allowed limit of 256 MiB,
 /// the sled engine comes too close to the limit for a reliable test.
@@ -50,13 +49,13 @@ const WORKLOADS: [Workload; 4] = [
 const KEYSPACE: &str = "much";
 
 #[test]
-#[ignore = "slow; run explicitly by .ci/run"]
+#[ignore = "slow; run by cargo xtask ci"]
 fn sled_node_stays_below_memory_limit() {
     assert_peak_memory_stays_below_limit("sled", &WORKLOADS);
 }
 
 #[test]
-#[ignore = "slow; run explicitly by .ci/run"]
+#[ignore = "slow; run by cargo xtask ci"]
 fn lsm_node_stays_below_memory_limit() {
     assert_peak_memory_stays_below_limit("lsm", &WORKLOADS);
 }
@@ -110,7 +109,7 @@ fn stalled_watchers_are_terminated_before_memory_limit() {
 /// node exceed its memory limit. The node used to build the responses and rows of all requests at
 /// the same time, regardless of its memory use.
 #[test]
-#[ignore = "slow; run explicitly by .ci/run"]
+#[ignore = "slow; run by cargo xtask ci"]
 fn requests_with_large_responses_stay_below_memory_limit() {
     const TAGS: usize = 50;
     let cluster = start_node_with_keyspace("lsm", "strong");
@@ -171,7 +170,7 @@ fn start_node_with_keyspace(engine: &str, mode: &str) -> Cluster {
 
 fn connect_to_keyspace(node: &NodeProcess) -> Keyspace {
     let nodes = [node.spec.client_address.to_string()];
-    let client = coterie::Client::builder().nodes(nodes).timeout(Duration::from_secs(60));
+    let client = coterie_client::Client::builder().nodes(nodes).timeout(Duration::from_secs(60));
     client.connect().expect("a client").keyspace(KEYSPACE)
 }
 

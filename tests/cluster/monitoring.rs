@@ -5,21 +5,25 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use coterie::telemetry::Metrics;
-use coterie::types::PartitionId;
-
-use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until};
+use coterie_core::types::PartitionId;
+use coterie_node::telemetry::Metrics;
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+};
 
 const ALERTS: &str = include_str!("../../docker/alerts.yml");
 const DASHBOARD: &str = include_str!("../../docker/grafana/dashboards/coterie.json");
 const RUNBOOKS: &str = include_str!("../../docs/how-to/runbooks.md");
+
+/// The crates that the documentation mentions. Their names look like metric names.
+const CRATES: [&str; 2] = ["coterie_client", "coterie_net"];
 
 /// Returns the metric names mentioned in `text`.
 fn metric_names_in(text: &str) -> BTreeSet<&str> {
     let words =
         text.split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
     let is_metric = |word: &&str| word.starts_with("coterie_") || word.starts_with("process_");
-    words.filter(is_metric).filter(|word| !word.ends_with('_')).collect()
+    words.filter(is_metric).filter(|word| !word.ends_with('_') && !CRATES.contains(word)).collect()
 }
 
 /// Returns the metric names that a node exports, including the series of its histograms.

@@ -4,12 +4,12 @@
 use std::thread::{self, Scope, ScopedJoinHandle};
 use std::time::Duration;
 
+use coterie_test_support::harness::{
+    Cluster, HttpReply, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
+};
 use tonic::Code;
 
 use crate::grpc::get_request;
-use crate::harness::{
-    Cluster, HttpReply, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
-};
 
 /// The labels of the metric series that counts deletes rejected because of overload. The series
 /// appears in `/metrics` only after the first such rejection.
@@ -81,7 +81,7 @@ fn client_retries_after_overload() {
     thread::scope(|scope| {
         let writer = occupy_only_request_slot(scope, node);
         let nodes = [node.spec.client_address.to_string()];
-        let client = coterie::Client::builder().nodes(nodes).connect().expect("a client");
+        let client = coterie_client::Client::builder().nodes(nodes).connect().expect("a client");
         let keyspace = client.keyspace("default");
         let delete = keyspace.delete("other").timeout(Duration::from_secs(20));
         let deleter = scope.spawn(|| {
@@ -119,7 +119,7 @@ fn keyspace_is_rate_limited_until_limits_are_removed() {
     });
     let error = rejected.json()["error"].as_str().expect("an error").to_owned();
     let expected_prefix = "rate limit exceeded for keyspace \"limited\": limit_operations_per_second is 2 per \
-         node, and the request needs 1 more; retry in";
+         node, and the request (cost: 1) would exceed it; retry in";
     assert!(error.starts_with(expected_prefix), "{error}");
     assert_eq!(rejected.json()["code"], "rate_limited");
     assert_eq!(rejected.json()["outcome"], "not-attempted");
@@ -155,7 +155,7 @@ fn bytes_returned_by_reads_count_toward_rate_limit() {
     });
     let error = rejected.json()["error"].as_str().expect("an error").to_owned();
     assert!(
-        error.contains("limit_bytes_per_second is 100000 per node, and the request needs 5 more"),
+        error.contains("limit_bytes_per_second is 100000 per node, and the request (cost: 5)"),
         "{error}"
     );
 }

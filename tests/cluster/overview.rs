@@ -3,10 +3,12 @@
 
 use std::process::Command;
 
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
+};
 use serde_json::{Value, json};
 
 use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
-use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until};
 
 /// Waits until `coterie status` exits with `code` and prints all `fragments`. Returns its output.
 fn wait_for_status(node: &NodeProcess, code: i32, fragments: &[&str]) -> String {
@@ -43,7 +45,8 @@ fn status_tracks_paused_and_killed_nodes() {
     assert!(wait_for_status(&cluster.nodes[0], 4, &fragments).starts_with("OUTAGE"));
     let status = status_json(&cluster.nodes[0]);
     assert_eq!(status["findings"][0], json!({ "kind": "down", "nodes": ["n2", "n3"] }));
-    assert_eq!((&status["health"], &status["partitions_writable"]), (&json!("outage"), &json!(0)));
+    assert_eq!(status["health"], "outage");
+    assert_eq!(status["quorums"]["writable"], 0);
     // Two of three nodes are down, but the survivor can still serve requests that need only one
     // replica. It must therefore report ready, unless the check asks for a quorum.
     cluster.nodes[0].get("/readyz").expect_status(200);
@@ -138,11 +141,13 @@ fn status_command_counts_each_key_once_and_top_command_shows_load() {
     }
     wait_until("all keys are counted", WAIT_TIMEOUT, || {
         let status = status_json(&cluster.nodes[1]);
-        let column = |list: &str, field: &str| -> Value {
-            status[list].as_array().into_iter().flatten().map(|item| item[field].clone()).collect()
+        let column = |list: &str, path: &str| -> Value {
+            let items = status[list].as_array().into_iter().flatten();
+            items.map(|item| item.pointer(path).cloned().unwrap_or_default()).collect()
         };
-        let bytes = column("keyspaces", "data_bytes");
-        let counts = json!([column("keyspaces", "keys"), column("nodes", "keys"), bytes[0]]);
+        let bytes = column("keyspaces", "/data_bytes");
+        let counts =
+            json!([column("keyspaces", "/keys"), column("nodes", "/report/keys"), bytes[0]]);
         if counts == json!([[19, 19, 18], [56, 56, 56], 190]) { Ok(()) } else { Err(counts) }
     });
     let metrics = node.get("/metrics").text();

@@ -3,10 +3,11 @@
 
 use std::process::{Child, Command, Stdio};
 
+use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until};
+use coterie_test_support::ports::free_address;
 use serde_json::{Value, json};
 
 use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
-use crate::harness::{Cluster, WAIT_TIMEOUT, free_address, run_coterie_cli, wait_for, wait_until};
 
 /// A browser session with one window.
 struct Browser {

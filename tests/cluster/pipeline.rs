@@ -1,15 +1,17 @@
 //! Tests of pipelining many calls over one stream, using a plain gRPC client.
 
-use coterie::proto::v1;
-use coterie::proto::v1::any_request::Request as RequestKind;
-use coterie::proto::v1::any_response::Response as ResponseKind;
-use coterie::proto::v1::pipelined_result::Outcome;
+use coterie_proto::v1;
+use coterie_proto::v1::any_request::Request as RequestKind;
+use coterie_proto::v1::any_response::Response as ResponseKind;
+use coterie_proto::v1::pipelined_result::Outcome;
+use coterie_test_support::harness::{
+    Cluster, GrpcClients, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
 
 use crate::grpc::{get_request, put_text_request};
-use crate::harness::{Cluster, GrpcClients, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 
 /// The client side of a raw `Kv/Pipeline` stream.
 struct PipelineStream<'g> {

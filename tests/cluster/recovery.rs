@@ -1,8 +1,9 @@
 //! Tests of forced recovery after a cluster has permanently lost its majority.
 
-use crate::harness::{
+use coterie_test_support::harness::{
     Cluster, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
 };
+
 use crate::leaders::{SYSTEM_GROUP_ID, fetch_raft_groups, start_strong_cluster};
 
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
@@ -166,6 +167,6 @@ fn wait_until_fully_replicated(cluster: &Cluster) {
 
 /// Returns the number of voters in a Raft group. Returns 0 while a membership change is
 /// uncommitted, because the group then still depends on its previous voters.
-fn voter_count(group: &coterie::proto::v1::Group) -> usize {
+fn voter_count(group: &coterie_proto::v1::Group) -> usize {
     group.replicas.iter().filter(|replica| replica.voter && group.membership_committed).count()
 }

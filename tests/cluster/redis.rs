@@ -9,11 +9,11 @@ mod differential;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
+use coterie_test_support::harness::{Cluster, HTTP_TIMEOUT, WAIT_TIMEOUT, wait_until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
 use crate::expiry::unix_time_ms;
-use crate::harness::{Cluster, HTTP_TIMEOUT, WAIT_TIMEOUT, wait_until};
 use crate::strong::start_strong_cluster_with_arguments;
 use crate::tls::connect_tls;
 

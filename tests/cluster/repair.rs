@@ -1,9 +1,8 @@
 //! Tests that anti-entropy repairs a node when the node has missed writes and no hints were stored
 //! for them.
 
+use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 use serde_json::Value;
-
-use crate::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 
 const MISSED_WRITES: u64 = 100;
 const STALE_NODE: usize = 2;

@@ -6,12 +6,13 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use coterie_test_support::certificates::unix_time;
+use coterie_test_support::harness::{Cluster, HTTP_TIMEOUT, NodeProcess, WAIT_TIMEOUT, wait_until};
+use coterie_test_support::ports::free_address;
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
-use crate::certify::unix_time;
 use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
-use crate::harness::{Cluster, HTTP_TIMEOUT, NodeProcess, WAIT_TIMEOUT, free_address, wait_until};
 use crate::tls::connect_tls;
 use crate::wiretap::send_http_request;
 

@@ -2,9 +2,10 @@
 
 use std::fs;
 
+use coterie_test_support::harness::{
+    Cluster, HttpReply, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+};
 use serde_json::Value;
-
-use crate::harness::{Cluster, HttpReply, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 
 /// The size of the test's values. It is too large to fit in one WAL segment of the third node,
 /// which uses 1 MiB segments.

@@ -1,10 +1,11 @@
 //! Tests of keyspaces that keep concurrent writes as siblings.
 
-use coterie::proto::v1;
-use coterie::proto::v1::get_response::Data;
+use coterie_proto::v1;
+use coterie_proto::v1::get_response::Data;
+use coterie_test_support::harness::{
+    Cluster, HttpReply, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+};
 use serde_json::{Value, json};
-
-use crate::harness::{Cluster, HttpReply, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 
 /// Starts `nodes` nodes, creates a keyspace with the given merge strategy, and waits until every
 /// node knows it.
@@ -219,8 +220,10 @@ fn grpc_client_and_cli_return_all_siblings() {
 
     let address = cluster.nodes[2].spec.client_address;
     let found = grpc.block_on(async {
-        let client =
-            coterie::Client::builder().nodes([address.to_string()]).connect().expect("a client");
+        let client = coterie_client::Client::builder()
+            .nodes([address.to_string()])
+            .connect()
+            .expect("a client");
         client.keyspace("carts").get("k").await
     });
     let found = found.expect("read").expect("the key must have a value");

@@ -8,6 +8,8 @@ use std::fs;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
+use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_until};
+use coterie_test_support::ports::free_address;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -19,7 +21,6 @@ use tokio_rustls::TlsAcceptor;
 use crate::access::{CliUser, extract_login_code};
 use crate::encryption::files_containing;
 use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
-use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, free_address, wait_until};
 use crate::tls::connect_tls;
 
 /// Captured traffic, with one buffer for each direction of a connection and for each datagram.

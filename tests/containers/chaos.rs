@@ -12,15 +12,15 @@
 
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use coterie::proto::v1::Level;
+use coterie_proto::v1::Level;
+use coterie_test_support::harness::{WAIT_TIMEOUT, wait_until};
+use coterie_test_support::redis::RedisClients;
+use coterie_test_support::rng::SimRng;
 
 use crate::compose::{ComposeProject, NODES};
 use crate::docker::assert_success_and_get_stdout;
 use crate::faults::{Fault, FaultEvent, plan_fault_schedule};
-use crate::harness::{WAIT_TIMEOUT, wait_until};
-use crate::redis::RedisClients;
 use crate::renewal::{install_expiring_certificates, wait_until_certificates_are_renewed};
-use crate::rng::SimRng;
 use crate::workers::{NodeExpectation, WriterPool};
 
 /// The default number of fault events in a run. This many events take two to three minutes.
@@ -44,7 +44,7 @@ const UNAVAILABLE_EXIT_CODES: [i32; 2] = [4, 5];
 const TEST: &str = "chaos::acknowledged_writes_survive_random_faults";
 
 #[test]
-#[ignore = "needs Docker: run with cargo test --test containers -- --ignored"]
+#[ignore = "needs Docker; run by cargo xtask chaos"]
 fn acknowledged_writes_survive_random_faults() {
     let seed = number_from_env("COTERIE_CHAOS_SEED");
     let events = number_from_env("COTERIE_CHAOS_EVENTS");

@@ -3,10 +3,9 @@
 
 use std::collections::BTreeSet;
 
+use coterie_test_support::ledger::{Attempt, Ledger};
+use coterie_test_support::rng::SimRng;
 use tonic::{Code, Status};
-
-use crate::ledger::{Attempt, Ledger};
-use crate::rng::SimRng;
 
 /// Number of keys that a writer overwrites.
 const KEYS: usize = 40;

@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use coterie::protocol::compatibility::ProtocolVersion;
+use coterie_core::compatibility::ProtocolVersion;
+use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_for, wait_until};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::docker::{assert_success_and_get_stdout, run_docker, try_run_docker};
-use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_for, wait_until};
 use crate::image::{BINARY_PATH, ContainerImage, USER};
 use crate::tunnels::TlsTunnels;
 
@@ -72,7 +72,7 @@ impl ComposeProject {
 
     /// Starts five nodes with the given image and maximum protocol version.
     ///
-    /// Security is disabled, because earlier versions do not support it. Use
+    /// Security is disabled. Use
     /// [`ComposeProject::restart_with_version`] to upgrade a node.
     pub(crate) fn start_with_version(image: &str, protocol: &str) -> Self {
         let mut compose = ComposeProject::prepare(NODES, true);

@@ -1,7 +1,8 @@
 //! Container faults and the generation of a random fault schedule.
 
+use coterie_test_support::rng::SimRng;
+
 use crate::compose::{ComposeProject, NODES};
-use crate::rng::SimRng;
 
 /// A fault that affects one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,12 +4,12 @@
 use std::process::Command;
 use std::time::Duration;
 
-use coterie::proto::v1::Level;
+use coterie_proto::v1::Level;
+use coterie_test_support::harness::{WAIT_TIMEOUT, wait_until};
+use coterie_test_support::rng::SimRng;
 
 use crate::compose::{ComposeProject, INITIAL_NODES};
 use crate::docker::assert_success_and_get_stdout;
-use crate::harness::{WAIT_TIMEOUT, wait_until};
-use crate::rng::SimRng;
 use crate::workers::{NodeExpectation, WriterPool};
 
 /// Number of writes that must succeed in each phase of the test: before, between and after the
@@ -24,7 +24,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(180);
 const PARTITIONS_PER_NODE: u64 = 128;
 
 #[test]
-#[ignore = "needs Docker: run with cargo test --test containers -- --ignored"]
+#[ignore = "needs Docker; run by cargo xtask chaos"]
 fn scaling_out_and_in_loses_no_writes() {
     let mut compose = ComposeProject::start_first_three_nodes();
     log_in(&compose);

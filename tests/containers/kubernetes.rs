@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use crate::harness::{wait_for, wait_until};
+use coterie_test_support::harness::{wait_for, wait_until};
+
 use crate::pods::EmulatedPods;
 
 /// Timeout for each step of the test. It is long because the machine may be busy, and because some
@@ -13,7 +14,7 @@ const ALL_PODS: [usize; 3] = [0, 1, 2];
 const KEYSPACES: [&str; 2] = ["default", "orders"];
 
 #[test]
-#[ignore = "needs Docker and root: run with cargo test --test containers -- --ignored"]
+#[ignore = "needs Docker and root; run by cargo xtask chaos"]
 fn pods_survive_new_addresses_and_a_lost_volume() {
     let pods = EmulatedPods::prepare();
     assert_eq!(pods.replica_count(), ALL_PODS.len());

@@ -8,38 +8,22 @@
 //! Compose publishes on loopback. `COTERIE_CHAOS_SEED` reproduces the faults of a run, and
 //! `COTERIE_CHAOS_EVENTS` sets the number of fault events. Each test removes its Docker resources
 //! afterward. Their Compose project names start with `coterie-test-`.
+#![allow(clippy::print_stderr, reason = "tests print their diagnostics")]
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "these tests run real containers in real time")]
 
-#[path = "../cluster/certify.rs"]
-mod certify;
 mod chaos;
 mod checker;
 mod compose;
 mod docker;
 mod faults;
 mod growth;
-#[path = "../cluster/harness.rs"]
-mod harness;
 mod image;
 mod kubernetes;
-#[allow(dead_code, reason = "the remaining items are used by the crash tests")]
-#[path = "../crash/ledger.rs"]
-mod ledger;
-#[path = "../linearizability/mod.rs"]
-mod linearizability;
-#[allow(dead_code, reason = "the remaining items are used by the crash tests")]
-#[path = "../crash/load.rs"]
-mod load;
 mod pods;
 mod recovery;
-#[path = "../crash/redis.rs"]
-mod redis;
 mod renewal;
 mod restart;
-#[allow(dead_code, reason = "the remaining items are used by the simulation")]
-#[path = "../simulation/rng.rs"]
-mod rng;
 mod tunnels;
 mod upgrade;
 mod workers;

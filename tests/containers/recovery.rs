@@ -1,11 +1,11 @@
 //! Kills four of five nodes and force-recovers the survivor with `coterie raft recover`. Security
 //! is enabled.
 
+use coterie_test_support::harness::{WAIT_TIMEOUT, wait_until};
 use serde_json::Value;
 
 use crate::compose::{ComposeProject, NODES};
 use crate::docker::assert_success_and_get_stdout;
-use crate::harness::{WAIT_TIMEOUT, wait_until};
 
 const KEYS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
 
@@ -14,7 +14,7 @@ const KEYS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
 const SURVIVOR: usize = 2;
 
 #[test]
-#[ignore = "needs Docker: run with cargo test --test containers -- --ignored"]
+#[ignore = "needs Docker; run by cargo xtask chaos"]
 fn sole_survivor_recovers_all_its_data() {
     let mut compose = ComposeProject::start();
     let run = |node: usize, args: &[&str]| {

@@ -1,8 +1,9 @@
 //! Helpers for testing certificate renewal under load.
 
-use crate::certify::soon_expiring_certificate_pem;
+use coterie_test_support::certificates::soon_expiring_certificate_pem;
+use coterie_test_support::harness::{WAIT_TIMEOUT, wait_until};
+
 use crate::compose::{CERTIFICATE_PATH, ComposeProject};
-use crate::harness::{WAIT_TIMEOUT, wait_until};
 
 /// Replaces each running node's certificate with one that is due for renewal. Returns the new
 /// certificates.

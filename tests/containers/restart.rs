@@ -1,16 +1,16 @@
 //! Stops or kills all five nodes at the same time, and restarts them. Security is disabled.
 
-use coterie::proto::v1::Level;
+use coterie_proto::v1::Level;
+use coterie_test_support::rng::SimRng;
 
 use crate::compose::{ComposeProject, NODES};
-use crate::rng::SimRng;
 use crate::workers::WriterPool;
 
 /// Number of writes between restarts.
 const WRITES: u64 = 500;
 
 #[test]
-#[ignore = "needs Docker: run with cargo test --test containers -- --ignored"]
+#[ignore = "needs Docker; run by cargo xtask chaos"]
 fn data_survives_full_cluster_restart() {
     let mut compose = ComposeProject::start_insecure();
     let mut workers = WriterPool::new(&compose.cluster.nodes, &SimRng::new(5));

@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 
-use coterie::proto::v1::Level;
-use coterie::protocol::compatibility::ProtocolVersion;
+use coterie_core::compatibility::{NEXT_VERSION_VALUE, ProtocolVersion};
+use coterie_proto::v1::Level;
+use coterie_test_support::harness::{WAIT_TIMEOUT, wait_until};
+use coterie_test_support::rng::SimRng;
 
 use crate::compose::{ComposeProject, NODES};
-use crate::harness::{WAIT_TIMEOUT, wait_until};
 use crate::image::ContainerImage;
-use crate::rng::SimRng;
 use crate::workers::{NodeExpectation, WriterPool};
 
 /// Number of writes that must succeed after each rolling upgrade or downgrade.
@@ -19,7 +19,7 @@ const WRITES: u64 = 300;
 const PREVIOUS_BINARY_VAR: &str = "COTERIE_PREVIOUS_BINARY";
 
 #[test]
-#[ignore = "needs Docker: run with cargo test --test containers -- --ignored"]
+#[ignore = "needs Docker; run by cargo xtask chaos"]
 fn rolling_upgrade_and_downgrade_lose_no_writes() {
     let binary = std::env::var_os(PREVIOUS_BINARY_VAR).map(PathBuf::from);
     let binary = binary.unwrap_or_else(|| env!("CARGO_BIN_EXE_coterie").into());
@@ -49,8 +49,16 @@ fn rolling_upgrade_and_downgrade_lose_no_writes() {
         workers.wait_for_acknowledged_writes(WRITES, "after the rollout");
         workers.assert_no_violations("after the rollout");
     }
+    // Every node supports the next protocol version now, but its feature must not be available yet.
+    let put_gated_value = || compose.cluster.nodes[0].put("/v1/firm/gated", NEXT_VERSION_VALUE);
+    let rejected = put_gated_value().text();
+    assert!(rejected.contains("requires protocol version"), "{rejected}");
     let finalized = compose.exec_coterie(2, &["cluster", "finalize"]);
     assert!(finalized.status.success(), "{finalized:?}");
+    wait_until("the new protocol's feature is available", WAIT_TIMEOUT, || {
+        let reply = put_gated_value();
+        if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
+    });
     workers.wait_for_acknowledged_writes(WRITES, "with the newest protocol");
     workers.stop();
     workers.assert_no_violations("at the end");

@@ -10,8 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use coterie::proto::v1::Level;
-use coterie::proto::v1::kv_client::KvClient;
+use coterie_proto::v1::Level;
+use coterie_proto::v1::kv_client::KvClient;
+use coterie_test_support::harness::{NodeProcess, WAIT_TIMEOUT, wait_until};
+use coterie_test_support::ledger::{Attempt, assert_no_violations};
+use coterie_test_support::load;
+use coterie_test_support::rng::SimRng;
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
@@ -20,10 +24,6 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::checker::{AttemptOutcome, WriteChecker};
-use crate::harness::{NodeProcess, WAIT_TIMEOUT, wait_until};
-use crate::ledger::{Attempt, assert_no_violations};
-use crate::load;
-use crate::rng::SimRng;
 
 /// Number of concurrent writers.
 const WRITERS: usize = 4;

@@ -8,10 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
+use coterie_test_support::harness::NodeSpec;
+use coterie_test_support::rng::SimRng;
 use tempfile::TempDir;
-
-use crate::harness::NodeSpec;
-use crate::rng::SimRng;
 
 /// The unit, in bytes, in which a simulated power loss keeps or discards unsynced data.
 const PAGE_BYTES: usize = 4096;

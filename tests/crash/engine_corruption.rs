@@ -8,16 +8,16 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use coterie::proto::v1::Level;
-
-use crate::disk::list_files;
-use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_for, wait_until};
-use crate::ledger::assert_no_violations;
-use crate::load::{
+use coterie_proto::v1::Level;
+use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_for, wait_until};
+use coterie_test_support::ledger::assert_no_violations;
+use coterie_test_support::load::{
     Workload, WorkloadMix, Writer, acknowledged_count, new_writers, verify_all_keys,
 };
+use coterie_test_support::rng::SimRng;
+
+use crate::disk::list_files;
 use crate::plan::{TestPlan, sleep_for_random_time, stop_gracefully, stop_or_kill};
-use crate::rng::SimRng;
 
 /// Server flags for these tests. The engine cache is small, so that a running node has to read its
 /// files and can hit the corruption. The transfer rate limit is high, because a node throttles

@@ -6,16 +6,16 @@
 //! After a WAL failure, all reads must still succeed. After a storage engine failure, reads of
 //! pages that are not cached may fail, because sled syncs its own log before it reads such a page.
 
-use coterie::proto::v1::Level;
-use tonic::{Code, Status};
-
-use crate::disk::FaultyDisk;
-use crate::harness::{NodeProcess, NodeSpec, WAIT_TIMEOUT, wait_until};
-use crate::ledger::assert_no_violations;
-use crate::load::{
+use coterie_proto::v1::Level;
+use coterie_test_support::harness::{NodeProcess, NodeSpec, WAIT_TIMEOUT, wait_until};
+use coterie_test_support::ledger::assert_no_violations;
+use coterie_test_support::load::{
     Workload, WorkloadMix, acknowledged_count, new_writers, verify_all_keys,
     verify_all_keys_ignoring_errors,
 };
+use tonic::{Code, Status};
+
+use crate::disk::FaultyDisk;
 use crate::plan::{TestPlan, sleep_for_random_time};
 use crate::power_loss::SMALL_STORAGE_ARGS;
 

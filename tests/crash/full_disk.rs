@@ -7,15 +7,17 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use coterie::proto::v1::Level;
+use coterie_proto::v1::Level;
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
+};
+use coterie_test_support::ledger::{Ledger, assert_no_violations};
+use coterie_test_support::load::{
+    Workload, WorkloadMix, acknowledged_count, new_writers, verify_all_keys,
+};
 use tonic::Code;
 
 use crate::disk::FaultyDisk;
-use crate::harness::{
-    Cluster, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
-};
-use crate::ledger::{Ledger, assert_no_violations};
-use crate::load::{Workload, WorkloadMix, acknowledged_count, new_writers, verify_all_keys};
 use crate::plan::TestPlan;
 use crate::power_loss::SMALL_STORAGE_ARGS;
 
@@ -219,7 +221,13 @@ fn is_write_rejected(node: &NodeProcess, key: &str) -> bool {
     assert_eq!((&reply["code"], &reply["outcome"]), (&"disk_full".into(), &"failed".into()));
     let grpc = node.grpc_clients();
     let attempt = Ledger::default().record_attempt(key, Some(10));
-    let write = crate::load::send_write(grpc.kv(), key, attempt, Level::Quorum, String::new());
+    let write = coterie_test_support::load::send_write(
+        grpc.kv(),
+        key,
+        attempt,
+        Level::Quorum,
+        String::new(),
+    );
     let Err(status) = grpc.block_on(write) else { return false };
     assert_eq!(status.code(), Code::ResourceExhausted, "{status:?}");
     assert_eq!(status.metadata().get("coterie-code").expect("a trailer"), "disk_full");

@@ -1,11 +1,13 @@
 //! Kills nodes with `kill -9` at random moments under load, and checks that no acknowledged write
 //! is lost.
 
-use coterie::proto::v1::Level;
+use coterie_proto::v1::Level;
+use coterie_test_support::harness::{Cluster, NodeProcess};
+use coterie_test_support::ledger::assert_no_violations;
+use coterie_test_support::load::{
+    Workload, WorkloadMix, acknowledged_count, new_writers, verify_all_keys,
+};
 
-use crate::harness::{Cluster, NodeProcess};
-use crate::ledger::assert_no_violations;
-use crate::load::{Workload, WorkloadMix, acknowledged_count, new_writers, verify_all_keys};
 use crate::plan::{TestPlan, sleep_for_random_time};
 
 /// Small memtables and WAL segments make kills coincide with flushes, checkpoints and segment

@@ -11,6 +11,7 @@
 //! every test can run with either storage engine.
 //!
 //! The fault injection library ([`disk`]) requires Linux and a C compiler named `cc`.
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests print their diagnostics")]
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "these tests run real processes in real time")]
 
@@ -18,18 +19,8 @@ mod disk;
 mod engine_corruption;
 mod faults;
 mod full_disk;
-#[path = "../cluster/harness.rs"]
-mod harness;
 mod kill;
 mod leaders;
-mod ledger;
-#[path = "../linearizability/mod.rs"]
-mod linearizability;
-mod load;
 mod plan;
 mod power_loss;
-mod redis;
-#[allow(dead_code, reason = "the remaining items are used by the simulation")]
-#[path = "../simulation/rng.rs"]
-mod rng;
 mod wal_corruption;

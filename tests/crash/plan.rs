@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::harness::NodeProcess;
-use crate::rng::SimRng;
+use coterie_test_support::harness::NodeProcess;
+use coterie_test_support::rng::SimRng;
 
 /// The seed and the number of rounds of a test run.
 pub(crate) struct TestPlan {

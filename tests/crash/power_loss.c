@@ -323,7 +323,10 @@ ssize_t write(int fd, const void *bytes, size_t count) {
 
 static int on_sync(int fd) {
     if (should_fail(tracked(fd), "sync")) return -1;
-    if (!image) return real_fdatasync(fd);
+    /* The node's startup check of the sync_file_range override relies on the error for a pipe. */
+    struct stat status;
+    int is_pipe = !fstat(fd, &status) && S_ISFIFO(status.st_mode);
+    if (!image || is_pipe) return real_fdatasync(fd);
     if (tracked(fd)) usleep(SYNC_US);
     pthread_mutex_lock(&lock);
     if (tracked(fd)) sync_file(fd, tracked(fd));

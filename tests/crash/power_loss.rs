@@ -4,16 +4,16 @@
 //! point: during recovery, under load, or after a graceful stop. It then discards all unsynced
 //! data, or a random subset of the unsynced pages.
 
-use coterie::proto::v1::Level;
-
-use crate::disk::FaultyDisk;
-use crate::harness::{NodeProcess, NodeSpec};
-use crate::ledger::assert_no_violations;
-use crate::load::{
+use coterie_proto::v1::Level;
+use coterie_test_support::harness::{NodeProcess, NodeSpec};
+use coterie_test_support::ledger::assert_no_violations;
+use coterie_test_support::load::{
     Workload, WorkloadMix, Writer, acknowledged_count, new_writers, verify_all_keys,
 };
+use coterie_test_support::rng::SimRng;
+
+use crate::disk::FaultyDisk;
 use crate::plan::{TestPlan, sleep_for_random_time, stop_gracefully};
-use crate::rng::SimRng;
 
 /// Server flags that make memtables and WAL segments so small that every test round includes
 /// flushes, checkpoints and segment rotations.

@@ -7,14 +7,14 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use coterie::proto::v1::Level;
+use coterie_proto::v1::Level;
+use coterie_test_support::harness::{NodeProcess, NodeSpec, WAIT_TIMEOUT, wait_for};
+use coterie_test_support::ledger::assert_no_violations;
+use coterie_test_support::load::{Workload, WorkloadMix, Writer, new_writers, verify_all_keys};
+use coterie_test_support::rng::SimRng;
 
 use crate::disk::replace_directory_with_copy;
-use crate::harness::{NodeProcess, NodeSpec, WAIT_TIMEOUT, wait_for};
-use crate::ledger::assert_no_violations;
-use crate::load::{Workload, WorkloadMix, Writer, new_writers, verify_all_keys};
 use crate::plan::{TestPlan, sleep_for_random_time};
-use crate::rng::SimRng;
 
 /// Server flags for this test. Small WAL segments and a large memtable mean that much of the data
 /// exists only in the WAL, spread over several segments.
@@ -130,8 +130,10 @@ impl KilledNodeFixture {
 /// this one was deleted.
 fn reports_corruption(log: &str, segment: &str) -> bool {
     let number = u64::from_str_radix(segment, 16).expect("a segment's name");
-    let is_reported =
-        |number: u64| log.contains(&format!("WAL segment {number:016x} is corrupt at byte"));
+    let is_reported = |number: u64| {
+        let location = format!("(WAL segment {number:016x}, offset ");
+        log.lines().any(|line| line.contains("the WAL is corrupt: ") && line.contains(&location))
+    };
     (number.saturating_sub(1)..=number + 1).any(is_reported)
 }
 

@@ -3,19 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use coterie::protocol::raft::membership::{Membership, TargetMembership};
-use coterie::protocol::raft::reads::ConfirmedRead;
-use coterie::protocol::raft::{Raft, Ready};
-use coterie::types::{LogIndex, Moment, ReplicaId};
+use coterie_core::raft::membership::{Membership, TargetMembership};
+use coterie_core::raft::reads::ConfirmedRead;
+use coterie_core::raft::{Raft, Ready};
+use coterie_core::types::{LogIndex, Moment, ReplicaId};
+use coterie_test_support::raft_invariants::StepEvent as Step;
+use coterie_test_support::raft_invariants::ledger::CommittedLog;
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
 
-use crate::invariants::steps::StepEvent as Step;
-use crate::invariants::steps::ledger::CommittedLog;
 use crate::invariants::{Event, Invariants, Violation};
 use crate::machine::Machine;
 use crate::network::{Network, Packet, PacketPayload};
-use crate::rng::SimRng;
 use crate::setup::{RunConfig, empty_log};
-use crate::trace::Trace;
 
 /// The time after which an unacknowledged snapshot is reported as failed.
 const SNAPSHOT_TIMEOUT_UNITS: u64 = 300;

@@ -11,12 +11,12 @@ mod reference_replica;
 mod responses;
 mod schedule;
 
+use coterie_test_support::rng::SimRng;
+
 use coterie_replica::CoterieReplica;
 use group::{Group, GroupOutcome, Replica};
 use reference_replica::ReferenceReplica;
 use schedule::{ScheduleStep, random_schedule};
-
-use crate::rng::SimRng;
 
 /// The number of random schedules to compare.
 const SCHEDULES: u64 = 60;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use coterie::protocol::raft::entry::{Entry, HardState, LogPosition, LogStart, RestoredState};
-use coterie::protocol::raft::{Raft, RaftWrite};
-use coterie::types::{LogIndex, ReplicaId, Term};
+use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogStart, RestoredState};
+use coterie_core::raft::{Raft, RaftWrite};
+use coterie_core::types::{LogIndex, ReplicaId, Term};
 
 /// One replica's disk.
 #[derive(Clone, Debug)]

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coterie::protocol::raft::membership::TargetMembership;
-use coterie::types::{LogIndex, Moment, NodeId, ReplicaId};
+use coterie_core::raft::membership::TargetMembership;
+use coterie_core::types::{LogIndex, Moment, NodeId, ReplicaId};
+use coterie_test_support::rng::SimRng;
 
 use crate::cluster::Cluster;
-use crate::rng::SimRng;
 use crate::setup::{TICK, node_for_replica};
 
 /// A fault or request that the injector may trigger at random in any unit of virtual time.

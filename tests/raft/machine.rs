@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use coterie::protocol::raft::entry::LogStart;
-use coterie::protocol::raft::{Raft, RaftOptions, RaftWrite, Ready};
-use coterie::types::{LogIndex, ReplicaId};
+use coterie_core::raft::entry::LogStart;
+use coterie_core::raft::{Raft, RaftOptions, RaftWrite, Ready};
+use coterie_core::types::{LogIndex, ReplicaId};
 
 use crate::disk::Disk;
 use crate::planted::{PlantedBug, planted};

@@ -12,7 +12,7 @@
 //! * `differential.rs` compares the core with another implementation.
 //! * `scripts/` contains golden scripts of specific scenarios. `COTERIE_GOLDEN=update` regenerates
 //!   their output.
-
+#![allow(clippy::print_stdout, reason = "tests print their diagnostics")]
 #![allow(missing_docs, reason = "a test crate has no public API")]
 
 mod cluster;
@@ -23,19 +23,17 @@ mod invariants;
 mod machine;
 mod network;
 mod planted;
-#[path = "../simulation/rng.rs"]
-mod rng;
 mod run;
 mod scripts;
 mod setup;
 mod show;
-#[path = "../simulation/trace.rs"]
-mod trace;
 
 use std::hash::{BuildHasher, RandomState};
 
+use coterie_test_support::parallel::map_in_parallel;
+use coterie_test_support::trace::TraceCounts;
+
 use run::{RunReport, run_seed};
-use trace::TraceCounts;
 
 /// The default number of newly chosen random seeds to run.
 const FRESH_SEEDS: u64 = 50;
@@ -83,8 +81,12 @@ fn same_seed_produces_same_trace() {
 /// Runs the seeds and fails with all violations and the commands to replay them.
 fn assert_seeds_pass(kind: &str, seeds: &[u64]) {
     let print_trace = std::env::var_os("COTERIE_RAFT_TRACE").is_some_and(|value| value == "1");
-    let reports: Vec<RunReport> =
-        seeds.iter().map(|seed| run_seed(*seed, None, print_trace)).collect();
+    let run_one = |seed: &u64| run_seed(*seed, None, print_trace);
+    // Concurrent runs would interleave their traces.
+    let reports: Vec<RunReport> = match print_trace {
+        true => seeds.iter().map(run_one).collect(),
+        false => map_in_parallel(seeds, run_one),
+    };
     println!("{}", format_run_summary(kind, &reports));
     let failures: Vec<String> = reports.iter().filter_map(failure_message).collect();
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));

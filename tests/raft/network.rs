@@ -3,11 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coterie::protocol::raft::entry::LogStart;
-use coterie::protocol::raft::message::Message;
-use coterie::types::{LogIndex, ReplicaId};
-
-use crate::rng::SimRng;
+use coterie_core::raft::entry::LogStart;
+use coterie_core::raft::message::Message;
+use coterie_core::types::{LogIndex, ReplicaId};
+use coterie_test_support::rng::SimRng;
 
 /// The content of a packet.
 #[derive(Clone, Debug)]

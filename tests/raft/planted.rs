@@ -1,7 +1,7 @@
 //! Checks that the invariants detect real bugs. Each planted bug (a deliberate bug in the Raft core
 //! that a test can switch on) must be caught within a fixed number of seeds.
 
-pub(crate) use coterie::protocol::planted::{PlantedBug, planted};
+pub(crate) use coterie_core::planted::{PlantedBug, planted};
 
 use crate::run::run_seed;
 

@@ -4,8 +4,9 @@
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use coterie::protocol::raft::Raft;
-use coterie::types::{LogIndex, ReplicaId};
+use coterie_core::raft::Raft;
+use coterie_core::types::{LogIndex, ReplicaId};
+use coterie_test_support::trace::{Trace, TraceCounts};
 
 use crate::cluster::Cluster;
 use crate::faults::FaultInjector;
@@ -13,7 +14,6 @@ use crate::invariants::Violation;
 use crate::network::NetworkConditions;
 use crate::planted::{PlantedBug, PlantedBugGuard};
 use crate::setup::{RunConfig, TICK};
-use crate::trace::{Trace, TraceCounts};
 
 /// The duration of the phase in which faults are injected, in units of virtual time.
 const SAFETY_UNITS: u64 = 2_000;

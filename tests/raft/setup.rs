@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coterie::protocol::raft::RaftOptions;
-use coterie::protocol::raft::entry::{LogPosition, LogStart};
-use coterie::protocol::raft::membership::Membership;
-use coterie::types::{LogIndex, NodeId, ReplicaId};
+use coterie_core::raft::RaftOptions;
+use coterie_core::raft::entry::{LogPosition, LogStart};
+use coterie_core::raft::membership::Membership;
+use coterie_core::types::{LogIndex, NodeId, ReplicaId};
+use coterie_test_support::rng::SimRng;
 
 use crate::network::NetworkConditions;
-use crate::rng::SimRng;
 
 /// The length of a tick on a machine with an accurate clock, in units of virtual time.
 pub(crate) const TICK: u64 = 4;

@@ -2,11 +2,11 @@
 
 use std::fmt::Write;
 
-use coterie::protocol::raft::Raft;
-use coterie::protocol::raft::entry::{Entry, LogPosition, Payload};
-use coterie::protocol::raft::membership::Membership;
-use coterie::protocol::raft::message::{AppendOutcome, Body, Message};
-use coterie::types::ReplicaId;
+use coterie_core::raft::Raft;
+use coterie_core::raft::entry::{Entry, LogPosition, Payload};
+use coterie_core::raft::membership::Membership;
+use coterie_core::raft::message::{AppendOutcome, Body, Message};
+use coterie_core::types::ReplicaId;
 
 /// Formats a message, for example `1->2 t3 append 4@2 [5@3 a] commit 4 round 1`.
 pub(crate) fn format_message(message: &Message) -> String {

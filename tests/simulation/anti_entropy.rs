@@ -5,20 +5,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::config::{GroupOptions, Replication};
-use coterie::node::service::Node;
-use coterie::protocol::planted::PlantedBug;
-use coterie::protocol::quorum::level::Level;
-use coterie::types::Key;
+use coterie_core::planted::PlantedBug;
+use coterie_core::quorum::level::Level;
+use coterie_core::system::replication::Replication;
+use coterie_core::types::Key;
+use coterie_node::config::GroupOptions;
+use coterie_node::service::Node;
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
 
 use crate::cluster::{Cluster, ClusterSpec, RepairMode};
 use crate::convergence::wait_for_convergence;
 use crate::history::RecordedRun;
 use crate::invariants::replicas_converge_without_reads;
 use crate::requests::{NodeClient, RequestOptions};
-use crate::rng::SimRng;
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
-use crate::trace::Trace;
 
 /// The number of keys in each of the three categories: changed, deleted and new.
 const KEYS: usize = 6;

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::types::Key;
+use coterie_core::types::Key;
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::disk::UnsyncedDataSurvival;
 use crate::requests::{NodeClient, RequestOptions};
-use crate::rng::SimRng;
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
-use crate::trace::Trace;
 
 /// How long a node may take to detect that its clock has become skewed, or that it is correct
 /// again.
@@ -55,7 +55,8 @@ impl ClockFixture {
     }
 
     fn warns_about_clock(&self, machine: usize) -> bool {
-        let status = self.cluster.session(machine).expect("node is running").node.status();
+        let status =
+            self.cluster.session(machine).expect("node is running").node.reports().status();
         status.warnings.iter().any(|warning| warning.contains("wall clock"))
     }
 }

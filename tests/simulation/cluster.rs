@@ -11,9 +11,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
-use coterie::config::{ClusterSettings, Config, GroupOptions, Replication};
-use coterie::node::service::Node;
-use coterie::types::{ClusterId, Key, NodeId};
+use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::system::replication::Replication;
+use coterie_core::system::settings::ClusterSettings;
+use coterie_core::types::{ClusterId, Key, NodeId};
+use coterie_node::config::{Config, GroupOptions};
+use coterie_node::service::Node;
+use coterie_storage::memory::MemoryDisk;
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -22,14 +28,11 @@ use crate::gossip::SimGossip;
 use crate::invariants::disks_are_encrypted::PLAINTEXT_MARKER;
 use crate::keyspaces;
 use crate::machine::{Machine, WallClockBounds};
-use crate::memory::MemoryDisk;
 use crate::network::Network;
 use crate::planted::InfrastructureBug;
 use crate::raft_observer::RaftObserver;
-use crate::rng::SimRng;
 use crate::scenario::SecurityFeatures;
 use crate::scheduler::Scheduler;
-use crate::trace::Trace;
 use leaving::LeaveState;
 
 /// The anti-entropy interval, if anti-entropy is enabled.
@@ -144,6 +147,8 @@ struct Host {
     node_id: Mutex<Option<NodeId>>,
     /// Whether the node waits for an operator to add it to the ring.
     manual_join: Mutex<bool>,
+    /// The newest protocol version that the node supports when it is next started.
+    max_protocol_version: Mutex<ProtocolVersion>,
     /// Whether the node's start is deferred because no seed node was running.
     lacks_seed: Mutex<bool>,
     /// Whether the node has joined the cluster before, in which case it restarts as an existing
@@ -263,6 +268,7 @@ impl Cluster {
             engine_disk: MemoryDisk::new(),
             rng: Mutex::new(rng.fork(&format!("machine {machine}"))),
             manual_join: Mutex::default(),
+            max_protocol_version: Mutex::new(ProtocolVersion::NEWEST),
             lacks_seed: Mutex::default(),
             has_joined: Mutex::default(),
             leaving: Mutex::default(),
@@ -395,19 +401,19 @@ impl Cluster {
         nodes.len() == machines
             && Arc::strong_count(&self.pending_changes) == 1
             && nodes.iter().all(|node| {
-                let status = node.status();
+                let status = node.reports().status();
                 let all_connected = status.members.iter().all(|member| {
                     member.agrees && (member.is_self || (member.connected && member.state == "up"))
                 });
-                let settled = status.ring.moving == 0;
-                status.serving.ready && settled && status.members.len() == machines && all_connected
+                let settled = status.ring.as_ref().is_some_and(|ring| ring.moving == 0);
+                status.is_ready() && settled && status.members.len() == machines && all_connected
             })
     }
 
     /// Describes the undelivered hints on all nodes.
     pub(crate) fn describe_pending_hints(&self) -> Vec<String> {
         let mut descriptions = Vec::new();
-        for status in self.running_nodes().iter().map(|node| node.status()) {
+        for status in self.running_nodes().iter().map(|node| node.reports().status()) {
             let targets = status.members.iter().filter(|member| member.hint_bytes > 0);
             descriptions.extend(targets.map(|target| {
                 let holder = &status.name;
@@ -444,7 +450,7 @@ impl Cluster {
     /// Returns the machines of a key's primaries, according to the first running node.
     pub(crate) fn primary_machines_of(&self, key: &Key) -> Vec<usize> {
         let Some(node) = self.running_nodes().first().cloned() else { return Vec::new() };
-        let owners = node.owners(key).owners;
+        let owners = node.inspection().owners(key).owners;
         let node_ids = self.node_ids();
         // `owners` is the key's preference list in the default keyspace. The order of that list
         // does not depend on the replication factor. So if the key's keyspace has N replicas, the

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use coterie::node::service::Node;
-use coterie::protocol::system::keyspace::Mode;
-use coterie::types::{GroupId, Key, KeyspaceId, Record, Row};
+use coterie_core::system::keyspace::Mode;
+use coterie_core::types::{GroupId, Key, KeyspaceId, Record, Row};
+use coterie_node::service::Node;
 
 use crate::cluster::Cluster;
 use crate::history::ReplicaRecords;
@@ -62,7 +62,7 @@ pub(crate) fn read_local_record(
     key: &Key,
 ) -> Result<Option<Record>, String> {
     let store = node.store().map_err(|error| error.to_string())?;
-    let state = node.system_state();
+    let state = node.cluster().system_state();
     let keyspace = match keyspace {
         None => KeyspaceId::DEFAULT,
         Some(name) => {
@@ -70,7 +70,7 @@ pub(crate) fn read_local_record(
             known.ok_or_else(|| format!("there is no keyspace named {name:?}"))?.id
         }
     };
-    let keyspace_partition = (keyspace, node.owners(key).partition);
+    let keyspace_partition = (keyspace, node.inspection().owners(key).partition);
     store.read(keyspace_partition, key).map_err(|error| error.to_string())
 }
 
@@ -79,7 +79,7 @@ pub(crate) fn read_local_record(
 pub(crate) fn read_local_rows_of_group(node: &Node, group: GroupId) -> Result<Vec<Row>, String> {
     const PAGE_BYTES: usize = 256 << 10;
     let store = node.store().map_err(|error| error.to_string())?;
-    let state = node.system_state();
+    let state = node.cluster().system_state();
     let strong = state.iter().flat_map(|state| state.keyspaces());
     let strong = strong.filter(|keyspace| keyspace.mode == Mode::Strong);
     let keyspaces = strong.map(|keyspace| keyspace.id).chain([KeyspaceId::SESSIONS]);

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::node::service::Node;
-use coterie::protocol::kv::Operation;
-use coterie::types::{Key, MergeStrategy};
+use coterie_core::kv::Operation;
+use coterie_core::types::{Key, MergeStrategy};
+use coterie_node::service::Node;
+use coterie_test_support::rng::SimRng;
 
 use crate::cluster::Cluster;
 use crate::crdt_workload::{
@@ -15,7 +16,6 @@ use crate::crdt_workload::{
 };
 use crate::keyspaces;
 use crate::requests::{NodeClient, ReadResponse, RequestError, RequestOptions, SetUpdate};
-use crate::rng::SimRng;
 
 const COUNTERS: &str = "hits";
 const SETS: &str = "tags";

@@ -1,7 +1,7 @@
 //! Shared checker logic for CRDT keyspaces. Each read in a run, and a final read of each key, is
 //! checked against all operations on that key.
 
-use coterie::types::NodeId;
+use coterie_core::types::NodeId;
 
 use crate::crdt_workload::{CrdtCall, CrdtOp, CrdtResult, CrdtValues, FinalReads};
 use crate::history::{ReadWindow, RecordedRun};

@@ -9,15 +9,15 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie::node::service::Node;
-use coterie::protocol::quorum::level::Level;
-use coterie::types::Key;
+use coterie_core::quorum::level::Level;
+use coterie_core::types::Key;
+use coterie_node::service::Node;
+use coterie_test_support::rng::SimRng;
 use parking_lot::Mutex;
 
 use crate::cluster::{Cluster, RESPONSE_TIMEOUT};
 use crate::history::ReadWindow;
 use crate::requests::{Outcome, ReadResponse, Receipt, RequestError, RequestOptions};
-use crate::rng::SimRng;
 use crate::workload::Workload;
 
 /// The number of clients in each CRDT workload.

@@ -9,6 +9,7 @@ pub(crate) mod moves;
 mod recovery;
 mod snapshots;
 mod timeouts;
+mod upgrade;
 mod voters;
 
 use std::collections::BTreeSet;
@@ -16,20 +17,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::config::{GroupOptions, HistoryLimits, Replication};
-use coterie::protocol::quorum::level::Level;
-use coterie::protocol::system::SystemCommand;
-use coterie::protocol::system::keyspace::Mode;
-use coterie::protocol::system::limits::LimitOptions;
-use coterie::types::{GroupId, Key, MergeStrategy};
+use coterie_core::quorum::level::Level;
+use coterie_core::system::SystemCommand;
+use coterie_core::system::keyspace::Mode;
+use coterie_core::system::limits::LimitOptions;
+use coterie_core::system::replication::Replication;
+use coterie_core::types::{GroupId, Key, MergeStrategy};
+use coterie_core::watch::history::HistoryLimits;
+use coterie_node::config::GroupOptions;
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
 
 use crate::cluster::{Cluster, ClusterSpec, RepairMode, Session};
 use crate::disk::UnsyncedDataSurvival;
 use crate::requests::{NodeClient, RequestOptions};
-use crate::rng::SimRng;
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
 use crate::strong::monitor::node_group_statuses;
-use crate::trace::Trace;
 
 pub(crate) const SPEC: ClusterSpec = ClusterSpec {
     machines: 5,
@@ -67,13 +70,13 @@ fn hot_key_is_reported_until_requests_stop() {
             "reads should fit in one window"
         );
         cluster.scheduler.sleep(Duration::from_secs(10)).await;
-        let hot = node.status().hot_keys;
+        let hot = node.reports().status().hot_keys;
         let [hottest] = hot.as_slice() else { panic!("{hot:?}") };
         assert_eq!((hottest.keyspace.as_str(), hottest.key.as_str()), ("default", "hot"));
         assert!((60..90).contains(&hottest.share_percent), "{hottest:?}");
         assert!((100..200).contains(&hottest.requests_per_second), "{hottest:?}");
         cluster.scheduler.sleep(Duration::from_secs(20)).await;
-        assert_eq!(node.status().hot_keys, []);
+        assert_eq!(node.reports().status().hot_keys, []);
         cluster.shut_down();
     });
 }
@@ -118,7 +121,7 @@ fn background_work_waits_while_clients_keep_a_node_busy() {
         }
         cluster.start_node(absent);
         let admission = || {
-            let mut activities = node.status().activities.into_iter();
+            let mut activities = node.reports().status().activities.into_iter();
             let admission = activities.find(|activity| activity.name == "admission");
             admission.expect("status should include the admission activity")
         };
@@ -178,7 +181,7 @@ fn unresponsive_replica_does_not_use_client_capacity() {
         // A write can be acknowledged to the client while it still waits for the unresponsive
         // replica. The number of such writes is capped at four times the in-flight limit. Writes
         // beyond the cap stop waiting and store hints instead.
-        let metrics = node.metrics_text();
+        let metrics = node.reports().metrics_text();
         let metric = |name: &str| {
             let line = metrics.lines().find_map(|line| line.strip_prefix(name));
             line.and_then(|value| value.trim().parse::<usize>().ok()).expect(name)
@@ -218,9 +221,9 @@ fn slow_replica_is_reported_and_does_not_delay_writes() {
             }
         };
         let reported = || {
-            let status = node.status();
+            let status = node.reports().status();
             let members = status.members.iter().filter(|member| member.slow);
-            let slow: Vec<_> = members.map(|member| member.node_id).collect();
+            let slow: Vec<_> = members.map(|member| member.node_id.clone()).collect();
             let warned = status.warnings.iter().any(|warning| warning.contains(" is slow ("));
             (slow, warned)
         };
@@ -228,7 +231,7 @@ fn slow_replica_is_reported_and_does_not_delay_writes() {
         assert_eq!(reported(), (vec![], false));
         cluster.machine(slow).set_max_disk_job_ms(Some(2_000));
         write(60).await;
-        assert_eq!(reported(), (vec![slow_id], true));
+        assert_eq!(reported(), (vec![slow_id.to_string()], true));
         cluster.machine(slow).set_max_disk_job_ms(None);
         write(100).await;
         assert_eq!(reported(), (vec![], false));
@@ -250,7 +253,7 @@ fn reads_avoid_a_hung_replica() {
         let is_other = |machine: &usize| !primaries.contains(machine);
         let coordinator = (0..SPEC.machines).find(is_other).expect("five nodes, three replicas");
         let node = cluster.session(coordinator).expect("node is running").node;
-        let first = node.owners(&key).owners[0].node_id;
+        let first = node.inspection().owners(&key).owners[0].node_id;
         let hung = primaries.iter().find(|machine| cluster.node_ids()[machine] == first);
         cluster.set_paused(*hung.expect("the first owner is a primary"), true);
         let mut hedged = 0;
@@ -263,7 +266,11 @@ fn reads_avoid_a_hung_replica() {
         }
         assert!((1..=2).contains(&hedged), "{hedged} reads waited for the hung replica");
         assert!(
-            node.status().members.iter().all(|member| member.slow == (member.node_id == first))
+            node.reports()
+                .status()
+                .members
+                .iter()
+                .all(|member| member.slow == (member.node_id == first.to_string()))
         );
         cluster.shut_down();
     });
@@ -304,7 +311,7 @@ fn quorum_keyspaces_work_without_system_group_majority() {
             limits: LimitOptions::default(),
         };
         assert!(
-            node.propose(command).await.is_err(),
+            node.cluster().propose(command).await.is_err(),
             "the system group committed without a majority"
         );
         cluster.shut_down();
@@ -328,7 +335,7 @@ async fn system_group_voter_machines(cluster: &Cluster) -> BTreeSet<usize> {
 fn find_key_and_node_that_survive_stopping(
     cluster: &Cluster,
     stopped: &[usize],
-) -> (Key, Arc<coterie::node::service::Node>) {
+) -> (Key, Arc<coterie_node::service::Node>) {
     let is_served = |key: &Key| {
         cluster.primary_machines_of(key).iter().filter(|machine| !stopped.contains(machine)).count()
             >= 2

@@ -9,12 +9,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use coterie::storage::data_keys;
-use coterie::storage::encryption::{Cipher, RandomSource};
-use coterie::storage::files::{FileHandle, Files};
+use coterie_storage::data_keys;
+use coterie_storage::encryption::{Cipher, RandomSource};
+use coterie_storage::files::{FileHandle, Files};
+use coterie_test_support::rng::SimRng;
 use parking_lot::Mutex;
-
-use crate::rng::SimRng;
 
 #[cfg(test)]
 mod tests;

@@ -7,15 +7,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie::config::Replication;
-use coterie::node::service::ring_admin::RingChange;
-use coterie::types::Moment;
+use coterie_core::system::replication::Replication;
+use coterie_core::types::Moment;
+use coterie_node::service::ring_admin::RingChange;
+use coterie_test_support::rng::SimRng;
 
 use crate::cluster::Cluster;
 use crate::disk::UnsyncedDataSurvival;
 use crate::keyspaces;
 use crate::network::NetworkConditions;
-use crate::rng::SimRng;
 use crate::strong;
 
 /// A fault or membership change that is injected for a period of time.
@@ -356,7 +356,7 @@ async fn try_commit_node_removal(
             let result = tokio::select! {
                 biased;
                 () = session.wait_for_crash() => continue,
-                result = node.change_ring(&request) => result,
+                result = node.ring().change_ring(&request) => result,
             };
             cluster.log(format_args!("{coordinator} requests removal of n{machine}: {result:?}"));
             if result.is_ok() || cluster.is_removed(machine) {

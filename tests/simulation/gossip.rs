@@ -8,15 +8,15 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use coterie::net::transport::{DiscoveredNode, Discovery, NodeMetadata};
-use coterie::types::{Moment, NodeId};
+use coterie_core::types::{Moment, NodeId};
+use coterie_net::transport::{DiscoveredNode, Discovery, NodeMetadata};
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::network::Network;
-use crate::rng::SimRng;
 use crate::scheduler::Scheduler;
-use crate::trace::Trace;
 
 /// How often the simulated gossip compares each node's view of its peers with their actual state.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);

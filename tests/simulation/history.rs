@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use coterie::config::Replication;
-use coterie::protocol::quorum::level::Level;
-use coterie::types::{Key, NodeId, Record, Version};
+use coterie_core::quorum::level::Level;
+use coterie_core::system::replication::Replication;
+use coterie_core::types::{Key, NodeId, Record, Version};
 use parking_lot::Mutex;
 
 use crate::counters_and_sets::CounterAndSetHistory;
@@ -318,7 +318,7 @@ impl RecordedRun {
 pub(crate) mod builders {
     use std::ops::Range;
 
-    use coterie::types::{Incarnation, Timestamp};
+    use coterie_core::types::{Incarnation, Timestamp};
 
     use super::*;
 

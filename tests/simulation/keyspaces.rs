@@ -7,14 +7,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie::config::Replication;
-use coterie::protocol::system::SystemCommand;
-use coterie::protocol::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode, ReplicationOptions};
-use coterie::protocol::system::limits::LimitOptions;
-use coterie::types::{Key, MergeStrategy};
+use coterie_core::system::SystemCommand;
+use coterie_core::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode, ReplicationOptions};
+use coterie_core::system::limits::LimitOptions;
+use coterie_core::system::replication::Replication;
+use coterie_core::types::{Key, MergeStrategy};
+use coterie_test_support::rng::SimRng;
 
 use crate::cluster::Cluster;
-use crate::rng::SimRng;
 use crate::run::wait_until;
 
 /// Randomly decides whether this simulation run has a second quorum keyspace besides the default
@@ -100,7 +100,7 @@ async fn create_quorum_keyspace(
         limits: LimitOptions::default(),
     };
     let node = cluster.running_nodes().into_iter().next().expect("a settled cluster has nodes");
-    let created = node.propose(command).await;
+    let created = node.cluster().propose(command).await;
     assert!(created.is_ok(), "cannot create a keyspace in a healthy cluster: {created:?}");
 }
 
@@ -123,7 +123,7 @@ pub(crate) async fn alter_default_keyspace(cluster: Arc<Cluster>, new_replicatio
             let result = tokio::select! {
                 biased;
                 () = session.wait_for_crash() => continue,
-                result = node.propose(command) => result,
+                result = node.cluster().propose(command) => result,
             };
             cluster.log(format_args!("{new_replication:?}: {result:?}"));
             if result.is_ok() {
@@ -142,29 +142,28 @@ pub(crate) fn second_keyspace_is_on_all_nodes(cluster: &Cluster, replication: Re
 
 fn keyspace_is_on_all_nodes(cluster: &Cluster, name: &str) -> bool {
     let nodes = cluster.running_nodes();
-    nodes
-        .iter()
-        .all(|item| item.system_state().is_some_and(|item| item.keyspace_named(name).is_some()))
+    nodes.iter().all(|item| {
+        item.cluster().system_state().is_some_and(|item| item.keyspace_named(name).is_some())
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
-    use crate::requests::{NodeClient, ReadResponse, Receipt, RequestError, RequestOptions};
     use bytes::Bytes;
-    use coterie::protocol::planted::PlantedBug;
-    use coterie::protocol::quorum::level::Level;
-    use coterie::protocol::reaping::SyncMark;
-    use coterie::types::{PartitionId, Timestamp};
-
-    use coterie::config::GroupOptions;
+    use coterie_core::planted::PlantedBug;
+    use coterie_core::quorum::level::Level;
+    use coterie_core::reaping::SyncMark;
+    use coterie_core::types::{PartitionId, Timestamp};
+    use coterie_node::config::GroupOptions;
+    use coterie_test_support::trace::Trace;
 
     use super::*;
     use crate::cluster::{ClusterSpec, RepairMode};
     use crate::convergence::read_local_record;
     use crate::disk::UnsyncedDataSurvival;
-    use crate::trace::Trace;
+    use crate::requests::{NodeClient, ReadResponse, Receipt, RequestError, RequestOptions};
 
     const SECOND: Replication = Replication { factor: 2, read_quorum: 1, write_quorum: 2 };
 
@@ -197,7 +196,8 @@ mod tests {
 
     async fn start_nodes_and_wait_until_ready(cluster: &Cluster, machines: std::ops::Range<usize>) {
         machines.for_each(|machine| cluster.start_node(machine));
-        let is_ready = || cluster.running_nodes().iter().all(|node| node.readiness().ready);
+        let is_ready =
+            || cluster.running_nodes().iter().all(|node| node.cluster().readiness().ready);
         assert_eventually(cluster, is_ready).await;
     }
 
@@ -231,7 +231,7 @@ mod tests {
     }
 
     async fn propose_command(cluster: &Cluster, command: SystemCommand) {
-        cluster.session(1).unwrap().node.propose(command).await.unwrap();
+        cluster.session(1).unwrap().node.cluster().propose(command).await.unwrap();
     }
 
     #[test]
@@ -251,7 +251,7 @@ mod tests {
             };
             propose_command(&cluster, alter).await;
             let is_altered = || {
-                let state = cluster.session(0).unwrap().node.system_state().unwrap();
+                let state = cluster.session(0).unwrap().node.cluster().system_state().unwrap();
                 state.keyspace_named(&second_keyspace_name(SECOND)).unwrap().replication.factor == 3
             };
             assert_eventually(&cluster, is_altered).await;
@@ -304,15 +304,15 @@ mod tests {
             start_nodes_and_wait_until_ready(&cluster, 0..3).await;
             let node = |machine: usize| cluster.session(machine).unwrap().node;
             let leads = |machine: &usize| {
-                let status = node(*machine).status();
-                status.raft.system_leader == Some(status.node_id)
+                let status = node(*machine).reports().status();
+                status.raft.unwrap_or_default().system_leader == status.node_id
             };
             let leads = (0..3).find(leads).expect("the system group has a leader");
             let leader = node(leads);
             let lagging = (leads + 1) % 3;
             cluster.network.set_raft_blocked(lagging, true);
-            let state = node(leads).system_state().unwrap();
-            let epoch = |machine: usize| node(machine).system_state().unwrap().epoch();
+            let state = node(leads).cluster().system_state().unwrap();
+            let epoch = |machine: usize| node(machine).cluster().system_state().unwrap().epoch();
             let before = epoch(leads);
             // Start a new ring epoch without moving any partition. To do so, report on behalf of
             // every member that partition 0 is in sync. That raises the partition's reap floor (the
@@ -323,17 +323,17 @@ mod tests {
                 let incarnation = entry.member.incarnation;
                 let partitions = BTreeMap::from([(PartitionId(0), share)]);
                 let shared = SystemCommand::ReportSyncMarks { node, incarnation, partitions };
-                leader.propose(shared).await.unwrap();
+                leader.cluster().propose(shared).await.unwrap();
             }
             assert_eventually(&cluster, || epoch(leads) > before).await;
             assert_eq!(epoch(lagging), before);
             let repairer = if lagging_node_repairs { node(lagging) } else { node(leads) };
-            let started = repairer.start_repair(None, None).unwrap();
+            let started = repairer.repairs().start_repair(None, None).unwrap();
             cluster.scheduler.sleep(Duration::from_millis(300)).await;
             cluster.network.set_raft_blocked(lagging, false);
-            let done = || repairer.repair_progress(started.run).unwrap().is_done();
+            let done = || repairer.repairs().repair_progress(started.run).unwrap().is_done();
             assert_eventually(&cluster, done).await;
-            let progress = repairer.repair_progress(started.run).unwrap();
+            let progress = repairer.repairs().repair_progress(started.run).unwrap();
             assert!(progress.compared > 0 && progress.failed == 0, "{progress:?}");
         });
     }
@@ -357,7 +357,8 @@ mod tests {
             start_nodes_and_wait_until_ready(&cluster, 0..3).await;
             create_second_keyspace(&cluster, SECOND).await;
             let knows_keyspace = |machine: &usize| {
-                let state = cluster.session(*machine).unwrap().node.system_state().unwrap();
+                let state =
+                    cluster.session(*machine).unwrap().node.cluster().system_state().unwrap();
                 state.keyspace_named(&second_keyspace_name(SECOND)).is_some()
             };
             let lagging: Vec<usize> = (0..3).filter(|machine| !knows_keyspace(machine)).collect();
@@ -382,8 +383,10 @@ mod tests {
             )
             .await;
             let is_gone = || {
-                let states =
-                    cluster.running_nodes().into_iter().map(|node| node.system_state().unwrap());
+                let states = cluster
+                    .running_nodes()
+                    .into_iter()
+                    .map(|node| node.cluster().system_state().unwrap());
                 states
                     .into_iter()
                     .all(|state| state.keyspace_named(&second_keyspace_name(SECOND)).is_none())

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::node::service::listing::{KeyPage, ListRequest, ListedRow};
-use coterie::protocol::quorum::level::Level;
+use coterie_core::quorum::level::Level;
+use coterie_node::service::listing::{KeyPage, ListRequest, ListedRow};
+use coterie_test_support::rng::SimRng;
 
 use crate::cluster::{Cluster, RESPONSE_TIMEOUT};
 use crate::history::History;
 use crate::invariants::permissions_are_enforced::{CLIENT, with_permission_check};
 use crate::requests::RequestOptions;
-use crate::rng::SimRng;
 use crate::workload::Workload;
 
 /// The number of failed page requests after which the client abandons its current pass over the
@@ -116,7 +116,7 @@ impl ListClient {
         let response = tokio::select! {
             biased;
             () = session.wait_for_crash() => None,
-            page = with_permission_check(&node.node, node.node.list_keys(request, options.into())) => Some(page),
+            page = with_permission_check(&node.node, node.node.listing().list_keys(request, options.into())) => Some(page),
             () = self.cluster.scheduler.sleep(RESPONSE_TIMEOUT) => None,
         };
         self.cluster.log(format_args!("list response: {response:?}"));

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
-use coterie::node::context::env::{BlockingJob, Env};
-use coterie::node::context::observer::GroupObserver;
-use coterie::types::Moment;
+use coterie_core::types::Moment;
+use coterie_node::context::env::{BlockingJob, Env};
+use coterie_node::context::observer::GroupObserver;
+use coterie_test_support::rng::SimRng;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::rng::SimRng;
 use crate::scheduler::Scheduler;
 
 /// The Unix time at the start of a run: 2026-01-01.

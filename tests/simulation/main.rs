@@ -9,6 +9,7 @@
 //! * `COTERIE_SIM_SEEDS=200 cargo test --test simulation fresh` runs 200 new seeds, starting at
 //!   `COTERIE_SIM_BASE` if it is set.
 //! * `seeds.txt` lists regression seeds, which always run.
+#![allow(clippy::print_stdout, reason = "tests print their diagnostics")]
 
 mod anti_entropy;
 mod clocks;
@@ -24,37 +25,31 @@ mod gossip;
 mod history;
 mod invariants;
 mod keyspaces;
-#[path = "../linearizability/mod.rs"]
-mod linearizability;
 mod listing;
 mod machine;
-mod memory;
 mod network;
 mod planted;
 mod raft_observer;
 mod reaping;
 mod requests;
-mod rng;
 mod run;
 mod scenario;
 mod scheduler;
 mod siblings;
 mod strong;
-mod trace;
 mod workload;
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::hash::{BuildHasher, RandomState};
 
-// The `memory` module is also compiled as part of the library, where it uses paths such as
-// `crate::storage`. These imports make the same paths resolve in this test crate.
-use coterie::{protocol, storage, types};
+use coterie_test_support::parallel::map_in_parallel;
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::TraceCounts;
+
 use planted::InfrastructureBug;
-use rng::SimRng;
 use run::{RunConfig, RunKind, RunReport, run_simulation};
 use scenario::SecurityFeatures;
-use trace::TraceCounts;
 
 /// The number of new random seeds that `fresh_seeds_pass` runs, unless `COTERIE_SIM_SEEDS` is set.
 const FRESH_SEEDS: u64 = 20;
@@ -189,7 +184,7 @@ fn config_for_seed(seed: u64) -> RunConfig {
 }
 
 #[test]
-#[ignore = "slow; run by .ci/run"]
+#[ignore = "slow; run by cargo xtask sim"]
 fn planted_strong_keyspace_bugs_are_caught() {
     for bug in InfrastructureBug::STRONG_KEYSPACE_BUGS {
         assert_bug_is_caught(bug, bug.detecting_invariants(), |seed| RunConfig {
@@ -206,7 +201,7 @@ fn planted_strong_keyspace_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "slow; run by .ci/run"]
+#[ignore = "slow; run by cargo xtask sim"]
 fn planted_ring_change_bugs_are_caught() {
     for (bug, expected) in planted::RING_CHANGE_BUGS {
         assert_bug_is_caught(bug, expected, |seed| RunConfig {
@@ -217,7 +212,7 @@ fn planted_ring_change_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "slow; run by .ci/run"]
+#[ignore = "slow; run by cargo xtask sim"]
 fn planted_clock_skew_bugs_are_caught() {
     for (bug, expected) in planted::CLOCK_SKEW_BUGS {
         assert_bug_is_caught(bug, expected, |seed| RunConfig {
@@ -229,7 +224,7 @@ fn planted_clock_skew_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "slow; run by .ci/run"]
+#[ignore = "slow; run by cargo xtask sim"]
 fn planted_list_bugs_are_caught() {
     for (bug, expected) in planted::LISTING_BUGS {
         assert_bug_is_caught(bug, expected, |seed| RunConfig {
@@ -241,7 +236,7 @@ fn planted_list_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "slow; run by .ci/run"]
+#[ignore = "slow; run by cargo xtask sim"]
 fn planted_watch_bugs_are_caught() {
     for (bug, expected) in planted::WATCH_BUGS {
         assert_bug_is_caught(bug, expected, |seed| RunConfig {
@@ -252,7 +247,7 @@ fn planted_watch_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "slow; run by .ci/run"]
+#[ignore = "slow; run by cargo xtask sim"]
 fn planted_lease_bugs_are_caught() {
     for (bug, expected) in planted::LEASE_BUGS {
         assert_bug_is_caught(bug, expected, |seed| RunConfig {
@@ -264,7 +259,7 @@ fn planted_lease_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "slow; run by .ci/run"]
+#[ignore = "slow; run by cargo xtask sim"]
 fn planted_context_bugs_are_caught() {
     for (bug, expected) in planted::CONTEXT_BUGS {
         assert_bug_is_caught(bug, expected, |seed| RunConfig {
@@ -276,7 +271,7 @@ fn planted_context_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "slow; run by .ci/run"]
+#[ignore = "slow; run by cargo xtask sim"]
 fn planted_sibling_bugs_are_caught() {
     for (bug, expected) in planted::SIBLING_BUGS {
         assert_bug_is_caught(bug, expected, |seed| RunConfig {
@@ -288,7 +283,7 @@ fn planted_sibling_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "slow; run by .ci/run"]
+#[ignore = "slow; run by cargo xtask sim"]
 fn planted_counter_and_set_bugs_are_caught() {
     for (bug, expected) in planted::COUNTER_AND_SET_BUGS {
         assert_bug_is_caught(bug, expected, |seed| RunConfig {
@@ -300,7 +295,7 @@ fn planted_counter_and_set_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "slow; run by .ci/run"]
+#[ignore = "slow; run by cargo xtask sim"]
 fn planted_security_bugs_are_caught() {
     for (bug, has_users, expected) in planted::SECURITY_BUGS {
         let security = SecurityFeatures { encrypts: !has_users, has_users };
@@ -360,7 +355,11 @@ fn assert_bug_is_caught(bug: impl Debug, expected: &[&str], setup: impl Fn(u64) 
 fn assert_seeds_pass(label: &str, seeds: &[RunConfig]) {
     let print_trace = std::env::var_os("COTERIE_SIM_TRACE").is_some_and(|value| value == "1");
     let run_one = |setup: &RunConfig| run_simulation(RunConfig { print_trace, ..*setup });
-    let reports: Vec<RunReport> = seeds.iter().map(run_one).collect();
+    // Concurrent runs would interleave their traces.
+    let reports: Vec<RunReport> = match print_trace {
+        true => seeds.iter().map(run_one).collect(),
+        false => map_in_parallel(seeds, run_one),
+    };
     println!("{}", format_summary(label, &reports));
     let failures: Vec<String> = reports.iter().filter_map(failure_message).collect();
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));

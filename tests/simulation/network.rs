@@ -10,15 +10,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie::net::transport::{Inbox, SendError, Transport};
-use coterie::protocol::message::{Message, TrafficClass};
-use coterie::types::{GroupId, Moment, NodeId};
+use coterie_core::message::{Message, TrafficClass};
+use coterie_core::types::{GroupId, Moment, NodeId};
+use coterie_net::transport::{Inbox, SendError, Transport};
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
 use parking_lot::Mutex;
 
 use crate::planted::InfrastructureBug;
-use crate::rng::SimRng;
 use crate::scheduler::Scheduler;
-use crate::trace::Trace;
 
 mod connections;
 #[cfg(test)]

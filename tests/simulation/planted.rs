@@ -7,15 +7,15 @@
 //! violated when the bug is active.
 
 use bytes::Bytes;
-use coterie::protocol::group::command::Command;
-use coterie::protocol::message::{
+use coterie_core::group::command::Command;
+use coterie_core::message::{
     Forward, GroupRequest, Message, RecordOrVersion, ReplicaReadResult, TrafficClass, Write,
     WriteAck, WriteReply,
 };
-use coterie::protocol::planted::PlantedBug as NodePlanted;
+use coterie_core::planted::PlantedBug as NodePlanted;
+use coterie_test_support::rng::SimRng;
 
 use crate::invariants;
-use crate::rng::SimRng;
 
 /// A bug injected into the network or the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -308,8 +308,8 @@ fn reply_record(message: &Message) -> Option<&RecordOrVersion> {
 
 #[cfg(test)]
 mod tests {
-    use coterie::protocol::message::{ReadReply, RequestId};
-    use coterie::types::{Incarnation, Timestamp, Version};
+    use coterie_core::message::{ReadReply, RequestId};
+    use coterie_core::types::{Incarnation, Timestamp, Version};
 
     use super::*;
 

@@ -9,17 +9,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coterie::node::context::observer::{GroupObservation, GroupObserver};
-use coterie::protocol::raft::entry::{HardState, LogPosition};
-use coterie::storage::group_log::{GroupLogs, StoredLog};
-use coterie::types::{GroupId, LogIndex, ReplicaId, Term};
+use coterie_core::raft::entry::{HardState, LogPosition};
+use coterie_core::types::{GroupId, LogIndex, ReplicaId, Term};
+use coterie_node::context::observer::{GroupObservation, GroupObserver};
+use coterie_storage::group_log::{GroupLogs, StoredLog};
+use coterie_test_support::raft_invariants::ledger::CommittedLog;
+use coterie_test_support::raft_invariants::{DurableState, Invariants, StepEvent, StepView};
 use parking_lot::Mutex;
 
 use crate::invariants::Violation;
 use crate::invariants::replicas_apply_deterministically::ReplicasApplyDeterministically;
 use crate::invariants::session_at_most_once::SessionAtMostOnce;
-use crate::invariants::steps::ledger::CommittedLog;
-use crate::invariants::steps::{DurableState, Invariants, StepEvent, StepView};
 use crate::scheduler::Scheduler;
 use crate::strong::monitor::{RaftMonitor, ReplicaSample};
 use crate::strong::watcher::AppliedEntries;

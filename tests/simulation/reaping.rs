@@ -5,13 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::config::Replication;
-use coterie::node::service::Node;
-use coterie::node::service::ring_admin::RingChange;
-use coterie::protocol::planted::PlantedBug;
-use coterie::protocol::quorum::level::Level;
-use coterie::protocol::system::partition_map::MovePhase;
-use coterie::types::Key;
+use coterie_core::planted::PlantedBug;
+use coterie_core::quorum::level::Level;
+use coterie_core::system::partition_map::MovePhase;
+use coterie_core::system::replication::Replication;
+use coterie_core::types::Key;
+use coterie_node::service::Node;
+use coterie_node::service::ring_admin::RingChange;
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
 
 use crate::cluster::{Cluster, ClusterSpec, REAP_AFTER, RepairMode};
 use crate::convergence::read_local_record;
@@ -19,9 +21,7 @@ use crate::directed::moves::{assert_detects_planted_bug, predict_keys_that_move}
 use crate::disk::UnsyncedDataSurvival;
 use crate::planted::InfrastructureBug as NetworkPlanted;
 use crate::requests::{NodeClient, RequestOptions};
-use crate::rng::SimRng;
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
-use crate::trace::Trace;
 
 const REAPING_CLUSTER_SPEC: ClusterSpec = ClusterSpec {
     machines: 3,
@@ -110,7 +110,7 @@ fn tombstone_is_purged_once_all_owners_have_it() {
         assert_eq!(fixture.read(0).await, (None, false));
         let nodes = fixture.cluster.running_nodes();
         let freed = |node: &Arc<Node>| {
-            let status = node.status();
+            let status = node.reports().status();
             let mut activities = status.activities.iter();
             let reaping = activities
                 .find(|activity| activity.name == "reaping")
@@ -171,8 +171,12 @@ async fn run_late_hint_scenario() -> bool {
     fixture.write(fallback, Some("v"), Level::Quorum).await;
     let ids = fixture.cluster.node_ids();
     let has_hint = || {
-        let status = fixture.cluster.session(fallback).expect("the node is running").node.status();
-        status.members.iter().any(|member| member.node_id == ids[&absent] && member.hint_bytes > 0)
+        let status =
+            fixture.cluster.session(fallback).expect("the node is running").node.reports().status();
+        status
+            .members
+            .iter()
+            .any(|member| member.node_id == ids[&absent].to_string() && member.hint_bytes > 0)
     };
     assert!(wait_until(&fixture.cluster, TIMEOUT, has_hint).await, "no hint was stored");
     fixture.write(owners[1], None, Level::All).await;
@@ -225,7 +229,8 @@ async fn run_returning_owner_scenario() -> bool {
         (0..JOINING).find(|machine| *machine != lost).expect("there are four initial nodes");
     let node = |machine: usize| fixture.cluster.session(machine).expect("the node is running").node;
     let step = || {
-        let state = node(coordinator).system_state().expect("the node has the system state");
+        let state =
+            node(coordinator).cluster().system_state().expect("the node has the system state");
         let mut moving = state.partition_map().active_moves();
         let step = moving.find(|(it, ..)| *it == partition).map(|(.., it)| it.phase.clone());
         (step, state.partition_map().is_settled(), state.members().len())
@@ -249,7 +254,7 @@ async fn run_returning_owner_scenario() -> bool {
 
     // Remove the new node, so that the partition returns to the owner with the stale row.
     let leave = RingChange { leave: vec![format!("n{JOINING}")], ..RingChange::default() };
-    node(coordinator).change_ring(&leave).await.expect("the required nodes are up");
+    node(coordinator).ring().change_ring(&leave).await.expect("the required nodes are up");
     fixture.cluster.mark_as_leaving(JOINING);
     fixture.cluster.start_node(lost);
     let has_left = || fixture.cluster.is_settled() && fixture.cluster.session(JOINING).is_none();
@@ -281,9 +286,14 @@ async fn run_rolled_back_disk_scenario() -> bool {
     fixture.cluster.restore_disks(ROLLED_BACK, &backup);
     fixture.cluster.start_node(ROLLED_BACK);
     let reports_rollback = || {
-        let status =
-            fixture.cluster.session(ROLLED_BACK).expect("the node is running").node.status();
-        format!("{:?}", status.serving).contains("rolled back to an earlier state")
+        let status = fixture
+            .cluster
+            .session(ROLLED_BACK)
+            .expect("the node is running")
+            .node
+            .reports()
+            .status();
+        status.serving_reason().contains("rolled back to an earlier state")
     };
     if !wait_until(&fixture.cluster, REAP_AFTER * 4, reports_rollback).await {
         let read = fixture.read(0).await;

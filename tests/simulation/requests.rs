@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::node::service::Node;
-use coterie::protocol::consistency::Consistency;
-use coterie::protocol::group::command::{Action, Precondition, SessionTag};
-use coterie::protocol::kv::{CausalToken, Guarantee, Operation, QuorumSize, Request};
-pub(crate) use coterie::protocol::kv::{Receipt, Reply as ReadResponse, RequestError, SetUpdate};
-pub(crate) use coterie::protocol::quorum::Outcome;
-use coterie::protocol::quorum::level::Level;
-use coterie::types::{Key, Version};
+use coterie_core::consistency::Consistency;
+use coterie_core::group::command::{Action, Precondition, SessionTag};
+use coterie_core::kv::{CausalToken, Guarantee, Operation, QuorumSize, Request};
+pub(crate) use coterie_core::kv::{Receipt, Reply as ReadResponse, RequestError, SetUpdate};
+pub(crate) use coterie_core::quorum::Outcome;
+use coterie_core::quorum::level::Level;
+use coterie_core::types::{Key, Version};
+use coterie_node::service::Node;
 
 use crate::invariants::permissions_are_enforced::{current_caller, with_permission_check};
 
@@ -35,7 +35,7 @@ pub(crate) struct RequestOptions {
     pub(crate) session: Option<SessionTag>,
 }
 
-impl From<RequestOptions> for coterie::protocol::kv::RequestOptions {
+impl From<RequestOptions> for coterie_core::kv::RequestOptions {
     fn from(options: RequestOptions) -> Self {
         let RequestOptions { keyspace, level, quorum, timeout, sloppy, context, seen, .. } =
             options;
@@ -97,7 +97,10 @@ impl NodeClient for Node {
         operation: Operation,
         options: RequestOptions,
     ) -> RequestResult<ReadResponse> {
-        with_permission_check(self, self.call(Request { key, operation, options: options.into() }))
-            .await
+        with_permission_check(
+            self,
+            self.kv().call(Request { key, operation, options: options.into() }),
+        )
+        .await
     }
 }

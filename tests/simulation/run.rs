@@ -6,10 +6,12 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use coterie::config::Replication;
-use coterie::protocol::planted::PlantedBug as NodePlanted;
-use coterie::protocol::quorum::level::Level;
-use coterie::types::{Key, Version};
+use coterie_core::planted::PlantedBug as NodePlanted;
+use coterie_core::quorum::level::Level;
+use coterie_core::system::replication::Replication;
+use coterie_core::types::{Key, Version};
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::{Trace, TraceCounts};
 
 use crate::cluster::Cluster;
 use crate::convergence::{read_records_from_primaries, wait_for_convergence};
@@ -20,11 +22,9 @@ use crate::history::{Action, History, OperationResult, RecordedRun, ReplicaRecor
 use crate::invariants::{self, Violation, disks_are_encrypted, permissions_are_enforced};
 use crate::planted::InfrastructureBug;
 use crate::requests::RequestOptions;
-use crate::rng::SimRng;
 use crate::scenario::{Scenario, SecurityFeatures, StrongScenario};
 use crate::siblings::SiblingOp;
 use crate::strong::{self, StrongObservations, StrongRecorders};
-use crate::trace::{Trace, TraceCounts};
 use crate::workload::{self, LastWriteWinsClient, Request, Workload};
 use crate::{counters_and_sets, crdt_workload, keyspaces, listing, siblings};
 
@@ -288,7 +288,7 @@ pub(crate) async fn start_initial_nodes(cluster: &Cluster) {
     }
     let up = wait_until(cluster, START_TIMEOUT, || cluster.is_settled()).await;
     let warnings: Vec<_> =
-        cluster.running_nodes().iter().map(|node| node.status().warnings).collect();
+        cluster.running_nodes().iter().map(|node| node.reports().status().warnings).collect();
     assert!(up, "a cluster without faults did not start within {START_TIMEOUT:?}: {warnings:?}");
 }
 

@@ -6,13 +6,15 @@
 
 use std::time::Duration;
 
-use coterie::config::{GroupOptions, HistoryLimits, Replication};
-use coterie::types::Moment;
+use coterie_core::system::replication::Replication;
+use coterie_core::types::Moment;
+use coterie_core::watch::history::HistoryLimits;
+use coterie_node::config::GroupOptions;
+use coterie_test_support::rng::SimRng;
 
 use crate::cluster::{ClusterSpec, RepairMode};
 use crate::faults::{self, Fault, PlannedFault};
 use crate::keyspaces;
-use crate::rng::SimRng;
 use crate::run::{RunConfig, RunKind};
 use crate::strong::client::StrongWorkload;
 use crate::strong::keys::KeyCounts;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie::types::Moment;
+use coterie_core::types::Moment;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;

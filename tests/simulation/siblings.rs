@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::node::service::Node;
-use coterie::types::{Key, MergeStrategy};
+use coterie_core::types::{Key, MergeStrategy};
+use coterie_node::service::Node;
+use coterie_test_support::rng::SimRng;
 
 use crate::cluster::Cluster;
 use crate::crdt_workload::{
@@ -14,7 +15,6 @@ use crate::crdt_workload::{
 };
 use crate::keyspaces;
 use crate::requests::{NodeClient, ReadResponse, RequestError, RequestOptions};
-use crate::rng::SimRng;
 
 const KEYSPACE: &str = "carts";
 

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::config::Replication;
-use coterie::protocol::quorum::level::Level;
-use coterie::types::{Key, Version};
+use coterie_core::quorum::level::Level;
+use coterie_core::system::replication::Replication;
+use coterie_core::types::{Key, Version};
+use coterie_test_support::rng::SimRng;
 
 use crate::cluster::{Cluster, RESPONSE_TIMEOUT, Session};
 use crate::history::{Action, History, OperationResult};
 use crate::keyspaces;
 use crate::requests::{NodeClient, Outcome, RequestOptions};
-use crate::rng::SimRng;
 
 /// The client workload of a run.
 #[derive(Clone, Copy, Debug)]

@@ -35,11 +35,21 @@ pub(crate) fn find_import_cycles(sources: &[SourceFile]) -> Vec<Vec<String>> {
     components
 }
 
-/// Converts a path to a module path: `src/node/raft/mod.rs` becomes `node::raft`.
+/// Converts a path to a module path: `src/node/raft/mod.rs` becomes `node::raft`, and
+/// `src/node/lib.rs` becomes `node`.
 fn module_path_of_file(path: &str) -> String {
     let path = path.trim_start_matches("src/").trim_end_matches(".rs");
-    let path = path.strip_suffix("/mod").unwrap_or(path);
+    let path = path.strip_suffix("/mod").or(path.strip_suffix("/lib")).unwrap_or(path);
     path.replace('/', "::")
+}
+
+/// Returns the module path that `crate::` stands for in a file: `node::` in `src/node/hints.rs`. It
+/// is empty for the root package, which consists of `src/cli` and the files directly in `src`.
+fn crate_prefix(path: &str) -> String {
+    match path.trim_start_matches("src/").split_once('/') {
+        Some((directory, _)) if directory != "cli" => format!("{directory}::"),
+        _ => String::new(),
+    }
 }
 
 /// Returns the files that `file` refers to through `crate::` paths. A `mod` declaration is not an
@@ -50,7 +60,7 @@ fn imports_of(file: &SourceFile, modules: &BTreeMap<String, usize>) -> BTreeSet<
     let mut found = BTreeSet::new();
     for (offset, start) in code.match_indices("crate::") {
         let mut paths = Vec::new();
-        expand_import_path("", &code[offset + start.len()..], &mut paths);
+        expand_import_path(&crate_prefix(&file.path), &code[offset + start.len()..], &mut paths);
         found.extend(paths.iter().filter_map(|path| defining_file(path, modules)));
     }
     found
@@ -103,13 +113,15 @@ fn transitive_imports(from: usize, imports: &ImportGraph) -> BTreeSet<usize> {
 #[test]
 fn cycle_is_found_through_grouped_and_transitive_imports() {
     let files = [
-        ("src/a.rs", "use crate::{b::{C, d::E as F}, types::Key};"),
-        ("src/b.rs", "mod d;"),
-        ("src/b/d.rs", "fn f() { crate::g::h() }"),
-        ("src/g/mod.rs", "use crate::a::A;"),
-        ("src/types.rs", ""),
+        ("src/x/a.rs", "use crate::{b::{C, d::E as F}, types::Key};"),
+        ("src/x/b.rs", "mod d;"),
+        ("src/x/b/d.rs", "fn f() { crate::g::h() }"),
+        ("src/x/g/mod.rs", "use crate::a::A;"),
+        ("src/x/types.rs", ""),
+        // The same import in another crate refers to another file.
+        ("src/y/g.rs", "use crate::a::A;"),
     ];
     let sources: Vec<SourceFile> =
         files.iter().map(|(path, text)| SourceFile::new(path, text)).collect();
-    assert_eq!(find_import_cycles(&sources), [["src/a.rs", "src/b/d.rs", "src/g/mod.rs"]]);
+    assert_eq!(find_import_cycles(&sources), [["src/x/a.rs", "src/x/b/d.rs", "src/x/g/mod.rs"]]);
 }

@@ -1,7 +1,5 @@
 //! Style rules that apply to a single file. Each violation names the offending line and the fix.
 
-use std::collections::BTreeSet;
-
 use crate::scanner::{SourceFile, module_name};
 
 /// A violation of a rule.
@@ -17,11 +15,9 @@ pub(crate) struct RuleViolation {
 pub(crate) type Rule = fn(&SourceFile) -> Vec<RuleViolation>;
 
 /// All rules, by name.
-pub(crate) const RULES: [(&str, Rule); 11] = [
-    ("import direction", check_import_direction),
+pub(crate) const RULES: [(&str, Rule); 9] = [
     ("node import direction", check_node_import_direction),
     ("upward paths", check_chained_super_paths),
-    ("purity of protocol", check_protocol_purity),
     ("module names", check_module_names),
     ("glob re-exports", check_glob_re_exports),
     ("unfinished code", check_unfinished_code),
@@ -31,73 +27,12 @@ pub(crate) const RULES: [(&str, Rule); 11] = [
     ("ignored tests", check_ignored_tests),
 ];
 
-/// The top-level modules, each with the other modules that it may import.
-const LAYERS: [(&str, &[&str]); 17] = [
-    ("types", &[]),
-    ("proto", &[]),
-    ("protocol", &["types"]),
-    ("config", &["types", "protocol"]),
-    ("codec", &["types", "protocol", "proto"]),
-    ("chunked_writes", &[]),
-    ("sealing", &["types"]),
-    ("telemetry", &["types", "protocol", "config"]),
-    ("overview", &["types", "config", "telemetry", "proto"]),
-    ("storage", &["types", "protocol", "config", "telemetry", "sealing"]),
-    ("tls", &["types", "config"]),
-    ("net", &["types", "protocol", "config", "telemetry", "proto", "tls", "sealing"]),
-    ("backup", &["types", "protocol", "config", "storage", "proto", "sealing", "tls"]),
-    (
-        "node",
-        &[
-            "types",
-            "protocol",
-            "config",
-            "telemetry",
-            "storage",
-            "net",
-            "tls",
-            "backup",
-            "overview",
-        ],
-    ),
-    (
-        "api",
-        &[
-            "types",
-            "protocol",
-            "config",
-            "telemetry",
-            "net",
-            "proto",
-            "codec",
-            "node",
-            "tls",
-            "backup",
-        ],
-    ),
-    ("client", &["types", "protocol", "proto", "codec", "tls"]),
-    (
-        "cli",
-        &[
-            "types",
-            "protocol",
-            "config",
-            "telemetry",
-            "net",
-            "proto",
-            "codec",
-            "node",
-            "api",
-            "client",
-            "overview",
-            "tls",
-            "backup",
-        ],
-    ),
-];
-
-/// The modules of `src/node`. Each module may import only the modules listed before it.
-const NODE_LAYERS: [&str; 12] = [
+/// The modules of `coterie-node`. Each module may import only the modules listed before it.
+const NODE_LAYERS: &[&str] = &[
+    "config",
+    "telemetry",
+    "overview",
+    "backup",
     "context",
     "peers",
     "topology",
@@ -109,25 +44,8 @@ const NODE_LAYERS: [&str; 12] = [
     "backups",
     "dispatcher",
     "service",
+    "frontend",
     "launch",
-];
-
-/// Identifiers that must not appear in `src/protocol`, which has to be free of I/O, clocks and
-/// randomness. Each is paired with advice on what to do instead.
-const IMPURE_IDENTIFIERS: [(&str, &str); 13] = [
-    ("async", "return an action for the driver in node/ to execute"),
-    ("await", "return an action for the driver in node/ to execute"),
-    ("tokio", "return an action for the driver in node/ to execute"),
-    ("spawn", "return an action for the driver in node/ to execute"),
-    ("Instant", "take `now: Moment` as a parameter"),
-    ("SystemTime", "take the wall clock as a parameter"),
-    ("rand", "take a random number as a parameter"),
-    ("fs", "do file I/O in storage/"),
-    ("TcpStream", "do network I/O in net/"),
-    ("TcpListener", "do network I/O in net/"),
-    ("UdpSocket", "do network I/O in net/"),
-    ("HashMap", "use BTreeMap, whose iteration order is deterministic"),
-    ("HashSet", "use BTreeSet, whose iteration order is deterministic"),
 ];
 
 const VAGUE_MODULES: [&str; 9] =
@@ -136,15 +54,15 @@ const VAGUE_MODULES: [&str; 9] =
 /// The test files that are allowed to sleep, with the reason.
 pub(crate) const SLEEP_ALLOWLIST: &[(&str, &str)] = &[
     ("tests/simulation/scheduler.rs", "implements virtual time and sleeps in it"),
-    ("tests/cluster/harness.rs", "polls real processes until a deadline"),
+    ("tests/support/harness.rs", "polls real processes until a deadline"),
     ("tests/containers/workers.rs", "writers back off after a rejection"),
-    ("tests/crash/load.rs", "writers back off after a rejection"),
+    ("tests/support/load.rs", "writers back off after a rejection"),
     ("tests/cluster/memory.rs", "callers back off after a rejection"),
     ("benches/size/load.rs", "callers back off after a rejection"),
     ("tests/crash/plan.rs", "lets real nodes run for a random time before killing them"),
-    ("src/api/batch/tests.rs", "simulates the work of an item in virtual time"),
+    ("src/node/frontend/batch/tests.rs", "simulates the work of an item in virtual time"),
     ("benches/ceiling/main.rs", "measures idle cost over a fixed period"),
-    ("benches/ceiling/process.rs", "polls real processes until a deadline"),
+    ("tests/support/bench/process.rs", "polls real processes until a deadline"),
     ("src/cli/bench/driver.rs", "simulates server latency"),
     ("src/net/connections/port/tests.rs", "waits in virtual time for a write timeout"),
     ("src/net/peer/tests/exchange.rs", "fills a socket's buffers until they stay full"),
@@ -159,42 +77,6 @@ impl SourceFile {
     fn is_in_src_dir(&self) -> bool {
         self.path.starts_with("src/")
     }
-
-    /// Returns the top-level module: `net` for both `src/net/peer.rs` and `src/net.rs`.
-    fn top_level_module(&self) -> Option<&str> {
-        let inside = self.path.strip_prefix("src/")?;
-        let first = inside.split('/').next()?;
-        Some(first.strip_suffix(".rs").unwrap_or(first))
-    }
-}
-
-fn check_import_direction(source: &SourceFile) -> Vec<RuleViolation> {
-    let Some(layer) = source.top_level_module().filter(|layer| !matches!(*layer, "lib" | "main"))
-    else {
-        return Vec::new();
-    };
-    let Some((_, allowed)) = LAYERS.iter().find(|(name, _)| *name == layer) else {
-        let remedy = format!(
-            "{layer} is not a known layer: move it into one, or add it to LAYERS in \
-             tests/tidy/rules.rs"
-        );
-        return vec![source.violation_at(0, remedy)];
-    };
-    let imported = imported_modules(&source.code).into_iter();
-    imported
-        .filter(|(_, to)| {
-            let is_layer = LAYERS.iter().any(|(name, _)| name == to);
-            is_layer && to != layer && !allowed.contains(&to.as_str())
-        })
-        .map(|(line_index, to)| {
-            let allowed_list = if allowed.is_empty() { "nothing".to_owned() } else { allowed.join(", ") };
-            let remedy = format!(
-                "{layer} must not import {to} (it may import {allowed_list}): move the shared code to a \
-                 lower layer, or pass it in through a trait"
-            );
-            source.violation_at(line_index, remedy)
-        })
-        .collect()
 }
 
 /// Checks that each module of `src/node` imports only from the modules listed before it in
@@ -207,15 +89,11 @@ fn check_node_import_direction(source: &SourceFile) -> Vec<RuleViolation> {
         let remedy = format!(
             "{module} is not a known module of src/node: move it into one of {NODE_LAYERS:?}"
         );
-        return if module == "mod" { Vec::new() } else { vec![source.violation_at(0, remedy)] };
+        return if module == "lib" { Vec::new() } else { vec![source.violation_at(0, remedy)] };
     };
-    let node_paths = source.code.match_indices("crate::node::");
-    let upward = node_paths.filter_map(|(byte, path)| {
-        let to = leading_word(&source.code[byte + path.len()..]);
-        let line = source.code[..byte].matches('\n').count();
-        (rank(&to)? > own_rank).then_some((line, to))
-    });
-    upward
+    imported_modules(&source.code)
+        .into_iter()
+        .filter(|(_, to)| rank(to).is_some_and(|rank| rank > own_rank))
         .filter(|(line, _)| !source.is_in_test_module(*line) && !source.test_only)
         .map(|(line, to)| {
             let remedy = format!(
@@ -275,29 +153,6 @@ fn check_chained_super_paths(source: &SourceFile) -> Vec<RuleViolation> {
     }
     let remedy = "use a path that starts with `crate::`, so that the layer is visible";
     flag_matching_lines(source, |line| line.contains("super::super::"), remedy)
-}
-
-/// Flags code in `src/protocol` that uses I/O, clocks or other sources of nondeterminism.
-fn check_protocol_purity(source: &SourceFile) -> Vec<RuleViolation> {
-    if source.top_level_module() != Some("protocol") {
-        return Vec::new();
-    }
-    let mut found = Vec::new();
-    for (line_index, line) in source.production_code() {
-        let identifiers: BTreeSet<&str> = identifiers_in_line(line).collect();
-        let impure = IMPURE_IDENTIFIERS.iter().filter(|(word, _)| identifiers.contains(word));
-        found.extend(impure.map(|(word, alternative)| {
-            source.violation_at(
-                line_index,
-                format!("protocol/ must be pure and cannot use `{word}`: {alternative}"),
-            )
-        }));
-        if line.contains("thread::") {
-            let remedy = "protocol/ must be pure and cannot use threads: start them in node/";
-            found.push(source.violation_at(line_index, remedy));
-        }
-    }
-    found
 }
 
 fn identifiers_in_line(line: &str) -> impl Iterator<Item = &str> {
@@ -414,28 +269,15 @@ mod tests {
     /// violates the rule, and source text that passes it.
     type RuleTestCase<'a> = (&'a str, &'a str, &'a str, &'a str);
 
-    const CASES: [RuleTestCase<'_>; 18] = [
-        ("import direction", "src/storage/a.rs", "use crate::net::x;", "use crate::types::x;"),
-        (
-            "import direction",
-            "src/api/a.rs",
-            "use crate::{types::T, storage::S};",
-            "use crate::node::x;",
-        ),
-        ("import direction", "src/types.rs", "use crate::config::C;", "use std::fmt;"),
-        ("import direction", "src/extra.rs", "fn f() {}", ""),
-        ("import direction", "src/node/a.rs", "fn f() { crate::proto::v1::x() }", "// crate::api"),
+    const CASES: &[RuleTestCase<'_>] = &[
         (
             "node import direction",
             "src/node/peers/a.rs",
-            "use crate::node::raft::x;",
-            "use crate::node::x;",
+            "use crate::{context::Env, raft::x};",
+            "use crate::context::x;",
         ),
         ("node import direction", "src/node/attic.rs", "fn f() {}", ""),
         ("upward paths", "src/net/a.rs", "use super::super::node;", "use super::b;"),
-        ("purity of protocol", "src/protocol/a.rs", "async fn f() {}", "fn f(now: Moment) {}"),
-        ("purity of protocol", "src/protocol/a.rs", "use std::collections::HashMap;", TEST_MODULE),
-        ("purity of protocol", "src/protocol/a.rs", "std::thread::yield_now()", "SocketAddr"),
         ("module names", "src/node/util.rs", "", ""),
         ("module names", "src/node/a.rs", "pub(crate) mod common;", "// mod common;"),
         ("glob re-exports", "src/node/a.rs", "pub(crate) use x::*;", "use super::*;"),
@@ -445,8 +287,6 @@ mod tests {
         ("ignored tests", "tests/a.rs", "#[ignore]", "#[ignore = \"needs root\"]"),
     ];
 
-    const TEST_MODULE: &str = "#[cfg(test)]\nmod tests {\n use std::collections::HashMap;\n}";
-
     fn count_violations(name: &str, path: &str, text: &str) -> usize {
         let rule = RULES.iter().find(|(rule, _)| *rule == name).unwrap().1;
         rule(&SourceFile::new(path, text)).len()
@@ -454,7 +294,7 @@ mod tests {
 
     #[test]
     fn every_rule_flags_bad_code_and_accepts_good_code() {
-        for (name, path, invalid, valid) in CASES {
+        for &(name, path, invalid, valid) in CASES {
             assert!(count_violations(name, path, invalid) > 0, "{name} does not flag: {invalid}");
             let valid_path = if valid.is_empty() { "src/lib.rs" } else { path };
             assert_eq!(

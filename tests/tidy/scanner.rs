@@ -23,8 +23,8 @@ pub(crate) struct SourceFile {
 impl SourceFile {
     pub(crate) fn new(path: &str, text: &str) -> SourceFile {
         let code = replace_comments_and_literals_with_spaces(text);
-        let tests = inline_test_module_ranges(&code);
-        let test_only = path.starts_with("tests/") || path.starts_with("benches/");
+        let tests = inline_test_module_ranges(&code, text);
+        let test_only = path.split('/').any(|directory| matches!(directory, "tests" | "benches"));
         SourceFile { path: path.to_owned(), text: text.to_owned(), code, tests, test_only }
     }
 
@@ -42,7 +42,7 @@ impl SourceFile {
 
     /// Returns the test-only modules that are declared in this file but defined in other files.
     pub(crate) fn test_only_modules(&self) -> Vec<String> {
-        let gated = test_only_items(&self.code).into_iter();
+        let gated = test_only_items(&self.code, &self.text).into_iter();
         gated.filter(|item| item.terminator == ';').filter_map(|item| item.module).collect()
     }
 }
@@ -172,7 +172,7 @@ fn line_number_at(code: &[char], position: usize) -> usize {
     code[..position].iter().filter(|c| **c == '\n').count()
 }
 
-/// An item annotated with `#[cfg(test)]` or `#[cfg(all(test, …))]`.
+/// An item whose `#[cfg]` attribute requires `test` or the `testing` feature.
 struct TestOnlyItem {
     /// The byte offset of the item's `#[cfg]` attribute in the file.
     offset: usize,
@@ -182,13 +182,16 @@ struct TestOnlyItem {
     terminator: char,
 }
 
-fn test_only_items(code: &str) -> Vec<TestOnlyItem> {
+fn test_only_items(code: &str, text: &str) -> Vec<TestOnlyItem> {
     let mut items = Vec::new();
     for (offset, _) in code.match_indices("#[cfg(") {
         let Some(end) = code[offset..].find(']') else { continue };
         let condition = &code[offset..offset + end];
         let for_tests = condition.split(|c: char| !c.is_alphanumeric()).any(|word| word == "test");
-        if !for_tests || condition.contains("not(test") {
+        // The feature's name is a literal, so it appears only in the original text.
+        let line = text.lines().nth(code[..offset].matches('\n').count()).unwrap_or_default();
+        let for_tests = for_tests || line.contains("feature = \"testing\"");
+        if !for_tests || condition.starts_with("#[cfg(not(") || condition.contains("not(test") {
             continue;
         }
         let item = skip_attributes(&code[offset + end + 1..]);
@@ -210,11 +213,11 @@ fn skip_attributes(mut item: &str) -> &str {
 }
 
 /// Returns the line range of every inline test module, including its attributes.
-fn inline_test_module_ranges(code: &str) -> Vec<Range<usize>> {
+fn inline_test_module_ranges(code: &str, text: &str) -> Vec<Range<usize>> {
     let characters: Vec<char> = code.chars().collect();
     let mut modules: Vec<Range<usize>> = Vec::new();
     let inline = |item: &TestOnlyItem| item.terminator == '{' && item.module.is_some();
-    for item in test_only_items(code).into_iter().filter(inline) {
+    for item in test_only_items(code, text).into_iter().filter(inline) {
         let start = code[..item.offset].chars().count();
         if let Some(end) = block_end(&characters, start) {
             modules.push(line_number_at(&characters, start)..line_number_at(&characters, end) + 1);
@@ -259,6 +262,16 @@ mod tests {
         assert_eq!(SourceFile::new("src/a.rs", all).production_code().count(), 0);
         let not = "#[cfg(not(test))]\nmod real {\n}\n";
         assert_eq!(SourceFile::new("src/a.rs", not).production_code().count(), 3);
+    }
+
+    #[test]
+    fn testing_feature_is_test_only_but_other_features_are_not() {
+        let modules = |condition: &str| {
+            SourceFile::new("src/a.rs", &format!("#[cfg({condition})]\nmod b;")).test_only_modules()
+        };
+        assert_eq!(modules(r#"feature = "testing""#), ["b"]);
+        assert!(modules(r#"feature = "tls""#).is_empty());
+        assert!(modules(r#"not(any(test, feature = "testing"))"#).is_empty());
     }
 
     #[test]

@@ -1,69 +1,26 @@
-//! Protobuf conversions for node status, the ring, ring changes and repair progress.
+//! Protobuf conversions for key owners, ring changes, draining and repair progress.
 
-use crate::codec::{self, Result, impl_to_proto, same_fields};
-use crate::node::context::status;
-use crate::node::service::drain::DrainOutcome;
-use crate::node::service::repair::RepairProgress;
-use crate::node::service::ring_admin::RingChange;
-use crate::proto::v1;
-use crate::types::Epoch;
+use coterie_core::types::Epoch;
+use coterie_node::service::drain::DrainOutcome;
+use coterie_node::service::inspection::{KeyOwners, PreferenceListEntryView};
+use coterie_node::service::repair::RepairProgress;
+use coterie_node::service::ring_admin::RingChange;
+use coterie_proto::v1;
 
-/// Implements `From` for messages whose fields have the same names as those of the source type.
-macro_rules! impl_from {
-    ($($from:ty => $message:ident { $($field:ident)* })*) => {$(
-        impl From<$from> for v1::$message {
-            fn from(source: $from) -> Self {
-                same_fields!(v1::$message, source => $($field)*)
-            }
-        }
+use crate::codec::{self, Result, ToProto, impl_to_proto, same_fields};
 
-        impl_to_proto! {
-            $from => v1::$message: |source| source.into();
-            $from => Option<v1::$message>: |source| Some(source.into());
-        }
-    )*};
-}
-
-impl_from! {
-    status::NodeStatus => StatusResponse {
-        binary_version cluster_id node_id name incarnation serving members ring replication
-        activities warnings raft hot_keys concurrent_writes_discarded quorums
-    }
-    status::Readiness => Serving { ready reason }
-    status::QuorumAvailability => Quorums { partitions readable writable missing }
-    status::MemberStatus => Member {
-        node_id name state is_self connected peer_address client_address zone vnodes partitions
-        hint_bytes load_per_second complete agrees read_latency_us write_latency_us slow ring_state
-    }
-    status::RingSummary => RingSummary { epoch partitions vnodes digest moving }
-    status::ReplicationStatus => ReplicationStatus {
-        replication_factor read_quorum write_quorum
-        replicas_in_effect read_quorum_in_effect write_quorum_in_effect
-    }
-    status::RaftStatus => RaftSummary {
-        groups led leaderless waiting installing system_leader snapshots_sent snapshots_installed
-    }
-    status::HotKey => HotKey { keyspace key requests_per_second share_percent }
-    status::ActivityStatus => Activity { name state detail }
-    status::RingView => RingResponse { summary members partitions }
-    status::PartitionView => Partition { partition primaries leader }
-    status::KeyOwners => OwnersResponse { key token partition owners }
-    status::PreferenceListEntryView => Owner { node_id name role state client_address }
-    status::RingChangePreview => RingPlan {
-        epoch partitions copies bytes_estimated groups shares moves at_risk
-    }
-    status::NodePartitionChangeView => RingShare { node_id name gains loses }
-    status::PartitionMoveView => PartitionMove { partition to from phase waiting }
-    status::TransfersView => TransfersResponse {
-        epoch settled partitions pending moves groups members bytes_received
-    }
-    status::MemberTransitionView => MemberRingState { node_id name ring_state holds }
-    DrainOutcome => DrainNodeResponse { leaders_left requests_left }
+impl_to_proto! {
+    KeyOwners => v1::OwnersResponse:
+        |found| same_fields!(v1::OwnersResponse, found => key token partition owners);
+    PreferenceListEntryView => v1::Owner:
+        |entry| same_fields!(v1::Owner, entry => node_id name role state client_address);
+    DrainOutcome => v1::DrainNodeResponse:
+        |outcome| same_fields!(v1::DrainNodeResponse, outcome => leaders_left requests_left);
 }
 
 /// Reduces a node's status to the fields that clients need to route requests.
-pub(super) fn retain_routing_fields(status: v1::StatusResponse) -> v1::StatusResponse {
-    let v1::StatusResponse { cluster_id, node_id, name, members, ring, .. } = status;
+pub(super) fn retain_routing_fields(status: v1::NodeReport) -> v1::NodeReport {
+    let v1::NodeReport { cluster_id, node_id, name, members, ring, .. } = status;
     let member = |v1::Member { node_id, name, state, client_address, zone, .. }| v1::Member {
         node_id,
         name,
@@ -73,7 +30,7 @@ pub(super) fn retain_routing_fields(status: v1::StatusResponse) -> v1::StatusRes
         ..Default::default()
     };
     let members = members.into_iter().map(member).collect();
-    v1::StatusResponse { cluster_id, node_id, name, members, ring, ..Default::default() }
+    v1::NodeReport { cluster_id, node_id, name, members, ring, ..Default::default() }
 }
 
 /// Converts a protobuf ring change to the internal type. An empty change is accepted, because
@@ -89,15 +46,16 @@ pub(super) fn ring_change_from_proto(proto: v1::RingChange) -> RingChange {
 pub(super) fn non_empty_ring_change_from_proto(proto: v1::RingChange) -> Result<RingChange> {
     let v1::RingChange { join, leave, replace, remove, .. } = &proto;
     if join.is_empty() && leave.is_empty() && replace.is_empty() && remove.is_empty() {
-        let problem = "the ring change is empty; specify a member name or ID in join, leave, replace or \
-             remove";
+        let problem = "the ring change lists no nodes; specify at least one node name or ID in \
+             the join, leave, replace or remove field";
         return Err(codec::invalid("join", problem));
     }
     Ok(ring_change_from_proto(proto))
 }
 
-impl From<RepairProgress> for v1::RepairResponse {
-    fn from(progress: RepairProgress) -> Self {
+impl ToProto<v1::RepairResponse> for RepairProgress {
+    fn to_proto(self) -> v1::RepairResponse {
+        let progress = self;
         let done = progress.is_done();
         let failure = |(reason, pairs)| v1::RepairFailure { reason, pairs };
         same_fields!(v1::RepairResponse, progress => run pairs compared failed,

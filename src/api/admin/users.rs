@@ -2,15 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use crate::codec::{Result, invalid};
-use crate::node::service::Node;
-use crate::node::service::access::NewToken;
-use crate::proto::v1;
-use crate::protocol::access::{
+use coterie_core::access::{
     self, BUILT_IN_ROLES, DEFAULT_JOIN_AND_LOGIN_TTL_MS, Grant, Permission,
 };
-use crate::protocol::system::SystemState;
-use crate::types::Sha256;
+use coterie_core::system::SystemState;
+use coterie_core::types::Sha256;
+use coterie_node::service::Node;
+use coterie_node::service::access::NewToken;
+use coterie_proto::v1;
+
+use crate::codec::ToProto;
+use crate::codec::{Result, invalid};
 
 /// Returns all users.
 pub(super) fn users_to_proto(state: &SystemState) -> Vec<v1::User> {
@@ -48,7 +50,7 @@ pub(super) fn parse_grants(node: &Node, protos: Vec<v1::Grant>) -> Result<BTreeS
         let permission = permission.ok_or_else(|| {
             invalid("permission", format!("unknown permission {name:?}; use one of {valid_names}"))
         })?;
-        node.build_grant(permission, keyspace, prefix)
+        node.access().build_grant(permission, keyspace, prefix)
     };
     protos.into_iter().map(grant).collect()
 }
@@ -79,11 +81,8 @@ fn token_to_proto(hash: &Sha256, token: &access::Token) -> v1::Token {
     }
 }
 
-impl From<NewToken> for v1::NewToken {
-    fn from(created: NewToken) -> Self {
-        v1::NewToken {
-            token: Some(token_to_proto(&created.hash, &created.token)),
-            secret: created.secret,
-        }
+impl ToProto<v1::NewToken> for NewToken {
+    fn to_proto(self) -> v1::NewToken {
+        v1::NewToken { token: Some(token_to_proto(&self.hash, &self.token)), secret: self.secret }
     }
 }

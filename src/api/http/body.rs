@@ -12,14 +12,14 @@ use std::time::Duration;
 use axum::body::{Body, BodyDataStream};
 use axum::http::{HeaderMap, header};
 use bytes::{Bytes, BytesMut};
+use coterie_core::kv::RequestError;
+use coterie_node::config::Limits;
 use futures_util::StreamExt;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::api::batch;
+use crate::batch;
 use crate::codec::{Result, invalid};
-use crate::config::Limits;
-use crate::protocol::kv::RequestError;
 
 /// Maximum number of bytes that one byte of a value can occupy after JSON escaping, as in `\u0000`.
 const MAX_JSON_BYTES_PER_BYTE: usize = 6;

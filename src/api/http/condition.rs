@@ -5,13 +5,13 @@
 //! condition is rejected, never ignored.
 
 use axum::http::HeaderMap;
+use coterie_core::group::command::{Precondition, SessionTag};
+use coterie_core::kv::{Guarantee, RequestError, RequestOptions};
+use coterie_proto::v1;
 
-use crate::api::http::reply::CONTEXT_HEADER;
-use crate::api::http::uri::parse_digits;
 use crate::codec::{self, Result, invalid};
-use crate::proto::v1;
-use crate::protocol::group::command::{Precondition, SessionTag};
-use crate::protocol::kv::{Guarantee, RequestError, RequestOptions};
+use crate::http::reply::CONTEXT_HEADER;
+use crate::http::uri::parse_digits;
 
 /// Header that identifies a write so that its retries can be deduplicated.
 pub(crate) const SESSION_HEADER: &str = "coterie-session";
@@ -139,11 +139,11 @@ fn unique_header_value<'h>(headers: &'h HeaderMap, name: &'static str) -> Result
 #[cfg(test)]
 mod tests {
     use axum::http::{HeaderName, HeaderValue};
+    use coterie_core::kv::CausalToken;
+    use coterie_core::types::{ClientId, Revision, Version};
     use proptest::prelude::*;
 
     use super::*;
-    use crate::protocol::kv::CausalToken;
-    use crate::types::{ClientId, Revision, Version};
 
     const STRONG_VERSION_ETAG: &str = "\"0000000000000007-0000000000000000\"";
     const QUORUM_VERSION_ETAG: &str = "\"0000000000000007-0000000000000009\"";
@@ -244,8 +244,7 @@ mod tests {
     fn session_header_is_parsed() {
         let tag = |sequence, acknowledged| {
             let client = ClientId(0xab);
-            let session =
-                Some(SessionTag { client, sequence, acknowledged, can_open: true, request: None });
+            let session = Some(SessionTag { client, sequence, acknowledged, request: None });
             Guarantee::StrongWrite { expect: None, session }
         };
         let session =

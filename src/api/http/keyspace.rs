@@ -12,19 +12,20 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use coterie_core::kv::{Guarantee, RequestError, RequestOptions};
+use coterie_node::frontend::admission::check_item_count;
+use coterie_node::service::Node;
+use coterie_node::service::listing::{KeyPage, ListedRow};
+use coterie_proto::v1;
+use coterie_proto::v1::condition::Expect;
+use coterie_proto::v1::operation::Action;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::api::http::reply::{self, CONTEXT_HEADER, HttpError, ValueBody};
-use crate::api::http::{body, condition, kv, operations, uri, watch};
-use crate::api::{auth, batch};
+use crate::auth;
 use crate::codec::{self, Result, ToProto, invalid, same_fields};
-use crate::node::service::Node;
-use crate::node::service::listing::{KeyPage, ListedRow};
-use crate::proto::v1;
-use crate::proto::v1::condition::Expect;
-use crate::proto::v1::operation::Action;
-use crate::protocol::kv::{Guarantee, RequestError, RequestOptions};
+use crate::http::reply::{self, CONTEXT_HEADER, HttpError, ValueBody};
+use crate::http::{body, condition, kv, operations, uri, watch};
 
 /// A description of the JSON format of a transaction, which is appended to parse errors.
 const TRANSACTION_USAGE: &str = "expected {\"operations\":[{\"key\":\"k\",\"put\":\"v\"}]}, where each \
@@ -65,7 +66,7 @@ async fn list_keys(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
     condition::reject_single_key_headers(&parts.headers, &[CONTEXT_HEADER], "a list request")?;
     let caller = auth::caller_from_extensions(&parts.extensions);
     let options = RequestOptions { keyspace, caller, ..options };
-    Ok(Json(key_page_to_body(node.list_keys(listing, options).await?)).into_response())
+    Ok(Json(key_page_to_body(node.listing().list_keys(listing, options).await?)).into_response())
 }
 
 /// The JSON response body for one page of a key listing.
@@ -111,7 +112,7 @@ async fn run_transaction(node: &Node, parts: &Parts, body: Body) -> Result<Respo
         RequestOptions { keyspace, caller, ..with_transaction_headers(&parts.headers, options)? };
     let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;
     let operations = parse_operations(&body)?;
-    batch::check_item_count("operations", operations.len(), node.limits())?;
+    check_item_count("operations", operations.len(), node.limits())?;
     let executed = kv::execute(node, codec::parse_transaction(operations, options)?).await?;
     Ok(kv::add_leader_header(node, &executed, reply::transaction_response(&executed)))
 }
@@ -238,12 +239,12 @@ fn exactly_one<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::group::command;
+    use coterie_core::kv;
+    use coterie_core::types::{Expiry, Incarnation, Key, Revision, Timestamp, Version};
     use serde_json::json;
 
     use super::*;
-    use crate::protocol::group::command;
-    use crate::protocol::kv;
-    use crate::types::{Expiry, Incarnation, Key, Revision, Timestamp, Version};
 
     fn parse_transaction_body(body: &str) -> Result<Vec<(Key, command::Action)>> {
         let request = codec::parse_transaction(

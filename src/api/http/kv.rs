@@ -11,22 +11,22 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use coterie_core::group::command::Action;
+use coterie_core::group::reply::TxnOpResult;
+use coterie_core::kv::{self, Operation, Receipt, Reply, RequestOptions};
+use coterie_core::system::keyspace::DEFAULT_KEYSPACE_NAME;
+use coterie_core::types::{Key, Version};
+use coterie_node::service::Node;
 use serde::Deserialize;
 
-use crate::api::auth;
-use crate::api::batch;
-use crate::api::http::body::{self, OCTET_STREAM, ValueFormat};
-use crate::api::http::reply::{self, HttpError};
-use crate::api::http::uri::{self, AllowedParams};
-use crate::api::http::{condition, watch};
-use crate::api::kv::{leader_address, leader_for_error};
-use crate::codec::{self, Result, invalid};
-use crate::node::service::Node;
-use crate::protocol::group::command::Action;
-use crate::protocol::group::reply::TxnOpResult;
-use crate::protocol::kv::{self, Operation, Receipt, Reply, RequestOptions};
-use crate::protocol::system::keyspace::DEFAULT_KEYSPACE_NAME;
-use crate::types::{Key, Version};
+use crate::auth;
+use crate::batch;
+use crate::codec::{Result, invalid};
+use crate::http::body::{self, OCTET_STREAM, ValueFormat};
+use crate::http::reply::{self, HttpError};
+use crate::http::uri::{self, AllowedParams};
+use crate::http::{condition, watch};
+use crate::kv::{leader_address, leader_for_error};
 
 const ALLOWED_METHODS: &str = "GET, HEAD, PUT, DELETE";
 const ALLOWED_METHODS_IN_KEYSPACE: &str = "GET, HEAD, PUT, DELETE, POST";
@@ -255,7 +255,7 @@ async fn read_value_from_body(
 /// known, to the error response.
 pub(crate) async fn execute(node: &Node, request: kv::Request) -> Result<Reply, HttpError> {
     let key = request.key.clone();
-    node.call(request).await.map_err(|error| {
+    node.kv().call(request).await.map_err(|error| {
         let address = leader_for_error(node, &key, &error);
         HttpError::from(error).with_leader(address)
     })
@@ -309,7 +309,7 @@ fn build_value_body(
     if !elements.is_empty() {
         return Ok(reply::KeyResponse { elements: Some(elements), ..body });
     }
-    Ok(reply::KeyResponse { value: Some(codec::text_or_bytes(value)?), ..body })
+    Ok(reply::KeyResponse { value: Some(coterie_proto::text_or_bytes(value)?), ..body })
 }
 
 /// Builds the response to a get-and-set in the format that the client accepts.

@@ -23,18 +23,18 @@ use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get};
 use axum::{Json, Router};
+use coterie_core::access::{Permission, RequiredAccess};
+use coterie_core::kv::RequestOptions;
+use coterie_net::bodies::is_grpc;
+use coterie_node::service::Node;
+use coterie_node::telemetry::to_prometheus_text;
+use coterie_proto::v1::{NodeReport, Quorums, Serving};
 use serde_json::json;
 use tonic::Status;
 
 pub(crate) use self::reply::HttpError;
-use crate::api::{auth, inspect};
 use crate::codec::{self, RequestOrigin};
-use crate::net::bodies::is_grpc;
-use crate::node::context::status::{NodeStatus, QuorumAvailability, Readiness};
-use crate::node::service::Node;
-use crate::protocol::access::{Permission, RequiredAccess};
-use crate::protocol::kv::RequestOptions;
-use crate::telemetry::to_prometheus_text;
+use crate::{auth, inspect};
 
 /// The response to `GET /`: a summary of the API.
 const API_SUMMARY: &str = include_str!("index.txt");
@@ -80,7 +80,7 @@ async fn reject_non_get_method(method: Method) -> Response {
 /// Handles a peer RPC that arrives on the client port, which happens when a joining node is given a
 /// client address as its seed. Responds with an error that names this node's peer address.
 async fn reject_peer_rpc(State(node): State<Arc<Node>>) -> Response {
-    let peer_address = node.initial_gossip_metadata().peer_address;
+    let peer_address = node.cluster().initial_gossip_metadata().peer_address;
     Status::unimplemented(format!(
         "this is the client port; to join the cluster, use the peer address {peer_address}"
     ))
@@ -113,22 +113,24 @@ pub(crate) async fn handle_readiness_probe(
     request: Request,
 ) -> Result<Response, HttpError> {
     let quorums = if uri::is_quorum_check_requested(request.uri())? {
-        node.partition_availability()
+        node.reports().partition_availability()
     } else {
         None
     };
     let caller = auth::caller_from_extensions(request.extensions());
-    let may_observe =
-        node.authorize(caller.as_deref(), RequiredAccess::Cluster(Permission::Observe)).is_ok();
-    let response = readiness_response(node.readiness(), quorums);
+    let may_observe = node
+        .access()
+        .authorize(caller.as_deref(), RequiredAccess::Cluster(Permission::Observe))
+        .is_ok();
+    let response = readiness_response(node.cluster().readiness(), quorums);
     Ok(if may_observe { response } else { response.status().into_response() })
 }
 
-fn readiness_response(serving: Readiness, quorums: Option<QuorumAvailability>) -> Response {
+fn readiness_response(serving: Serving, quorums: Option<Quorums>) -> Response {
     let missing_quorums = quorums.as_ref().filter(|quorums| !quorums.is_fully_available());
-    let Readiness { ready, reason } = match missing_quorums {
+    let Serving { ready, reason } = match missing_quorums {
         Some(missing_quorums) if serving.ready => {
-            Readiness { ready: false, reason: missing_quorums.to_string() }
+            Serving { ready: false, reason: missing_quorums.to_string() }
         }
         _ => serving,
     };
@@ -144,13 +146,16 @@ fn readiness_response(serving: Readiness, quorums: Option<QuorumAvailability>) -
 pub(crate) async fn handle_node_status(
     State(node): State<Arc<Node>>,
     request: Request,
-) -> Json<NodeStatus> {
-    Json(node.status_for_caller(auth::caller_from_extensions(request.extensions()).as_deref()))
+) -> Json<NodeReport> {
+    Json(
+        node.reports()
+            .status_for_caller(auth::caller_from_extensions(request.extensions()).as_deref()),
+    )
 }
 
 /// Returns the cluster overview, including recent load history.
 async fn handle_cluster_overview(State(node): State<Arc<Node>>) -> Response {
-    Json(node.cluster_overview(true).await).into_response()
+    Json(node.reports().cluster_overview(true).await).into_response()
 }
 
 /// Handles `GET /ring`. Returns all partitions of the ring or, with `?key=` and an optional
@@ -160,11 +165,12 @@ pub(crate) async fn handle_ring_request(
     request: Request,
 ) -> Result<Response, HttpError> {
     let Some((key, options)) = uri::parse_ring_query(request.uri())? else {
-        return Ok(Json(node.ring_view()).into_response());
+        return Ok(Json(node.reports().ring_view()).into_response());
     };
     let options =
         RequestOptions { caller: auth::caller_from_extensions(request.extensions()), ..options };
-    Ok(Json(node.owners_in_keyspace(&codec::parse_key(key)?, options).await?).into_response())
+    Ok(Json(node.inspection().owners_in_keyspace(&codec::parse_key(key)?, options).await?)
+        .into_response())
 }
 
 /// Returns each replica's copy of the key given by `?key=` and an optional `&keyspace=`.
@@ -182,7 +188,7 @@ async fn handle_inspect_request(
 pub(crate) async fn handle_transfers_request(
     State(node): State<Arc<Node>>,
 ) -> Result<Response, HttpError> {
-    Ok(Json(node.transfer_progress()?).into_response())
+    Ok(Json(node.ring().transfer_progress()?).into_response())
 }
 
 /// Returns the metrics in the format that the scraper accepts.
@@ -191,7 +197,7 @@ pub(crate) async fn handle_metrics_scrape(
     headers: HeaderMap,
 ) -> Response {
     let format = metrics_content_type(&headers);
-    let text = node.metrics_text();
+    let text = node.reports().metrics_text();
     let text = if format == OPEN_METRICS { text } else { to_prometheus_text(&text) };
     ([(header::CONTENT_TYPE, format)], text).into_response()
 }

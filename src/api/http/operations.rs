@@ -3,6 +3,7 @@
 //! Each operation gets the result that it would have as a separate request. Operations on the same
 //! key run in order, and operations on different keys run concurrently.
 
+use std::fmt::Display;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -10,24 +11,25 @@ use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use coterie_core::group::command::Action;
+use coterie_core::kv::{Operation, Reply, RequestError, RequestOptions};
+use coterie_core::types::{Key, from_hex};
+use coterie_node::config::Limits;
+use coterie_node::frontend::admission::check_item_count;
+use coterie_node::frontend::batch::{
+    BatchEncoder, BatchItem, BatchItemError, SizeLimitScope, execute_batch,
+};
+use coterie_node::service::Node;
+use coterie_proto::v1;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::api::batch::{self, ReplyBudget};
-use crate::api::http::condition::{self, SESSION_HEADER};
-use crate::api::http::reply::{CONTEXT_HEADER, HttpError};
-use crate::api::http::uri::{self, AllowedParams};
-use crate::api::http::{body, kv};
-use crate::api::kv::batch_timeout;
-use crate::api::{auth, error};
 use crate::codec::{Result, invalid};
-use crate::config::Limits;
-use crate::node::service::Node;
-use crate::proto::v1;
-use crate::protocol::group::command::Action;
-use crate::protocol::kv::{Operation, Reply, Request, RequestError, RequestOptions};
-use crate::protocol::quorum::Outcome;
-use crate::types::{Key, from_hex};
+use crate::http::condition::{self, SESSION_HEADER};
+use crate::http::reply::{CONTEXT_HEADER, HttpError};
+use crate::http::uri::{self, AllowedParams};
+use crate::http::{body, kv};
+use crate::{auth, batch, error};
 
 const BATCH_QUERY: AllowedParams =
     AllowedParams { name: "a batch", allowed: &["op", "level", "timeout"] };
@@ -157,13 +159,13 @@ pub(crate) fn malformed_operation_error(
 /// Parses a batch body into keys and operations. One malformed operation fails the whole batch.
 fn parse_batch(body: &[u8], limits: &Limits) -> Result<Vec<(String, Operation)>> {
     let BatchBody { operations } = body::parse_json_body(body, BATCH_USAGE)?;
-    batch::check_item_count("operations", operations.len(), limits)?;
+    check_item_count("operations", operations.len(), limits)?;
     let parse = |(index, raw): (usize, Value)| {
-        let operation = match BatchOperation::deserialize(&raw) {
-            Ok(parsed) => parsed.into_operation(limits).map_err(|error| error.to_string()),
-            Err(error) => Err(error.to_string()),
+        let malformed = |problem: &dyn Display| {
+            malformed_operation_error(index, &raw, &problem.to_string(), BATCH_USAGE)
         };
-        operation.map_err(|problem| malformed_operation_error(index, &raw, &problem, BATCH_USAGE))
+        let parsed = BatchOperation::deserialize(&raw).map_err(|error| malformed(&error))?;
+        parsed.into_operation(limits).map_err(|error| malformed(&error))
     };
     operations.into_iter().enumerate().map(parse).collect()
 }
@@ -181,86 +183,45 @@ pub(crate) async fn handle_batch_request(
     let caller = auth::caller_from_extensions(&parts.extensions);
     let options = RequestOptions { keyspace, caller, ..options };
     let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;
-    let mut keys = Vec::new();
-    let mut items = Vec::new();
-    for (key, operation) in parse_batch(&body, node.limits())? {
-        items.push(Request { key: Key::from(key.as_str()), operation, options: options.clone() });
-        keys.push(key);
-    }
-    node.authorize_batch(&options, items.iter().cloned())?;
-    let budget = ReplyBudget::new(node.limits(), &node.clients.pending);
-    let start = |item| execute_batch_item(node, item, &budget);
-    let reads: Vec<bool> = items.iter().map(is_read).collect();
-    let timeout_outcome =
-        |index: usize| if reads[index] { Outcome::Failed } else { Outcome::Unknown };
-    let timeout = batch_timeout(node, &options);
-    let outputs = batch::run_batch(&keys, items, timeout, timeout_outcome, start).await;
-    let to_json = |(output, key): (Result<String, v1::Error>, &String)| {
-        output.unwrap_or_else(|timeout_error| {
-            encode_item_error(key, StatusCode::GATEWAY_TIMEOUT, timeout_error)
-        })
-    };
-    let results: Vec<String> = outputs.into_iter().zip(&keys).map(to_json).collect();
+    let to_item = |(key, operation)| BatchItem { key: Key::from(key), operation, rejection: None };
+    let items = parse_batch(&body, node.limits())?.into_iter().map(to_item).collect();
+    let results = execute_batch::<JsonEncoder>(node, items, &options).await?;
     let body = format!("{{\"results\":[{}]}}", results.join(","));
     Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
 }
 
-fn is_read(item: &Request) -> bool {
-    matches!(item.operation, Operation::Get { .. } | Operation::Exists)
-}
+/// Encodes each result of a batch as a JSON object.
+struct JsonEncoder;
 
-/// Executes one operation and returns its result as JSON.
-async fn execute_batch_item(node: &Node, item: Request, budget: &ReplyBudget) -> String {
-    let key = item.key.to_string();
-    let operation = item.operation.clone();
-    let is_read = is_read(&item);
-    let returns_value = match &operation {
-        Operation::Get { .. } => true,
-        Operation::Transact(operations) => matches!(operations[..], [(_, Action::GetAndSet(_))]),
-        _ => false,
-    };
-    let execution = async {
-        // A get-and-set must return the previous value even if that takes the batch response over
-        // its size limit, because the value is overwritten and cannot be read again. To bound the
-        // excess, a semaphore limits how many get-and-set operations run at once.
-        let _permit = if returns_value && !is_read {
-            Some(budget.acquire_write_permit().await)
-        } else {
-            None
-        };
-        if returns_value {
-            budget.check_not_exhausted()?;
-        }
-        let mut reply = node.call(item).await?;
-        let spent = if returns_value {
-            budget.add_response_bytes(returned_value_bytes(&reply))
-        } else {
-            Ok(())
-        };
-        // If the value does not fit in the response, fail the operation only if it is a read. A
-        // write has already been applied, so its result must be returned.
-        if is_read {
-            spent?;
-        }
-        let body = kv::build_response_body(&operation, &key, &mut reply);
-        let text = encode_item_result(body.status(), body.with_receipt(&reply.receipt).0);
-        match returns_value {
-            true if is_read => budget.reserve_node_memory(text.len())?,
-            true => budget.force_reserve_node_memory(text.len()),
-            false => {}
-        }
-        Ok::<String, RequestError>(text)
-    };
-    let to_error_json = |error| {
-        encode_item_error(&key, error::status_codes(&error).1, error::to_batch_item_error(&error))
-    };
-    execution.await.unwrap_or_else(to_error_json)
-}
+impl BatchEncoder for JsonEncoder {
+    type Encoded = String;
 
-/// Returns the size of the values that `reply` returns to the client.
-fn returned_value_bytes(reply: &Reply) -> usize {
-    let previous = reply.results.iter().filter_map(|result| result.previous.as_ref());
-    reply.value.iter().chain(&reply.siblings).chain(previous).map(Bytes::len).sum()
+    // Escapes and hexadecimal digits can make a value several times larger in JSON.
+    const SIZE_LIMIT_SCOPE: SizeLimitScope = SizeLimitScope::Values;
+
+    fn encode_reply(key: &Key, operation: &Operation, mut reply: Reply) -> String {
+        let key = key.to_string();
+        let body = kv::build_response_body(operation, &key, &mut reply);
+        encode_item_result(body.status(), body.with_receipt(&reply.receipt).0)
+    }
+
+    fn encode_error(key: &Key, error: &BatchItemError) -> String {
+        let status = match error {
+            BatchItemError::Request(error) => error::status_codes(error).1,
+            BatchItemError::TimedOutWaiting | BatchItemError::TimedOutRunning { .. } => {
+                StatusCode::GATEWAY_TIMEOUT
+            }
+        };
+        let v1::Error { message, code, outcome, retry_after_ms } =
+            batch::item_error_to_proto(error);
+        let key = key.to_string();
+        let body = ItemErrorBody { error: message, code, outcome, retry_after_ms, key };
+        encode_item_result(status, body)
+    }
+
+    fn encoded_len(result: &String) -> usize {
+        result.len()
+    }
 }
 
 /// The JSON result of one batch operation: its HTTP status and the fields of its body.
@@ -278,21 +239,13 @@ fn encode_item_result(status: StatusCode, body: impl Serialize) -> String {
 
 /// The JSON body of a batch operation that failed.
 #[derive(Serialize)]
-struct BatchItemError<'a> {
+struct ItemErrorBody {
     error: String,
     code: String,
     outcome: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_ms: Option<u64>,
-    key: &'a str,
-}
-
-fn encode_item_error(key: &str, status: StatusCode, error: v1::Error) -> String {
-    let v1::Error { message, code, outcome, retry_after_ms } = error;
-    encode_item_result(
-        status,
-        BatchItemError { error: message, code, outcome, retry_after_ms, key },
-    )
+    key: String,
 }
 
 #[cfg(test)]

@@ -7,14 +7,13 @@ use axum::Json;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use coterie_core::group::reply::TxnOpResult;
+use coterie_core::kv::{Receipt, Reply, RequestError};
+use coterie_core::types::{Version, hex};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::api::error;
-use crate::codec;
-use crate::protocol::group::reply::TxnOpResult;
-use crate::protocol::kv::{Receipt, Reply, RequestError};
-use crate::types::{Version, hex};
+use crate::error;
 
 /// Header that carries the receipt (the metadata about how the request was served) as JSON, in
 /// responses that have no JSON body.
@@ -90,7 +89,7 @@ impl FailedCondition {
         Some(Box::new(FailedCondition {
             operation_index: *operation_index,
             found: current.is_some(),
-            value: value.and_then(|value| codec::text_or_bytes(value).ok()),
+            value: value.and_then(|value| coterie_proto::text_or_bytes(value).ok()),
             version: current.as_ref().map(|current| current.modified.to_string()),
         }))
     }
@@ -131,7 +130,7 @@ impl IntoResponse for HttpError {
 /// `Retry-After` in whole seconds (RFC 9110, section 10.2.3), and a Coterie header in milliseconds.
 fn retry_headers(delay: Duration) -> [(HeaderName, HeaderValue); 2] {
     let ms = error::retry_delay_ms(delay);
-    let ms_header = HeaderName::from_static(codec::RETRY_AFTER_TRAILER);
+    let ms_header = HeaderName::from_static(coterie_proto::RETRY_AFTER_TRAILER);
     [
         (header::RETRY_AFTER, HeaderValue::from(ms.div_ceil(1000))),
         (ms_header, HeaderValue::from(ms)),
@@ -142,7 +141,7 @@ fn retry_headers(delay: Duration) -> [(HeaderName, HeaderValue); 2] {
 pub(crate) fn with_leader_header(mut response: Response, leader: Option<SocketAddr>) -> Response {
     let value = leader.and_then(|address| HeaderValue::try_from(address.to_string()).ok());
     if let Some(value) = value {
-        response.headers_mut().insert(codec::LEADER_HEADER, value);
+        response.headers_mut().insert(coterie_proto::LEADER_HEADER, value);
     }
     response
 }
@@ -202,7 +201,7 @@ impl<'a> KeyResponse<'a> {
     /// Creates the not-found body for a key.
     pub(crate) fn not_found(key: &'a str) -> KeyResponse<'a> {
         let error = Some(error::not_found_message(key));
-        let code = Some(codec::NOT_FOUND);
+        let code = Some(coterie_proto::NOT_FOUND);
         KeyResponse { error, code, ..KeyResponse::new(key) }
     }
 
@@ -249,7 +248,7 @@ pub(crate) struct ValueBody {
 
 impl From<Bytes> for ValueBody {
     fn from(value: Bytes) -> Self {
-        match codec::text_or_bytes(value) {
+        match coterie_proto::text_or_bytes(value) {
             Ok(text) => ValueBody { value: Some(text), value_hex: None },
             Err(bytes) => ValueBody { value: None, value_hex: Some(hex(&bytes)) },
         }
@@ -264,7 +263,7 @@ pub(crate) fn transaction_response(reply: &Reply) -> Response {
 /// Converts the result of a transaction operation to JSON, omitting fields that do not apply.
 fn operation_result_to_json(result: &TxnOpResult) -> Value {
     let mut body = json!({ "existed": result.existed, "value_bytes": result.value_bytes });
-    let previous = result.previous.clone().map(|value| match codec::text_or_bytes(value) {
+    let previous = result.previous.clone().map(|value| match coterie_proto::text_or_bytes(value) {
         Ok(text) => ("value", text.into()),
         Err(bytes) => ("value_hex", hex(&bytes).into()),
     });

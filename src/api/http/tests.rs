@@ -1,13 +1,13 @@
 use axum::http::HeaderValue;
 use bytes::Bytes;
+use coterie_core::group::reply::TxnOpResult;
+use coterie_core::group::stored::StoredValue;
+use coterie_core::kv::{Receipt, Reply, RequestError};
+use coterie_core::quorum::Outcome;
+use coterie_core::types::{GroupId, NodeId, Revision};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::protocol::group::reply::TxnOpResult;
-use crate::protocol::group::stored::StoredValue;
-use crate::protocol::kv::{Receipt, Reply, RequestError};
-use crate::protocol::quorum::Outcome;
-use crate::types::{GroupId, NodeId, Revision};
 
 async fn parse_json_body(response: Response) -> Value {
     let bytes = axum::body::to_bytes(response.into_body(), 1 << 20).await.expect("a body");
@@ -71,7 +71,7 @@ async fn leader_header_is_set_when_known() {
     let address = "127.0.0.1:7400".parse().ok();
     let no_leader = RequestError::NoLeader { group: GroupId(1), reason: String::new() };
     let error = HttpError::from(no_leader).with_leader(address).into_response();
-    assert_eq!(error.headers()[crate::codec::LEADER_HEADER], "127.0.0.1:7400");
+    assert_eq!(error.headers()[coterie_proto::LEADER_HEADER], "127.0.0.1:7400");
     let known = reply::with_leader_header(StatusCode::OK.into_response(), address);
     assert_eq!(known.headers()["Coterie-Leader"], "127.0.0.1:7400");
     assert!(reply::with_leader_header(StatusCode::OK.into_response(), None).headers().is_empty());
@@ -135,15 +135,14 @@ async fn response_405_lists_allowed_methods() {
 
 #[tokio::test]
 async fn readiness_reports_status_and_reason() {
-    let ready = || Readiness { ready: true, reason: String::new() };
+    let ready = || Serving { ready: true, reason: String::new() };
     assert_eq!(readiness_response(ready(), None).status(), 200);
-    let two_of_three_down = QuorumAvailability { partitions: 8, ..QuorumAvailability::default() };
+    let two_of_three_down = Quorums { partitions: 8, ..Quorums::default() };
     assert_eq!(readiness_response(ready(), Some(two_of_three_down)).status(), 503);
-    let all_available =
-        QuorumAvailability { partitions: 8, readable: 8, writable: 8, missing: Vec::new() };
+    let all_available = Quorums { partitions: 8, readable: 8, writable: 8, missing: Vec::new() };
     assert_eq!(readiness_response(ready(), Some(all_available)).status(), 200);
     let reason = String::from("joining by 127.0.0.1:7401");
-    let waiting = readiness_response(Readiness { ready: false, reason }, None);
+    let waiting = readiness_response(Serving { ready: false, reason }, None);
     assert_eq!(waiting.status(), 503);
     let body = axum::body::to_bytes(waiting.into_body(), 1024).await.expect("a body");
     assert_eq!(body, r#"{"ready":false,"reason":"joining by 127.0.0.1:7401"}"#);

@@ -14,19 +14,19 @@ use std::time::Duration;
 use axum::extract::Query;
 use axum::http::Uri;
 use bytes::Bytes;
+use coterie_core::kv::{Guarantee, QuorumSize, RequestError, RequestOptions};
+use coterie_core::listing::MAX_LIST_ROWS;
+use coterie_core::quorum::level::Level;
+use coterie_core::types::Key;
+use coterie_core::watch::KeySelection;
+use coterie_node::config::{Limits, units};
+use coterie_node::service::listing::ListRequest;
+use coterie_node::service::watch::WatchRequest;
+use coterie_proto::v1;
 use percent_encoding::percent_decode_str;
 
-use crate::api::deadline;
 use crate::codec::{self, Result, invalid};
-use crate::config::{Limits, units};
-use crate::node::service::listing::ListRequest;
-use crate::node::service::watch::WatchRequest;
-use crate::proto::v1;
-use crate::protocol::kv::{Guarantee, QuorumSize, RequestError, RequestOptions};
-use crate::protocol::listing::MAX_LIST_ROWS;
-use crate::protocol::quorum::level::Level;
-use crate::protocol::watch::KeySelection;
-use crate::types::Key;
+use crate::deadline;
 
 /// The query parameters that one kind of request accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,7 +99,10 @@ pub(crate) fn parse_query(spec: AllowedParams, uri: &Uri, limits: &Limits) -> Re
         let QueryParams { options, listing, ttl, require_single_value, increment_by } = &mut params;
         match name {
             "r" | "w" => count = Some(parse_replica_count(name, &value)?),
-            "level" => level = Some(value.parse::<Level>().map_err(|error| invalid(name, error))?),
+            "level" => {
+                let parsed = value.parse::<Level>();
+                level = Some(parsed.map_err(|error| RequestError::invalid_field(name, error))?);
+            }
             "timeout" => options.timeout = Some(parse_timeout(&value, limits)?),
             "ttl" => *ttl = Some(parse_ttl(&value)?),
             "sloppy" => sloppy = Some(parse_bool(name, &value)?),
@@ -286,12 +289,12 @@ fn parse_timeout(value: &str, limits: &Limits) -> Result<Duration> {
     Ok(deadline::server_timeout(requested))
 }
 
-/// Parses whole milliseconds (`500` or `500ms`) or whole seconds (`2s`).
+/// Parses a duration such as `500ms` or `2s`. A number without a unit is in milliseconds.
 fn parse_duration(name: &'static str, value: &str) -> Result<Duration> {
-    let with_unit = |unit: &str| value.strip_suffix(unit).and_then(parse_digits);
-    let ms = with_unit("ms").or(with_unit("")).map(Duration::from_millis);
-    let duration = ms.or(with_unit("s").map(Duration::from_secs));
-    duration.ok_or_else(|| invalid_duration_error(name, value))
+    match parse_digits(value) {
+        Some(ms) => Ok(Duration::from_millis(ms)),
+        None => units::parse_duration(value).map_err(|_| invalid_duration_error(name, value)),
+    }
 }
 
 /// Parses a number that consists only of digits. `str::parse` would also accept a sign.
@@ -369,13 +372,13 @@ fn find_malformed_escape(raw: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::consistency::Consistency;
+    use coterie_core::kv::CausalToken;
+    use coterie_core::types::{Incarnation, Timestamp, Version};
     use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
     use proptest::prelude::*;
 
     use super::*;
-    use crate::protocol::consistency::Consistency;
-    use crate::protocol::kv::CausalToken;
-    use crate::types::{Incarnation, Timestamp, Version};
 
     fn parse_query_string(spec: AllowedParams, query: &str) -> Result<QueryParams> {
         let uri: Uri = format!("/kv/k{query}").parse().expect("a valid URI");
@@ -533,7 +536,7 @@ mod tests {
 
     #[test]
     fn malformed_zero_or_excessive_timeout_is_rejected() {
-        for value in ["", "0", "0s", "ms", "s", "-5", "%2B5", "1.5s", "5m", "5 s", "fast"] {
+        for value in ["", "0", "0s", "ms", "s", "-5", "%2B5", "1.5", "5M", "1.5ms", "fast"] {
             let error =
                 parse_query_string(READ_QUERY, &format!("?timeout={}", value.replace(' ', "%20")));
             let error = error.expect_err(value).to_string();

@@ -10,18 +10,19 @@ use axum::http::request::Parts;
 use axum::http::{Method, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use coterie_core::kv::{RequestError, RequestOptions};
+use coterie_core::types::Key;
+use coterie_net::budget::ByteBudget;
+use coterie_node::frontend::admission::response_dropped_error;
+use coterie_node::service::Node;
+use coterie_node::service::watch::{LostWatchPosition, Watch, WatchMessage, WatchUpdate};
 use futures_util::{StreamExt, stream};
 use serde::Serialize;
 
-use crate::api::http::reply::{HttpError, ValueBody};
-use crate::api::http::uri;
-use crate::api::kv::flatten_changes;
-use crate::api::{auth, error};
-use crate::net::budget::ByteBudget;
-use crate::node::service::Node;
-use crate::node::service::watch::{LostWatchPosition, Watch, WatchMessage, WatchUpdate};
-use crate::protocol::kv::{RequestError, RequestOptions};
-use crate::types::Key;
+use crate::auth;
+use crate::http::reply::{HttpError, ValueBody};
+use crate::http::uri;
+use crate::kv::flatten_changes;
 
 /// Media type of newline-delimited JSON.
 const NDJSON: &str = "application/x-ndjson";
@@ -46,7 +47,7 @@ pub(crate) async fn handle_watch_request(
             "a watch request requires GET, because a HEAD response has no body".to_owned();
         return Err(RequestError::Invalid { field: "watch", problem }.into());
     }
-    let watch = node.watch(request, options).await?;
+    let watch = node.watches().watch(request, options).await?;
     let headers = [(header::CONTENT_TYPE, NDJSON), (header::CACHE_CONTROL, "no-store")];
     let created = encode_json_line(&WatchLine::Created { token: watch.resume_token() });
     let updates = stream::unfold(Some((watch, Arc::clone(&node.clients.pending))), next_watch_line);
@@ -68,7 +69,7 @@ async fn next_watch_line(state: WatchStreamState) -> Option<(Bytes, WatchStreamS
     if budget.admit_message(next.len()) {
         return Some((next, Some((watch, budget))));
     }
-    let kind = WatchUpdate::Ended(error::response_dropped_error(true, budget.max_bytes));
+    let kind = WatchUpdate::Ended(response_dropped_error(true, budget.max_bytes));
     Some((encode_json_line(&WatchLine::from_message(WatchMessage { update: kind, token })), None))
 }
 

@@ -5,6 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use coterie_client::Mode;
+use coterie_node::config::ParseError;
+use coterie_node::config::units::{parse_duration, parse_size};
+use coterie_node::context::env::{Env, SystemEnv};
 use indicatif::ProgressBar;
 
 use crate::cli;
@@ -16,9 +20,6 @@ use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
 use crate::cli::output::{self, OutputFormat};
 use crate::cli::signal::StopSignals;
 use crate::cli::{build_multi_thread_runtime, positive_duration};
-use crate::config::units::{parse_duration, parse_size};
-use crate::node::context::env::{Env, SystemEnv};
-use crate::protocol::system::keyspace::Mode;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Default number of workers in a closed-loop benchmark, in which each worker starts an operation
@@ -93,34 +94,30 @@ enum KeyDistribution {
     Zipfian,
 }
 
-fn parse_ratio(text: &str) -> Result<f64, String> {
-    parse_validated_number(
-        text,
-        |ratio| (0.0..=1.0).contains(&ratio),
-        "expected a number from 0 to 1",
-    )
+fn parse_ratio(text: &str) -> Result<f64, ParseError> {
+    parse_validated_number(text, |ratio| (0.0..=1.0).contains(&ratio), "a number from 0 to 1")
 }
 
-fn parse_skew(text: &str) -> Result<f64, String> {
+fn parse_skew(text: &str) -> Result<f64, ParseError> {
     parse_validated_number(
         text,
         |theta| theta > 0.0 && theta < 1.0,
-        "expected a number strictly between 0 and 1",
+        "a number strictly between 0 and 1",
     )
 }
 
-fn parse_rate(text: &str) -> Result<f64, String> {
-    let message = "expected operations per second, greater than 0 and at most 10000000";
-    parse_validated_number(text, |rate| rate > 0.0 && rate <= 1e7, message)
+fn parse_rate(text: &str) -> Result<f64, ParseError> {
+    let expected = "operations per second, greater than 0 and at most 10000000";
+    parse_validated_number(text, |rate| rate > 0.0 && rate <= 1e7, expected)
 }
 
-/// Parses a number that satisfies `is_valid`, or returns `message` as the error.
+/// Parses a number that satisfies `is_valid`. `expected` describes a valid number for the error.
 fn parse_validated_number(
     text: &str,
     is_valid: fn(f64) -> bool,
-    message: &str,
-) -> Result<f64, String> {
-    text.parse().ok().filter(|number| is_valid(*number)).ok_or_else(|| message.to_owned())
+    expected: &'static str,
+) -> Result<f64, ParseError> {
+    text.parse().ok().filter(|number| is_valid(*number)).ok_or(ParseError::Expected(expected))
 }
 
 impl BenchArgs {
@@ -208,7 +205,8 @@ async fn run_in_keyspace(
 ) -> Result<BenchReport> {
     let mut signals = StopSignals::new()?;
     let cluster = ClusterTarget::connect(nodes, request_options).await;
-    let cluster = cluster.map_err(|message| Failure::new(CliExitCode::Unavailable, message))?;
+    let cluster =
+        cluster.map_err(|error| Failure::new(CliExitCode::Unavailable, error.to_string()))?;
     let monitor = Arc::new(BenchMonitor::default());
     let progress = output::new_progress_bar("{prefix:>9} {elapsed} {msg}");
     let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);

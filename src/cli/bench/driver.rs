@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use coterie_core::types::Moment;
+use coterie_node::context::env::{Env, SystemEnv};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
@@ -16,8 +18,6 @@ use crate::cli::bench::report::{BenchReport, WorkerStats};
 use crate::cli::bench::{
     BenchClient, BenchMonitor, BenchOp, BenchPlan, BenchTarget, OpKind, StopCondition,
 };
-use crate::node::context::env::{Env, SystemEnv};
-use crate::types::Moment;
 
 /// Maximum time by which an open-loop operation may miss its scheduled start. An operation that is
 /// delayed longer is not sent, and is counted as dropped.

@@ -10,6 +10,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::builder::TypedValueParser;
+use coterie_client::Level;
+use coterie_client::low_level::{AttemptError, ErrorSource, level_to_proto, root_cause_message};
+use coterie_proto::v1;
+use coterie_proto::v1::kv_client::KvClient;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 use tonic::transport::Channel;
@@ -17,11 +21,6 @@ use tonic::{Code, Status};
 
 use crate::cli::bench::{BenchClient, BenchOp, BenchTarget, OpError, OpKind, OpSuccess};
 use crate::cli::connection::{authenticated_request, configured_connector, grpc_endpoint};
-use crate::client::level_to_proto;
-use crate::client::{AttemptError, ErrorSource, root_cause_message};
-use crate::proto::v1;
-use crate::proto::v1::kv_client::KvClient;
-use crate::protocol::quorum::level::Level;
 
 /// HTTP/2 flow-control windows, large enough to send a value of the default maximum size without
 /// stalling.
@@ -82,8 +81,8 @@ impl ClusterTarget {
     ///
     /// # Errors
     ///
-    /// Returns a one-line message if no node is reachable or an address is not `host:port`.
-    pub async fn connect(nodes: &[String], options: RequestOptions) -> Result<Self, String> {
+    /// Returns an error if no node is reachable or an address is not `host:port`.
+    pub async fn connect(nodes: &[String], options: RequestOptions) -> anyhow::Result<Self> {
         let mut clients = Vec::new();
         let mut unreachable_nodes = Vec::new();
         for node in nodes {
@@ -92,7 +91,7 @@ impl ClusterTarget {
             unreachable_nodes.extend(error.map(|error| format!("{node} ({error})")));
         }
         if unreachable_nodes.len() == nodes.len() {
-            return Err(format!("cannot reach {}", unreachable_nodes.join(", ")));
+            anyhow::bail!("cannot reach {}", unreachable_nodes.join(", "));
         }
         let values = random_bytes(options.value_bytes + MAX_VALUE_OFFSET);
         Ok(ClusterTarget { clients: clients.into(), options: Arc::new(options), values })
@@ -105,8 +104,8 @@ impl ClusterTarget {
 async fn connect_to_node(
     node: &str,
     count: usize,
-) -> Result<(Vec<KvClient<Channel>>, Option<String>), String> {
-    let endpoint = grpc_endpoint(node).map_err(|failure| failure.to_string())?;
+) -> anyhow::Result<(Vec<KvClient<Channel>>, Option<String>)> {
+    let endpoint = grpc_endpoint(node).map_err(|failure| anyhow::anyhow!("{failure}"))?;
     let endpoint = endpoint
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);

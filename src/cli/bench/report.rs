@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
 
+use coterie_core::types::Moment;
+use coterie_node::config::units::human_size;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use crate::cli::bench::{OpError, OpKind, OpSuccess};
 use crate::cli::output::format_table;
-use crate::config::units::human_size;
-use crate::types::Moment;
 
 /// Precision of the latency histograms. With three significant digits, a reported latency is within
 /// 0.1% of the measured one.

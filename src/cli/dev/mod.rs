@@ -10,6 +10,12 @@ mod process;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use coterie_net::tls::TlsOptions;
+use coterie_net::tls::key_dir::KeyDir;
+use coterie_node::config::load::LoadedConfig;
+use coterie_node::config::memory::memory_per_node;
+use coterie_node::config::threads_per_node;
+use coterie_node::config::units::format_size;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -23,11 +29,6 @@ use crate::cli::failure::{Failure, Result};
 use crate::cli::output::{self, OutputFormat, columns, json_array};
 use crate::cli::serve::ServeArgs;
 use crate::cli::signal::StopSignals;
-use crate::config::load::LoadedConfig;
-use crate::config::memory::memory_per_node;
-use crate::config::units::format_size;
-use crate::config::{TlsOptions, threads_per_node};
-use crate::tls::key_dir::KeyDir;
 
 /// How long to wait at startup for every node to be ready and to report all other nodes as up.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);

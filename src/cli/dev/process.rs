@@ -6,13 +6,13 @@ use std::net::SocketAddr;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use coterie_proto::v1;
 use tokio::process::{Child, Command};
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::dev::layout::NodeLayout;
 use crate::cli::failure::{Failure, Result};
 use crate::cli::signal;
-use crate::proto::v1;
 
 /// How long to wait for a node to stop before killing it. This is longer than the node's own
 /// shutdown timeout, so that a graceful shutdown is not cut short.

@@ -8,6 +8,7 @@ pub(crate) mod view;
 
 use std::time::Duration;
 
+use coterie_proto::v1;
 use futures_util::future::join_all;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
@@ -17,7 +18,6 @@ use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::groups::view::{GroupView, GroupsSnapshot, ReplicaView, SYSTEM_GROUP, group_name};
 use crate::cli::operator::has_name_or_id;
 use crate::cli::output::{self, OutputFormat};
-use crate::proto::v1;
 
 /// How often to poll a group while waiting for a leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -157,9 +157,9 @@ async fn is_still_leader(cluster: &ClusterEndpoints, group: u32, leader: &v1::Me
     })
 }
 
-/// Waits until the Raft group of every partition has a leader. On timeout, returns a message that
+/// Waits until the Raft group of every partition has a leader. On timeout, returns an error that
 /// says how many partitions have no leader, or why the check failed.
-pub(crate) async fn wait_for_leaders(cluster: &ClusterEndpoints) -> Result<(), String> {
+pub(crate) async fn wait_for_leaders(cluster: &ClusterEndpoints) -> anyhow::Result<()> {
     let timeout = cluster.timeout.unwrap_or(LEADER_TIMEOUT);
     let mut waited = Duration::ZERO;
     loop {
@@ -169,7 +169,7 @@ pub(crate) async fn wait_for_leaders(cluster: &ClusterEndpoints) -> Result<(), S
             Err(failure) => failure.to_string(),
         };
         if waited >= timeout {
-            return Err(reason);
+            anyhow::bail!(reason);
         }
         sleep(POLL_INTERVAL).await;
         waited += POLL_INTERVAL;

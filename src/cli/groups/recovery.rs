@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use coterie_proto::v1;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -19,7 +20,6 @@ use crate::cli::groups::view::{GroupView, GroupsSnapshot, ReplicaView, SYSTEM_GR
 use crate::cli::groups::{POLL_INTERVAL, fetch_raft_groups};
 use crate::cli::keyspace::confirm_irreversible_action;
 use crate::cli::output::{self, OutputFormat};
-use crate::proto::v1;
 
 /// Default timeout for all recovered groups to elect a leader.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -58,8 +58,8 @@ pub(crate) async fn run_forced_recovery(
     if missing > 0 {
         output::print_diagnostic(format_args!(
             "{missing} partitions have no replica on any live node; remove the lost nodes \
-             (`coterie cluster remove NODE --force`) and run this command again to recreate the \
-             partitions empty"
+             (`coterie cluster remove NODE --force`) and run this command again to recreate \
+             those partitions with no data"
         ));
     }
     if plan.is_empty() {
@@ -121,10 +121,7 @@ async fn wait_for_group_leaders(cluster: &ClusterEndpoints, groups: &[u32]) -> R
 
 /// Fails if a node that is up did not report its Raft groups. That node may have the most
 /// up-to-date Raft logs, so recovering without it could lose writes needlessly.
-fn check_live_nodes_responded(
-    status: &v1::StatusResponse,
-    snapshot: &GroupsSnapshot,
-) -> Result<()> {
+fn check_live_nodes_responded(status: &v1::NodeReport, snapshot: &GroupsSnapshot) -> Result<()> {
     let is_up = |name: &str| {
         status.members.iter().any(|member| member.name == name && member.state == "up")
     };
@@ -137,7 +134,7 @@ fn check_live_nodes_responded(
 }
 
 /// Returns the number of partitions for which no responding node has a replica of the Raft group.
-fn count_missing_partitions(status: &v1::StatusResponse, snapshot: &GroupsSnapshot) -> usize {
+fn count_missing_partitions(status: &v1::NodeReport, snapshot: &GroupsSnapshot) -> usize {
     let reported = snapshot.groups.iter().filter(|group| group.number != SYSTEM_GROUP).count();
     let all = status.ring.as_ref().map_or(0, |ring| ring.partitions as usize);
     // Partitions have Raft groups only while a strong keyspace exists. If no node reported any
@@ -363,10 +360,7 @@ mod tests {
             let name = "n2".to_owned();
             let state = state.to_owned();
             let members = vec![v1::Member { name, state, ..v1::Member::default() }];
-            check_live_nodes_responded(
-                &v1::StatusResponse { members, ..Default::default() },
-                &snapshot,
-            )
+            check_live_nodes_responded(&v1::NodeReport { members, ..Default::default() }, &snapshot)
         };
         assert!(check("down").is_ok() && check("unseen").is_ok());
         let error = check("up").expect_err("n2 may have newer data").to_string();

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use coterie_node::config::ParseError;
+use coterie_proto::v1;
 use serde_json::{Value, json};
 
 use crate::cli::output::{self, columns, fields, json_array};
-use crate::proto::v1;
 
 /// The group number that identifies the system group (the Raft group that stores the cluster's
 /// metadata) in the API.
@@ -105,12 +106,12 @@ pub(crate) fn group_name(number: u32) -> String {
 }
 
 /// Parses a group argument: `system` or a partition number.
-pub(crate) fn parse_group(text: &str) -> Result<u32, String> {
+pub(crate) fn parse_group(text: &str) -> Result<u32, ParseError> {
     if text == "system" {
         return Ok(SYSTEM_GROUP);
     }
     let number = text.parse().ok().filter(|number| *number < SYSTEM_GROUP);
-    number.ok_or_else(|| String::from("expected a partition number or \"system\""))
+    number.ok_or(ParseError::Expected("a partition number or \"system\""))
 }
 
 /// The largest replication lag, in Raft log entries, that `coterie raft status` treats as normal
@@ -303,7 +304,10 @@ mod tests {
 
     #[test]
     fn group_names_round_trip() {
-        assert_eq!((parse_group("system"), parse_group("7")), (Ok(SYSTEM_GROUP), Ok(7)));
+        assert_eq!(
+            (parse_group("system").ok(), parse_group("7").ok()),
+            (Some(SYSTEM_GROUP), Some(7))
+        );
         for invalid in ["", "-1", "65535", "x"] {
             assert!(parse_group(invalid).is_err(), "{invalid}");
         }

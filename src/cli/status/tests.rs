@@ -1,7 +1,9 @@
 use console::strip_ansi_codes;
+use coterie_node::overview::testing::{
+    aggregate_overview, healthy_cluster_overview, kill_node, report_mut,
+};
 
 use super::*;
-use crate::overview::tests::{aggregate_overview, healthy_cluster_overview};
 
 fn strip_colors(output: &str) -> String {
     strip_ansi_codes(output).into_owned()
@@ -12,18 +14,16 @@ fn strip_colors(output: &str) -> String {
 fn overview_with_outage() -> Overview {
     let mut overview = healthy_cluster_overview(5);
     for node in &mut overview.nodes {
-        node.connected_peers.retain(|id| id != "id4" && id != "id5");
-        node.warnings = vec!["word ".repeat(40)];
+        let report = report_mut(node);
+        report.warnings = vec!["word ".repeat(40)];
+        report.serving = Some(v1::Serving { ready: true, reason: "free text".to_owned() });
     }
-    for node in &mut overview.nodes[3..] {
-        let node_id = node.node_id.clone();
-        let name = node.name.clone();
-        let state = "down".to_owned();
-        let down_for_ms = Some(125_000);
-        *node = NodeReport { node_id, name, state, down_for_ms, ..NodeReport::default() };
+    for index in [3, 4] {
+        kill_node(&mut overview.nodes, index);
+        overview.nodes[index].down_for_ms = Some(125_000);
     }
-    overview.partitions_readable = 1;
-    overview.partitions_writable = 1;
+    overview.quorums =
+        Some(v1::Quorums { partitions: 8, readable: 1, writable: 1, missing: Vec::new() });
     let degraded = |missing: &[&str], partitions, served| DegradedPartitions {
         missing: missing.iter().map(|name| (*name).to_owned()).collect(),
         partitions,
@@ -67,9 +67,11 @@ fn status_output_fits_in_100_columns() {
         node.name = format!("coterie-{}", node.name);
         node.zone = "eu-west-1a".to_owned();
         node.ring_state = "leaving".to_owned();
-        node.data_bytes = 999 << 30;
-        node.disk_free_bytes = 999 << 30;
-        node.keys = 123_456_789;
+        if let Some(report) = &mut node.report {
+            report.data_bytes = 999 << 30;
+            report.disk_free_bytes = 999 << 30;
+            report.keys = 123_456_789;
+        }
     }
     overview.history = vec![Load::default(); 150];
     for output in [format_cluster_status(&overview, false), format_top_screen(&overview)] {

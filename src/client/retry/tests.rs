@@ -1,7 +1,7 @@
 use tonic::{ConnectError, Status};
 
 use super::*;
-use crate::client::error::CurrentValue;
+use crate::error::CurrentValue;
 
 fn node_address(name: &str) -> Arc<str> {
     name.into()
@@ -173,10 +173,10 @@ fn retry_is_immediate_on_untried_node_and_delayed_on_same_node() {
     };
     let mut retry = RetryState::new(Idempotency::NonIdempotent, RetryPolicy::UntilDeadline);
     assert_eq!(delay_ms(&mut retry, "a:1", &no_leader_error()), 0, "b has not been tried yet");
-    assert_eq!(delay_ms(&mut retry, "b:1", &no_leader_error()), 20);
+    assert_eq!(delay_ms(&mut retry, "b:1", &no_leader_error()), 10);
     let with_leader = AttemptError { leader: Some("a:1".to_owned()), ..no_leader_error() };
     assert_eq!(delay_ms(&mut retry, "b:1", &with_leader), 0, "the leader is tried immediately");
-    assert_eq!(delay_ms(&mut retry, "a:1", &with_leader), 80, "immediate retries are limited");
+    assert_eq!(delay_ms(&mut retry, "a:1", &with_leader), 40, "immediate retries are limited");
     let overloaded = node_error(Code::ResourceExhausted, "overloaded", Some(Outcome::NotAttempted));
     assert_eq!(
         delay_ms(
@@ -184,7 +184,7 @@ fn retry_is_immediate_on_untried_node_and_delayed_on_same_node() {
             "a:1",
             &overloaded
         ),
-        10
+        5
     );
 }
 
@@ -203,16 +203,17 @@ fn requested_retry_delay_applies_even_to_untried_nodes() {
         }
     };
     assert_eq!((delay_ms(&overloaded_for(70), 0), delay_ms(&overloaded_for(70), 35)), (70, 105));
-    assert_eq!(delay_ms(&overloaded_for(1), 0), 10, "never below the normal backoff");
+    assert_eq!(delay_ms(&overloaded_for(1), 0), 5, "never below the normal backoff");
 }
 
 #[test]
 fn backoff_is_exponential_capped_and_jittered() {
-    let cases = [(1, 0, 10), (2, 0, 20), (6, 0, 320), (7, 0, 500), (99, 0, 500)];
+    // A random value of 0 selects the shortest delay, which is half of the full one.
+    let cases = [(1, 0, 5), (2, 0, 10), (6, 0, 160), (7, 0, 250), (99, 0, 250), (1, 5000, 10)];
     for (attempts, random, ms) in cases {
         assert_eq!(backoff_delay(attempts, random), Duration::from_millis(ms), "{attempts}");
     }
-    let all: Vec<u128> = (0..1000).map(|random| backoff_delay(7, random).as_millis()).collect();
+    let all: Vec<u128> = (0..1000).map(|step| backoff_delay(7, step * 1000).as_millis()).collect();
     assert_eq!((all.iter().min(), all.iter().max()), (Some(&250), Some(&500)));
 }
 

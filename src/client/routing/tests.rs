@@ -1,7 +1,7 @@
 use tonic::Status;
 
 use super::*;
-use crate::client::clock::now;
+use crate::clock::now;
 
 const PARTITION: PartitionId = PartitionId(3);
 const OTHER_PARTITION: PartitionId = PartitionId(4);
@@ -10,9 +10,9 @@ fn proto_member(id: &str, address: &str) -> v1::Member {
     v1::Member { node_id: id.to_owned(), client_address: address.to_owned(), ..Default::default() }
 }
 
-fn status_response(id: &str, members: Vec<v1::Member>, partitions: u32) -> v1::StatusResponse {
+fn status_response(id: &str, members: Vec<v1::Member>, partitions: u32) -> v1::NodeReport {
     let ring = Some(v1::RingSummary { partitions, ..Default::default() });
-    v1::StatusResponse { node_id: id.to_owned(), members, ring, ..Default::default() }
+    v1::NodeReport { node_id: id.to_owned(), members, ring, ..Default::default() }
 }
 
 /// Returns the routing state for a cluster of three members. The first member is the seed node,

@@ -12,18 +12,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_primitives::SESSION_WINDOW;
+use coterie_proto::ErrorDetails;
+use coterie_proto::LEADER_HEADER;
+use coterie_proto::v1;
+use coterie_proto::v1::admin_server::AdminServer;
+use coterie_proto::v1::kv_server::{Kv, KvServer};
 use parking_lot::Mutex;
 use tokio::net::TcpSocket;
 use tokio::runtime::Runtime;
 use tonic::codegen::BoxStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status, Streaming};
-
-use crate::codec::LEADER_HEADER;
-use crate::proto::v1;
-use crate::proto::v1::admin_server::AdminServer;
-use crate::proto::v1::kv_server::{Kv, KvServer};
-use crate::protocol::group::command::SESSION_WINDOW;
 
 /// What a fake node does with one key request (such as a get or put) instead of serving it
 /// normally.
@@ -412,14 +412,9 @@ impl Kv for FakeNode {
                     status_with_trailers(Code::FailedPrecondition, "condition_failed", "failed");
                 let code = rejection.code();
                 let message = "the condition does not hold";
-                let details = failed.to_details(code, message);
-                let trailers = rejection.metadata();
-                return Err(Status::with_details_and_metadata(
-                    code,
-                    message,
-                    details,
-                    trailers.clone(),
-                ));
+                let details = ErrorDetails { condition: Some(failed), ..ErrorDetails::default() };
+                let trailers = rejection.metadata().clone();
+                return Err(details.into_status(code, message.to_owned(), trailers));
             }
             let receipt = store.put(&message.key, b"set");
             Ok(v1::CompareAndSetResponse { key: message.key.clone(), receipt })

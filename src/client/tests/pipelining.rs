@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use coterie_proto::v1;
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use tokio::task::yield_now;
 
 use super::connect_client;
 use super::fake::{FakeCluster, RecordedRequest, ScriptedBehavior};
-use crate::client::transport::Call;
-use crate::client::{ChangeRing, Outcome, admin, backups, read, watch, write};
-use crate::proto::v1;
+use crate::transport::Call;
+use crate::{ChangeRing, Outcome, admin, backups, read, watch, write};
 
 const PACKAGE: &str = ".coterie.v1.";
 

@@ -5,23 +5,46 @@
 //! message has the same fields as the Rust struct. Use `forms!` if the two types have different
 //! shapes, or if the protobuf type is a `oneof`.
 
-use std::fmt::Display;
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use crate::protocol::message::{ReplicaRejection, RequestId, SnapshotRejection, TrafficClass};
-use crate::types::{
+use coterie_core::message::{ReplicaRejection, RequestId, SnapshotRejection, TrafficClass};
+use coterie_core::types::{
     Epoch, Expiry, GroupId, Incarnation, Key, KeyspaceId, LogIndex, NodeId, PartitionId, ReplicaId,
     Revision, Term, Timestamp,
 };
+use coterie_core::version::dvv::SiblingsDecodeError;
 
 /// An error decoding a frame. The message names the invalid field.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct ConversionError(pub(super) String);
+pub(crate) enum ConversionError {
+    #[error("{field} is missing")]
+    Missing { field: &'static str },
+    #[error("{field} has unknown value {value}")]
+    Unknown { field: &'static str, value: i64 },
+    #[error("{field} must not be 0")]
+    Zero { field: &'static str },
+    #[error("{field} contains {value} twice")]
+    Duplicate { field: &'static str, value: u64 },
+    #[error("{message}.{column} has {length} values, {message}.{first} has {expected}")]
+    ColumnLength {
+        message: &'static str,
+        column: &'static str,
+        length: usize,
+        first: &'static str,
+        expected: usize,
+    },
+    #[error("Membership.replicas does not contain {replica} from {field}")]
+    UnlistedReplica { field: &'static str, replica: u64 },
+    #[error("CrdtUpdate.context {0}")]
+    InvalidContext(SiblingsDecodeError),
+    #[error("CrdtUpdate sets more than one of value, add and elements")]
+    ConflictingCrdtChanges,
+    #[error("unexpected Hello after the handshake")]
+    UnexpectedHello,
+}
 
-pub(super) type Result<T, E = ConversionError> = std::result::Result<T, E>;
+pub(crate) type Result<T, E = ConversionError> = std::result::Result<T, E>;
 
 /// A value that is represented on the wire by the protobuf type `F`.
 pub(super) trait Wire<F>: Sized {
@@ -38,12 +61,12 @@ pub(super) fn required<T>(value: Option<T>, field: &'static str) -> Result<T> {
 
 /// Creates the error for a required protobuf field that is unset.
 pub(super) fn missing(field: &'static str) -> ConversionError {
-    ConversionError(format!("{field} is missing"))
+    ConversionError::Missing { field }
 }
 
 /// Creates the error for a protobuf field whose value is out of range or not a known enum variant.
-pub(super) fn unknown(field: &'static str, value: impl Display) -> ConversionError {
-    ConversionError(format!("{field} has unknown value {value}"))
+pub(super) fn unknown(field: &'static str, value: impl Into<i64>) -> ConversionError {
+    ConversionError::Unknown { field, value: value.into() }
 }
 
 /// Implements [`Wire`] for a Rust type whose shape differs from that of its protobuf type.
@@ -120,11 +143,15 @@ macro_rules! check_columns {
         let message = stringify!($message);
         let first = stringify!($first);
         let expected = $form.$first.len();
-        for (other, length) in [$((stringify!($other), $form.$other.len())),*] {
+        for (column, length) in [$((stringify!($other), $form.$other.len())),*] {
             if length != expected {
-                return Err(ConversionError(format!(
-                    "{message}.{other} has {length} values, {message}.{first} has {expected}"
-                )));
+                return Err(ConversionError::ColumnLength {
+                    message,
+                    column,
+                    length,
+                    first,
+                    expected,
+                });
             }
         }
     };

@@ -3,20 +3,20 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use crate::net::codec::convert::{Result, Wire, forms, messages, missing, required, unknown};
-use crate::proto::cluster as wire;
-use crate::proto::cluster::forward::Operation as WireRequest;
-use crate::proto::cluster::forward_reply::Outcome;
-use crate::proto::cluster::group_watch::Selection as WireSelection;
-use crate::protocol::consistency::Consistency;
-use crate::protocol::message::{
+use coterie_core::consistency::Consistency;
+use coterie_core::message::{
     Forward, ForwardRejection, ForwardReply, GroupRequest, GroupResponse, ListPage,
 };
-use crate::protocol::watch::{
+use coterie_core::types::{Key, KeyspaceId, NodeId};
+use coterie_core::watch::{
     KeySelection, WatchEntry, WatchEvent, WatchPage, WatchPoll, WatchTarget,
 };
-use crate::types::{Key, KeyspaceId, NodeId};
+
+use crate::codec::convert::{Result, Wire, forms, messages, missing, required, unknown};
+use crate::proto as wire;
+use crate::proto::forward::Operation as WireRequest;
+use crate::proto::forward_reply::Outcome;
+use crate::proto::group_watch::Selection as WireSelection;
 
 messages! {
     Forward { request, group, operation, relay; time_left: time_left_us }

@@ -6,23 +6,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-
-use crate::net::codec::convert::{
-    ConversionError, Result, Wire, check_columns, forms, messages, required,
-};
-use crate::proto::cluster as wire;
-use crate::proto::cluster::append_reply::Outcome;
-use crate::proto::cluster::entry::Payload as EntryPayload;
-use crate::proto::cluster::group_message::Body as WireBody;
-use crate::protocol::message::{
+use coterie_core::message::{
     GroupMessage, Message, SnapshotChunk, SnapshotRejection, SnapshotReply,
 };
-use crate::protocol::raft::entry::{Entry, LogPosition, LogStart, Payload};
-use crate::protocol::raft::membership::Membership;
-use crate::protocol::raft::message::{
+use coterie_core::raft::entry::{Entry, LogPosition, LogStart, Payload};
+use coterie_core::raft::membership::Membership;
+use coterie_core::raft::message::{
     Append, AppendOutcome, AppendReply, Body, Heartbeat, Message as RaftMessage, Vote,
 };
-use crate::types::{GroupId, LogIndex, NodeId, Record, ReplicaId, Row, Term};
+use coterie_core::types::{GroupId, LogIndex, NodeId, Record, ReplicaId, Row, Term};
+
+use crate::codec::convert::{
+    ConversionError, Result, Wire, check_columns, forms, messages, required,
+};
+use crate::proto as wire;
+use crate::proto::append_reply::Outcome;
+use crate::proto::entry::Payload as EntryPayload;
+use crate::proto::group_message::Body as WireBody;
 
 messages! {
     AppendReply { round, outcome }
@@ -216,7 +216,7 @@ impl Wire<wire::Append> for Append {
 }
 
 fn require_nonzero(value: u64, field: &'static str) -> Result<u64> {
-    if value == 0 { Err(ConversionError(format!("{field} is 0"))) } else { Ok(value) }
+    if value == 0 { Err(ConversionError::Zero { field }) } else { Ok(value) }
 }
 
 forms! { Membership, wire::Membership }
@@ -240,9 +240,9 @@ impl Wire<wire::Membership> for Membership {
             let set = decode_replica_set(list, field)?;
             match set.iter().find(|replica| !nodes.contains_key(replica)) {
                 None => Ok(set),
-                Some(ReplicaId(replica)) => Err(ConversionError(format!(
-                    "Membership.replicas does not contain {replica} from {field}"
-                ))),
+                Some(replica) => {
+                    Err(ConversionError::UnlistedReplica { field, replica: replica.0 })
+                }
             }
         };
         Ok(Membership {
@@ -258,7 +258,7 @@ fn decode_replica_set(list: &[u64], field: &'static str) -> Result<BTreeSet<Repl
     let mut set = BTreeSet::new();
     for &value in list {
         if !set.insert(ReplicaId(value)) {
-            return Err(ConversionError(format!("{field} contains {value} twice")));
+            return Err(ConversionError::Duplicate { field, value });
         }
     }
     Ok(set)

@@ -1,21 +1,24 @@
 //! Encoding of quorum replica messages: reads, writes, scans, lists and Merkle tree exchanges.
 
-use crate::net::codec::convert::{
-    ConversionError, Result, Wire, check_columns, forms, messages, missing, required, unknown,
-};
-use crate::proto::cluster as wire;
-use crate::proto::cluster::list_reply::Outcome as ListOutcome;
-use crate::proto::cluster::tree_reply::Result as WireTreeResult;
-use crate::proto::cluster::tree_request::Query as WireTreeQuery;
-use crate::protocol::message::{
+use coterie_core::message::{
     CrdtUpdate, CrdtUpdateReply, List, ListPage, ListRange, ListReply, OpaqueMessage, RangeDigest,
     Read, ReadMode, ReadReply, RecordOrVersion, ReplicaReadResult, ReplicaRejection, RequestId,
     Scan, ScanPage, ScanReply, TreeQuery, TreeReply, TreeRequest, TreeResult, VersionPage,
     VersionRank, Write, WriteAck,
 };
-use crate::protocol::version::dvv::Context;
-use crate::protocol::version::merging::CrdtChange;
-use crate::types::{Epoch, Expiry, Incarnation, Key, KeyspaceId, Record, Row, Timestamp, Version};
+use coterie_core::types::{
+    Epoch, Expiry, Incarnation, Key, KeyspaceId, Record, Row, Timestamp, Version,
+};
+use coterie_core::version::dvv::Context;
+use coterie_core::version::merging::CrdtChange;
+
+use crate::codec::convert::{
+    ConversionError, Result, Wire, check_columns, forms, messages, missing, required, unknown,
+};
+use crate::proto as wire;
+use crate::proto::list_reply::Outcome as ListOutcome;
+use crate::proto::tree_reply::Result as WireTreeResult;
+use crate::proto::tree_request::Query as WireTreeQuery;
 
 messages! {
     Version { timestamp, incarnation }
@@ -139,8 +142,7 @@ impl Wire<wire::CrdtUpdate> for CrdtUpdate {
 
     fn from_wire(update: wire::CrdtUpdate, _: &'static str) -> Result<Self> {
         let context = update.context.map(Context::decode).transpose();
-        let context =
-            context.map_err(|error| ConversionError(format!("CrdtUpdate.context {error}")))?;
+        let context = context.map_err(ConversionError::InvalidContext)?;
         let change = match (update.value, update.add, update.elements) {
             (None, None, None) => CrdtChange::Delete,
             (Some(value), None, None) => CrdtChange::Put(value),
@@ -149,10 +151,7 @@ impl Wire<wire::CrdtUpdate> for CrdtUpdate {
                 let [added, removed] = [added, removed].map(|set| set.into_iter().collect());
                 CrdtChange::Elements { added, removed }
             }
-            _ => {
-                let problem = "CrdtUpdate sets more than one of value, add and elements";
-                return Err(ConversionError(problem.to_owned()));
-            }
+            _ => return Err(ConversionError::ConflictingCrdtChanges),
         };
         Ok(CrdtUpdate {
             request: RequestId(update.request),

@@ -3,23 +3,23 @@ use std::mem::discriminant;
 use std::time::Duration;
 
 use bytes::Bytes;
-use proptest::prelude::*;
-use prost::Message as _;
-
-use super::*;
-use crate::protocol::message::{
+use coterie_core::message::{
     CrdtUpdate, CrdtUpdateReply, OpaqueMessage, RangeDigest, Read, ReadMode, ReadReply,
     RecordOrVersion, ReplicaReadResult, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply,
     SnapshotRejection, TrafficClass, VersionRank, Write,
 };
-use crate::protocol::raft::message::Body;
-use crate::protocol::version::dvv::Siblings;
-use crate::protocol::version::merging::CrdtChange;
-use crate::types::tampering::any_tampered_copy;
-use crate::types::{
+use coterie_core::raft::message::Body;
+use coterie_core::types::tampering::any_tampered_copy;
+use coterie_core::types::{
     Epoch, Expiry, Incarnation, Key, KeyspaceId, NodeId, PartitionId, Record, Row, Timestamp,
     Version,
 };
+use coterie_core::version::dvv::Siblings;
+use coterie_core::version::merging::CrdtChange;
+use proptest::prelude::*;
+use prost::Message as _;
+
+use super::*;
 
 mod groups;
 mod listing;
@@ -312,14 +312,13 @@ fn rust_enum_discriminants_match_the_protobuf_enums() {
     }
 }
 
-/// Golden frames recorded with protocol version 7, one message per line. Each line contains the
-/// frame in hex, followed by the numbers that appear in the decoded message's `Debug` output, in
-/// field order.
-const PROTOCOL_7_FRAMES: &str = include_str!("tests/protocol-7.txt");
+/// Golden frames of protocol version 1, one message per line. Each line contains the frame in hex,
+/// followed by the numbers that appear in the decoded message's `Debug` output, in field order.
+const GOLDEN_FRAMES: &str = include_str!("tests/golden-frames.txt");
 
 #[test]
-fn recorded_frames_of_protocol_version_7_round_trip_unchanged() {
-    for line in PROTOCOL_7_FRAMES.lines() {
+fn golden_frames_round_trip_unchanged() {
+    for line in GOLDEN_FRAMES.lines() {
         let (hex, expected) = line.split_once(' ').unwrap_or((line, ""));
         let byte = |index| u8::from_str_radix(&hex[index..index + 2], 16).unwrap();
         let bytes: Vec<u8> = (0..hex.len()).step_by(2).map(byte).collect();
@@ -335,7 +334,7 @@ fn recorded_frames_of_protocol_version_7_round_trip_unchanged() {
 #[test]
 fn clock_reading_round_trips() {
     for echo in [None, Some(Moment(79))] {
-        let reading = ClockReading { wall_ms: 77, sent_at: Some(Moment(78)), echo };
+        let reading = ClockReading { wall_ms: 77, sent_at: Moment(78), echo };
         assert_eq!(
             encode_then_decode(vec![Message::ClockReading(reading)]),
             [Message::ClockReading(reading)]

@@ -24,8 +24,8 @@ use tokio_util::either::Either;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::net::bodies::{ResponseBody, ResponseFuture, is_grpc};
-use crate::net::connections::{ConnectionGuard, ConnectionState, PortConnections};
+use crate::bodies::{ResponseBody, ResponseFuture, is_grpc};
+use crate::connections::{ConnectionGuard, ConnectionState, PortConnections};
 use crate::tls::peer_certificate::PeerCertificate;
 use crate::tls::{MaybeTlsStream, NodeTls, PortKind};
 
@@ -46,13 +46,13 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const RESP_FIRST_BYTE: u8 = b'*';
 
 /// The builder that holds hyper's HTTP/1 and HTTP/2 server settings for a port.
-pub(crate) type HttpServerBuilder = auto::Builder<TokioExecutor>;
+pub type HttpServerBuilder = auto::Builder<TokioExecutor>;
 
 /// The TLS configuration of a listener, and whether it serves clients or peers.
-pub(crate) type ListenerTls = (Arc<NodeTls>, PortKind);
+pub type ListenerTls = (Arc<NodeTls>, PortKind);
 
 /// Handles the requests that arrive on a port.
-pub(crate) trait ConnectionHandler: Send + Sync {
+pub trait ConnectionHandler: Send + Sync {
     /// Starts handling an HTTP request received on `connection`.
     fn handle(
         &self,
@@ -73,23 +73,26 @@ pub(crate) trait ConnectionHandler: Send + Sync {
 
 /// A future that serves one Redis client. It completes when the connection closes, or soon after
 /// [`RedisClient::finish`] is notified.
-pub(crate) type RedisFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
+pub type RedisFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A new client connection that uses the Redis protocol (RESP), as detected from its first byte.
-pub(crate) struct RedisClient {
-    pub(crate) stream: MaybeTlsStream,
-    pub(crate) connection: Arc<ConnectionState>,
+pub struct RedisClient {
+    /// The byte stream to the client, either TLS or plaintext.
+    pub stream: MaybeTlsStream,
+    /// The state shared with the accept loop, which tracks whether the connection is idle or has
+    /// requests in flight.
+    pub connection: Arc<ConnectionState>,
     /// Whether the client must be rejected because it connected in plaintext although the node
     /// requires TLS.
-    pub(crate) is_rejected: bool,
+    pub is_rejected: bool,
     /// Notified once, when the server shuts down or evicts this connection. The task that serves
     /// the connection should then close it gracefully.
-    pub(crate) finish: Arc<Notify>,
+    pub finish: Arc<Notify>,
 }
 
 /// Serves a port until `shutdown` resolves, then waits up to `max_drain_time` for in-flight
 /// requests to complete.
-pub(crate) async fn serve(
+pub async fn serve(
     listener: TcpListener,
     connections: &Arc<PortConnections>,
     protocol: HttpServerBuilder,

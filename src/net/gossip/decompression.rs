@@ -28,13 +28,13 @@ pub(super) fn has_too_many_blocks(message: &[u8]) -> bool {
     let mut compressed = 0;
     // Ignore a parse error. Chitchat stops parsing at the same point, so it never decompresses the
     // blocks that were not counted.
-    let _end = count_blocks_in_message(message, &mut compressed);
+    let _end = count_compressed_blocks_in_message(message, &mut compressed);
     compressed > MAX_COMPRESSED_BLOCKS
 }
 
 /// Adds the number of compressed blocks in a gossip message to `compressed`. Returns `None` if the
 /// message is malformed.
-fn count_blocks_in_message(message: &[u8], compressed: &mut usize) -> Option<()> {
+fn count_compressed_blocks_in_message(message: &[u8], compressed: &mut usize) -> Option<()> {
     let (&[_, _, version, kind], mut rest) = message.split_first_chunk::<4>()?;
     match (kind, version) {
         (ACK_MESSAGE_KIND, _) => {}

@@ -7,15 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chitchat::{Chitchat, ChitchatHandle, ChitchatId, NodeState};
+use coterie_core::types::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior};
 
-use crate::net::gossip::liveness::{Liveness, NodeGossipState, SuspectedNodes};
-use crate::net::gossip::{
+use crate::gossip::liveness::{Liveness, NodeGossipState, SuspectedNodes};
+use crate::gossip::{
     GOSSIP_INTERVAL, GossipOptions, LEAVING_KEY, METADATA_KEY, serialize_metadata,
     spawn_gossip_server, split_seeds_into_ips_and_host_names,
 };
-use crate::net::transport::{DiscoveredNode, DiscoveryHealth, NodeMetadata};
+use crate::transport::{DiscoveredNode, DiscoveryHealth, NodeMetadata};
 
 /// How often seed host names are resolved and contacted while this node sees no other node.
 const SEED_INTERVAL_ALONE: Duration = Duration::from_secs(1);
@@ -115,7 +116,7 @@ impl GossipDriver {
                     self.health.send_modify(|health| health.restarts += 1);
                     return;
                 }
-                Err(error) => cause = error,
+                Err(error) => cause = error.to_string(),
             }
         }
     }
@@ -219,7 +220,7 @@ impl GossipDriver {
                         liveness,
                     });
                 }
-                Err(problem) => self.warn_once_about_invalid_state(id, &problem),
+                Err(problem) => self.warn_once_about_invalid_state(id, &problem.to_string()),
             }
         }
         node_states
@@ -296,17 +297,28 @@ fn interval_skipping_missed_ticks(period: Duration) -> Interval {
     interval
 }
 
+/// The reason that a node's gossiped metadata is ignored.
+#[derive(Debug, thiserror::Error)]
+enum InvalidMetadata {
+    #[error(transparent)]
+    Malformed(#[from] serde_json::Error),
+    #[error(
+        "the gossiped metadata contains node ID {0}, which differs from the ID of the node that \
+         published it"
+    )]
+    WrongNodeId(NodeId),
+}
+
 /// Parses a node's metadata from its gossip state. Returns `None` if the node's heartbeat has
 /// arrived but its metadata has not arrived yet.
-fn parse_node_metadata(id: &ChitchatId, state: &NodeState) -> Result<Option<NodeMetadata>, String> {
+fn parse_node_metadata(
+    id: &ChitchatId,
+    state: &NodeState,
+) -> Result<Option<NodeMetadata>, InvalidMetadata> {
     let Some(json) = state.get(METADATA_KEY) else { return Ok(None) };
-    let metadata: NodeMetadata = serde_json::from_str(json).map_err(|error| error.to_string())?;
+    let metadata: NodeMetadata = serde_json::from_str(json)?;
     if metadata.node_id.to_string() != *id.node_id {
-        return Err(format!(
-            "the gossiped metadata contains node ID {}, which differs from the ID of the node \
-             that published it",
-            metadata.node_id
-        ));
+        return Err(InvalidMetadata::WrongNodeId(metadata.node_id));
     }
     Ok(Some(metadata))
 }

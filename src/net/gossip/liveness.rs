@@ -9,8 +9,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::net::transport::{DiscoveredNode, NodeMetadata};
-use crate::types::NodeId;
+use coterie_core::types::NodeId;
+
+use crate::transport::{DiscoveredNode, NodeMetadata};
 
 /// Number of timer ticks for which a silent node stays suspected before it is declared dead. The
 /// gossip driver ticks every 200 ms, so this is one second.
@@ -109,7 +110,7 @@ impl SuspectedNodes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::gossip::tests::test_node_metadata;
+    use crate::gossip::testing::test_node_metadata;
 
     fn node_gossip_state(node: u64, generation: u64, liveness: Liveness) -> NodeGossipState {
         let metadata = NodeMetadata { load_per_second: generation, ..test_node_metadata(node) };

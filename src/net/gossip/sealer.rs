@@ -1,8 +1,8 @@
 //! Authenticated encryption of gossip datagrams.
 //!
 //! An encrypted (sealed) datagram is a nonce followed by the message, encrypted with this cluster's
-//! gossip key (see `crate::sealing`). The nonce consists of a random per-process sender ID and a
-//! datagram counter, so it is never reused.
+//! gossip key (see `coterie_core::sealing`). The nonce consists of a random per-process sender ID
+//! and a datagram counter, so it is never reused.
 //!
 //! To detect replays, a receiver remembers the highest counter from each sender. A process that has
 //! just started remembers none, so it may accept a replayed datagram if the encryption key is still
@@ -12,12 +12,12 @@
 
 use std::collections::BTreeMap;
 
+use coterie_core::access::{GossipKey, GossipKeys};
+use coterie_core::sealing::{NONCE_BYTES, SecretKey};
+use coterie_core::types::ClusterId;
 use parking_lot::Mutex;
 
-use crate::net::gossip::decompression::has_too_many_blocks;
-use crate::protocol::access::{GossipKey, GossipKeys};
-use crate::sealing::{KEY_BYTES, MessageKey, NONCE_BYTES};
-use crate::types::ClusterId;
+use crate::gossip::decompression::has_too_many_blocks;
 
 /// Length of the sender ID in a nonce. The counter follows it.
 const SENDER_BYTES: usize = 16;
@@ -36,7 +36,7 @@ const REJECTION_REPORT_THRESHOLD: u64 = 100;
 /// Encrypts outgoing gossip datagrams, and authenticates and decrypts incoming ones, with the
 /// cluster's current gossip keys.
 #[derive(Debug)]
-pub(crate) struct GossipSealer {
+pub struct GossipSealer {
     cluster_id: [u8; 8],
     sender: [u8; SENDER_BYTES],
     state: Mutex<SealerState>,
@@ -59,13 +59,13 @@ struct SealerState {
 impl GossipSealer {
     /// Creates a sealer without keys. `random` becomes the sender ID in nonces, so it must be
     /// unique to this process, or nonces would be reused.
-    pub(crate) fn new(cluster_id: ClusterId, random: [u64; 2]) -> GossipSealer {
+    pub fn new(cluster_id: ClusterId, random: [u64; 2]) -> GossipSealer {
         let sender = (u128::from(random[0]) << 64 | u128::from(random[1])).to_be_bytes();
         GossipSealer { cluster_id: cluster_id.0.to_be_bytes(), sender, state: Mutex::default() }
     }
 
     /// Adopts `keys` if they are newer than the current ones.
-    pub(crate) fn update_keys(&self, keys: &GossipKeys) {
+    pub fn update_keys(&self, keys: &GossipKeys) {
         let mut state = self.state.lock();
         if state.keys.as_ref().is_none_or(|known| known.generation() < keys.generation()) {
             state.keys = Some(keys.clone());
@@ -85,7 +85,7 @@ impl GossipSealer {
         nonce[..SENDER_BYTES].copy_from_slice(&self.sender);
         nonce[SENDER_BYTES..].copy_from_slice(&state.sent.to_be_bytes());
         let mut datagram = [&nonce[..], message].concat();
-        derive_message_key(key, &nonce).seal(&self.cluster_id, &mut datagram, NONCE_BYTES);
+        secret_key(&key).seal(&nonce, &self.cluster_id, &mut datagram, NONCE_BYTES);
         Some(datagram)
     }
 
@@ -132,7 +132,7 @@ impl SealerState {
         let valid_keys = self.keys.as_ref()?.accepted_keys();
         let unseal = |key: &GossipKey| {
             let (nonce, sealed) = datagram.split_first_chunk::<NONCE_BYTES>()?;
-            derive_message_key(*key, nonce).open(cluster_id, sealed)
+            secret_key(key).open(nonce, cluster_id, sealed)
         };
         match valid_keys.iter().flatten().find_map(unseal) {
             Some(message) => self.record_nonce_if_new(&datagram[..NONCE_BYTES]).then_some(message),
@@ -161,12 +161,8 @@ impl SealerState {
     }
 }
 
-fn derive_message_key(GossipKey(key): GossipKey, nonce: &[u8; NONCE_BYTES]) -> MessageKey {
-    let mut bytes = [0; KEY_BYTES];
-    for (chunk, word) in bytes.chunks_exact_mut(8).zip(key) {
-        chunk.copy_from_slice(&word.to_le_bytes());
-    }
-    MessageKey::derive(&bytes, nonce)
+fn secret_key(key: &GossipKey) -> SecretKey {
+    SecretKey::from_words(|index| key.0[index])
 }
 
 #[cfg(test)]
@@ -174,7 +170,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::net::gossip::tests::{gossip_keys, sealer_with_keys};
+    use crate::gossip::tests::{gossip_keys, sealer_with_keys};
 
     const MESSAGE: &[u8] = &[0x53, 0xb0, 1, 2, 3];
 

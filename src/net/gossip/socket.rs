@@ -23,7 +23,7 @@ use futures_util::FutureExt;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-use crate::net::gossip::sealer::GossipSealer;
+use crate::gossip::sealer::GossipSealer;
 
 /// The maximum UDP payload size. Encryption adds 40 bytes to a gossip message, and a message that
 /// then exceeds this size is not sent. That only happens in a cluster of several hundred nodes.

@@ -1,15 +1,16 @@
-use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use chitchat::ChitchatMessage;
 use chitchat::transport::Transport;
+use coterie_core::access::{GossipKey, GossipKeys};
+use coterie_core::types::NodeId;
+use coterie_core::types::tampering::any_tampered_copy;
+use coterie_test_support::ports::free_address;
 use proptest::prelude::*;
 
+use super::testing::test_node_metadata;
 use super::*;
-use crate::protocol::access::{GossipKey, GossipKeys};
-use crate::protocol::compatibility::ProtocolVersion;
-use crate::types::tampering::any_tampered_copy;
-use crate::types::{Incarnation, NodeId};
 
 /// Timeout for three new nodes to discover each other. This was measured to take 0.6 s.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -21,46 +22,6 @@ const FAILURE_DETECTION_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Upper bound on waits in these tests. It is only reached when a test fails.
 const TIMEOUT: Duration = Duration::from_secs(15);
-
-pub(crate) fn test_node_metadata(node: u64) -> NodeMetadata {
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
-    NodeMetadata {
-        revision: 1,
-        node_id: NodeId(node),
-        incarnation: Incarnation(node),
-        name: format!("node-{node}"),
-        peer_address: address,
-        client_address: address,
-        zone: String::new(),
-        vnodes: 128,
-        epoch: crate::types::Epoch(3),
-        oldest_request_epoch: crate::types::Epoch(2),
-        members_digest: 0,
-        load_per_second: 0,
-        complete: true,
-        max_protocol_version: ProtocolVersion::NEWEST,
-        requires_tls: false,
-        ca_version: 0,
-        drained: false,
-    }
-}
-
-/// The ports that test nodes listen on. They are outside the ephemeral range, so that the OS does
-/// not assign a chosen port to another socket before the node binds it.
-const PORTS: std::ops::Range<u32> = 28_000..32_000;
-
-/// Returns an address whose port is free for both TCP and UDP.
-pub(crate) fn free_address() -> SocketAddr {
-    static TRIED: AtomicU32 = AtomicU32::new(0);
-    loop {
-        let number = std::process::id() + TRIED.fetch_add(1, Ordering::Relaxed);
-        let port = PORTS.start + number % (PORTS.end - PORTS.start);
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port as u16));
-        if UdpSocket::bind(address).is_ok() && TcpListener::bind(address).is_ok() {
-            return address;
-        }
-    }
-}
 
 /// Returns the gossip encryption keys of a cluster that has created `key_count` keys so far.
 ///

@@ -1,19 +1,21 @@
 //! Estimates the size of a message in memory and on the wire, without encoding it.
 
-use crate::protocol::message::{
+use coterie_core::message::{
     GroupRequest, GroupResponse, ListPage, ListRange, Message, RecordOrVersion, TreeQuery,
     TreeResult,
 };
-use crate::protocol::raft::entry::Entry;
-use crate::protocol::raft::message::Body;
-use crate::protocol::version::dvv::Context;
-use crate::protocol::watch::{WatchEntry, WatchPage};
-use crate::types::{self, Key, Record, Row};
+use coterie_core::raft::entry::Entry;
+use coterie_core::raft::message::Body;
+use coterie_core::types::{self, Key, Record, Row};
+use coterie_core::version::dvv::Context;
+use coterie_core::watch::{WatchEntry, WatchPage};
 
 /// The estimated size of a message, excluding its keys and values.
 const MESSAGE_OVERHEAD_BYTES: usize = 64;
 
-pub(crate) fn estimated_message_bytes(message: &Message) -> usize {
+/// Estimates the size of `message` in bytes without encoding it. The estimate is a fixed overhead
+/// plus the variable-length payload, such as keys, values and Raft log entries.
+pub fn estimated_message_bytes(message: &Message) -> usize {
     let payload = match message {
         Message::Write(write) => write.row.cost_bytes(),
         Message::CrdtUpdate(update) => {

@@ -3,10 +3,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Wake;
 
 use bytes::Bytes;
+use coterie_core::message::{RequestId, Write, WriteAck, WriteReply};
+use coterie_core::types::{Epoch, Incarnation, Key, KeyspaceId, Record, Row, Timestamp, Version};
 
 use super::*;
-use crate::protocol::message::{RequestId, Write, WriteAck, WriteReply};
-use crate::types::{Epoch, Incarnation, Key, KeyspaceId, Record, Row, Timestamp, Version};
 
 const PEER: NodeId = NodeId(2);
 
@@ -159,10 +159,10 @@ fn graceful_close_keeps_queued_messages_and_abort_drops_them() {
 
 #[test]
 fn raft_entries_count_toward_estimated_message_size() {
-    use crate::protocol::message::GroupMessage;
-    use crate::protocol::raft::entry::{Entry, LogPosition, Payload};
-    use crate::protocol::raft::message::{Append, Body, Message as RaftMessage};
-    use crate::types::{GroupId, LogIndex, ReplicaId, Term};
+    use coterie_core::message::GroupMessage;
+    use coterie_core::raft::entry::{Entry, LogPosition, Payload};
+    use coterie_core::raft::message::{Append, Body, Message as RaftMessage};
+    use coterie_core::types::{GroupId, LogIndex, ReplicaId, Term};
 
     let payload = Payload::Command(Bytes::from(vec![0; 1000]));
     let entry = Entry { term: Term(1), index: LogIndex(1), payload };

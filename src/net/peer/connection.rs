@@ -3,16 +3,16 @@
 use std::future::poll_fn;
 use std::sync::{Arc, OnceLock};
 
+use coterie_core::message::Message;
+use coterie_core::types::NodeId;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::net::codec;
-use crate::net::outbox::Outbox;
-use crate::net::transport::PeerStats;
-use crate::proto::cluster::Frame;
-use crate::protocol::message::Message;
+use crate::codec;
+use crate::outbox::Outbox;
+use crate::proto::Frame;
 use crate::tls::peer_certificate::PeerCertificate;
-use crate::types::NodeId;
+use crate::transport::PeerStats;
 
 /// A stream to a peer, either established or still in its handshake.
 #[derive(Debug)]

@@ -5,22 +5,22 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::types::NodeId;
+use coterie_primitives::backoff::Backoff;
 use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint, Error};
 use tonic::{Code, Status, Streaming};
 
-use crate::net::peer::handshake;
-use crate::net::peer::link::{
+use crate::peer::handshake;
+use crate::peer::link::{
     CONNECTION_WINDOW_BYTES, HANDSHAKE_TIMEOUT, HTTP2_FRAME_BYTES, KEEP_ALIVE_INTERVAL,
     KEEP_ALIVE_TIMEOUT, MAX_PEER_FRAME_BYTES, PeerInfo, STREAM_WINDOW_BYTES, format_error_chain,
 };
-use crate::net::peer::registry::{PeerConnectionGuard, PeerRegistry};
-use crate::proto::cluster::Frame;
-use crate::proto::cluster::peer_client::PeerClient;
-use crate::protocol::backoff::Backoff;
+use crate::peer::registry::{PeerConnectionGuard, PeerRegistry};
+use crate::proto::Frame;
+use crate::proto::peer_client::PeerClient;
 use crate::tls::Connector;
 use crate::tls::ca::NodeDnsName;
-use crate::types::NodeId;
 
 /// Timeout for establishing a TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -171,7 +171,7 @@ impl PeerDialer {
             };
         match received {
             Ok(()) => DialOutcome::Closed { was_stable },
-            Err(reason) => DialOutcome::Rejected { reason },
+            Err(error) => DialOutcome::Rejected { reason: error.to_string() },
         }
     }
 
@@ -212,7 +212,7 @@ impl PeerDialer {
         let peer = self
             .registry
             .reject_if_removed_or_denied(checked)
-            .map_err(|reason| DialOutcome::Rejected { reason })?;
+            .map_err(|error| DialOutcome::Rejected { reason: error.to_string() })?;
         Ok((client, incoming, peer))
     }
 }

@@ -3,16 +3,16 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use coterie_core::kv::RequestError;
+use coterie_core::types::NodeId;
 use tonic::{Code, Response, Status};
 
-use crate::net::peer::dialer::connect;
-use crate::net::peer::link::format_error_chain;
-use crate::proto::cluster::peer_client::PeerClient;
-use crate::proto::cluster::{EnrollReply, EnrollRequest};
-use crate::protocol::kv::RequestError;
+use crate::peer::dialer::connect;
+use crate::peer::link::format_error_chain;
+use crate::proto::peer_client::PeerClient;
+use crate::proto::{EnrollReply, EnrollRequest};
 use crate::tls::Connector;
 use crate::tls::ca::{CertificateRequest, IssuedCertificate};
-use crate::types::NodeId;
 
 /// Timeout of a certificate enrollment request. It is long enough for the contacted node to commit
 /// an entry in the system Raft group.
@@ -24,7 +24,7 @@ const MAX_ADDRESSES: usize = 16;
 
 /// An error from an enrollment request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum EnrollError {
+pub enum EnrollError {
     /// The contacted cluster member rejected the enrollment request. Retrying will not help.
     #[error("{0}")]
     Rejected(String),
@@ -39,7 +39,7 @@ pub(crate) enum EnrollError {
 /// # Errors
 ///
 /// Returns [`EnrollError`] if the member rejects the request or does not respond.
-pub(crate) async fn request_certificate(
+pub async fn request_certificate(
     member: SocketAddr,
     connector: Connector,
     csr: &CertificateRequest,
@@ -76,9 +76,9 @@ fn encode_certificate_request(csr: &CertificateRequest) -> EnrollRequest {
     }
 }
 
-/// Decodes a certificate request. Invalid IP addresses are dropped, and at most [`MAX_ADDRESSES`]
+/// Decodes a certificate request. Invalid IP addresses are dropped, and at most `MAX_ADDRESSES`
 /// are kept.
-pub(crate) fn decode_certificate_request(request: EnrollRequest) -> CertificateRequest {
+pub fn decode_certificate_request(request: EnrollRequest) -> CertificateRequest {
     let addresses = request.addresses.iter().filter_map(|address| address.parse().ok());
     CertificateRequest {
         node: NodeId(request.node_id),
@@ -89,7 +89,7 @@ pub(crate) fn decode_certificate_request(request: EnrollRequest) -> CertificateR
 }
 
 /// Converts the result of an enrollment into a gRPC response.
-pub(crate) fn enrollment_result_to_response(
+pub fn enrollment_result_to_response(
     enrolled: Result<IssuedCertificate, RequestError>,
 ) -> Result<Response<EnrollReply>, Status> {
     use RequestError::{Denied, Invalid, Rejected};
@@ -107,11 +107,11 @@ pub(crate) fn enrollment_result_to_response(
 mod tests {
     use std::net::{IpAddr, Ipv6Addr};
 
+    use coterie_core::types::tampering::any_tampered_copy;
     use proptest::prelude::*;
     use prost::Message as _;
 
     use super::*;
-    use crate::types::tampering::any_tampered_copy;
 
     fn certificate_request(addresses: usize) -> CertificateRequest {
         let addresses = vec![IpAddr::V6(Ipv6Addr::LOCALHOST); addresses];

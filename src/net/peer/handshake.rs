@@ -3,15 +3,76 @@
 //! A validation error is logged on both nodes, so its text identifies each node explicitly instead
 //! of using phrases such as "this node".
 
-use crate::net::peer::link::PeerInfo;
-use crate::proto::cluster::Hello;
-use crate::protocol::compatibility::{AdvertisedVersions, ProtocolVersion};
-use crate::tls::ca::NodeDnsName;
-use crate::types::{ClusterId, Incarnation, NodeId};
+use coterie_core::compatibility::{AdvertisedVersions, ProtocolVersion};
+use coterie_core::types::{ClusterId, Incarnation, NodeId};
+
+use crate::peer::link::PeerInfo;
+use crate::proto::{Hello, MAGIC};
+use crate::tls::ca::{NodeDnsName, WrongNode};
+use crate::tls::peer_certificate::UnregisteredKey;
+
+/// The reason that a node rejects a peer during the handshake.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum HandshakeError {
+    #[error(
+        "node {peer_id} runs a pre-release build of Coterie, which cannot form a cluster with node \
+         {local_id}; back up its cluster with that build, and restore from the backup into a new \
+         cluster"
+    )]
+    Prerelease { peer_id: NodeId, local_id: NodeId },
+    #[error(
+        "node {peer_id} uses {peer_versions}, but node {local_id} uses {local_versions}; upgrade \
+         the older node"
+    )]
+    IncompatibleVersions {
+        peer_id: NodeId,
+        peer_versions: AdvertisedVersions,
+        local_id: NodeId,
+        local_versions: AdvertisedVersions,
+    },
+    #[error(
+        "node {peer_id} belongs to cluster {peer_cluster}, but node {local_id} belongs to cluster \
+         {local_cluster}; check the seeds and data directories of both nodes"
+    )]
+    DifferentCluster {
+        peer_id: NodeId,
+        peer_cluster: ClusterId,
+        local_id: NodeId,
+        local_cluster: ClusterId,
+    },
+    #[error(
+        "two nodes have the same ID {node}; stop the node that uses a data directory copied from \
+         the other"
+    )]
+    DuplicateNodeId { node: NodeId },
+    #[error(
+        "partition counts must match: node {peer_id} has {peer_count} partitions, but node \
+         {local_id} has {local_count}"
+    )]
+    DifferentPartitionCount { peer_id: NodeId, peer_count: u32, local_id: NodeId, local_count: u32 },
+    #[error(
+        "expected node {expected} at this address, but found node {found}; check that each node \
+         advertises its own address"
+    )]
+    UnexpectedNode { expected: NodeId, found: NodeId },
+    #[error(
+        "peer protocol violation: node {dialer} dialed node {acceptor}, but the node with the \
+         lower ID must dial"
+    )]
+    WrongDialer { dialer: NodeId, acceptor: NodeId },
+    #[error(transparent)]
+    WrongCertificate(#[from] WrongNode),
+    #[error(transparent)]
+    UnregisteredKey(#[from] UnregisteredKey),
+    /// The peer was removed from the cluster or is on the deny list.
+    #[error("node {local_id} rejected node {peer_id}: {reason}")]
+    Denied { local_id: NodeId, peer_id: NodeId, reason: String },
+}
 
 /// Builds the Hello handshake message that this node sends to the node `addressee`.
 pub(crate) fn build_hello(local: &PeerInfo, addressee: NodeId) -> Hello {
     Hello {
+        magic: MAGIC,
         protocol_version: local.versions.active.0,
         protocol_version_newest: local.versions.newest.0,
         cluster_id: local.cluster_id.0,
@@ -30,17 +91,14 @@ pub(crate) fn check_hello_from_dialer(
     local: &PeerInfo,
     hello: &Hello,
     names: &[String],
-) -> Result<PeerInfo, String> {
+) -> Result<PeerInfo, HandshakeError> {
     let peer = check_hello_compatibility(local, hello)?;
     NodeDnsName { node: peer.node_id, cluster: peer.cluster_id }.check_certificate_names(names)?;
     check_node_id_matches(NodeId(hello.addressee), local.node_id)?;
     let dialer = peer.node_id;
     let acceptor = local.node_id;
     if dialer > acceptor {
-        return Err(format!(
-            "peer protocol violation: node {dialer} dialed node {acceptor}, but the node with the \
-             lower ID must dial"
-        ));
+        return Err(HandshakeError::WrongDialer { dialer, acceptor });
     }
     Ok(peer)
 }
@@ -51,29 +109,26 @@ pub(crate) fn check_hello_from_acceptor(
     local: &PeerInfo,
     expected: NodeId,
     hello: &Hello,
-) -> Result<PeerInfo, String> {
+) -> Result<PeerInfo, HandshakeError> {
     let peer = check_hello_compatibility(local, hello)?;
     check_node_id_matches(expected, peer.node_id)?;
     Ok(peer)
 }
 
 /// Checks that the node at a dialed address has the expected node ID.
-fn check_node_id_matches(expected: NodeId, found: NodeId) -> Result<(), String> {
+fn check_node_id_matches(expected: NodeId, found: NodeId) -> Result<(), HandshakeError> {
     if expected == found {
         return Ok(());
     }
-    Err(format!(
-        "expected node {expected} at this address, but found node {found}; check that each node \
-         advertises its own address"
-    ))
+    Err(HandshakeError::UnexpectedNode { expected, found })
 }
 
 /// Performs the checks of a Hello message that apply to both incoming and outgoing connections. The
-/// protocol version is checked first, because other fields may mean something else in an
-/// incompatible version.
-fn check_hello_compatibility(local: &PeerInfo, hello: &Hello) -> Result<PeerInfo, String> {
+/// magic number and the protocol version are checked first, because other fields may mean something
+/// else in an incompatible version.
+fn check_hello_compatibility(local: &PeerInfo, hello: &Hello) -> Result<PeerInfo, HandshakeError> {
     let active = ProtocolVersion(hello.protocol_version);
-    let newest = active.max(ProtocolVersion(hello.protocol_version_newest));
+    let newest = ProtocolVersion(hello.protocol_version_newest);
     let peer = PeerInfo {
         cluster_id: ClusterId(hello.cluster_id),
         node_id: NodeId(hello.node_id),
@@ -85,37 +140,38 @@ fn check_hello_compatibility(local: &PeerInfo, hello: &Hello) -> Result<PeerInfo
     };
     let peer_id = peer.node_id;
     let local_id = local.node_id;
-    Err(if !local.versions.is_compatible_with(peer.versions) {
-        format!(
-            "node {peer_id} uses {}, but node {local_id} uses {}; upgrade the older node",
-            peer.versions, local.versions
-        )
+    Err(if hello.magic != MAGIC {
+        HandshakeError::Prerelease { peer_id, local_id }
+    } else if !local.versions.is_compatible_with(peer.versions) {
+        HandshakeError::IncompatibleVersions {
+            peer_id,
+            peer_versions: peer.versions,
+            local_id,
+            local_versions: local.versions,
+        }
     } else if peer.cluster_id != local.cluster_id {
-        let their_cluster = peer.cluster_id;
-        let our_cluster = local.cluster_id;
-        format!(
-            "node {peer_id} belongs to cluster {their_cluster}, but node {local_id} belongs to \
-             cluster {our_cluster}; check the seeds and data directories of both nodes"
-        )
+        HandshakeError::DifferentCluster {
+            peer_id,
+            peer_cluster: peer.cluster_id,
+            local_id,
+            local_cluster: local.cluster_id,
+        }
     } else if peer_id == local_id {
-        format!(
-            "two nodes have the same ID {local_id}; stop the node that uses a data directory \
-             copied from the other"
-        )
+        HandshakeError::DuplicateNodeId { node: local_id }
     } else if peer.partitions != local.partitions {
-        let their_count = peer.partitions;
-        let our_count = local.partitions;
-        format!(
-            "partition counts must match: node {peer_id} has {their_count} partitions, but node \
-             {local_id} has {our_count}"
-        )
+        HandshakeError::DifferentPartitionCount {
+            peer_id,
+            peer_count: peer.partitions,
+            local_id,
+            local_count: local.partitions,
+        }
     } else {
         return Ok(peer);
     })
 }
 
 /// Returns a warning that lists the settings in which `peer` differs from this node, or `None` if
-/// there are none. Peers that run an older version send no settings, so they cause no warning.
+/// there are none. A setting that only one of the nodes knows is not compared.
 ///
 /// A difference does not fail the handshake, because operators change a setting one node at a time,
 /// so nodes must be able to connect while their values differ.
@@ -136,12 +192,12 @@ pub(crate) fn settings_mismatch_warning(local: &PeerInfo, peer: &PeerInfo) -> Op
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::types::tampering::any_tampered_copy;
     use proptest::prelude::*;
     use prost::Message as _;
 
     use super::*;
     use crate::tls::NODE_NAME;
-    use crate::types::tampering::any_tampered_copy;
 
     fn test_peer_info(node_id: u64) -> PeerInfo {
         PeerInfo {
@@ -151,7 +207,7 @@ mod tests {
             name: format!("node-{node_id}"),
             partitions: 256,
             settings: [("lease-reads".to_owned(), "false".to_owned())].into(),
-            versions: AdvertisedVersions { active: ProtocolVersion(7), newest: ProtocolVersion(8) },
+            versions: AdvertisedVersions { active: ProtocolVersion(1), newest: ProtocolVersion(2) },
         }
     }
 
@@ -183,7 +239,7 @@ mod tests {
         }
         let error = check_hello_from_dialer(&high, &message, &[name(NodeId(7))])
             .expect_err("certificate belongs to another node");
-        assert!(error.contains("issued to 0000000000000007"), "{error}");
+        assert!(error.to_string().contains("issued to 0000000000000007"), "{error}");
         assert_eq!(
             check_hello_from_acceptor(&low, NodeId(2), &build_hello(&high, NodeId(1))),
             Ok(high)
@@ -193,7 +249,7 @@ mod tests {
     fn error_for_modified_hello(change: impl FnOnce(&mut Hello)) -> String {
         let mut message = build_hello(&test_peer_info(1), NodeId(2));
         change(&mut message);
-        check_hello_from_dialer(&test_peer_info(2), &message, &[]).unwrap_err()
+        check_hello_from_dialer(&test_peer_info(2), &message, &[]).unwrap_err().to_string()
     }
 
     #[test]
@@ -210,10 +266,10 @@ mod tests {
         assert_eq!(
             error_for_modified_hello(|hello| {
                 hello.protocol_version = 5;
-                hello.protocol_version_newest = 0;
+                hello.protocol_version_newest = 5;
             }),
             format!(
-                "node {one} uses protocol 5, but node {two} uses protocol 7 (supports up to 8); \
+                "node {one} uses protocol 5, but node {two} uses protocol 1 (supports up to 2); \
                  upgrade the older node"
             )
         );
@@ -231,6 +287,12 @@ mod tests {
             error_for_modified_hello(|hello| hello.addressee = 4)
                 .contains("expected node 0000000000000004 at this address")
         );
+    }
+
+    #[test]
+    fn prerelease_peer_is_rejected_even_with_matching_version_number() {
+        let error = error_for_modified_hello(|hello| hello.magic = 0);
+        assert!(error.contains("pre-release") && error.contains("restore from"), "{error}");
     }
 
     proptest! {
@@ -255,6 +317,6 @@ mod tests {
         let error = check_hello_from_acceptor(&test_peer_info(1), NodeId(2), &message);
         let expected = "expected node 0000000000000002 at this address, but found node \
                         0000000000000003; check that each node advertises its own address";
-        assert_eq!(error, Err(expected.to_owned()));
+        assert_eq!(error.unwrap_err().to_string(), expected);
     }
 }

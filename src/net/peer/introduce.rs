@@ -5,34 +5,108 @@ use std::error::Error;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::config::{ClusterSettings, Replication};
-use crate::net::peer::dialer::connect;
-use crate::net::peer::link::format_error_chain;
-use crate::proto::cluster as wire;
-use crate::proto::cluster::peer_client::PeerClient;
-use crate::protocol::access::GossipKeys;
-use crate::protocol::compatibility::ProtocolVersion;
-use crate::protocol::membership::MemberSet;
-use crate::protocol::ring::Partitioning;
-use crate::protocol::system::keyspace::check_replication;
+use coterie_core::access::GossipKeys;
+use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::membership::MemberSet;
+use coterie_core::ring::{Partitioning, RingError};
+use coterie_core::system::keyspace::check_replication;
+use coterie_core::system::rejection::SystemRejection;
+use coterie_core::system::replication::Replication;
+use coterie_core::system::settings::ClusterSettings;
+use coterie_core::types::{ClusterId, NodeId};
+
+use crate::peer::dialer::connect;
+use crate::peer::link::format_error_chain;
+use crate::proto as wire;
+use crate::proto::peer_client::PeerClient;
 use crate::tls::NodeTls;
-use crate::types::{ClusterId, NodeId};
 
 /// The cluster information that a seed returns to a joining node, or to an existing member that is
 /// checking whether it still belongs to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ClusterInfo {
+pub struct ClusterInfo {
     /// The node ID of the responding node, and its startup counter, which increases each time that
     /// node starts.
-    pub(crate) responder: (NodeId, u64),
+    pub responder: (NodeId, u64),
     /// The settings fixed when the cluster was bootstrapped.
-    pub(crate) cluster: ClusterSettings,
-    pub(crate) members: MemberSet,
+    pub cluster: ClusterSettings,
+    /// The current members and the IDs of removed nodes, as known to the responding node.
+    pub members: MemberSet,
     /// The protocol version that the cluster currently uses.
-    pub(crate) version: ProtocolVersion,
+    pub version: ProtocolVersion,
     /// The secret keys that protect gossip messages. `None` if the responding node does not have
     /// the keys, or withholds them because the requesting node was removed from the cluster.
-    pub(crate) gossip_keys: Option<GossipKeys>,
+    pub gossip_keys: Option<GossipKeys>,
+}
+
+/// The reason that a seed did not provide the cluster's information.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum SeedError {
+    /// The request failed or timed out.
+    #[error("cannot reach seed {seed}: {}", format_error_chain(.cause.as_ref()))]
+    Unreachable {
+        /// The seed's address.
+        seed: String,
+        /// The resolver, transport or timeout error.
+        cause: Box<dyn Error + Send + Sync>,
+    },
+    /// The seed runs a build from before the first release.
+    #[error(
+        "seed {seed} runs a pre-release build of Coterie, whose cluster this node cannot join; \
+         back up that cluster with its build, and restore from the backup into a new cluster"
+    )]
+    Prerelease {
+        /// The seed's address.
+        seed: String,
+    },
+    /// The cluster uses a protocol version that this binary does not support.
+    #[error(
+        "the cluster of seed {seed} uses protocol {cluster_version}, but this node supports \
+         {oldest} to {newest}; run the same Coterie version as the cluster"
+    )]
+    UnsupportedProtocol {
+        /// The seed's address.
+        seed: String,
+        /// The version that the cluster uses.
+        cluster_version: ProtocolVersion,
+        /// The oldest version that this node supports.
+        oldest: ProtocolVersion,
+        /// The newest version that this node supports.
+        newest: ProtocolVersion,
+    },
+    /// The seed is not a member of any cluster.
+    #[error("seed {seed} has not joined a cluster yet")]
+    NotJoined {
+        /// The seed's address.
+        seed: String,
+    },
+    /// The seed's response is malformed.
+    #[error("seed {seed} sent invalid cluster information: {cause}")]
+    InvalidResponse {
+        /// The seed's address.
+        seed: String,
+        /// The invalid part of the response.
+        cause: InvalidClusterInfo,
+    },
+}
+
+/// The invalid part of a seed's response.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum InvalidClusterInfo {
+    /// The partition count is invalid.
+    #[error(transparent)]
+    Partitions(#[from] RingError),
+    /// The replication factor or a quorum size is invalid.
+    #[error(transparent)]
+    Replication(Box<SystemRejection>),
+    /// The member set is malformed.
+    #[error("cannot decode the member set: {0}")]
+    Members(serde_json::Error),
+    /// The gossip keys are malformed. The parser's error is omitted because it could quote a key.
+    #[error("cannot decode the gossip keys")]
+    GossipKeys,
 }
 
 /// Requests the cluster settings and members from a seed, given as `host:port`.
@@ -45,45 +119,44 @@ pub(crate) struct ClusterInfo {
 ///
 /// Fails if the seed is unreachable, has not joined a cluster, or returns an incompatible or
 /// malformed response.
-pub(crate) async fn fetch_cluster_info(
+pub async fn fetch_cluster_info(
     tls: &NodeTls,
     seed: &str,
     caller: Option<SocketAddr>,
     timeout: Duration,
-) -> Result<ClusterInfo, String> {
+) -> Result<ClusterInfo, SeedError> {
     let result = tokio::time::timeout(timeout, send_cluster_info_request(tls, seed, caller)).await;
     let reply = result.unwrap_or_else(|_| Err(format!("no response within {timeout:?}").into()));
-    let reply = reply.map_err(|error| {
-        format!("cannot reach seed {seed}: {}", format_error_chain(error.as_ref()))
-    })?;
+    let reply = reply.map_err(|cause| SeedError::Unreachable { seed: seed.to_owned(), cause })?;
+    if reply.magic != wire::MAGIC {
+        return Err(SeedError::Prerelease { seed: seed.to_owned() });
+    }
     let cluster_version = ProtocolVersion(reply.protocol_version);
     let oldest = ProtocolVersion::OLDEST;
     let newest = ProtocolVersion::NEWEST;
     if !(oldest..=newest).contains(&cluster_version) {
-        return Err(format!(
-            "the cluster of seed {seed} uses protocol {cluster_version}, but this node supports \
-             {oldest} to {newest}; run the same Coterie version as the cluster"
-        ));
+        return Err(SeedError::UnsupportedProtocol {
+            seed: seed.to_owned(),
+            cluster_version,
+            oldest,
+            newest,
+        });
     }
     let introduction = reply.introduction;
     let introduction =
-        introduction.ok_or_else(|| format!("seed {seed} has not joined a cluster yet"))?;
+        introduction.ok_or_else(|| SeedError::NotJoined { seed: seed.to_owned() })?;
     decode_cluster_info(&introduction, cluster_version)
-        .map_err(|problem| format!("seed {seed} sent invalid cluster information: {problem}"))
+        .map_err(|cause| SeedError::InvalidResponse { seed: seed.to_owned(), cause })
 }
 
 /// Checks whether a seed is a new node that has not joined a cluster yet, and if so returns its
 /// node ID. Returns `None` if the seed belongs to a cluster or does not respond within `timeout`.
-pub(crate) async fn probe_unjoined_seed(
-    tls: &NodeTls,
-    seed: &str,
-    timeout: Duration,
-) -> Option<NodeId> {
+pub async fn probe_unjoined_seed(tls: &NodeTls, seed: &str, timeout: Duration) -> Option<NodeId> {
     let reply = tokio::time::timeout(timeout, send_cluster_info_request(tls, seed, None))
         .await
         .ok()?
         .ok()?;
-    reply.new_node.map(NodeId)
+    reply.new_node.filter(|_| reply.magic == wire::MAGIC).map(NodeId)
 }
 
 pub(crate) fn encode_cluster_info(introduction: &ClusterInfo) -> wire::Introduction {
@@ -108,7 +181,7 @@ pub(crate) fn encode_cluster_info(introduction: &ClusterInfo) -> wire::Introduct
 pub(super) fn decode_cluster_info(
     introduction: &wire::Introduction,
     version: ProtocolVersion,
-) -> Result<ClusterInfo, String> {
+) -> Result<ClusterInfo, InvalidClusterInfo> {
     let replication = Replication {
         factor: introduction.replication_factor,
         read_quorum: introduction.read_quorum,
@@ -116,12 +189,13 @@ pub(super) fn decode_cluster_info(
     };
     // Validate the partition count and the replication settings, because a joining node persists
     // them permanently.
-    Partitioning::new(introduction.partitions).map_err(|error| error.to_string())?;
-    check_replication(replication).map_err(|rejection| rejection.to_string())?;
-    let members = serde_json::from_slice(&introduction.members)
-        .map_err(|error| format!("cannot decode the member set: {error}"))?;
+    Partitioning::new(introduction.partitions)?;
+    check_replication(replication)
+        .map_err(|rejection| InvalidClusterInfo::Replication(Box::new(rejection)))?;
+    let members =
+        serde_json::from_slice(&introduction.members).map_err(InvalidClusterInfo::Members)?;
     let gossip_keys = serde_json::from_slice(&introduction.gossip_keys)
-        .map_err(|_| "cannot decode the gossip keys".to_owned())?;
+        .map_err(|_| InvalidClusterInfo::GossipKeys)?;
     let cluster_id = ClusterId(introduction.cluster_id);
     let cluster = ClusterSettings { cluster_id, partitions: introduction.partitions, replication };
     let responder = (NodeId(introduction.node_id), introduction.generation);

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::config::MAX_ROW_BYTES;
-use crate::protocol::compatibility::AdvertisedVersions;
-use crate::types::{ClusterId, Incarnation, NodeId};
+use coterie_core::compatibility::AdvertisedVersions;
+use coterie_core::types::MAX_ROW_BYTES;
+use coterie_core::types::{ClusterId, Incarnation, NodeId};
 
 /// How often an idle connection is pinged.
 pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,24 +36,28 @@ const _: () =
 
 /// The information that a node sends about itself in the handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PeerInfo {
-    pub(crate) cluster_id: ClusterId,
-    pub(crate) node_id: NodeId,
-    pub(crate) incarnation: Incarnation,
-    pub(crate) name: String,
+pub struct PeerInfo {
+    /// The ID of the cluster that the node belongs to.
+    pub cluster_id: ClusterId,
+    /// The ID that identifies the node within its cluster.
+    pub node_id: NodeId,
+    /// The incarnation of the node's data directory. It changes when the node loses its data.
+    pub incarnation: Incarnation,
+    /// The node's human-readable name.
+    pub name: String,
     /// The number of partitions in the ring. Nodes with different partition counts must not
     /// connect.
-    pub(crate) partitions: u32,
+    pub partitions: u32,
     /// The configuration settings that should be the same on all nodes, as a map from setting name
     /// to value.
-    pub(crate) settings: BTreeMap<String, String>,
+    pub settings: BTreeMap<String, String>,
     /// The protocol version that the node currently uses, and the newest version that its binary
     /// supports.
-    pub(crate) versions: AdvertisedVersions,
+    pub versions: AdvertisedVersions,
 }
 
 /// Formats an error and its sources on one line, omitting repeated messages.
-pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
+pub fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     for cause in std::iter::successors(error.source(), |&cause| cause.source()) {
         let cause = cause.to_string();

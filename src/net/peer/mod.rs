@@ -20,28 +20,28 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::message::{Message, TrafficClass};
+use coterie_core::types::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use self::dialer::PeerDialer;
 use self::registry::PeerRegistry;
-use crate::net::peer::link::PeerInfo;
-use crate::net::transport::{Inbox, PeerStats, SendError, SendInterceptor, Transport};
-use crate::protocol::compatibility::ProtocolVersion;
-use crate::protocol::message::{Message, TrafficClass};
+use crate::peer::link::PeerInfo;
 use crate::tls::NodeTls;
 use crate::tls::peer_certificate::MemberKeys;
-use crate::types::NodeId;
+use crate::transport::{Inbox, PeerStats, SendError, SendInterceptor, Transport};
 
 mod connection;
 mod dialer;
-pub(crate) mod enrollment;
+pub mod enrollment;
 mod handshake;
-pub(crate) mod introduce;
-pub(crate) mod link;
+pub mod introduce;
+pub mod link;
 mod registry;
 mod rejections;
-pub(crate) mod server;
+pub mod server;
 mod tasks;
 #[cfg(test)]
 mod tests;
@@ -50,7 +50,7 @@ mod tests;
 const STOP_GRACE: Duration = Duration::from_millis(500);
 
 /// [`Transport`] over gRPC streams. Incoming streams are accepted by `server::PeerServer`.
-pub(crate) struct PeerTransport {
+pub struct PeerTransport {
     registry: Arc<PeerRegistry>,
     /// The current peer list. For each peer that this node dials, the value is the sender of a
     /// channel that passes address updates to the dialer task. Dropping the sender stops that task.
@@ -58,17 +58,13 @@ pub(crate) struct PeerTransport {
     listed_peers: Mutex<BTreeMap<NodeId, Option<watch::Sender<SocketAddr>>>>,
     /// An interceptor that sees every outgoing message. It is set only if distributed tracing is
     /// enabled.
-    pub(crate) interceptor: OnceLock<Arc<dyn SendInterceptor>>,
+    pub interceptor: OnceLock<Arc<dyn SendInterceptor>>,
 }
 
 impl PeerTransport {
     /// Creates a transport without peers. Must be called within a Tokio runtime, on which its tasks
     /// then run.
-    pub(crate) fn new(
-        local: PeerInfo,
-        tls: &Arc<NodeTls>,
-        inbox: Arc<dyn Inbox>,
-    ) -> Arc<PeerTransport> {
+    pub fn new(local: PeerInfo, tls: &Arc<NodeTls>, inbox: Arc<dyn Inbox>) -> Arc<PeerTransport> {
         let registry = Arc::new(PeerRegistry::new(local, Arc::clone(tls), inbox));
         Arc::new(PeerTransport {
             registry,
@@ -77,9 +73,9 @@ impl PeerTransport {
         })
     }
 
-    /// Stops the transport. Sends the queued messages for up to [`STOP_GRACE`], then closes all
+    /// Stops the transport. Sends the queued messages for up to `STOP_GRACE`, then closes all
     /// connections and joins all tasks. No inbox method is called after this function returns.
-    pub(crate) async fn stop(&self) {
+    pub async fn stop(&self) {
         let mut tasks = self.registry.tasks.start_shutdown();
         for connection in self.registry.open_connections() {
             connection.outbox.close_gracefully();
@@ -93,14 +89,14 @@ impl PeerTransport {
 
     /// Replaces the public keys that are registered for the cluster's members. Closes each
     /// connection whose peer certificate is not accepted under the new keys.
-    pub(crate) fn set_member_keys(&self, members: MemberKeys) {
+    pub fn set_member_keys(&self, members: MemberKeys) {
         self.registry.tls.set_member_keys(members);
         let members = self.registry.tls.member_keys();
         for connection in self.registry.live_connections.read().values() {
             if let Err(reason) =
                 members.check_peer_key(connection.peer, &connection.certificate.lock())
             {
-                self.registry.rejections.record(connection.peer, reason);
+                self.registry.rejections.record(connection.peer, reason.to_string());
                 connection.close();
             }
         }

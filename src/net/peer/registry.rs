@@ -6,23 +6,23 @@ use std::future::ready;
 use std::pin::pin;
 use std::sync::Arc;
 
+use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::types::NodeId;
 use futures_util::{Stream, StreamExt, stream};
 use parking_lot::{Mutex, RwLock};
 use tonic::codegen::BoxStream;
 use tonic::{Status, Streaming};
 
-use crate::net::codec;
-use crate::net::peer::connection::{Connection, FrameSender};
-use crate::net::peer::handshake;
-use crate::net::peer::link::{PeerInfo, format_error_chain};
-use crate::net::peer::rejections::PeerRejectionLog;
-use crate::net::peer::tasks::TransportTasks;
-use crate::net::transport::{Inbox, PeerStats};
-use crate::proto::cluster::{Frame, Hello};
-use crate::protocol::compatibility::ProtocolVersion;
+use crate::codec;
+use crate::peer::connection::{Connection, FrameSender};
+use crate::peer::handshake::{self, HandshakeError};
+use crate::peer::link::{PeerInfo, format_error_chain};
+use crate::peer::rejections::PeerRejectionLog;
+use crate::peer::tasks::TransportTasks;
+use crate::proto::{Frame, Hello};
 use crate::tls::NodeTls;
 use crate::tls::peer_certificate::PeerCertificate;
-use crate::types::NodeId;
+use crate::transport::{Inbox, PeerStats};
 
 /// The open peer connections and other shared state. Used by the transport, its dialer tasks
 /// (outgoing connections) and the peer server (incoming connections).
@@ -130,9 +130,9 @@ impl PeerRegistry {
             self.tls.member_keys().check_peer_key(peer.node_id, certificate)?;
             Ok(peer)
         });
-        let peer = self.reject_if_removed_or_denied(checked).map_err(|reason| {
-            self.rejections.record(NodeId(hello.node_id), reason.clone());
-            Status::failed_precondition(reason)
+        let peer = self.reject_if_removed_or_denied(checked).map_err(|error| {
+            self.rejections.record(NodeId(hello.node_id), error.to_string());
+            Status::failed_precondition(error.to_string())
         })?;
         let guard = self.create_connection(peer.node_id, Arc::new(Mutex::new(certificate.clone())));
         let outgoing = guard.outgoing_frames();
@@ -148,13 +148,15 @@ impl PeerRegistry {
     /// denied nodes.
     pub(crate) fn reject_if_removed_or_denied(
         &self,
-        checked: Result<PeerInfo, String>,
-    ) -> Result<PeerInfo, String> {
+        checked: Result<PeerInfo, HandshakeError>,
+    ) -> Result<PeerInfo, HandshakeError> {
         let peer = checked?;
         if let Some(reason) = self.reject_list.read().get(&peer.node_id) {
-            let node = peer.node_id;
-            let local_id = self.local.node_id;
-            return Err(format!("node {local_id} rejected node {node}: {reason}"));
+            return Err(HandshakeError::Denied {
+                local_id: self.local.node_id,
+                peer_id: peer.node_id,
+                reason: reason.to_string(),
+            });
         }
         Ok(peer)
     }
@@ -193,6 +195,14 @@ impl PeerRegistry {
     }
 }
 
+/// The error for a frame that cannot be decoded. It closes the connection.
+#[derive(Debug, thiserror::Error)]
+#[error("node {peer} sent a malformed frame: {cause}")]
+pub(crate) struct MalformedFrame {
+    peer: NodeId,
+    cause: Box<dyn std::error::Error + Send + Sync>,
+}
+
 /// A guard that closes a peer connection and removes it from the registry when dropped.
 pub(crate) struct PeerConnectionGuard {
     registry: Arc<PeerRegistry>,
@@ -207,7 +217,7 @@ impl PeerConnectionGuard {
     pub(crate) async fn receive_until_closed(
         &self,
         mut incoming: Streaming<Frame>,
-    ) -> Result<(), String> {
+    ) -> Result<(), MalformedFrame> {
         let Connection { peer, counters, closed, .. } = &*self.connection;
         let mut on_close = pin!(closed.cancelled());
         loop {
@@ -225,7 +235,7 @@ impl PeerConnectionGuard {
                 }
             };
             let messages = codec::decode(frame)
-                .map_err(|error| format!("node {peer} sent a malformed frame: {error}"))?;
+                .map_err(|cause| MalformedFrame { peer: *peer, cause: Box::new(cause) })?;
             counters.lock().messages_received += messages.len() as u64;
             self.registry.inbox.on_messages(*peer, messages);
             // Keep a busy peer from starving other tasks.
@@ -270,7 +280,7 @@ impl Drop for PeerConnectionGuard {
 
 /// Receives from an incoming stream until it closes.
 async fn serve_incoming_stream(guard: PeerConnectionGuard, incoming: Streaming<Frame>) {
-    if let Err(reason) = guard.receive_until_closed(incoming).await {
-        guard.registry.rejections.record(guard.connection.peer, reason);
+    if let Err(error) = guard.receive_until_closed(incoming).await {
+        guard.registry.rejections.record(guard.connection.peer, error.to_string());
     }
 }

@@ -4,10 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use coterie_core::types::NodeId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::types::NodeId;
 
 /// How long a connection rejection stays in the node's status after it last occurred. A rejected
 /// node retries every few seconds, so a rejection stays in the status for as long as its cause

@@ -10,6 +10,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::kv::RequestError;
+use coterie_core::types::NodeId;
 use hyper::body::Incoming;
 use hyper::{HeaderMap, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
@@ -19,24 +22,21 @@ use tonic::codegen::{BoxStream, Service as _};
 use tonic::server::NamedService;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::net::bodies::{BodyLimits, LimitExemption, LimitedBody, ResponseFuture};
-use crate::net::budget::ByteBudget;
-use crate::net::connections::port::{self, ConnectionHandler, HttpServerBuilder, error_response};
-use crate::net::connections::{self, ConnectionState, PortConnections};
-use crate::net::peer::introduce::ClusterInfo;
-use crate::net::peer::link::{
+use crate::bodies::{BodyLimits, LimitExemption, LimitedBody, ResponseFuture};
+use crate::budget::ByteBudget;
+use crate::connections::port::{self, ConnectionHandler, HttpServerBuilder, error_response};
+use crate::connections::{self, ConnectionState, PortConnections};
+use crate::peer::introduce::ClusterInfo;
+use crate::peer::link::{
     CONNECTION_WINDOW_BYTES, HANDSHAKE_TIMEOUT, HTTP2_FRAME_BYTES, KEEP_ALIVE_INTERVAL,
     KEEP_ALIVE_TIMEOUT, MAX_PEER_FRAME_BYTES, STREAM_WINDOW_BYTES,
 };
-use crate::net::peer::{PeerTransport, enrollment, introduce};
-use crate::proto::cluster::peer_server::{Peer, PeerServer as PeerService};
-use crate::proto::cluster::{EnrollReply, EnrollRequest, Frame, IntroduceReply, IntroduceRequest};
-use crate::protocol::compatibility::ProtocolVersion;
-use crate::protocol::kv::RequestError;
+use crate::peer::{PeerTransport, enrollment, introduce};
+use crate::proto::peer_server::{Peer, PeerServer as PeerService};
+use crate::proto::{EnrollReply, EnrollRequest, Frame, IntroduceReply, IntroduceRequest};
 use crate::tls::ca::{CertificateRequest, IssuedCertificate, NodeDnsName};
 use crate::tls::peer_certificate::PeerCertificate;
 use crate::tls::{NodeTls, PortKind};
-use crate::types::NodeId;
 
 /// How long [`serve`] waits for connections to close on shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
@@ -51,7 +51,7 @@ const MAX_HELLO_BYTES: usize = 64 << 10;
 
 /// Provides the cluster information and certificates that the peer server returns to other nodes.
 #[async_trait]
-pub(crate) trait ClusterInfoProvider: Send + Sync {
+pub trait ClusterInfoProvider: Send + Sync {
     /// Returns the settings and members of this node's cluster, or `None` if it has not joined one.
     /// `caller` is the requesting node's address if that node already belongs to a cluster, and
     /// `None` if it wants to join.
@@ -86,7 +86,7 @@ pub(crate) trait ClusterInfoProvider: Send + Sync {
 }
 
 /// The server side of a [`PeerTransport`]. It accepts the streams that other nodes open.
-pub(crate) struct PeerServer {
+pub struct PeerServer {
     info_provider: Arc<dyn ClusterInfoProvider>,
     transport: OnceLock<Arc<PeerTransport>>,
     handshake_budget: Arc<ByteBudget>,
@@ -98,7 +98,7 @@ impl PeerServer {
     ///
     /// `handshake_budget` limits the total memory used by data that is received before a handshake
     /// completes.
-    pub(crate) fn new(
+    pub fn new(
         info_provider: Arc<dyn ClusterInfoProvider>,
         handshake_budget: Arc<ByteBudget>,
     ) -> Arc<Self> {
@@ -107,7 +107,7 @@ impl PeerServer {
 
     /// Starts accepting streams for `transport`. Only the first call has an effect, because a node
     /// joins only one cluster.
-    pub(crate) fn attach_transport(&self, transport: Arc<PeerTransport>) {
+    pub fn attach_transport(&self, transport: Arc<PeerTransport>) {
         // Ignore a second transport, because messages from peers would then be split between two
         // inboxes.
         let _ = self.transport.set(transport);
@@ -138,9 +138,9 @@ impl PeerServer {
             return Ok(());
         }
         let reason = format!(
-            "the cluster has not recorded the key of node {node} yet; if the node is new and a \
-             member was removed after its certificate was issued, empty its data directory and \
-             restart it with a new join token"
+            "the certificate key of node {node} is not registered in the cluster yet; if the node \
+             is new and a member was removed after the node's certificate was issued, empty the \
+             node's data directory and restart it with a new join token"
         );
         Err(Status::permission_denied(reason))
     }
@@ -150,7 +150,7 @@ impl PeerServer {
 ///
 /// Peer streams stay open until their transport stops, so stop the transport before or at the same
 /// time as the server.
-pub(crate) async fn serve(
+pub async fn serve(
     listener: TcpListener,
     server: Arc<PeerServer>,
     tls: Arc<NodeTls>,
@@ -283,6 +283,7 @@ impl Peer for PeerServer {
         }
         let version = introduction.as_ref().map_or(ProtocolVersion::OLDEST, |it| it.version);
         Ok(Response::new(IntroduceReply {
+            magic: crate::proto::MAGIC,
             protocol_version: version.0,
             introduction: introduction.as_ref().map(introduce::encode_cluster_info),
             new_node: self.info_provider.unjoined_node_id().map(|node| node.0),

@@ -6,32 +6,29 @@
 //! is a JSON array that contains a destination and a [`BackupJob`]. Results are also JSON, and
 //! errors are messages for the operator.
 
+mod error;
 pub(crate) mod parts;
 
 use std::sync::Arc;
 
+use coterie_core::types::KeyspaceId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
+pub(crate) use self::error::BackupJobError;
 use self::parts::PartitionBackupRequest;
 use crate::backup::catalog::BackupRepository;
 use crate::backup::chunk::object_name;
 use crate::backup::encryption::BackupKeys;
 use crate::backup::manifest::{BackupPart, encode_document, part_metadata_file_name};
 use crate::config::Config;
-use crate::node::context::env::run_blocking;
-use crate::node::context::pacing::PacedRateLimiter;
-use crate::node::quorum::Coordinator;
-use crate::node::quorum::lists::ListService;
-use crate::node::raft::startup::GroupHandles;
-use crate::node::replica::ownership_check::OwnershipCheckedReplica;
-use crate::types::KeyspaceId;
-
-/// The error returned when a node with an encrypted data directory must write a backup but has no
-/// backup encryption key.
-const MISSING_KEY_ERROR: &str = "this node encrypts its data directory and will not write an unencrypted backup; give all \
-     nodes a key with --backup-key-file";
+use crate::context::env::run_blocking;
+use crate::context::pacing::PacedRateLimiter;
+use crate::quorum::Coordinator;
+use crate::quorum::lists::ListService;
+use crate::raft::startup::GroupHandles;
+use crate::replica::ownership_check::OwnershipCheckedReplica;
 
 /// Maximum number of backup parts that a node processes concurrently, across all backups. A part is
 /// the backup of one partition of one keyspace. The limit bounds memory use: processing a part
@@ -73,10 +70,8 @@ pub(crate) enum BackupJob {
 pub(crate) enum BackupFileJob {
     /// Checks that the fingerprint of this node's backup encryption keys equals the fingerprint
     /// given in `keys`.
-    #[serde(rename = "compare")]
     CheckKeyFingerprint { keys: String },
     /// Lists the backups.
-    #[serde(rename = "survey")]
     ListBackups,
     /// Lists the files of one backup.
     List { backup: String },
@@ -87,24 +82,34 @@ pub(crate) enum BackupFileJob {
     /// Deletes files in the given order.
     Remove { names: Vec<String> },
     /// Verifies one backed-up partition by reading all of its rows.
-    #[serde(rename = "check")]
     VerifyPart { backup: String, part: BackupPart },
 }
 
 impl BackupWorker {
     /// Reads the backup encryption keys from the file given by `--backup-key-file`.
-    pub(crate) async fn read_encryption_keys(&self) -> Result<BackupKeys, String> {
+    pub(crate) async fn read_encryption_keys(&self) -> Result<BackupKeys, BackupJobError> {
         let key_file = self.config.backup_key_file.clone();
-        run_blocking(&*self.ownership.env, move || BackupKeys::from_key_file(key_file.as_deref()))
-            .await
+        let read = move || BackupKeys::from_key_file(key_file.as_deref());
+        Ok(run_blocking(&*self.ownership.env, read).await?)
+    }
+
+    /// Opens a destination on a blocking thread.
+    async fn open_repository(
+        &self,
+        destination: &str,
+        keys: BackupKeys,
+    ) -> Result<BackupRepository, BackupJobError> {
+        let destination = destination.to_owned();
+        let open = move || BackupRepository::open(&destination, keys);
+        Ok(run_blocking(&*self.ownership.env, open).await?)
     }
 
     /// Returns the encryption keys for writing a backup. Fails if the data directory is encrypted
     /// but no backup key is configured, because the backup would then expose the data in plaintext.
-    pub(crate) async fn encryption_keys_for_writing(&self) -> Result<BackupKeys, String> {
+    pub(crate) async fn encryption_keys_for_writing(&self) -> Result<BackupKeys, BackupJobError> {
         let keys = self.read_encryption_keys().await?;
         match keys.0.is_empty() && self.config.encryption_key_file.is_some() {
-            true => Err(MISSING_KEY_ERROR.to_owned()),
+            true => Err(BackupJobError::MissingKey),
             false => Ok(keys),
         }
     }
@@ -114,16 +119,14 @@ impl BackupWorker {
     pub(crate) async fn run_encoded_task(&self, body: &[u8]) -> Vec<u8> {
         let result = match serde_json::from_slice(body) {
             Ok((destination, job)) => self.run_job(destination, job).await,
-            Err(error) => Err(format!(
-                "cannot decode the backup task sent by the coordinating node: {error}; check \
-                 that all nodes run the same version"
-            )),
+            Err(error) => Err(BackupJobError::UndecodableTask(error)),
         };
+        let result = result.map_err(|error| error.to_string());
         serde_json::to_vec(&result).expect("invariant: a JSON value always serializes")
     }
 
     /// Runs `job` against the backup destination, and returns its result as JSON.
-    async fn run_job(&self, destination: String, job: BackupJob) -> Result<Value, String> {
+    async fn run_job(&self, destination: String, job: BackupJob) -> Result<Value, BackupJobError> {
         // Only tasks that hold rows in memory count against the concurrency limit.
         let has_rows = match &job {
             BackupJob::Files(job) => matches!(job, BackupFileJob::VerifyPart { .. }),
@@ -160,12 +163,12 @@ impl BackupWorker {
     /// If the node that coordinates a restore fails, another node may restart or finish the
     /// restore. Jobs of the old attempt must then stop. Otherwise, in a strong keyspace, they would
     /// overwrite rows that the new attempt or a client has written since.
-    pub(crate) async fn run_unless_superseded<T>(
+    pub(crate) async fn run_unless_superseded<T, E: From<BackupJobError>>(
         &self,
         into: &[KeyspaceId],
         run: u64,
-        job: impl Future<Output = Result<T, String>>,
-    ) -> Result<T, String> {
+        job: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
         let mut states = self.groups.gateway.subscribe_to_system_state();
         if self.is_current_restore_attempt(into, run).await {
             let superseded = async {
@@ -178,9 +181,7 @@ impl BackupWorker {
                 result = job => return result,
             }
         }
-        let reason = "the restore was cancelled: another restore into the same keyspace has started, or \
-             the keyspace was dropped";
-        Err(reason.to_owned())
+        Err(BackupJobError::Superseded.into())
     }
 
     /// Returns whether `run` is still the current restore attempt for the keyspaces in `into`.
@@ -193,13 +194,17 @@ impl BackupWorker {
     }
 
     /// Runs a file operation at the backup destination, and returns its result as JSON.
-    async fn run_file_job(&self, destination: String, job: BackupFileJob) -> Result<Value, String> {
+    async fn run_file_job(
+        &self,
+        destination: String,
+        job: BackupFileJob,
+    ) -> Result<Value, BackupJobError> {
         let keys = match job {
             BackupFileJob::Store { .. } => self.encryption_keys_for_writing().await?,
             _ => self.read_encryption_keys().await?,
         };
         let env = Arc::clone(&self.ownership.env);
-        let blocking_task = move || -> Result<Value, String> {
+        let blocking_task = move || -> Result<Value, BackupJobError> {
             let repository = BackupRepository::open(&destination, keys)?;
             Ok(match job {
                 BackupFileJob::CheckKeyFingerprint { keys } => {

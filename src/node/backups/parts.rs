@@ -8,7 +8,7 @@
 //! version of that key.
 //!
 //! **Strong keyspaces** are read by the leader of the partition's Raft group, as a consistent
-//! snapshot of the partition (see `node::raft::outgoing`). A row that changed while the backup ran
+//! snapshot of the partition (see `raft::outgoing`). A row that changed while the backup ran
 //! can appear in the files more than once, and the last entry must win. A restore therefore writes
 //! the rows in file order, using transactions.
 
@@ -17,6 +17,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::consistency::Consistency;
+use coterie_core::group::command::{Action, SessionTag};
+use coterie_core::group::stored::StoredValue;
+use coterie_core::kv::{Guarantee, Operation, QuorumSize, Request, RequestError, RequestOptions};
+use coterie_core::message::{ForwardRejection, GroupRequest, ListRange, TrafficClass};
+use coterie_core::quorum::level::Level;
+use coterie_core::quorum::listing::MergedPage;
+use coterie_core::system::SystemState;
+use coterie_core::system::keyspace::{Keyspace, Mode};
+use coterie_core::types::{
+    ClientId, GroupId, Key, KeyspaceId, KeyspacePartition, PartitionId, Record, Revision, Row,
+    Timestamp, cost_bytes,
+};
+use coterie_core::version::merging::is_valid_record;
 use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
@@ -24,29 +38,11 @@ use serde::{Deserialize, Serialize};
 use crate::backup::catalog::BackupRepository;
 use crate::backup::chunk::{ChunkWriter, TARGET_CHUNK_BYTES, object_name};
 use crate::backup::manifest::BackupPart;
+use crate::backups::{BackupFileJob, BackupJobError, BackupWorker};
 use crate::config::Limits;
-use crate::node::backups::{BackupFileJob, BackupWorker};
-use crate::node::context::env::run_blocking;
-use crate::node::raft::client::GroupRoute;
-use crate::node::raft::strong::{
-    MAX_TRANSACTION_BYTES, StrongKeyspaceCoordinator, check_disk_space,
-};
-use crate::protocol::consistency::Consistency;
-use crate::protocol::group::command::{Action, SessionTag};
-use crate::protocol::group::stored::StoredValue;
-use crate::protocol::kv::{
-    Guarantee, Operation, QuorumSize, Request, RequestError, RequestOptions,
-};
-use crate::protocol::message::{ForwardRejection, GroupRequest, ListRange, TrafficClass};
-use crate::protocol::quorum::level::Level;
-use crate::protocol::quorum::listing::MergedPage;
-use crate::protocol::system::SystemState;
-use crate::protocol::system::keyspace::{Keyspace, Mode};
-use crate::protocol::version::merging::is_valid_record;
-use crate::types::{
-    ClientId, GroupId, Key, KeyspaceId, KeyspacePartition, PartitionId, Record, Revision, Row,
-    Timestamp, cost_bytes,
-};
+use crate::context::env::run_blocking;
+use crate::raft::client::GroupRoute;
+use crate::raft::strong::{MAX_TRANSACTION_BYTES, StrongKeyspaceCoordinator, check_disk_space};
 
 /// Maximum size of one page of rows that a backup reads.
 const PAGE_BYTES: u32 = 256 << 10;
@@ -81,14 +77,12 @@ pub(crate) struct PartitionBackupRequest {
     /// The name of the backup that the partition is written to.
     pub(crate) backup: String,
     pub(crate) keyspace: String,
-    #[serde(rename = "place")]
     pub(crate) partition: KeyspacePartition,
     /// For an incremental backup, the description of this partition in the base backup. `None`
     /// requests a full copy.
     pub(crate) base: Option<BackupPart>,
     /// The fingerprint of the encryption keys for this backup. The request fails if this node's
     /// backup keys have a different fingerprint.
-    #[serde(rename = "keys")]
     pub(crate) key_fingerprint: String,
 }
 
@@ -99,12 +93,12 @@ impl BackupWorker {
         &self,
         destination: &str,
         request: &PartitionBackupRequest,
-    ) -> Result<BackupPart, String> {
-        let repository =
-            BackupRepository::open(destination, self.encryption_keys_for_writing().await?)?;
+    ) -> Result<BackupPart, BackupJobError> {
+        let keys = self.encryption_keys_for_writing().await?;
+        let repository = self.open_repository(destination, keys).await?;
         repository.keys.check_fingerprint(&request.key_fingerprint)?;
         let state = self.fetch_system_state().await?;
-        let unknown = || format!("keyspace {:?} does not exist", request.keyspace);
+        let unknown = || BackupJobError::UnknownKeyspace(request.keyspace.clone());
         let (id, PartitionId(partition)) = request.partition;
         let keyspace = state.keyspace(id).ok_or_else(unknown)?;
         let attempt = self.ownership.env.random();
@@ -122,7 +116,7 @@ impl BackupWorker {
         };
         match self.copy_partition(keyspace, request.base.as_ref(), &mut writer).await {
             Ok(()) => Ok(writer.part),
-            Err(error_message) => {
+            Err(failure) => {
                 let chunks = writer.part.chunks.iter();
                 let names = chunks.map(|chunk| object_name(&request.backup, &chunk.file)).collect();
                 // Delete the chunk files of this failed attempt. This is safe because their names
@@ -132,12 +126,12 @@ impl BackupWorker {
                     .await;
                 if let Err(error) = removed {
                     tracing::warn!(
-                        error,
+                        %error,
                         "failed to delete the files of a failed backup part; they still use \
                          space at the backup destination"
                     );
                 }
-                Err(error_message)
+                Err(failure)
             }
         }
     }
@@ -149,7 +143,7 @@ impl BackupWorker {
         keyspace: &Keyspace,
         base: Option<&BackupPart>,
         writer: &mut PartitionBackupWriter<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), BackupJobError> {
         match keyspace.mode {
             Mode::Quorum => self.copy_quorum_partition(keyspace, base, writer).await?,
             Mode::Strong => self.copy_strong_partition(keyspace.id, base, writer).await?,
@@ -157,7 +151,7 @@ impl BackupWorker {
         // Check that the keyspace still exists. If it was dropped during the copy, the scan ended
         // early without an error, and the copy is incomplete.
         if self.fetch_system_state().await?.keyspace(keyspace.id).is_none() {
-            return Err(format!("keyspace {:?} was dropped during the backup", keyspace.name));
+            return Err(BackupJobError::KeyspaceDropped(keyspace.name.clone()));
         }
         writer.flush_chunk().await
     }
@@ -168,7 +162,7 @@ impl BackupWorker {
         keyspace: &Keyspace,
         base: Option<&BackupPart>,
         writer: &mut PartitionBackupWriter<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), BackupJobError> {
         let partition = PartitionId(writer.part.partition);
         let incremental_start = || {
             let floor = self.ownership.topology.load().reap_floor(partition).at;
@@ -214,11 +208,7 @@ impl BackupWorker {
         // Tombstones may have been reaped during the copy, so check again that an incremental
         // backup is still possible.
         if since.is_some() && incremental_start().is_none() {
-            return Err(
-                "this incremental backup would miss deletes, because tombstones that it needs \
-                 were reaped while it was running; take a full backup instead"
-                    .to_owned(),
-            );
+            return Err(BackupJobError::TombstonesReaped);
         }
         writer.part.since = since.map(|since| since.0);
         writer.part.through = Timestamp::from_wall_ms(now_ms).0;
@@ -232,16 +222,23 @@ impl BackupWorker {
         keyspace: KeyspaceId,
         base: Option<&BackupPart>,
         writer: &mut PartitionBackupWriter<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), BackupJobError> {
         let partition = PartitionId(writer.part.partition);
         let group = GroupId::from_partition(partition);
         let gateway = &self.groups.gateway;
         let to_error = |rejection: ForwardRejection| {
-            let message = describe_rejection(group, rejection);
-            gateway
-                .durable_system_state()
-                .map(|state| state.replace_node_ids_with_names(&message))
-                .unwrap_or(message)
+            let state = gateway.durable_system_state();
+            let with_names = |text: String| match &state {
+                Some(state) => state.replace_node_ids_with_names(&text),
+                None => text,
+            };
+            match rejection {
+                ForwardRejection::NotLeader { leader: Some(leader) } => {
+                    let leader = with_names(format!("node {leader}"));
+                    BackupJobError::NotLeader { group, leader }
+                }
+                other => BackupJobError::Rejected { group, reason: with_names(other.to_string()) },
+            }
         };
         // Perform a linearizable read first. After it, the local store has applied all previously
         // acknowledged writes, so the scan below sees them.
@@ -268,16 +265,12 @@ impl BackupWorker {
             let from = after.take();
             let scan = move || store.scan((keyspace, partition), from.as_ref(), max_bytes);
             let page = run_blocking(&*self.ownership.env, scan).await;
-            let mut page = page.map_err(|error| error.to_string())?;
+            let mut page = page.map_err(|error| BackupJobError::Store(error.into()))?;
             if let Some(key) = page.first_corrupt_key_without_row().cloned() {
-                let error_message = format!(
-                    "cannot back up partition {group}: the stored record of {key:?} is corrupt \
-                     on this node"
-                );
                 // Read the corrupt key through the Raft group, so that the group's local replica
                 // also detects the corruption and transfers leadership to another replica.
-                let _result = self.read_as_leader(group, keyspace, key).await;
-                return Err(error_message);
+                let _result = self.read_as_leader(group, keyspace, key.clone()).await;
+                return Err(BackupJobError::CorruptRecord { group, key });
             }
             if !copy.is_still_leader() {
                 return Err(to_error(ForwardRejection::NotLeader {
@@ -329,7 +322,7 @@ impl BackupWorker {
     }
 
     /// Runs a request, retrying it for up to [`RETRY_TIMEOUT`].
-    async fn with_retries<T, F>(&self, request: impl Fn() -> F) -> Result<T, String>
+    async fn with_retries<T, F>(&self, request: impl Fn() -> F) -> Result<T, BackupJobError>
     where
         F: Future<Output = Result<T, RequestError>>,
     {
@@ -338,19 +331,17 @@ impl BackupWorker {
         loop {
             match request().await {
                 Err(_) if env.now() < deadline => env.sleep_until(env.now() + RETRY_BACKOFF).await,
-                result => return result.map_err(|error| error.to_string()),
+                result => return Ok(result?),
             }
         }
     }
 
     /// Returns the latest cluster metadata from the system Raft group. Falls back to this node's
     /// copy, which may be stale, if the group does not respond.
-    pub(crate) async fn fetch_system_state(&self) -> Result<Arc<SystemState>, String> {
+    pub(crate) async fn fetch_system_state(&self) -> Result<Arc<SystemState>, BackupJobError> {
         let committed = self.groups.system.read_committed_state().await;
         let state = committed.or_else(|| self.groups.gateway.durable_system_state());
-        state.ok_or_else(|| {
-            "this node has not received the list of keyspaces yet; retry shortly".to_owned()
-        })
+        state.ok_or(BackupJobError::NoSystemState)
     }
 
     /// Restores the rows of one backed-up partition and returns the number of rows written. The
@@ -365,11 +356,10 @@ impl BackupWorker {
         backup: &str,
         part: &BackupPart,
         into: KeyspaceId,
-    ) -> Result<u64, String> {
-        let repository = BackupRepository::open(source, self.read_encryption_keys().await?)?;
+    ) -> Result<u64, BackupJobError> {
+        let repository = self.open_repository(source, self.read_encryption_keys().await?).await?;
         let state = self.fetch_system_state().await?;
-        let keyspace =
-            state.keyspace(into).ok_or("cannot restore: the target keyspace was dropped")?;
+        let keyspace = state.keyspace(into).ok_or(BackupJobError::TargetDropped)?;
         let mut restored = 0;
         for chunk in part.chunks.clone() {
             let repository = repository.clone();
@@ -398,7 +388,7 @@ impl BackupWorker {
         rows: Vec<(Key, Record)>,
         keyspace: &Keyspace,
         is_full_part: bool,
-    ) -> Result<u64, String> {
+    ) -> Result<u64, BackupJobError> {
         let options = |replicas| {
             request_options_for_keyspace(
                 keyspace,
@@ -416,10 +406,7 @@ impl BackupWorker {
         for (key, record) in rows {
             if Revision::from_version(record.version).is_some() || !is_valid_record(merge, &record)
             {
-                return Err(format!(
-                    "cannot restore: backed-up row {key:?} does not match the mode or merge type \
-                     of keyspace {name:?}"
-                ));
+                return Err(BackupJobError::IncompatibleRow { key, keyspace: name.clone() });
             }
             let is_deleted = is_deleted_or_expired(&record, now_ms);
             if is_deleted && is_full_part {
@@ -444,7 +431,11 @@ impl BackupWorker {
     }
 
     /// Writes one row and returns its size once enough replicas have acknowledged it.
-    async fn restore_row(&self, row: Row, options: &RequestOptions) -> Result<usize, String> {
+    async fn restore_row(
+        &self,
+        row: Row,
+        options: &RequestOptions,
+    ) -> Result<usize, BackupJobError> {
         self.with_retries(|| self.coordinator.restore_row(row.clone(), options)).await?;
         Ok(row.cost_bytes())
     }
@@ -455,15 +446,16 @@ impl BackupWorker {
         &self,
         rows: Vec<(Key, Record)>,
         keyspace: &Keyspace,
-    ) -> Result<u64, String> {
+    ) -> Result<u64, BackupJobError> {
         let topology = self.ownership.topology.load();
         let partitioning = topology.ring.partitioning();
         let mut operations = BTreeMap::<PartitionId, Vec<_>>::new();
         let restored = rows.len() as u64;
         for (key, record) in rows {
             let stored = StoredValue::from_record(&record);
-            let stored = stored.map_err(|error| {
-                format!("cannot decode the backed-up record of {key:?}: {error}")
+            let stored = stored.map_err(|error| BackupJobError::UndecodableRecord {
+                key: key.clone(),
+                cause: error.into(),
             })?;
             let actions =
                 stored.into_recreating_actions().into_iter().map(|action| (key.clone(), action));
@@ -504,7 +496,7 @@ impl BackupWorker {
         &self,
         strong: &StrongKeyspaceCoordinator<'_>,
         rows: Vec<Vec<(Key, Action)>>,
-    ) -> Result<(), String> {
+    ) -> Result<(), BackupJobError> {
         // Use a client session with sequence numbers. It ensures that a retried transaction is
         // applied only once, and never after a later transaction.
         let client = ClientId(self.ownership.env.random());
@@ -524,12 +516,10 @@ impl BackupWorker {
             let batch = std::iter::from_fn(next).take(TRANSACTION_ROWS).flatten();
             let batch: Vec<_> = batch.collect();
             self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
-            check_disk_space(&batch, &self.ownership.replica.health, self.ownership.local_id)
-                .map_err(|error| error.to_string())?;
+            check_disk_space(&batch, &self.ownership.replica.health, self.ownership.local_id)?;
             let sequence = acknowledged + 1;
-            let can_open = true;
             let request = None;
-            let session = SessionTag { client, sequence, acknowledged, can_open, request };
+            let session = SessionTag { client, sequence, acknowledged, request };
             let options = request_options_for_keyspace(
                 strong.keyspace,
                 Guarantee::for_strong_write(None, Some(session)),
@@ -555,7 +545,7 @@ struct PartitionBackupWriter<'b> {
 }
 
 impl PartitionBackupWriter<'_> {
-    async fn add_rows(&mut self, rows: Vec<(Key, Record)>) -> Result<(), String> {
+    async fn add_rows(&mut self, rows: Vec<(Key, Record)>) -> Result<(), BackupJobError> {
         // Each chunk file is compressed, hashed and synced in one blocking job, which can delay
         // client requests. Scale the file size by the factor that currently throttles background
         // work, so that a busy node writes smaller files.
@@ -570,7 +560,7 @@ impl PartitionBackupWriter<'_> {
     }
 
     /// Writes the buffered rows, if any, to the backup destination as one chunk file.
-    async fn flush_chunk(&mut self) -> Result<(), String> {
+    async fn flush_chunk(&mut self) -> Result<(), BackupJobError> {
         let writer = std::mem::take(&mut self.chunk);
         if writer.is_empty() {
             return Ok(());
@@ -627,16 +617,6 @@ fn request_options_for_keyspace(keyspace: &Keyspace, guarantee: Guarantee) -> Re
     let keyspace = Some(Arc::from(keyspace.name.as_str()));
     let timeout = Some(REQUEST_TIMEOUT);
     RequestOptions { keyspace, guarantee, timeout, ..RequestOptions::default() }
-}
-
-/// Explains why this node cannot copy a partition of a strong keyspace.
-fn describe_rejection(group: GroupId, rejection: ForwardRejection) -> String {
-    match rejection {
-        ForwardRejection::NotLeader { leader: Some(leader) } => {
-            format!("partition {group} must be backed up by its leader, node {leader}")
-        }
-        rejection => format!("partition {group} cannot be backed up from this node: {rejection}"),
-    }
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 //!   them.
 //! * If the log file is moved away, for example by log rotation, a new file is created.
 //!
-//! The log contains no secrets: a [`Caller`](crate::protocol::access::Caller) holds only the hash
+//! The log contains no secrets: a [`Caller`](coterie_core::access::Caller) holds only the hash
 //! of its token, and stored values are never logged.
 
 #[cfg(test)]
@@ -24,19 +24,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::access::AccessError;
+use coterie_core::kv::RequestError;
+use coterie_core::system::keyspace::DEFAULT_KEYSPACE_NAME;
+use coterie_core::system::rejection::MAX_NAME_BYTES;
+use coterie_core::types::{Key, hex};
+use coterie_proto::v1::Activity;
 use futures_util::future::OptionFuture;
 use parking_lot::{Condvar, Mutex};
 use prost_types::Timestamp;
 use serde_json::Value;
 use tokio::sync::oneshot;
 
-use crate::node::context::env::Env;
-use crate::node::context::status::ActivityStatus;
-use crate::protocol::access::AccessError;
-use crate::protocol::kv::RequestError;
-use crate::protocol::system::keyspace::DEFAULT_KEYSPACE_NAME;
-use crate::protocol::system::rejection::MAX_NAME_BYTES;
-use crate::types::{Key, hex};
+use crate::context::env::Env;
 
 /// Maximum total size of the lines waiting to be written.
 const MAX_QUEUE_BYTES: usize = 8 << 20;
@@ -65,9 +65,9 @@ const STDERR: &str = "stderr";
 const MAX_WRITE_BYTES: usize = 4096;
 
 /// Outcome of a successful request.
-pub(crate) const OUTCOME_DONE: &str = "done";
+pub const OUTCOME_DONE: &str = "done";
 /// The logged outcome of a rejected request or connection that has no more specific error code.
-pub(crate) const OUTCOME_REJECTED: &str = "rejected";
+pub const OUTCOME_REJECTED: &str = "rejected";
 /// The logged outcome of a request that was canceled before it finished, for example because its
 /// client disconnected.
 const OUTCOME_UNKNOWN: &str = "unknown";
@@ -80,13 +80,16 @@ const GAP_EVENTS: [&str; 2] = ["lines_lost", "rejections_suppressed"];
 
 /// An audited action. It is logged when dropped, so that requests canceled by the client are
 /// recorded too.
-pub(crate) struct AuditEvent {
+pub struct AuditEvent {
     log: Arc<AuditLog>,
     /// The RPC name, or a lowercase name for other events.
     event: &'static str,
     address: Option<SocketAddr>,
-    pub(crate) user: Option<String>,
-    pub(crate) keyspace: Option<Arc<str>>,
+    /// The name of the user who performed the action, or `None` if no user was identified.
+    pub user: Option<String>,
+    /// The keyspace that the request named. If it is `None` and the request accessed keys, the
+    /// default keyspace is logged.
+    pub keyspace: Option<Arc<str>>,
     /// The keys that the request accessed. One log line is written per key. If access was denied,
     /// only the first key is logged.
     pub(crate) keys: Vec<Key>,
@@ -94,15 +97,18 @@ pub(crate) struct AuditEvent {
     /// `keys` then holds only the first key. 0 for other requests.
     pub(crate) key_count: usize,
     /// The request message, as JSON.
-    pub(crate) request: Option<Value>,
+    pub request: Option<Value>,
     /// The outcome to log, or `None` if the event should not be logged. A permission or
-    /// authentication failure is always logged: [`AuditEvent::set_outcome`] then sets the outcome
+    /// authentication failure is always logged: `AuditEvent::set_outcome` then sets the outcome
     /// even if it was `None`.
-    pub(crate) outcome: Option<&'static str>,
+    pub outcome: Option<&'static str>,
 }
 
 impl AuditEvent {
-    pub(crate) fn new(
+    /// Creates an event that is written to `log` when dropped. `event` is the RPC or event name,
+    /// and `address` is the remote address, if known. The outcome starts as `unknown`, which is
+    /// logged if the request is canceled before it finishes.
+    pub fn new(
         log: &Arc<AuditLog>,
         event: &'static str,
         address: Option<SocketAddr>,
@@ -195,7 +201,7 @@ fn format_json_line(wall_ms: u64, node: &str, fields: &[(&str, Option<Value>)]) 
 }
 
 /// Escapes control characters. The result is also valid inside a JSON string.
-pub(crate) fn escape_control_chars(text: &str) -> String {
+pub fn escape_control_chars(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len() + 1);
     for character in text.chars() {
         match character {
@@ -208,7 +214,7 @@ pub(crate) fn escape_control_chars(text: &str) -> String {
 }
 
 /// A node's audit log, shared with the thread that writes it.
-pub(crate) struct AuditLog {
+pub struct AuditLog {
     env: Arc<dyn Env>,
     node: String,
     queue: Mutex<AuditQueue>,
@@ -297,13 +303,13 @@ impl AuditLog {
         (queue.count, queue.missing[0])
     }
 
-    pub(crate) fn activity_status(&self) -> ActivityStatus {
+    pub(crate) fn activity_status(&self) -> Activity {
         let (lines, lost) = self.queued_and_dropped_line_counts();
         let failure = self.queue.lock().failure.clone();
         let state = if failure.is_some() { "failed" } else { "idle" };
         let suffix = failure.map(|failure| format!("; write failed: {failure}"));
         let detail = format!("{lines} lines, {lost} lost{}", suffix.unwrap_or_default());
-        ActivityStatus { name: "audit log", state, detail }
+        Activity::new("audit log", state, detail)
     }
 
     /// Queues a line for the writer thread. If the queue is full, drops the line and counts it.

@@ -2,14 +2,14 @@
 //!
 //! Most reads find their row in memory and run directly on an async worker thread. A read may block
 //! on the disk if the data set is larger than memory, or if the sled storage engine has unflushed
-//! changes ([`Engine::lookup_may_block`](crate::storage::engine::Engine::lookup_may_block)). Such
+//! changes ([`Engine::lookup_may_block`](coterie_storage::engine::Engine::lookup_may_block)). Such
 //! reads are queued here, so that they do not stall the async workers.
 
 use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::node::context::tasks::NodeTasks;
+use crate::context::tasks::NodeTasks;
 use crate::telemetry::Metrics;
 
 /// Maximum number of concurrent blocking reads. The limit leaves threads free for WAL commits.

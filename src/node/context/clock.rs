@@ -7,14 +7,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::clock_skew::{ClockReading, PeerClocks};
+use coterie_core::hlc::Hlc;
+use coterie_core::message::{Message, TrafficClass};
+use coterie_core::types::{NodeId, Timestamp};
+use coterie_net::transport::Transport;
 use parking_lot::{Mutex, RwLock};
 
-use crate::net::transport::Transport;
-use crate::node::context::env::Env;
-use crate::protocol::clock_skew::{ClockReading, PeerClocks};
-use crate::protocol::hlc::Hlc;
-use crate::protocol::message::{Message, TrafficClass};
-use crate::types::{NodeId, Timestamp};
+use crate::context::env::Env;
 
 /// How often the node sends its clock reading to its peers.
 const BROADCAST_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,7 +24,7 @@ const BROADCAST_INTERVAL: Duration = Duration::from_secs(1);
 const SKEW_CHECK_THRESHOLD: u32 = 3;
 
 /// Provides the current time and write timestamps, and tracks the clocks of peers.
-pub(crate) struct Clock {
+pub struct Clock {
     env: Arc<dyn Env>,
     hlc: Mutex<Hlc>,
     peers: RwLock<PeerClocks>,
@@ -82,7 +82,7 @@ impl Clock {
 
     /// Returns the Unix time in milliseconds. Uses the peers' time if they agree that the local
     /// wall clock is wrong.
-    pub(crate) fn corrected_wall_ms(&self) -> u64 {
+    pub fn corrected_wall_ms(&self) -> u64 {
         let wall_ms = self.env.wall_ms();
         let now = self.env.now();
         self.peers.read().corrected_time_ms(wall_ms, now)

@@ -4,11 +4,11 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use coterie_core::types::Moment;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-use crate::node::context::observer::GroupObserver;
-use crate::types::Moment;
+use crate::context::observer::GroupObserver;
 
 /// A closure that may block, and therefore runs on the blocking thread pool.
 pub type BlockingJob = Box<dyn FnOnce() + Send>;
@@ -47,7 +47,7 @@ pub trait Env: Send + Sync {
 }
 
 /// Runs a job that may block on disk I/O, and returns its result.
-pub(crate) async fn run_blocking<T: Send + 'static>(
+pub async fn run_blocking<T: Send + 'static>(
     env: &dyn Env,
     job: impl FnOnce() -> T + Send + 'static,
 ) -> T {

@@ -10,10 +10,9 @@ use std::collections::BTreeSet;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
+use coterie_core::message::ReplicaRejection;
+use coterie_core::types::NodeId;
 use parking_lot::Mutex;
-
-use crate::protocol::message::ReplicaRejection;
-use crate::types::NodeId;
 
 /// Maximum number of distinct peers whose protocol violations produce a warning in the node's
 /// status.

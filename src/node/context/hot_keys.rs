@@ -2,11 +2,10 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use coterie_core::hot_keys::{HotKeyTracker, WINDOW};
+use coterie_core::rng::SplitMix64;
+use coterie_core::types::{Key, KeyspaceId, Moment};
 use parking_lot::Mutex;
-
-use crate::protocol::hot_keys::{HotKeyTracker, WINDOW};
-use crate::protocol::rng::SplitMix64;
-use crate::types::{Key, KeyspaceId, Moment};
 
 /// One request in this many is sampled. Recording a sample costs about 64 key comparisons. Averaged
 /// over all requests, that adds well under 1% to the cost of a request.

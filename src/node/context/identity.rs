@@ -4,12 +4,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use coterie_core::access::DenyEntry;
+use coterie_core::types::{Incarnation, NodeId, Timestamp};
+use coterie_storage::files::Files;
+use coterie_storage::identity::{IdentityError, NodeIdentity};
 use parking_lot::{Mutex, RwLock};
-
-use crate::protocol::access::DenyEntry;
-use crate::storage::files::Files;
-use crate::storage::identity::{IdentityError, NodeIdentity};
-use crate::types::{Incarnation, NodeId, Timestamp};
 
 /// How a node enters its cluster at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +22,7 @@ pub enum StartMode {
 }
 
 /// Holds the node's identity in memory and persists every change.
-pub(crate) struct IdentityStore {
+pub struct IdentityStore {
     files: Arc<dyn Files>,
     identity: Mutex<NodeIdentity>,
     /// A copy of the deny list in `identity`. Requests read this copy, because the `identity` lock
@@ -42,7 +41,8 @@ impl IdentityStore {
         Ok(IdentityStore { files, identity: Mutex::new(identity), denied })
     }
 
-    pub(crate) fn node_id(&self) -> NodeId {
+    /// Returns the ID that identifies this node in the cluster. It is preserved across restarts.
+    pub fn node_id(&self) -> NodeId {
         self.identity.lock().node_id
     }
 
@@ -55,7 +55,9 @@ impl IdentityStore {
         self.identity.lock().generation
     }
 
-    pub(crate) fn get(&self) -> NodeIdentity {
+    /// Returns a copy of the current identity from memory. Blocks while an update is being written
+    /// to disk.
+    pub fn get(&self) -> NodeIdentity {
         self.identity.lock().clone()
     }
 

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use coterie_core::rate_limit::{RateLimitExceeded, RateLimiter, RequestCost};
+use coterie_core::system::SystemState;
+use coterie_core::types::{KeyspaceId, Moment};
 use parking_lot::{Mutex, RwLock};
-
-use crate::protocol::rate_limit::{RateLimitExceeded, RateLimiter, RequestCost};
-use crate::protocol::system::SystemState;
-use crate::types::{KeyspaceId, Moment};
 
 /// The rate limiters of all keyspaces that have limits.
 #[derive(Default)]
@@ -65,11 +64,12 @@ impl KeyspaceRateLimiters {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::system::keyspace::Mode;
+    use coterie_core::system::limits::LimitOptions;
+    use coterie_core::system::{SystemCommand, fixtures};
+    use coterie_core::types::MergeStrategy;
+
     use super::*;
-    use crate::protocol::system::keyspace::Mode;
-    use crate::protocol::system::limits::LimitOptions;
-    use crate::protocol::system::{SystemCommand, fixtures};
-    use crate::types::MergeStrategy;
 
     const UNIT_COST: RequestCost = RequestCost { operations: 1, bytes: 1 };
     const NOW: Moment = Moment(5_000_000);

@@ -1,7 +1,6 @@
-//! Infrastructure shared by all parts of a node: clock, randomness, tasks, identity, health, and
-//! the status report types.
+//! Infrastructure shared by all parts of a node: clock, randomness, tasks, identity and health.
 
-pub(crate) mod audit;
+pub mod audit;
 pub(crate) mod blocking_reads;
 pub(crate) mod clock;
 pub mod env;
@@ -12,6 +11,5 @@ pub(crate) mod meters;
 pub mod observer;
 pub(crate) mod pacing;
 pub mod start_error;
-pub(crate) mod status;
 pub(crate) mod tasks;
 pub(crate) mod traces;

@@ -4,13 +4,12 @@
 
 use std::sync::Arc;
 
+use coterie_core::message::GroupMessage;
+use coterie_core::raft::Raft;
+use coterie_core::raft::entry::{Entry, LogPosition};
+use coterie_core::types::{GroupId, NodeId, ReplicaId};
+use coterie_storage::group_log::GroupLogs;
 use parking_lot::Mutex;
-
-use crate::protocol::message::GroupMessage;
-use crate::protocol::raft::Raft;
-use crate::protocol::raft::entry::{Entry, LogPosition};
-use crate::storage::group_log::GroupLogs;
-use crate::types::{GroupId, NodeId, ReplicaId};
 
 /// The state of a Raft group on one node. It is observed just after the group has processed its
 /// input, and before the resulting messages and replies are sent.

@@ -1,7 +1,7 @@
 //! Adaptive throttling of background work.
 //!
 //! While background work copies rows, the node samples scheduler lag, which is how late a timer
-//! fires. [`crate::protocol::pacing`] turns the samples into a throttle factor, which scales the
+//! fires. [`coterie_core::pacing`] turns the samples into a throttle factor, which scales the
 //! configured transfer rates.
 //!
 //! Sampling runs on demand: each read of the throttle factor keeps the sampling active for
@@ -10,15 +10,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::pacing::{LAG_SAMPLE_INTERVAL, ThrottleFactor};
+use coterie_core::throttle::Throttle;
+use coterie_core::types::Moment;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::config::live::Live;
-use crate::node::context::env::Env;
-use crate::protocol::pacing::{LAG_SAMPLE_INTERVAL, ThrottleFactor};
-use crate::protocol::throttle::Throttle;
+use crate::context::env::Env;
 use crate::telemetry::Metrics;
-use crate::types::Moment;
 
 /// How long the node keeps sampling scheduler lag after the throttle factor was last read.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -158,8 +158,8 @@ impl PacedRateLimiter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::context::env::SystemEnv;
-    use crate::node::context::tasks::NodeTasks;
+    use crate::context::env::SystemEnv;
+    use crate::context::tasks::NodeTasks;
 
     fn new_pacer() -> Arc<BackgroundPacer> {
         Arc::new(BackgroundPacer::new(Arc::new(SystemEnv::new()), Arc::new(Metrics::default())))

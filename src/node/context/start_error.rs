@@ -1,20 +1,22 @@
 //! The error type for node startup.
 
-use crate::net::peer::link::format_error_chain;
+use std::fmt::Display;
+
+use coterie_net::peer::link::format_error_chain;
 
 /// An error that prevented a node from starting.
 #[derive(Debug, thiserror::Error)]
 #[error("{context}: {cause}")]
 pub struct StartError {
     /// The step that failed, such as `cannot listen on 127.0.0.1:7401`.
-    pub context: String,
+    pub(crate) context: String,
     /// The underlying error.
-    pub cause: String,
+    pub(crate) cause: String,
 }
 
 impl StartError {
-    pub(crate) fn with_message(context: &str, cause: String) -> Self {
-        StartError { context: context.to_owned(), cause }
+    pub(crate) fn with_message(context: &str, cause: impl Display) -> Self {
+        StartError { context: context.to_owned(), cause: cause.to_string() }
     }
 
     pub(crate) fn new(context: &str, cause: &dyn std::error::Error) -> Self {

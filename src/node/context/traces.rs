@@ -17,18 +17,18 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::kv::{RequestError, RequestOptions};
+use coterie_core::message::{Message, RequestId, Write};
+use coterie_core::trace::TraceParent;
+use coterie_core::types::{Moment, NodeId};
+use coterie_net::transport::{SendError, SendInterceptor};
 use parking_lot::Mutex;
 
 use crate::config::Config;
-use crate::net::transport::{SendError, SendInterceptor};
-use crate::node::context::env::Env;
-use crate::node::context::start_error::StartError;
-use crate::node::context::traces::export::{SpanKind, SpanQueue, SpanRecord};
-use crate::protocol::kv::{RequestError, RequestOptions};
-use crate::protocol::message::{Message, RequestId, Write};
-use crate::protocol::trace::TraceParent;
+use crate::context::env::Env;
+use crate::context::start_error::StartError;
+use crate::context::traces::export::{SpanKind, SpanQueue, SpanRecord};
 use crate::telemetry::{Metrics, OperationKind, is_server_error};
-use crate::types::{Moment, NodeId};
 
 /// Maximum number of spans that are waiting for a reply. It also limits the number of trace
 /// contexts stored in `OpenSpans::parents`.
@@ -47,7 +47,7 @@ tokio::task_local! {
 }
 
 /// Creates the spans of one node.
-pub(crate) struct Tracer {
+pub struct Tracer {
     local_id: NodeId,
     /// The fraction of requests without a `traceparent` that are traced.
     ratio: f64,
@@ -102,10 +102,7 @@ impl Tracer {
     ) -> Result<Option<Arc<Tracer>>, StartError> {
         let Some(endpoint) = &config.otlp_endpoint else { return Ok(None) };
         let queue =
-            SpanQueue::new(endpoint, local_id, &config.name, Arc::clone(env), Arc::clone(metrics))
-                .map_err(|error| {
-                    StartError::with_message("cannot export traces (--otlp-endpoint)", error)
-                })?;
+            SpanQueue::new(endpoint, local_id, &config.name, Arc::clone(env), Arc::clone(metrics))?;
         let ratio = config.trace_ratio;
         let queue = Arc::new(queue);
         Ok(Some(Arc::new(Tracer { local_id, ratio, queue, open: Mutex::default() })))

@@ -15,12 +15,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use coterie_core::message::{Forward, GroupMessage, GroupRequest, Message};
+use coterie_core::raft::message::Body;
+use coterie_core::system::{SystemCommand, SystemRequest, SystemState};
+use coterie_core::types::{GroupId, Moment, NodeId};
 use parking_lot::{Mutex, RwLock};
-
-use crate::protocol::message::{Forward, GroupMessage, GroupRequest, Message};
-use crate::protocol::raft::message::Body;
-use crate::protocol::system::{SystemCommand, SystemRequest, SystemState};
-use crate::types::{GroupId, Moment, NodeId};
 
 /// How long this node may go without a message from the system group leader before this node
 /// suspects that its own member list is outdated. The timeout is longer than a Raft election takes.
@@ -138,22 +137,26 @@ impl MemberFilter {
         let mut last_logged = self.last_logged.lock();
         if last_logged.is_none_or(|last_logged| now.since(last_logged) >= LOG_INTERVAL) {
             *last_logged = Some(now);
-            tracing::warn!(node = %sender, "rejected a request from a non-member: the sender is not in this node's member \
-                 list, or did not present its recorded key; this is harmless if the sender has \
-                 just joined");
+            tracing::warn!(
+                node = %sender,
+                "rejected a request from a non-member: the sender is not in this node's member \
+                 list, or its TLS certificate does not match a public key that the cluster has \
+                 registered for it; this is harmless if the sender has just joined"
+            );
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::access::AccessCommand;
+    use coterie_core::consistency::Consistency;
+    use coterie_core::membership::Member;
+    use coterie_core::message::{Read, ReadMode, RequestId, WriteAck, WriteReply};
+    use coterie_core::raft::message::{Append, Message as RaftMessage, Vote};
+    use coterie_core::types::{Epoch, Incarnation, Key, KeyspaceId, ReplicaId, Term};
+
     use super::*;
-    use crate::protocol::access::AccessCommand;
-    use crate::protocol::consistency::Consistency;
-    use crate::protocol::membership::Member;
-    use crate::protocol::message::{Read, ReadMode, RequestId, WriteAck, WriteReply};
-    use crate::protocol::raft::message::{Append, Message as RaftMessage, Vote};
-    use crate::types::{Epoch, Incarnation, Key, KeyspaceId, ReplicaId, Term};
 
     const NON_MEMBER: NodeId = NodeId(7);
 

@@ -4,22 +4,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::Trigger;
-use crate::node::context::tasks::StopSignal;
-use crate::node::context::traces::Tracer;
-use crate::node::dispatcher::{ClusterComponents, Dispatcher};
-use crate::node::partitions::rebalance::Rebalancer;
-use crate::node::partitions::{cleanup, expiry_scan};
-use crate::node::raft::driver::RaftDriver;
-use crate::node::raft::gateway::DriverEvent;
-use crate::node::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
-use crate::node::replica::committer::CommitListener;
-use crate::node::service::Node;
-use crate::node::topology::members::MembershipTracker;
-use crate::protocol::kv::RequestError;
-use crate::protocol::membership::Member;
-use crate::protocol::system::{SystemCommand, SystemReply, SystemState};
-use crate::types::NodeId;
+use coterie_core::kv::RequestError;
+use coterie_core::membership::Member;
+use coterie_core::system::{SystemCommand, SystemReply, SystemState};
+use coterie_core::types::NodeId;
+
+use crate::config::{Config, Trigger};
+use crate::context::tasks::StopSignal;
+use crate::context::traces::Tracer;
+use crate::dispatcher::{ClusterComponents, Dispatcher};
+use crate::partitions::rebalance::Rebalancer;
+use crate::partitions::{cleanup, expiry_scan};
+use crate::raft::driver::RaftDriver;
+use crate::raft::gateway::DriverEvent;
+use crate::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
+use crate::replica::committer::CommitListener;
+use crate::service::Node;
+use crate::topology::members::MembershipTracker;
 
 /// How often a node updates the request rate that it reports through gossip.
 const LOAD_INTERVAL: Duration = Duration::from_secs(10);
@@ -27,81 +28,84 @@ const LOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay before retrying this node's registration with the system group.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-impl Node {
-    /// Spawns all background tasks.
-    pub(super) fn spawn_background_tasks(self: &Arc<Self>, drivers: Vec<RaftDriver>) {
-        let attached =
-            self.dispatcher.attached.get().expect(
-                "invariant: the node is attached to its cluster before background tasks start",
-            );
-        let tasks = &self.tasks;
-        let stop = || tasks.stop_signal();
-        let completions: Arc<dyn CommitListener> = Arc::clone(&self.dispatcher) as _;
-        let hint_completions = Arc::clone(&completions);
-        let committer = Arc::clone(&self.local.committer);
-        let committer_stop = stop();
-        tasks.spawn(async move { committer.run(completions, committer_stop).await });
-        tasks.spawn(Arc::clone(&self.local).run_flusher(stop()));
-        tasks.spawn(Arc::clone(&self.local).preallocate_wal_segments(stop()));
-        tasks.spawn_until_stop(Arc::clone(&self.local).encrypt_plaintext_data());
-        tasks.spawn(Arc::clone(&attached.coordinator).run_deadline_timers(stop()));
-        for driver in drivers {
-            tasks.spawn(driver.run(stop()));
-        }
-        let topology = Arc::clone(&attached.topology);
-        let live_peers = move || topology.load().up.iter().copied().collect();
-        let clock = Arc::clone(&self.local.clock);
-        tasks.spawn_until_stop(clock.run(Arc::clone(&attached.transport), live_peers));
-        tasks.spawn_until_stop(Arc::clone(&self.local.admission.pacing).run());
-        tasks.spawn_until_stop(Arc::clone(&self.dispatcher).run());
-        tasks.spawn_until_stop(Arc::clone(&self.dispatcher).poll_member_list());
-        let auto_join = self.config.join == Trigger::Auto;
-        tasks.spawn_until_stop(keep_node_registered(Arc::clone(&self.dispatcher), auto_join));
-        tasks.spawn_until_stop(Arc::clone(&attached.members).run());
-        tasks.spawn(Arc::clone(&attached.handoff).run(hint_completions, stop()));
-        tasks.spawn_until_stop(Arc::clone(&attached.anti_entropy).run());
-        tasks.spawn(Arc::clone(&attached.reaper).run(stop()));
-        let gate = Arc::clone(&attached.ownership);
-        let groups = attached.groups.clone();
-        tasks.spawn_until_stop(expiry_scan::run(gate, groups));
-        tasks.spawn_until_stop(Arc::clone(&attached.transfers).run());
-        let rebalance = Rebalancer {
-            gate: Arc::clone(&attached.ownership),
-            groups: attached.groups.clone(),
-            members: Arc::clone(&attached.members),
-            handoff: Arc::clone(&attached.handoff),
-            config: self.config.clone(),
-        };
-        tasks.spawn_until_stop(rebalance.run());
-        tasks.spawn_until_stop(cleanup::run(Arc::clone(&attached.ownership)));
-        let node = Arc::downgrade(self);
-        let completed = move || {
-            if let Some(node) = node.upgrade() {
-                node.on_rebuild_finished();
-            }
-        };
-        tasks.spawn_until_stop(Arc::clone(&attached.refill).refill_partitions(completed));
-        tasks.spawn_until_stop(run_load_gossip(Arc::clone(&self.dispatcher)));
-        if let Some(tracer) = self.local.tracer.clone() {
-            tasks.spawn(export_traces(tracer, Arc::clone(&attached.members), stop()));
-        }
+/// Spawns all background tasks.
+pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>) {
+    let attached = node
+        .dispatcher
+        .attached
+        .get()
+        .expect("invariant: the node is attached to its cluster before background tasks start");
+    let tasks = &node.tasks;
+    let stop = || tasks.stop_signal();
+    let completions: Arc<dyn CommitListener> = Arc::clone(&node.dispatcher) as _;
+    let hint_completions = Arc::clone(&completions);
+    let committer = Arc::clone(&node.local.committer);
+    let committer_stop = stop();
+    tasks.spawn(async move { committer.run(completions, committer_stop).await });
+    tasks.spawn(Arc::clone(&node.local).run_flusher(stop()));
+    tasks.spawn(Arc::clone(&node.local).preallocate_wal_segments(stop()));
+    tasks.spawn_until_stop(Arc::clone(&node.local).encrypt_plaintext_data());
+    tasks.spawn(Arc::clone(&attached.coordinator).run_deadline_timers(stop()));
+    for driver in drivers {
+        tasks.spawn(driver.run(stop()));
     }
+    let topology = Arc::clone(&attached.topology);
+    let live_peers = move || topology.load().up.iter().copied().collect();
+    let clock = Arc::clone(&node.local.clock);
+    tasks.spawn_until_stop(clock.run(Arc::clone(&attached.transport), live_peers));
+    tasks.spawn_until_stop(Arc::clone(&node.local.admission.pacing).run());
+    tasks.spawn_until_stop(Arc::clone(&node.dispatcher).run());
+    tasks.spawn_until_stop(Arc::clone(&node.dispatcher).poll_member_list());
+    let auto_join = node.config.join == Trigger::Auto;
+    tasks.spawn_until_stop(keep_node_registered(Arc::clone(&node.dispatcher), auto_join));
+    tasks.spawn_until_stop(Arc::clone(&attached.members).run());
+    tasks.spawn(Arc::clone(&attached.handoff).run(hint_completions, stop()));
+    tasks.spawn_until_stop(Arc::clone(&attached.anti_entropy).run());
+    tasks.spawn(Arc::clone(&attached.reaper).run(stop()));
+    let gate = Arc::clone(&attached.ownership);
+    let groups = attached.groups.clone();
+    tasks.spawn_until_stop(expiry_scan::run(gate, groups));
+    tasks.spawn_until_stop(Arc::clone(&attached.transfers).run());
+    let rebalance = Rebalancer {
+        gate: Arc::clone(&attached.ownership),
+        groups: attached.groups.clone(),
+        members: Arc::clone(&attached.members),
+        handoff: Arc::clone(&attached.handoff),
+        config: Config::clone(&node.config),
+    };
+    tasks.spawn_until_stop(rebalance.run());
+    tasks.spawn_until_stop(cleanup::run(Arc::clone(&attached.ownership)));
+    let weak_node = Arc::downgrade(node);
+    let completed = move || {
+        if let Some(node) = weak_node.upgrade() {
+            on_rebuild_finished(&node);
+        }
+    };
+    tasks.spawn_until_stop(Arc::clone(&attached.refill).refill_partitions(completed));
+    tasks.spawn_until_stop(run_load_gossip(Arc::clone(&node.dispatcher)));
+    if let Some(tracer) = node.local.tracer.clone() {
+        tasks.spawn(export_traces(tracer, Arc::clone(&attached.members), stop()));
+    }
+}
 
-    /// Records that this node has finished its refill, that is, copying its partitions back from
-    /// other replicas after data loss. The node then counts toward quorums again.
-    fn on_rebuild_finished(&self) {
-        let Some(attached) = self.dispatcher.attached.get() else { return };
-        // The refilled data lacks the tombstones that other replicas have already purged. Raise the
-        // reap fence (the timestamp at or below which this node rejects writes), so that a delayed
-        // write cannot restore a deleted key.
-        attached.reaper.raise_fence_to_highest_floor();
-        if let Err(error) = self.local.identity.update(|identity| identity.rebuilding = false) {
-            tracing::error!(%error, "failed to persist refill completion; the node will refill again after a restart");
-        }
-        self.local.health.set_rebuilding(false);
-        attached.members.update_metadata(|metadata| metadata.complete = true);
-        tracing::info!("refill complete; node now counts toward quorums");
+/// Records that this node has finished its refill, that is, copying its partitions back from
+/// other replicas after data loss. The node then counts toward quorums again.
+fn on_rebuild_finished(node: &Node) {
+    let Some(attached) = node.dispatcher.attached.get() else { return };
+    // The refilled data lacks the tombstones that other replicas have already purged. Raise the
+    // reap fence (the timestamp at or below which this node rejects writes), so that a delayed
+    // write cannot restore a deleted key.
+    attached.reaper.raise_fence_to_highest_floor();
+    if let Err(error) = node.local.identity.update(|identity| identity.rebuilding = false) {
+        tracing::error!(
+            %error,
+            "cannot record that this node has finished copying its data from other replicas; it \
+             will copy the data again after a restart"
+        );
     }
+    node.local.health.set_rebuilding(false);
+    attached.members.update_metadata(|metadata| metadata.complete = true);
+    tracing::info!("refill complete; node now counts toward quorums");
 }
 
 /// Sends batches of trace spans to the trace collector until shutdown, and then sends one final

@@ -11,22 +11,24 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use coterie_core::access::join_token::JoinToken;
+use coterie_core::types::{ClusterId, NodeId};
+use coterie_net::peer::enrollment::{EnrollError, request_certificate};
+use coterie_net::tls::ca::CertificateAuthority;
+use coterie_net::tls::key_dir::{KeyDir, PendingKey};
+use coterie_net::tls::pinned::pinned_client_config;
+use coterie_net::tls::{Connector, NODE_NAME};
+use coterie_primitives::backoff::BackoffPolicy;
+use coterie_storage::disk::restrict_to_owner;
+use coterie_storage::engine_dir;
+use coterie_storage::identity::{self, NodeIdentity};
+use coterie_storage::wal;
+
 use crate::config::{Config, EnrollmentOptions};
-use crate::net::peer::enrollment::{EnrollError, request_certificate};
-use crate::node::context::env::Env;
-use crate::node::context::start_error::StartError;
-use crate::node::raft::open::load_system_state;
-use crate::node::service::Node;
-use crate::protocol::access::join_token::JoinToken;
-use crate::storage::disk::restrict_to_owner;
-use crate::storage::engine_dir;
-use crate::storage::identity::{self, NodeIdentity};
-use crate::storage::wal;
-use crate::tls::ca::CertificateAuthority;
-use crate::tls::key_dir::{KeyDir, PendingKey};
-use crate::tls::pinned::pinned_client_config;
-use crate::tls::{Connector, NODE_NAME};
-use crate::types::{ClusterId, NodeId};
+use crate::context::env::Env;
+use crate::context::start_error::StartError;
+use crate::raft::open::load_system_state;
+use crate::service::Node;
 
 /// Initial delay before a failed enrollment is retried. It is also the interval at which a node
 /// checks for its join token file, and at which a new member tries to replace its provisional
@@ -52,6 +54,25 @@ enum EnrollmentMode {
     Join,
 }
 
+/// The reason why a new node could not obtain a certificate.
+#[derive(Debug, thiserror::Error)]
+enum EnrollmentError {
+    /// The node must use TLS, but has seeds and no join token.
+    #[error(
+        "joining with --seeds={} would send plaintext over the network; use --join-token \
+         instead (run `coterie cluster token` on a member to create one), pass --tls-cert if \
+         the cluster uses your own certificates, or add --insecure",
+        .seeds.join(",")
+    )]
+    PlaintextJoin { seeds: Vec<String> },
+    /// The node could not create the cluster's CA or its own certificate.
+    #[error(transparent)]
+    Bootstrap(BoxError),
+    /// The join token is unusable, or every member rejected it.
+    #[error("{}", describe_errors(.0))]
+    TokenRejected(Vec<EnrollError>),
+}
+
 /// Points the TLS options in `config` at the node's certificate. A new node that needs a
 /// certificate is enrolled first.
 pub(super) async fn ensure_certificate(
@@ -74,12 +95,13 @@ pub(super) async fn ensure_certificate(
     // before the node became a member, the node must enroll again with a new join token.
     let needs_reenrollment = || {
         matches!(key_dir.node_name_if_expired(now), Ok(Some(_)))
-            && choose_enrollment_mode(config) == Ok(EnrollmentMode::Join)
+            && matches!(choose_enrollment_mode(config), Ok(EnrollmentMode::Join))
     };
     if !is_member && (key_dir.tls_options().is_none() || needs_reenrollment()) {
         let node = identity.map_or_else(|| NodeId(env.random()), |identity| identity.node_id);
-        let failed =
-            |reason: String| StartError::with_message("cannot obtain a node certificate", reason);
+        let failed = |error: EnrollmentError| {
+            StartError::with_message("cannot obtain a node certificate", error)
+        };
         let mode = choose_enrollment_mode(config).map_err(failed)?;
         if identity.is_none() && mode != EnrollmentMode::Plaintext {
             check_no_orphaned_data(&config.data_dir)?;
@@ -89,7 +111,7 @@ pub(super) async fn ensure_certificate(
             EnrollmentMode::Bootstrap => {
                 let cluster = ClusterId(env.random());
                 bootstrap_ca(&key_dir, cluster, node, config)
-                    .map_err(|error| failed(error.to_string()))?;
+                    .map_err(|error| failed(EnrollmentError::Bootstrap(error)))?;
             }
             EnrollmentMode::Join => {
                 enroll_with_retries(&key_dir, node, config).await.map_err(failed)?
@@ -98,9 +120,7 @@ pub(super) async fn ensure_certificate(
     }
     if let Some(options) = key_dir.tls_options() {
         let renewed = key_dir.renew_if_expired(config.certificate_addresses(), now);
-        if renewed.map_err(|reason| {
-            StartError::with_message("cannot load the TLS certificates", reason)
-        })? {
+        if renewed.map_err(|reason| StartError::new("cannot load the TLS certificates", &reason))? {
             tracing::info!("node certificate had expired; issued a new one with the local CA key");
         }
         config.tls = options;
@@ -128,7 +148,7 @@ fn check_no_secure_flags_on_plaintext_member(
     let remedy = "the data directory belongs to a cluster without a built-in CA, which can only use TLS \
          with your own certificates (see docs/how-to/secure-a-cluster.md); start the node \
          without --secure and --join-token";
-    Err(StartError::with_message("cannot start in secure mode", remedy.to_owned()))
+    Err(StartError::with_message("cannot start in secure mode", remedy))
 }
 
 /// Fails if the data directory contains data although the node has no identity file, which
@@ -211,7 +231,7 @@ fn listens_on_non_loopback_address(config: &Config) -> bool {
 
 /// Chooses whether a new node runs in plaintext, creates a CA, or enrolls with a join token. A node
 /// that is reachable from the network must use TLS unless `--insecure` is set.
-fn choose_enrollment_mode(config: &Config) -> Result<EnrollmentMode, String> {
+fn choose_enrollment_mode(config: &Config) -> Result<EnrollmentMode, EnrollmentError> {
     let EnrollmentOptions { secure, insecure, join_token, join_token_file, .. } =
         &config.enrollment;
     let must_be_secure = *secure || (listens_on_non_loopback_address(config) && !insecure);
@@ -222,12 +242,7 @@ fn choose_enrollment_mode(config: &Config) -> Result<EnrollmentMode, String> {
         (true, _) => Ok(EnrollmentMode::Join),
         (false, false) => Ok(EnrollmentMode::Plaintext),
         (false, true) if config.seeds.is_empty() => Ok(EnrollmentMode::Bootstrap),
-        (false, true) => Err(format!(
-            "joining with --seeds={} would send plaintext over the network; use --join-token \
-             instead (run `coterie cluster token` on a member to create one), pass --tls-cert if \
-             the cluster uses your own certificates, or add --insecure",
-            config.seeds.join(",")
-        )),
+        (false, true) => Err(EnrollmentError::PlaintextJoin { seeds: config.seeds.clone() }),
     }
 }
 
@@ -253,7 +268,7 @@ fn bootstrap_ca(
 /// order to limit audit log noise: each rejection adds a line to the audit log of the member that
 /// rejected the request.
 fn enrollment_backoff(base: Duration, rejections: u32) -> Duration {
-    (base * (1_u32 << (rejections / REJECTIONS_PER_BACKOFF_STEP).min(6))).min(MAX_RETRY_INTERVAL)
+    BackoffPolicy::new(base, MAX_RETRY_INTERVAL).delay(rejections / REJECTIONS_PER_BACKOFF_STEP)
 }
 
 /// Requests a node certificate from the cluster's members with a join token, retrying until one of
@@ -266,7 +281,7 @@ async fn enroll_with_retries(
     key_dir: &KeyDir,
     node: NodeId,
     config: &Config,
-) -> Result<(), String> {
+) -> Result<(), EnrollmentError> {
     let EnrollmentOptions { join_token, join_token_file, .. } = &config.enrollment;
     let mut last_logged = String::new();
     let mut rejections = 0;
@@ -277,18 +292,17 @@ async fn enroll_with_retries(
         };
         let joined = match token {
             Ok(token) => enroll_with_token(key_dir, node, config, &token).await,
-            Err(missing) => Err(vec![EnrollError::Unavailable(missing)]),
+            Err(missing) => Err(vec![missing]),
         };
         let Err(errors) = joined else { return Ok(()) };
-        let texts: BTreeSet<String> = errors.iter().map(ToString::to_string).collect();
-        let reason = texts.into_iter().collect::<Vec<_>>().join("; ");
         let is_rejection = |error: &EnrollError| matches!(error, EnrollError::Rejected(_));
         // Give up only if every member rejected the token. A newly created token may so far be
         // known only to a member that is currently unreachable.
         if join_token.is_some() && errors.iter().all(is_rejection) {
-            return Err(reason);
+            return Err(EnrollmentError::TokenRejected(errors));
         }
         rejections = if errors.iter().any(is_rejection) { rejections + 1 } else { 0 };
+        let reason = describe_errors(&errors);
         if reason != last_logged {
             tracing::info!("cannot join the cluster yet: {reason}");
             last_logged = reason;
@@ -297,9 +311,17 @@ async fn enroll_with_retries(
     }
 }
 
-fn read_join_token(file: &Path) -> Result<String, String> {
-    let read = std::fs::read_to_string(file);
-    read.map_err(|error| format!("waiting for a join token in {}: {error}", file.display()))
+/// Joins the distinct messages of the errors that the members returned.
+fn describe_errors(errors: &[EnrollError]) -> String {
+    let texts: BTreeSet<String> = errors.iter().map(ToString::to_string).collect();
+    texts.into_iter().collect::<Vec<_>>().join("; ")
+}
+
+fn read_join_token(file: &Path) -> Result<String, EnrollError> {
+    std::fs::read_to_string(file).map_err(|error| {
+        let reason = format!("waiting for a join token in {}: {error}", file.display());
+        EnrollError::Unavailable(reason)
+    })
 }
 
 /// Requests a certificate from each member listed in the token, until one issues it.
@@ -340,8 +362,8 @@ pub(super) async fn run_certificate_renewal(node: Weak<Node>) {
     let mut last_logged = String::new();
     let mut failures = 0;
     while let Some(node) = node.upgrade().filter(|node| node.tls.node_name().is_some()) {
-        let rotated = node.advance_ca_rotation().await;
-        let renewed = node.renew_certificate_if_needed().await.and(rotated);
+        let rotated = node.enrollment().advance_ca_rotation().await;
+        let renewed = node.enrollment().renew_certificate_if_needed().await.and(rotated);
         failures = if renewed.is_err() { failures + 1 } else { 0 };
         if let Err(error) = renewed {
             let reason = error.to_string();
@@ -363,7 +385,7 @@ pub(super) async fn run_certificate_renewal(node: Weak<Node>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::context::env::SystemEnv;
+    use crate::context::env::SystemEnv;
 
     #[test]
     fn non_loopback_node_uses_plaintext_only_with_insecure_flag() {
@@ -389,7 +411,8 @@ mod tests {
                 EnrollmentOptions { secure, insecure, join_token, ..Default::default() };
             config.seeds.extend(has_seeds.then(|| "other:7401".to_owned()));
             let mode = choose_enrollment_mode(&config);
-            if let Err(message) = &mode {
+            if let Err(error) = &mode {
+                let message = error.to_string();
                 assert!(
                     message.contains("--join-token") && message.contains("--insecure"),
                     "{message}"
@@ -462,8 +485,8 @@ mod tests {
     fn insecure_node_ignores_token_file() {
         let mut config = Config::default();
         config.enrollment.join_token_file = Some("token".into());
-        assert_eq!(choose_enrollment_mode(&config), Ok(EnrollmentMode::Join));
+        assert_eq!(choose_enrollment_mode(&config).unwrap(), EnrollmentMode::Join);
         config.enrollment.insecure = true;
-        assert_eq!(choose_enrollment_mode(&config), Ok(EnrollmentMode::Plaintext));
+        assert_eq!(choose_enrollment_mode(&config).unwrap(), EnrollmentMode::Plaintext);
     }
 }

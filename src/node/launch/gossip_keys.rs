@@ -2,19 +2,20 @@
 //!
 //! The system group stores the gossip keys, and its leader rotates them. A node that has been down
 //! for days has no valid key, and fetches the current ones during the [removal
-//! check](crate::node::launch::removal_check).
+//! check](crate::launch::removal_check).
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::net::gossip::GossipSealer;
-use crate::net::peer::PeerTransport;
-use crate::node::dispatcher::{ClusterComponents, Dispatcher};
-use crate::node::service::Node;
-use crate::protocol::access::{AccessCommand, GossipKey, GossipKeys};
-use crate::protocol::system::{SystemCommand, SystemState};
-use crate::tls::peer_certificate::MemberKeys;
-use crate::types::{ClusterId, GroupId};
+use coterie_core::access::{AccessCommand, GossipKey, GossipKeys};
+use coterie_core::system::{SystemCommand, SystemState};
+use coterie_core::types::{ClusterId, GroupId};
+use coterie_net::gossip::GossipSealer;
+use coterie_net::peer::PeerTransport;
+use coterie_net::tls::peer_certificate::MemberKeys;
+
+use crate::dispatcher::{ClusterComponents, Dispatcher};
+use crate::service::Node;
 
 /// How often to check whether the gossip key must be rotated.
 const ROTATION_CHECK_INTERVAL: Duration = Duration::from_secs(2);

@@ -4,11 +4,14 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use crate::config::{EngineKind, StorageOptions};
-use crate::node::context::start_error::StartError;
-use crate::storage::disk::DiskFiles;
-pub(crate) use crate::storage::engine_dir::RowTotals;
-use crate::storage::engine_dir::{self, EngineDir};
+use coterie_storage::EngineKind;
+use coterie_storage::StorageOptions;
+use coterie_storage::disk::DiskFiles;
+pub use coterie_storage::engine_dir::RowTotals;
+use coterie_storage::engine_dir::{self, EngineDir};
+use coterie_storage::prerelease;
+
+use crate::context::start_error::StartError;
 
 /// Migrates a data directory to the storage engine `to`, and returns the amount of data copied.
 ///
@@ -17,14 +20,13 @@ use crate::storage::engine_dir::{self, EngineDir};
 ///
 /// # Errors
 /// Fails if a node is using the directory, if the directory has no engine, or on an engine error.
-pub(crate) fn migrate(
+pub fn migrate(
     data_dir: &Path,
     to: Option<EngineKind>,
     progress: impl FnMut(RowTotals),
 ) -> Result<Option<RowTotals>, StartError> {
     let context = format!("cannot {} {}", to.map_or("compact", |_| "migrate"), data_dir.display());
-    let no_engine =
-        || StartError::with_message(&context, "not a Coterie data directory".to_owned());
+    let no_engine = || StartError::with_message(&context, "not a Coterie data directory");
     let engine_dir = data_dir.join(engine_dir::DIR_NAME);
     let exists =
         [engine_dir.clone(), engine_dir.with_extension("migrated")].map(|path| path.try_exists());
@@ -33,7 +35,8 @@ pub(crate) fn migrate(
     }
     check_engine_dir_replaceable(data_dir, &engine_dir)
         .map_err(|error| StartError::new(&context, &error))?;
-    let _locked = DiskFiles::open(data_dir).map_err(|error| StartError::new(&context, &error))?;
+    let locked = DiskFiles::open(data_dir).map_err(|error| StartError::new(&context, &error))?;
+    prerelease::check_data_dir(&locked).map_err(|error| StartError::new(&context, &error))?;
     let engine_dir = EngineDir::new(data_dir, StorageOptions::default());
     let engine_dir = engine_dir.map_err(|error| StartError::new(&context, &error))?;
     let from = engine_dir.detect_engine_kind().ok_or_else(no_engine)?;

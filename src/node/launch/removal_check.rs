@@ -26,17 +26,17 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use coterie_core::types::{ClusterId, NodeId};
+use coterie_net::gossip::GossipSealer;
+use coterie_net::peer::introduce::{ClusterInfo, fetch_cluster_info};
+use coterie_net::tls::NodeTls;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
-use crate::net::gossip::GossipSealer;
-use crate::net::peer::introduce::{ClusterInfo, fetch_cluster_info};
-use crate::node::context::tasks::StopSignal;
-use crate::node::dispatcher::ClusterComponents;
-use crate::node::service::Node;
-use crate::node::topology::members::REMOVED_FROM_CLUSTER_MESSAGE;
-use crate::tls::NodeTls;
-use crate::types::{ClusterId, NodeId};
+use crate::context::tasks::StopSignal;
+use crate::dispatcher::ClusterComponents;
+use crate::service::Node;
+use crate::topology::members::REMOVED_FROM_CLUSTER_MESSAGE;
 
 /// How often the check runs.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -167,18 +167,20 @@ impl RemovalCheck {
         all.get(round % all.len()).cloned()
     }
 
-    async fn request_cluster_info(&self, address: &str) -> Result<ClusterInfo, String> {
-        fetch_cluster_info(&self.tls, address, Some(self.address), REQUEST_TIMEOUT).await
+    /// Requests cluster information from the node at `address`. Returns `None` if the request
+    /// fails, which is expected while that node is down.
+    async fn request_cluster_info(&self, address: &str) -> Option<ClusterInfo> {
+        fetch_cluster_info(&self.tls, address, Some(self.address), REQUEST_TIMEOUT).await.ok()
     }
 
     /// Requests cluster information from the seed or member at `address`. If the response is from
     /// this node's cluster, adopts the gossip keys in it.
-    async fn fetch_gossip_keys(&self, address: &str) -> Result<ClusterInfo, String> {
+    async fn fetch_gossip_keys(&self, address: &str) -> Option<ClusterInfo> {
         let response = self.request_cluster_info(address).await?;
         let keys =
             response.gossip_keys.as_ref().filter(|_| response.cluster.cluster_id == self.cluster);
         keys.into_iter().for_each(|keys| self.sealer.update_keys(keys));
-        Ok(response)
+        Some(response)
     }
 
     /// Requests cluster information from each address in `next`, and returns the first membership
@@ -203,7 +205,7 @@ impl RemovalCheck {
             let calls = batch.iter().map(|address| self.request_cluster_info(address));
             let response = join_all(calls).await;
             for (address, response) in batch.iter().zip(&response) {
-                let Ok(response) = response else { continue };
+                let Some(response) = response else { continue };
                 if let Some(problem) = self.find_membership_problem(address, response, is_alone) {
                     return Some(problem);
                 }
@@ -227,7 +229,7 @@ impl RemovalCheck {
     async fn foreign_seed_warning(&self) -> Option<String> {
         let response = join_all(self.seeds.iter().map(|seed| self.fetch_gossip_keys(seed))).await;
         let mut foreign = (self.seeds.iter().zip(response))
-            .filter_map(|(seed, response)| Some((seed, response.ok()?.cluster.cluster_id)))
+            .filter_map(|(seed, response)| Some((seed, response?.cluster.cluster_id)))
             .filter(|(_, cluster)| *cluster != self.cluster);
         let (seed, seed_cluster) = foreign.next()?;
         Some(format!(
@@ -293,11 +295,14 @@ impl RemovalCheck {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::compatibility::ProtocolVersion;
+    use coterie_core::membership::{Member, MemberSet};
+    use coterie_core::system::replication::Replication;
+    use coterie_core::system::settings::ClusterSettings;
+    use coterie_core::types::Incarnation;
+    use coterie_net::tls::TlsOptions;
+
     use super::*;
-    use crate::config::{ClusterSettings, Replication, TlsOptions};
-    use crate::protocol::compatibility::ProtocolVersion;
-    use crate::protocol::membership::{Member, MemberSet};
-    use crate::types::Incarnation;
 
     const LOCAL: NodeId = NodeId(1);
     const OTHER: NodeId = NodeId(2);

@@ -2,8 +2,8 @@
 //! directions.
 //!
 //! The unit of work is an exchange, which compares one pair: a local partition and one other
-//! replica of it. [`crate::protocol::exchange`] decides which queries to send and which rows to
-//! copy, and [`crate::protocol::exchange::schedule`] decides which pairs to compare.
+//! replica of it. [`coterie_core::exchange`] decides which queries to send and which rows to
+//! copy, and [`coterie_core::exchange::schedule`] decides which pairs to compare.
 //!
 //! Several exchanges run concurrently, because an exchange may pause to confirm a difference. In
 //! each pair, the replica with the lower node ID starts an exchange once per interval. Either
@@ -20,6 +20,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::exchange::schedule::{ExchangeSchedule, ReplicaPair};
+use coterie_core::exchange::{CONFIRM_DELAY, Exchange, ExchangeEffect, UnexpectedResponse};
+use coterie_core::message::{
+    Message, Read, ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, TrafficClass,
+    TreeQuery, TreeReply, TreeRequest, TreeResult, Write,
+};
+use coterie_core::reaping::SyncMark;
+use coterie_core::types::{Epoch, Key, Moment, NodeId, Record, Row, Timestamp};
+use coterie_core::version::merging::is_valid_record;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
@@ -29,21 +38,12 @@ use self::runs::RepairRunTracker;
 pub(crate) use self::runs::RepairScope;
 use self::serving::{MAX_CONCURRENT_QUERIES, ScrubSchedule};
 use self::status::ComparisonResults;
-use crate::node::context::pacing::PacedRateLimiter;
-use crate::node::hints::HintedHandoff;
-use crate::node::peers::calls::PeerCalls;
-use crate::node::replica::KeyLookup;
-use crate::node::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
-use crate::node::topology::Topology;
-use crate::protocol::exchange::schedule::{ExchangeSchedule, ReplicaPair};
-use crate::protocol::exchange::{CONFIRM_DELAY, Exchange, ExchangeEffect, UnexpectedResponse};
-use crate::protocol::message::{
-    Message, Read, ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, TrafficClass,
-    TreeQuery, TreeReply, TreeRequest, TreeResult, Write,
-};
-use crate::protocol::reaping::SyncMark;
-use crate::protocol::version::merging::is_valid_record;
-use crate::types::{Epoch, Key, Moment, NodeId, Record, Row, Timestamp};
+use crate::context::pacing::PacedRateLimiter;
+use crate::hints::HintedHandoff;
+use crate::peers::calls::PeerCalls;
+use crate::replica::KeyLookup;
+use crate::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
+use crate::topology::Topology;
 
 /// The maximum number of concurrent anti-entropy exchanges. When an exchange finds a difference, it
 /// waits to rule out an in-flight write as the cause. Exchanges spend most of their time in that

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::node::context::env::run_blocking;
-use crate::node::replica::committer::ReplyTo;
-use crate::node::replica::ownership_check::OwnershipCheckedReplica;
-use crate::node::topology::Placement;
-use crate::protocol::planted::{PlantedBug, planted};
-use crate::storage::wal::WalRecord;
-use crate::types::{Epoch, KeyspacePartition, NodeId, PartitionId};
+use coterie_core::plant;
+use coterie_core::types::{Epoch, KeyspacePartition, NodeId, PartitionId};
+use coterie_storage::wal::WalRecord;
+
+use crate::context::env::run_blocking;
+use crate::replica::committer::ReplyTo;
+use crate::replica::ownership_check::OwnershipCheckedReplica;
+use crate::topology::Placement;
 
 /// The delay between a ring change and the deletion of partitions that this node no longer owns. It
 /// keeps nodes from all scanning their storage immediately after a transfer.
@@ -70,12 +71,9 @@ fn queue_partition_drop(gate: &OwnershipCheckedReplica, partition_key: KeyspaceP
 }
 
 fn owns_partition(placement: &Placement, local_id: NodeId, partition: PartitionId) -> bool {
-    if planted(PlantedBug::DroppedWhileMoving) {
-        return placement
-            .rings_for_writes(partition)
-            .current
-            .primaries(partition)
-            .contains(&local_id);
-    }
+    plant!(DroppedWhileMoving, {
+        let current = placement.rings_for_writes(partition).current;
+        return current.primaries(partition).contains(&local_id);
+    });
     placement.is_partition_owner(local_id, partition)
 }

@@ -1,6 +1,6 @@
 //! Copies partitions from other nodes, to refill after data loss
-//! ([`crate::node::partitions::refill`]) or to receive a transfer
-//! ([`crate::node::partitions::transfers`]).
+//! ([`crate::partitions::refill`]) or to receive a transfer
+//! ([`crate::partitions::transfers`]).
 //!
 //! A partition is copied from one source node at a time. The copy is complete when the set of fully
 //! copied sources overlaps every possible write quorum of the keyspace's default size, because
@@ -12,22 +12,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::digest::Digest;
+use coterie_core::message::{
+    Message, RangeDigest, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, TrafficClass,
+};
+use coterie_core::plant;
+use coterie_core::reaping::{ReapFloor, masking_tombstone};
+use coterie_core::types::{Epoch, Key, KeyspacePartition, Moment, NodeId, Record, Row, Timestamp};
+use coterie_core::version::merging::is_valid_record;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
-use crate::node::context::env::run_blocking;
-use crate::node::context::pacing::PacedRateLimiter;
-use crate::node::peers::calls::PeerCalls;
-use crate::node::replica::committer::{ReplyTo, RowSubmission};
-use crate::node::replica::ownership_check::OwnershipCheckedReplica;
-use crate::protocol::digest::Digest;
-use crate::protocol::message::{
-    Message, RangeDigest, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, TrafficClass,
-};
-use crate::protocol::planted::{PlantedBug, planted};
-use crate::protocol::reaping::{ReapFloor, masking_tombstone};
-use crate::protocol::version::merging::is_valid_record;
-use crate::types::{Epoch, Key, KeyspacePartition, Moment, NodeId, Record, Row, Timestamp};
+use crate::context::env::run_blocking;
+use crate::context::pacing::PacedRateLimiter;
+use crate::peers::calls::PeerCalls;
+use crate::replica::committer::{ReplyTo, RowSubmission};
+use crate::replica::ownership_check::OwnershipCheckedReplica;
 
 /// The maximum size of one page of rows requested from a source node.
 const PAGE_BYTES: u32 = 256 << 10;
@@ -221,9 +221,8 @@ impl PartitionCopier {
                 .iter()
                 .filter(|(_, record)| !is_valid_record(partition_key.0.merge_strategy(), record));
             page.corrupt_keys.extend(invalid.map(|(key, _)| key.clone()));
-            if !planted(PlantedBug::CorruptSourceCounted) {
-                corrupt += page.corrupt_keys.len() as u64;
-            }
+            corrupt += page.corrupt_keys.len() as u64;
+            plant!(CorruptSourceCounted, corrupt = 0);
             // If the digests matched, continue after the end of the compared key range. Otherwise
             // continue after the last row that the source returned.
             let (last, done) = match page.same {
@@ -385,7 +384,8 @@ impl PartitionCopier {
                 .primaries(partition)
                 .contains(&self.gate.local_id)
         });
-        match owns || planted(PlantedBug::LeftoversKept) {
+        plant!(LeftoversKept, return ReapFloor::default());
+        match owns {
             true => ReapFloor::default(),
             false => topology.reap_floor(partition),
         }
@@ -488,9 +488,7 @@ impl CopySources {
         let is_complete =
             |source: &&NodeId| result_of(**source) == Some(SourceCopyResult::Complete);
         let complete = self.holders.iter().filter(is_complete).count();
-        if planted(PlantedBug::SyncedAfterOneSource) && complete > 0 {
-            return true;
-        }
+        plant!(SyncedAfterOneSource if complete > 0, return true);
         // Some source nodes have not been copied. The copy is still complete if both of these
         // conditions hold:
         //
@@ -505,8 +503,9 @@ impl CopySources {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::types::Version;
+
     use super::*;
-    use crate::types::Version;
 
     #[test]
     fn digest_covers_only_local_rows() {

@@ -1,6 +1,6 @@
 //! Finds values with a TTL by scanning the strong keyspace partitions that this node leads.
 //!
-//! A leader expires the values in its [`ExpiryIndex`](crate::protocol::group::expiry::ExpiryIndex)
+//! A leader expires the values in its [`ExpiryIndex`](coterie_core::group::expiry::ExpiryIndex)
 //! on time. That index lacks rows that the running process did not apply from the Raft log, either
 //! because they were written before the process started or because they arrived in a snapshot. A
 //! partition is therefore scanned the first time this node leads it after a start or a snapshot,
@@ -12,18 +12,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::group::command::Action;
+use coterie_core::group::expiry::{ExpiryEntry, ExpiryScanEvent};
+use coterie_core::kv::{Operation, Request, RequestOptions};
+use coterie_core::message::TrafficClass;
+use coterie_core::system::keyspace::Mode;
+use coterie_core::types::{GroupId, Key, Record};
+
 use crate::config::Limits;
-use crate::node::context::env::run_blocking;
-use crate::node::raft::gateway::DriverEvent;
-use crate::node::raft::startup::GroupHandles;
-use crate::node::raft::strong::StrongKeyspaceCoordinator;
-use crate::node::replica::ownership_check::OwnershipCheckedReplica;
-use crate::protocol::group::command::Action;
-use crate::protocol::group::expiry::{ExpiryEntry, ExpiryScanEvent};
-use crate::protocol::kv::{Operation, Request, RequestOptions};
-use crate::protocol::message::TrafficClass;
-use crate::protocol::system::keyspace::Mode;
-use crate::types::{GroupId, Key, Record};
+use crate::context::env::run_blocking;
+use crate::raft::gateway::DriverEvent;
+use crate::raft::startup::GroupHandles;
+use crate::raft::strong::StrongKeyspaceCoordinator;
+use crate::replica::ownership_check::OwnershipCheckedReplica;
 
 /// How often to check for partitions that need an expiry scan. The list of such partitions comes
 /// from the Raft driver's statistics, which can be up to half a second old.

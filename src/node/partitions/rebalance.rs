@@ -16,17 +16,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::plant;
+use coterie_core::system::state::RingState;
+use coterie_core::system::transfers::next_advance_moves_command;
+use coterie_core::system::upgrade::protocol_version_to_activate;
+use coterie_core::system::{SystemCommand, SystemState};
+use coterie_core::types::{Epoch, GroupId, Moment};
+
 use crate::config::{Config, Trigger};
-use crate::node::hints::HintedHandoff;
-use crate::node::raft::startup::GroupHandles;
-use crate::node::replica::ownership_check::OwnershipCheckedReplica;
-use crate::node::topology::members::MembershipTracker;
-use crate::protocol::planted::{PlantedBug, planted};
-use crate::protocol::system::state::RingState;
-use crate::protocol::system::transfers::next_advance_moves_command;
-use crate::protocol::system::upgrade::protocol_version_to_activate;
-use crate::protocol::system::{SystemCommand, SystemState};
-use crate::types::{Epoch, GroupId, Moment};
+use crate::hints::HintedHandoff;
+use crate::raft::startup::GroupHandles;
+use crate::replica::ownership_check::OwnershipCheckedReplica;
+use crate::topology::members::MembershipTracker;
 
 /// How often to check for the next step while a transfer, leave or upgrade is in progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -110,7 +111,10 @@ impl Rebalancer {
         let is_unneeded = is_leaving && state.reason_cannot_retire(self.gate.local_id).is_none();
         // A leaving node must deliver all its hints before it is removed from the member list,
         // because a hint may be the only copy of a write.
-        let has_no_hints = || self.handoff.is_empty() || planted(PlantedBug::LeavesWithHints);
+        let has_no_hints = || {
+            plant!(LeavesWithHints, return true);
+            self.handoff.is_empty()
+        };
         if !is_unneeded {
             *progress = LeaveProgress::default();
         } else if self.have_requests_drained(state, progress) && has_no_hints() {
@@ -148,17 +152,17 @@ impl Rebalancer {
         let max_request_timeout = self.config.limits.max_request_timeout;
         let is_drained = |propagated_at: Moment| {
             let waited = now.since(propagated_at);
+            plant!(LeaveAbandonsLongRequests if waited >= request_timeout, return true);
             let has_old_requests = || self.members.has_requests_before_epoch(since);
-            // The wait has two bounds. It ends after `max_request_timeout`, even if a member has
-            // not reported that its old requests have finished. It lasts at least the default
-            // request timeout, for two reasons: a member that seems down may still be sending
-            // requests, and a recent request may still be routed to this node as a former Raft
-            // leader.
-            waited >= max_request_timeout
-                || (waited >= request_timeout
-                    && (planted(PlantedBug::LeaveAbandonsLongRequests) || !has_old_requests()))
+            // No request outlives `max_request_timeout`, so it is always safe to stop waiting then.
+            // Stop earlier if no member reports requests routed with an older ring, but not before
+            // the default request timeout. The reports miss two kinds of requests: those from a
+            // member that only appears to be down, and those sent to this node because the sender
+            // still believes that it is a Raft leader.
+            waited >= max_request_timeout || (waited >= request_timeout && !has_old_requests())
         };
-        progress.propagated_at.is_some_and(is_drained) || planted(PlantedBug::LeavesAsVoter)
+        plant!(LeavesAsVoter, return true);
+        progress.propagated_at.is_some_and(is_drained)
     }
 
     /// Proposes this node's final removal from the cluster, unless this node is still a voter in
@@ -168,7 +172,8 @@ impl Rebalancer {
         let groups = self.groups.gateway.group_statuses().await;
         let is_voter =
             groups.iter().any(|group| group.group == GroupId::SYSTEM && group.may_vote());
-        if is_voter && !planted(PlantedBug::LeavesAsVoter) {
+        plant!(LeavesAsVoter, let is_voter = false);
+        if is_voter {
             return;
         }
         let command = SystemCommand::Retire { node: self.gate.local_id };

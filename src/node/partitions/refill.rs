@@ -13,17 +13,18 @@
 //! The node learns the keyspaces from the system group, so the refill cannot complete before the
 //! group has admitted the node's new incarnation. A keyspace created after that needs no refill,
 //! because this node receives its writes from the start. Partitions that move to the node are
-//! handled by [`crate::node::partitions::transfers`].
+//! handled by [`crate::partitions::transfers`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::node::partitions::copying::{CopySources, PartitionCopier};
-use crate::node::topology::Topology;
-use crate::protocol::ring::Ring;
-use crate::protocol::system::replication::LayoutId;
-use crate::types::{Epoch, KeyspacePartition, NodeId, PartitionId};
+use coterie_core::ring::Ring;
+use coterie_core::system::replication::LayoutId;
+use coterie_core::types::{Epoch, KeyspacePartition, NodeId, PartitionId};
+
+use crate::partitions::copying::{CopySources, PartitionCopier};
+use crate::topology::Topology;
 
 /// The delay before retrying sources that are unavailable.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);

@@ -9,20 +9,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
-
-use crate::node::context::env::run_blocking;
-use crate::node::context::pacing::PacedRateLimiter;
-use crate::node::partitions::copying::READ_COST_DIVISOR;
-use crate::node::peers::calls::PeerCalls;
-use crate::node::replica::LocalNode;
-use crate::node::replica::ownership_check::OwnershipCheckedReplica;
-use crate::protocol::digest::Digest;
-use crate::protocol::message::{
+use coterie_core::digest::Digest;
+use coterie_core::message::{
     Message, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, TrafficClass,
 };
-use crate::protocol::planted::{PlantedBug, planted};
-use crate::types::{Epoch, Key, NodeId};
+use coterie_core::plant;
+use coterie_core::types::{Epoch, Key, NodeId};
+use tokio::sync::Semaphore;
+
+use crate::context::env::run_blocking;
+use crate::context::pacing::PacedRateLimiter;
+use crate::partitions::copying::READ_COST_DIVISOR;
+use crate::peers::calls::PeerCalls;
+use crate::replica::LocalNode;
+use crate::replica::ownership_check::OwnershipCheckedReplica;
 
 /// The maximum number of pages that are read concurrently, across all peers.
 const MAX_CONCURRENT_SCANS: usize = 4;
@@ -76,7 +76,9 @@ impl ScanService {
         // Reject the scan until this node has received the ring in which the transfer started. With
         // an older ring, this node could still accept writes that are not sent to the new owners,
         // and the scan might miss them.
-        if self.gate.topology.load().epoch < scan.epoch && !planted(PlantedBug::UnfencedSource) {
+        let is_ring_outdated = self.gate.topology.load().epoch < scan.epoch;
+        plant!(UnfencedSource, let is_ring_outdated = false);
+        if is_ring_outdated {
             return self.send_scan_reply(
                 from,
                 rejection_reply(scan.request, ReplicaRejection::NotServing),

@@ -13,19 +13,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
-use crate::node::context::env::run_blocking;
-use crate::node::context::status::ActivityStatus;
-use crate::node::replica::ownership_check::OwnershipCheckedReplica;
-use crate::node::topology::Topology;
-use crate::protocol::system::keyspace::Mode;
-use crate::protocol::system::partition_map::partition_ids;
-use crate::protocol::version::dvv::Siblings;
-use crate::storage::store::Store;
-use crate::types::{
+use coterie_core::system::keyspace::Mode;
+use coterie_core::system::partition_map::partition_ids;
+use coterie_core::types::{
     GroupId, Key, KeyspaceId, KeyspacePartition, MergeStrategy, NodeId, Record, cost_bytes,
 };
+use coterie_core::version::dvv::Siblings;
+use coterie_proto::v1::Activity;
+use coterie_storage::store::Store;
+use parking_lot::Mutex;
+
+use crate::context::env::run_blocking;
+use crate::replica::ownership_check::OwnershipCheckedReplica;
+use crate::topology::Topology;
 
 /// The number of bytes that the size estimator reads in one burst of scanning (a slice) before it
 /// pauses.
@@ -129,13 +129,14 @@ impl SizeEstimator {
         grouped.into_iter().map(|(id, counts)| (id, (counts.len() as u32, size(&counts)))).collect()
     }
 
-    pub(crate) fn activity_status(&self) -> ActivityStatus {
+    /// Reports the progress of the background task that measures partition sizes.
+    pub(crate) fn activity_status(&self) -> Activity {
         let counts = self.counts.lock();
         let total = counts.by_partition.len();
         let counted = counts.by_partition.values().filter(|count| count.current.is_some()).count();
         let state = if counted < total { "busy" } else { "idle" };
         let detail = format!("{counted} of {total} partitions counted in this round");
-        ActivityStatus { name: "sizes", state, detail }
+        Activity::new("sizes", state, detail)
     }
 
     /// Reads about `SLICE_BYTES` of rows from the partitions that the current pass has not counted
@@ -240,8 +241,9 @@ fn has_live_value(record: &Record, merge: MergeStrategy, now_ms: u64) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::types::PartitionId;
+
     use super::*;
-    use crate::types::PartitionId;
 
     fn estimate_key_count(counts: &[(u64, Option<u64>)]) -> u64 {
         let size = |keys| DataSize { keys, bytes: 0 };

@@ -1,10 +1,10 @@
 //! Tombstone garbage collection (reaping) for quorum keyspaces.
 //!
 //! A partition's reap floor is the timestamp up to which all its owners are known to have the same
-//! rows, so tombstones at or below it can be deleted. [`crate::protocol::reaping`] defines the
+//! rows, so tombstones at or below it can be deleted. [`coterie_core::reaping`] defines the
 //! protocol that raises the floor. This task runs one node's part of that protocol:
 //!
-//! 1. The node raises its reap fence ([`crate::node::replica::fence`]), the timestamp at or below
+//! 1. The node raises its reap fence ([`crate::replica::fence`]), the timestamp at or below
 //!    which it rejects new writes.
 //! 2. [`AntiEntropy`] confirms that the owners have the same rows up to their fences.
 //! 3. The node reports the confirmed timestamp to the system group (the Raft group that stores
@@ -27,27 +27,27 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::message::{ReplicaRejection, TrafficClass};
+use coterie_core::plant;
+use coterie_core::reaping::{FENCE_STEPS, ReapFloor, SyncMark, partition_sync_marks};
+use coterie_core::system::SystemCommand;
+use coterie_core::system::partition_map::partition_ids;
+use coterie_core::throttle::Throttle;
+use coterie_core::types::{Key, KeyspacePartition, Moment, PartitionId, Timestamp};
+use coterie_proto::v1::Activity;
+use coterie_storage::store::StoreError;
+use coterie_storage::wal::WalRecord;
 use parking_lot::Mutex;
 
 use crate::config::units::human_millis;
-use crate::node::context::env::run_blocking;
-use crate::node::context::status::ActivityStatus;
-use crate::node::context::tasks::StopSignal;
-use crate::node::partitions::anti_entropy::{AntiEntropy, replica_pairs};
-use crate::node::raft::startup::GroupHandles;
-use crate::node::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
-use crate::node::replica::committer::ReplyTo;
-use crate::node::replica::ownership_check::OwnershipCheckedReplica;
-use crate::node::topology::Topology;
-use crate::protocol::message::{ReplicaRejection, TrafficClass};
-use crate::protocol::planted::{PlantedBug, planted};
-use crate::protocol::reaping::{FENCE_STEPS, ReapFloor, SyncMark, partition_sync_marks};
-use crate::protocol::system::SystemCommand;
-use crate::protocol::system::partition_map::partition_ids;
-use crate::protocol::throttle::Throttle;
-use crate::storage::store::StoreError;
-use crate::storage::wal::WalRecord;
-use crate::types::{Key, KeyspacePartition, Moment, PartitionId, Timestamp};
+use crate::context::env::run_blocking;
+use crate::context::tasks::StopSignal;
+use crate::partitions::anti_entropy::{AntiEntropy, replica_pairs};
+use crate::raft::startup::GroupHandles;
+use crate::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
+use crate::replica::committer::ReplyTo;
+use crate::replica::ownership_check::OwnershipCheckedReplica;
+use crate::topology::Topology;
 
 /// The minimum and maximum interval at which this node reports its synchronized partitions to the
 /// system group.
@@ -138,7 +138,7 @@ impl TombstoneGc {
         }
     }
 
-    pub(crate) fn activity_status(&self) -> ActivityStatus {
+    pub(crate) fn activity_status(&self) -> Activity {
         let gc_state = self.gc_state.lock();
         let waiting = gc_state
             .floors
@@ -160,7 +160,7 @@ impl TombstoneGc {
                 ),
             ),
         };
-        ActivityStatus { name: "reaping", state, detail }
+        Activity::new("reaping", state, detail)
     }
 
     /// Raises this node's reap fence (the timestamp at or below which it rejects writes) to the
@@ -232,7 +232,9 @@ impl TombstoneGc {
             // fence that far. This node's fence is lower, so its data directory must have been
             // rolled back. The exception is a node that lost its data and is still copying it from
             // other replicas: it has no old rows that could be resurrected.
-            match self.gate.replica.has_all_data() && !planted(PlantedBug::OutdatedRowsKept) {
+            let is_rolled_back = self.gate.replica.has_all_data();
+            plant!(OutdatedRowsKept, let is_rolled_back = false);
+            match is_rolled_back {
                 true => self.drop_all_rows(topology).await,
                 false => fence.allow_raising(),
             }
@@ -318,16 +320,14 @@ impl TombstoneGc {
         }
         let local_share = SyncMark { at: self.gate.fence.raise().await?, epoch: topology.epoch };
         // Only partitions that are not being transferred can get a new reap floor.
-        let mut pairs = replica_pairs(&topology, self.gate.local_id, false);
+        let pairs = replica_pairs(&topology, self.gate.local_id, false);
         let stable = topology.partitions_owned_by(self.gate.local_id).filter(|(.., moves)| !moves);
         let stable = stable.map(|((_, partition), ..)| partition);
         let mut shares = self.anti_entropy.sync_marks.lock();
         // Discard the anti-entropy results for pairs of replicas that no longer exist because
         // partition ownership has changed.
         shares.retain(|pair, _| pairs.contains(pair));
-        if planted(PlantedBug::ReapedBeforeSync) {
-            pairs.clear();
-        }
+        plant!(ReapedBeforeSync, let pairs = Default::default());
         // For each pair of replicas, the node with the lower ID reports the result of their
         // comparison.
         let compared = pairs.into_iter().filter(|pair| pair.peer > self.gate.local_id);

@@ -1,7 +1,7 @@
 //! Receives the partitions that are being transferred to this node.
 //!
 //! For each such partition and each quorum keyspace, the node copies the rows of the current owners
-//! ([`crate::node::partitions::copying`]). Once it has copied from enough owners, it reports to the
+//! ([`crate::partitions::copying`]). Once it has copied from enough owners, it reports to the
 //! system group that the partition is synced. The copied owners must include every reachable owner
 //! and every owner that will drop the partition. If an owner that will drop the partition is down,
 //! the transfer waits until that owner returns or is removed.
@@ -14,20 +14,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::ring::Ring;
+use coterie_core::system::partition_map::MovePhase;
+use coterie_core::system::{SystemCommand, SystemState};
+use coterie_core::types::{Epoch, KeyspacePartition, NodeId, PartitionId};
+use coterie_proto::v1::Activity;
 use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
 
 use crate::config::units::human_size;
-use crate::node::context::status::ActivityStatus;
-use crate::node::partitions::copying::{CopySources, PartitionCopier};
-use crate::node::raft::startup::GroupHandles;
-use crate::node::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
-use crate::node::topology::members::MembershipTracker;
-use crate::node::topology::{Placement, Topology, WriteRings};
-use crate::protocol::ring::Ring;
-use crate::protocol::system::partition_map::MovePhase;
-use crate::protocol::system::{SystemCommand, SystemState};
-use crate::types::{Epoch, KeyspacePartition, NodeId, PartitionId};
+use crate::partitions::copying::{CopySources, PartitionCopier};
+use crate::raft::startup::GroupHandles;
+use crate::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
+use crate::topology::members::MembershipTracker;
+use crate::topology::{Placement, Topology, WriteRings};
 
 /// The maximum number of partitions that are copied concurrently.
 const MAX_CONCURRENT_COPIES: usize = 4;
@@ -68,14 +68,14 @@ impl TransferReceiver {
         }
     }
 
-    pub(crate) fn activity_status(&self) -> ActivityStatus {
+    pub(crate) fn activity_status(&self) -> Activity {
         let copies = self.incoming.lock().len();
         let metrics = &self.copier.gate.replica.metrics;
         let rows = metrics.transfer_rows.get();
         let bytes = human_size(metrics.transfer_bytes.get());
         let state = if copies > 0 { "busy" } else { "idle" };
         let detail = format!("{copies} incoming partitions; {rows} rows ({bytes}) received");
-        ActivityStatus { name: "transfers", state, detail }
+        Activity::new("transfers", state, detail)
     }
 
     /// Reloads and returns the partitions that this node still has to copy, according to its

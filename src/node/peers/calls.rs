@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::message::{Message, ReplicaRejection, RequestId, TrafficClass};
+use coterie_core::types::NodeId;
+use coterie_net::transport::Transport;
 use tokio::sync::oneshot;
 
-use crate::net::transport::Transport;
-use crate::node::context::env::Env;
-use crate::node::peers::pending::{PendingOperations, RequestKind};
-use crate::protocol::message::{Message, ReplicaRejection, RequestId, TrafficClass};
-use crate::types::NodeId;
+use crate::context::env::Env;
+use crate::peers::pending::{PendingOperations, RequestKind};
 
 /// The entry for a request in flight, through which the peer's reply reaches the waiting task.
 struct PendingCall {

@@ -10,13 +10,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::message::{CrdtUpdate, Message, Read, Write};
+use coterie_core::types::{Moment, NodeId};
+use coterie_net::budget::{ByteBudget, ByteReservation};
+use coterie_net::outbox::cost::estimated_message_bytes;
 use parking_lot::Mutex;
 
-use crate::net::budget::{ByteBudget, ByteReservation};
-use crate::net::outbox::cost::estimated_message_bytes;
-use crate::node::context::env::Env;
-use crate::protocol::message::{CrdtUpdate, Message, Read, Write};
-use crate::types::{Moment, NodeId};
+use crate::context::env::Env;
 
 /// The maximum number of deferred requests. Further ones are rejected.
 const MAX_DEFERRED_REQUESTS: usize = 1024;
@@ -105,17 +105,18 @@ fn time_left_mut(message: &mut Message) -> Option<&mut Duration> {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::message::{ReadMode, RequestId};
+    use coterie_core::types::{Key, KeyspaceId};
+
     use super::*;
-    use crate::node::context::env::SystemEnv;
-    use crate::protocol::message::{ReadMode, RequestId};
-    use crate::types::{Key, KeyspaceId};
+    use crate::context::env::SystemEnv;
 
     fn new_read_request(number: u64, time_left: Duration) -> Message {
         Message::Read(Read {
             request: RequestId(number),
             keyspace: KeyspaceId(7),
             key: Key::from("k"),
-            epoch: crate::types::Epoch(0),
+            epoch: coterie_core::types::Epoch(0),
             mode: ReadMode::Value,
             time_left,
         })

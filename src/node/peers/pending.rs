@@ -3,9 +3,8 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+use coterie_core::message::RequestId;
 use parking_lot::Mutex;
-
-use crate::protocol::message::RequestId;
 
 /// The number of lock stripes. Enough to make contention between cores rare.
 const LOCK_STRIPES: usize = 16;

@@ -12,22 +12,22 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
-
-use crate::node::context::traces::{CRDT_UPDATE_SPAN, Span};
-use crate::node::quorum::{Coordinator, KeyRequest, RequestKind};
-use crate::node::replica::committer::ReplyTo;
-use crate::protocol::kv::error::KeyspaceFeature;
-use crate::protocol::kv::{Receipt, RequestError, RequestOptions};
-use crate::protocol::message::{
+use coterie_core::kv::error::KeyspaceFeature;
+use coterie_core::kv::{Receipt, RequestError, RequestOptions};
+use coterie_core::message::{
     CrdtUpdate, CrdtUpdateReply, Message, ReplicaRejection, RequestId, TrafficClass,
 };
-use crate::protocol::planted::{PlantedBug, planted};
-use crate::protocol::quorum::write::{WriteEffect, WriteParams, WriteQuorum};
-use crate::protocol::quorum::{Outcome, PrimaryReplica, timeout_error};
-use crate::protocol::version::dvv::{Context, SIBLINGS_WARN_THRESHOLD, Siblings};
-use crate::protocol::version::merging::{CrdtChange, is_valid_record};
-use crate::types::{Epoch, MergeStrategy, Moment, NodeId, PartitionId, Record};
+use coterie_core::plant;
+use coterie_core::quorum::write::{WriteEffect, WriteParams, WriteQuorum};
+use coterie_core::quorum::{Outcome, PrimaryReplica, timeout_error};
+use coterie_core::types::{Epoch, MergeStrategy, Moment, NodeId, PartitionId, Record};
+use coterie_core::version::dvv::{Context, SIBLINGS_WARN_THRESHOLD, Siblings};
+use coterie_core::version::merging::{CrdtChange, is_valid_record};
+use tokio::sync::oneshot;
+
+use crate::context::traces::{CRDT_UPDATE_SPAN, Span};
+use crate::quorum::{Coordinator, KeyRequest, RequestKind};
+use crate::replica::committer::ReplyTo;
 
 impl Coordinator {
     /// Applies a CRDT update and waits for its write quorum. Returns the resulting row and the
@@ -241,11 +241,11 @@ impl Coordinator {
     async fn apply_on_peer(
         &self,
         owner: NodeId,
-        mut update: CrdtUpdate,
+        update: CrdtUpdate,
         time_left: Duration,
     ) -> Result<Record, ReplicaRejection> {
         let merge = update.keyspace.merge_strategy();
-        update.context = update.context.filter(|_| !planted(PlantedBug::ContextLostInForwarding));
+        plant!(ContextLostInForwarding, let update = CrdtUpdate { context: None, ..update });
         let call = self.calls.send(owner, TrafficClass::Client, |request| {
             Message::CrdtUpdate(CrdtUpdate { request, ..update })
         })?;

@@ -5,12 +5,12 @@ use std::collections::BinaryHeap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::types::Moment;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::node::context::env::Env;
-use crate::node::context::tasks::StopSignal;
-use crate::types::Moment;
+use crate::context::env::Env;
+use crate::context::tasks::StopSignal;
 
 /// The minimum sleep time, so that nearby deadlines fire together. The deadlines are timeouts and
 /// delays before hedged requests. Both are tens of milliseconds or more, so a separate wakeup for

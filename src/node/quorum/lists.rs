@@ -9,22 +9,22 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::kv::{Operation, Request, RequestError, RequestOptions};
+use coterie_core::message::{
+    List, ListPage, ListRange, ListReply, Message, ReplicaRejection, RequestId, TrafficClass,
+};
+use coterie_core::quorum::has_rejection;
+use coterie_core::quorum::listing::{ListEffect, ListParams, ListQuorum, MergedPage};
+use coterie_core::types::{Key, KeyspaceId, Moment, NodeId, PartitionId};
+use coterie_net::transport::SendError;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;
 
-use crate::net::transport::SendError;
-use crate::node::context::env::run_blocking;
-use crate::node::peers::calls::PeerCalls;
-use crate::node::quorum::{Coordinator, keyspace_placement};
-use crate::node::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
-use crate::node::topology::AccessKind;
-use crate::protocol::kv::{Operation, Request, RequestError, RequestOptions};
-use crate::protocol::message::{
-    List, ListPage, ListRange, ListReply, Message, ReplicaRejection, RequestId, TrafficClass,
-};
-use crate::protocol::quorum::has_rejection;
-use crate::protocol::quorum::listing::{ListEffect, ListParams, ListQuorum, MergedPage};
-use crate::types::{Key, KeyspaceId, Moment, NodeId, PartitionId};
+use crate::context::env::run_blocking;
+use crate::peers::calls::PeerCalls;
+use crate::quorum::{Coordinator, keyspace_placement};
+use crate::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
+use crate::topology::AccessKind;
 
 /// The maximum number of pages that are read concurrently.
 const MAX_CONCURRENT_READS: usize = 4;

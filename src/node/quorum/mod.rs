@@ -1,5 +1,5 @@
 //! The coordinator for quorum keyspaces. It drives the state machines in
-//! [`crate::protocol::quorum`].
+//! [`coterie_core::quorum`].
 //!
 //! Each operation is stored in a [`PendingOperations`] table under the ID that its messages carry.
 //! The task that receives an event (a reply, a commit, a disconnect or a deadline) steps the state
@@ -17,28 +17,28 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use coterie_core::kv::error::{KeyspaceFeature, ReplicaOutage};
+use coterie_core::kv::{Operation, Reply, Request, RequestError, RequestOptions, SetUpdate};
+use coterie_core::latency::LatencyTracker;
+use coterie_core::message::{ReplicaRejection, RequestId, WriteAck};
+use coterie_core::quorum::write::WriteQuorum;
+use coterie_core::quorum::{PrimaryReplica, has_rejection};
+use coterie_core::types::{
+    Epoch, Incarnation, Key, KeyspaceId, MergeStrategy, Moment, NodeId, PartitionId,
+};
+use coterie_core::version::merging::CrdtChange;
+use coterie_core::version::{counter, set};
 use parking_lot::Mutex;
 
 use self::read::ReadOperation;
 use self::write::WriteOperation;
-use crate::node::context::tasks::StopSignal;
-use crate::node::hints::HintedHandoff;
-use crate::node::peers::calls::PeerCalls;
-use crate::node::peers::pending::{PendingOperations, RequestKind};
-use crate::node::quorum::deadlines::DeadlineQueue;
-use crate::node::replica::ownership_check::OwnershipCheckedReplica;
-use crate::node::topology::{Placement, Topology};
-use crate::protocol::kv::error::{KeyspaceFeature, ReplicaOutage};
-use crate::protocol::kv::{Operation, Reply, Request, RequestError, RequestOptions, SetUpdate};
-use crate::protocol::latency::LatencyTracker;
-use crate::protocol::message::{ReplicaRejection, RequestId, WriteAck};
-use crate::protocol::quorum::write::WriteQuorum;
-use crate::protocol::quorum::{PrimaryReplica, has_rejection};
-use crate::protocol::version::merging::CrdtChange;
-use crate::protocol::version::{counter, set};
-use crate::types::{
-    Epoch, Incarnation, Key, KeyspaceId, MergeStrategy, Moment, NodeId, PartitionId,
-};
+use crate::context::tasks::StopSignal;
+use crate::hints::HintedHandoff;
+use crate::peers::calls::PeerCalls;
+use crate::peers::pending::{PendingOperations, RequestKind};
+use crate::quorum::deadlines::DeadlineQueue;
+use crate::replica::ownership_check::OwnershipCheckedReplica;
+use crate::topology::{Placement, Topology};
 
 /// Limits how many requests may keep waiting for slow replicas after the client has received its
 /// response. The limit is this factor times `max_requests_in_flight`.
@@ -122,7 +122,7 @@ impl Coordinator {
             Operation::Put { value, .. } => CrdtChange::Put(value),
             Operation::Delete => CrdtChange::Delete,
             Operation::Increment { by } => CrdtChange::Add(by),
-            Operation::UpdateSet(SetUpdate { add: added, remove: removed, .. }) => {
+            Operation::UpdateSet(SetUpdate { add: added, remove: removed }) => {
                 CrdtChange::Elements { added, removed }
             }
             Operation::Transact(_) => {

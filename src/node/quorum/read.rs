@@ -4,27 +4,27 @@
 use std::sync::Weak;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
-
-use crate::net::transport::SendError;
-use crate::node::context::traces::{READ_SPAN, Span};
-use crate::node::quorum::{Coordinator, KeyRequest, RequestKind, keyspace_placement};
-use crate::node::replica::KeyLookup;
-use crate::node::replica::committer::ReplyTo;
-use crate::node::replica::ownership_check::RejectReason;
-use crate::node::topology::{AccessKind, Placement, Topology};
-use crate::protocol::kv::{Receipt, Reply, RequestError};
-use crate::protocol::message::{
+use coterie_core::kv::{Receipt, Reply, RequestError};
+use coterie_core::message::{
     Message, Read, ReadMode, ReadReply, ReplicaReadResult, ReplicaRejection, TrafficClass, Write,
     WriteAck,
 };
-use crate::protocol::planted::{PlantedBug, planted};
-use crate::protocol::quorum::level::{Outcome, PrimaryReplica, TransferOwnerSet, majority_size};
-use crate::protocol::quorum::read::{ReadEffect, ReadParams, ReadQuorum, ReadSuccess};
-use crate::protocol::quorum::timeout_error;
-use crate::protocol::version::dvv::{Context, Siblings};
-use crate::protocol::version::merging::CrdtContent;
-use crate::types::{MergeStrategy, Moment, NodeId, PartitionId, Record, Row};
+use coterie_core::plant;
+use coterie_core::quorum::level::{Outcome, PrimaryReplica, TransferOwnerSet, majority_size};
+use coterie_core::quorum::read::{ReadEffect, ReadParams, ReadQuorum, ReadSuccess};
+use coterie_core::quorum::timeout_error;
+use coterie_core::types::{MergeStrategy, Moment, NodeId, PartitionId, Record, Row};
+use coterie_core::version::dvv::{Context, Siblings};
+use coterie_core::version::merging::CrdtContent;
+use coterie_net::transport::SendError;
+use tokio::sync::oneshot;
+
+use crate::context::traces::{READ_SPAN, Span};
+use crate::quorum::{Coordinator, KeyRequest, RequestKind, keyspace_placement};
+use crate::replica::KeyLookup;
+use crate::replica::committer::ReplyTo;
+use crate::replica::ownership_check::RejectReason;
+use crate::topology::{AccessKind, Placement, Topology};
 
 /// The result of one attempt of a quorum read.
 type ReadResult = Result<ReadSuccess, RequestError>;
@@ -92,8 +92,8 @@ impl Coordinator {
             let seen = seen
                 .clone()
                 .map(|seen| seen.retain_entries_later_than(topology.reap_floor(partition).at));
-            let seen =
-                seen.filter(|context| !context.is_empty() && !planted(PlantedBug::ContextIgnored));
+            let seen = seen.filter(|context| !context.is_empty());
+            plant!(ContextIgnored, let seen = None);
             let setup = ReadParams { seen, ..setup };
             let error = match self.run_read_attempt(setup, lookup, started).await {
                 Ok(ReadSuccess { record, responded: acknowledged, repaired }) => {
@@ -152,8 +152,8 @@ impl Coordinator {
             // tombstones may have been purged). All owners have already received that version, and
             // if its row was purged, the wait would never succeed.
             seen.timestamp > topology.reap_floor(partition).at
-                && !planted(PlantedBug::ContextIgnored)
         });
+        plant!(ContextIgnored, let at_least = None);
         ReadParams {
             primaries,
             required,

@@ -5,26 +5,26 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::oneshot;
-
-use crate::net::transport::SendError;
-use crate::node::quorum::{Coordinator, KeyRequest, RequestKind, keyspace_placement};
-use crate::node::replica::committer::ReplyTo;
-use crate::node::replica::ownership_check::RejectReason;
-use crate::node::topology::{AccessKind, Topology, WriteRings};
-use crate::protocol::kv::{Receipt, Reply, RequestError, RequestOptions};
-use crate::protocol::message::{
+use coterie_core::kv::{Receipt, Reply, RequestError, RequestOptions};
+use coterie_core::message::{
     Message, ReplicaRejection, RequestId, TrafficClass, VersionRank, Write, WriteAck,
 };
-use crate::protocol::planted::{PlantedBug, planted};
-use crate::protocol::quorum::level::{Outcome, TransferOwnerSet};
-use crate::protocol::quorum::timeout_error;
-use crate::protocol::quorum::write::{
+use coterie_core::plant;
+use coterie_core::quorum::level::{Outcome, TransferOwnerSet};
+use coterie_core::quorum::timeout_error;
+use coterie_core::quorum::write::{
     SUPERSEDED_GRACE_PERIOD, WriteEffect, WriteError, WriteParams, WriteQuorum, WriteSuccess,
 };
-use crate::protocol::ttl::expiry_from_ttl;
-use crate::protocol::version::dvv::Context;
-use crate::types::{Epoch, Moment, NodeId, PartitionId, Record, Row, Timestamp, Version};
+use coterie_core::ttl::expiry_from_ttl;
+use coterie_core::types::{Epoch, Moment, NodeId, PartitionId, Record, Row, Timestamp, Version};
+use coterie_core::version::dvv::Context;
+use coterie_net::transport::SendError;
+use tokio::sync::oneshot;
+
+use crate::quorum::{Coordinator, KeyRequest, RequestKind, keyspace_placement};
+use crate::replica::committer::ReplyTo;
+use crate::replica::ownership_check::RejectReason;
+use crate::topology::{AccessKind, Topology, WriteRings};
 
 /// The result of a write, with the concurrent versions that replicas reported.
 type WriteResult = Result<(WriteSuccess, Vec<Version>), WriteError>;
@@ -161,7 +161,7 @@ impl Coordinator {
         let placement = keyspace_placement(topology, keyspace, options)?;
         let partition = placement.ring.partition_of(key);
         let WriteRings { current, next: next_owners } = placement.rings_for_writes(partition);
-        let next_owners = next_owners.filter(|_| !planted(PlantedBug::WritesToOldOwnersOnly));
+        plant!(WritesToOldOwnersOnly, let next_owners = None);
         let requested = options.guarantee.quorum_size();
         let required = placement.quorum_size(AccessKind::Write, current, requested)?;
         let sloppy = options.guarantee.sloppy_override().unwrap_or(self.sloppy);

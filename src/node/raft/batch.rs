@@ -13,10 +13,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::protocol::group::apply_batch::ApplyBatch;
-use crate::protocol::message::SnapshotChunk;
-use crate::storage::wal::WalRecord;
-use crate::types::{GroupId, LogIndex, NodeId, ReplicaId, Revision, Row};
+use coterie_core::group::apply_batch::ApplyBatch;
+use coterie_core::message::SnapshotChunk;
+use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId, Revision, Row};
+use coterie_storage::wal::WalRecord;
 
 /// Size of the applied row changes at which a batch is written immediately. The limit bounds
 /// memory, because groups hold the changed rows in memory until the batch is written.
@@ -132,11 +132,12 @@ impl AppliedChanges {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::group::applied_state::AppliedState;
+    use coterie_core::message::ChunkRoute;
+    use coterie_core::types::{Key, KeyspaceId, Record};
+    use coterie_storage::wal::GroupRecord;
+
     use super::*;
-    use crate::protocol::group::applied_state::AppliedState;
-    use crate::protocol::message::ChunkRoute;
-    use crate::storage::wal::GroupRecord;
-    use crate::types::{Key, KeyspaceId, Record};
 
     fn new_applied_changes(group: GroupId, applied: u64, key: &str) -> AppliedChanges {
         let revision = Revision(applied);

@@ -12,21 +12,22 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::node::context::env::Env;
-use crate::node::context::tasks::NodeTasks;
-use crate::node::context::traces::{RAFT_SPAN, Span};
-use crate::node::peers::calls::PeerCalls;
-use crate::node::raft::gateway::{DriverEvent, MAX_QUEUED_REQUESTS, RaftGateway};
-use crate::node::raft::group::MAX_UNCOMMITTED_BYTES;
-use crate::node::raft::pending::{GroupResult, Requester};
-use crate::node::topology::TopologyCell;
-use crate::protocol::consistency::Consistency;
-use crate::protocol::kv::RequestError;
-use crate::protocol::kv::error::ReplicaOutage;
-use crate::protocol::message::{
+use coterie_core::consistency::Consistency;
+use coterie_core::kv::RequestError;
+use coterie_core::kv::error::ReplicaOutage;
+use coterie_core::message::{
     Forward, ForwardRejection, ForwardReply, GroupRequest, GroupResponse, Message, TrafficClass,
 };
-use crate::types::{GroupId, Moment, NodeId};
+use coterie_core::types::{GroupId, Moment, NodeId};
+
+use crate::context::env::Env;
+use crate::context::tasks::NodeTasks;
+use crate::context::traces::{RAFT_SPAN, Span};
+use crate::peers::calls::PeerCalls;
+use crate::raft::gateway::{DriverEvent, MAX_QUEUED_REQUESTS, RaftGateway};
+use crate::raft::group::MAX_UNCOMMITTED_BYTES;
+use crate::raft::pending::{GroupResult, Requester};
+use crate::topology::TopologyCell;
 
 /// Delay before retrying a group without a known leader. Learning of a new leader ends the wait
 /// early.

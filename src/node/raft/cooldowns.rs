@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::node::raft::timers::duration_to_ticks;
-use crate::types::GroupId;
+use coterie_core::types::GroupId;
+
+use crate::raft::timers::duration_to_ticks;
 
 /// How long the leader balancer does not move a group's leadership after a manual transfer. This
 /// leaves enough time for maintenance on the previous leader's node.

@@ -16,32 +16,30 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::message::{Message, ReplicaRejection, TrafficClass};
+use coterie_core::raft::message::Body;
+use coterie_core::system::SystemState;
+use coterie_core::types::{Epoch, GroupId, Incarnation, KeyspaceId, Moment, NodeId, ReplicaId};
+use coterie_net::transport::Transport;
+use coterie_storage::store::Store;
 use futures_util::future::OptionFuture;
 use tokio::sync::oneshot;
 
-use crate::net::transport::Transport;
-use crate::node::context::blocking_reads::BlockingReadLimiter;
-use crate::node::context::env::run_blocking;
-use crate::node::context::tasks::StopSignal;
-use crate::node::raft::cooldowns::{
-    AUTO_TRANSFER_COOLDOWN, MANUAL_TRANSFER_COOLDOWN, TransferCooldowns,
-};
-use crate::node::raft::gateway::{DriverEvent, RaftGateway, driver_index_of};
-use crate::node::raft::group::{GroupReplica, StepEffects};
-use crate::node::raft::host::GroupHost;
-use crate::node::raft::outgoing::{KeyspaceCopyTracker, OutgoingSnapshot};
-use crate::node::raft::pending::{GroupResult, Requester};
-use crate::node::raft::report::{GroupStats, LeaderlessTracker};
-use crate::node::raft::timers::TICK_US;
-use crate::node::replica::LocalNode;
-use crate::node::replica::committer::ReplyTo;
-use crate::node::replica::committer::batching::{BatchTimer, TARGET_BATCH_WRITES};
-use crate::node::topology::TopologyCell;
-use crate::protocol::message::{Message, ReplicaRejection, TrafficClass};
-use crate::protocol::raft::message::Body;
-use crate::protocol::system::SystemState;
-use crate::storage::store::Store;
-use crate::types::{Epoch, GroupId, Incarnation, KeyspaceId, Moment, NodeId, ReplicaId};
+use crate::context::blocking_reads::BlockingReadLimiter;
+use crate::context::env::run_blocking;
+use crate::context::tasks::StopSignal;
+use crate::raft::cooldowns::{AUTO_TRANSFER_COOLDOWN, MANUAL_TRANSFER_COOLDOWN, TransferCooldowns};
+use crate::raft::gateway::{DriverEvent, RaftGateway, driver_index_of};
+use crate::raft::group::{GroupReplica, StepEffects};
+use crate::raft::host::GroupHost;
+use crate::raft::outgoing::{KeyspaceCopyTracker, OutgoingSnapshot};
+use crate::raft::pending::{GroupResult, Requester};
+use crate::raft::report::{GroupStats, LeaderlessTracker};
+use crate::raft::timers::TICK_US;
+use crate::replica::LocalNode;
+use crate::replica::committer::ReplyTo;
+use crate::replica::committer::batching::{GroupCommitPacer, TARGET_BATCH_WRITES};
+use crate::topology::TopologyCell;
 
 /// Delay before retrying a batch that failed because the disk was full.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
@@ -93,7 +91,7 @@ pub(crate) struct RaftDriver {
     pending_wal_write: Option<oneshot::Receiver<Result<(), ReplicaRejection>>>,
     retry_at: Option<Moment>,
     /// Decides how long a WAL batch is held back under load, so that more entries share one sync.
-    group_commit: BatchTimer,
+    group_commit: GroupCommitPacer,
     /// The next WAL batch is held back until this time, so that more entries can join it.
     batch_deadline: Option<Moment>,
     next_housekeeping: u64,
@@ -124,7 +122,7 @@ impl RaftDriver {
             gauge_contributions: [0; 7],
             pending_wal_write: None,
             retry_at: None,
-            group_commit: BatchTimer::default(),
+            group_commit: GroupCommitPacer::default(),
             batch_deadline: None,
             next_housekeeping: 0,
         }

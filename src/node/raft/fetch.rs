@@ -1,7 +1,7 @@
 //! Offloads a Raft replica's disk reads, so that they do not block its driver.
 //!
 //! Many groups share one driver task, and a read from the storage engine can block for the duration
-//! of a segment flush ([`crate::node::context::blocking_reads`]). Whenever engine reads may block,
+//! of a segment flush ([`crate::context::blocking_reads`]). Whenever engine reads may block,
 //! data is fetched on the blocking pool unless the memtables can serve it. This applies to rows for
 //! commands, rows for client reads and listings, and snapshot pages. The driver keeps running
 //! during a fetch. A group waits only if its next command needs a row that has not been fetched
@@ -13,14 +13,15 @@
 
 use std::collections::BTreeMap;
 
-use crate::node::raft::pending::{PendingRead, ReadTarget};
-use crate::node::replica::group_rows::GroupError;
-use crate::node::replica::value_budget::ValueBudget;
-use crate::protocol::message::{ListPage, ListRange};
-use crate::storage::store::{Store, StoreError};
-use crate::types::{
+use coterie_core::message::{ListPage, ListRange};
+use coterie_core::types::{
     GroupId, Key, KeyspaceId, KeyspacePartition, PartitionId, Record, ReplicaId, Revision,
 };
+use coterie_storage::store::{Store, StoreError};
+
+use crate::raft::pending::{PendingRead, ReadTarget};
+use crate::replica::group_rows::GroupError;
+use crate::replica::value_budget::ValueBudget;
 
 /// A row read from the store. An error means that the row is corrupt.
 type FetchedRow = Result<Option<Record>, StoreError>;

@@ -5,22 +5,22 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::group::expiry::ExpiryScanEvent;
+use coterie_core::kv::RequestError;
+use coterie_core::message::{
+    ForwardRejection, GroupMessage, GroupRequest, ScanPage, SnapshotChunk, SnapshotReply,
+};
+use coterie_core::system::SystemState;
+use coterie_core::types::{GroupId, KeyspaceId, NodeId, ReplicaId};
+use coterie_storage::store::StoreError;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, oneshot, watch};
 
-use crate::node::raft::fetch::FetchResult;
-use crate::node::raft::outgoing::{ChangedRows, KeyspaceCopyHandle};
-use crate::node::raft::pending::{GroupResult, Requester};
-use crate::node::raft::report::{GroupStats, GroupStatus};
-use crate::protocol::compatibility::ProtocolVersion;
-use crate::protocol::group::expiry::ExpiryScanEvent;
-use crate::protocol::kv::RequestError;
-use crate::protocol::message::{
-    ForwardRejection, GroupMessage, GroupRequest, ScanPage, SnapshotChunk, SnapshotReply,
-};
-use crate::protocol::system::SystemState;
-use crate::storage::store::StoreError;
-use crate::types::{GroupId, KeyspaceId, NodeId, ReplicaId};
+use crate::raft::fetch::FetchResult;
+use crate::raft::outgoing::{ChangedRows, KeyspaceCopyHandle};
+use crate::raft::pending::{GroupResult, Requester};
+use crate::raft::report::{GroupStats, GroupStatus};
 
 /// Maximum number of drivers per node. Each can have one WAL batch in flight.
 pub(super) const MAX_DRIVERS: usize = 8;

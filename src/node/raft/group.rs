@@ -9,29 +9,29 @@ mod apply;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use coterie_core::consistency::Consistency;
+use coterie_core::group::applied_state::AppliedState;
+use coterie_core::group::expiry::ExpiryIndex;
+use coterie_core::message::{ForwardRejection, GroupMessage, SnapshotChunk, SnapshotRejection};
+use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogStart, RestoredState};
+use coterie_core::raft::message::{Body, Message as RaftMessage};
+use coterie_core::raft::{LeaderRequestError, Raft, RaftOptions, RaftWrite, Ready};
+use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId, Row, Term};
+use coterie_storage::store::Store;
+use coterie_storage::wal::{GroupChange, GroupRecord, WalRecord};
 
 use crate::config::GroupOptions;
-use crate::node::context::observer::AppliedEntry;
-use crate::node::raft::batch::{AppliedChanges, WalBatch};
-use crate::node::raft::fetch::{FetchTracker, RowFetch};
-use crate::node::raft::incoming::{ChunkAction, IncomingSnapshot};
-use crate::node::raft::machine::GroupStateMachine;
-use crate::node::raft::overlay::{GroupRows, RowOverlay};
-use crate::node::raft::pending::{GroupResult, PendingRead, PendingRequests, Requester};
-use crate::node::raft::report::GroupStatus;
-use crate::node::raft::timers::duration_to_ticks;
-use crate::node::replica::group_rows::GroupError;
-use crate::node::replica::value_budget::ValueBudget;
-use crate::protocol::consistency::Consistency;
-use crate::protocol::group::applied_state::AppliedState;
-use crate::protocol::group::expiry::ExpiryIndex;
-use crate::protocol::message::{ForwardRejection, GroupMessage, SnapshotChunk, SnapshotRejection};
-use crate::protocol::raft::entry::{Entry, HardState, LogPosition, LogStart, RestoredState};
-use crate::protocol::raft::message::{Body, Message as RaftMessage};
-use crate::protocol::raft::{LeaderRequestError, Raft, RaftOptions, RaftWrite, Ready};
-use crate::storage::store::Store;
-use crate::storage::wal::{GroupChange, GroupRecord, WalRecord};
-use crate::types::{GroupId, LogIndex, NodeId, ReplicaId, Row, Term};
+use crate::context::observer::AppliedEntry;
+use crate::raft::batch::{AppliedChanges, WalBatch};
+use crate::raft::fetch::{FetchTracker, RowFetch};
+use crate::raft::incoming::{ChunkAction, IncomingSnapshot};
+use crate::raft::machine::GroupStateMachine;
+use crate::raft::overlay::{GroupRows, RowOverlay};
+use crate::raft::pending::{GroupResult, PendingRead, PendingRequests, Requester};
+use crate::raft::report::GroupStatus;
+use crate::raft::timers::duration_to_ticks;
+use crate::replica::group_rows::GroupError;
+use crate::replica::value_budget::ValueBudget;
 
 /// Limit on the size of a group's uncommitted entries, and also of its committed but unapplied
 /// entries.

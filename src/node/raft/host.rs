@@ -20,25 +20,26 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::admission::Utilization;
+use coterie_core::message::{ForwardRejection, GroupMessage, GroupRequest, SnapshotChunk};
+use coterie_core::raft::RaftOptions;
+use coterie_core::raft::message::Body;
+use coterie_core::system::SystemState;
+use coterie_core::types::{GroupId, NodeId, ReplicaId};
+use coterie_storage::store::Store;
+use coterie_storage::wal::WalRecord;
+
 use crate::config::GroupOptions;
-use crate::node::context::observer::{GroupObservation, ObserverContext};
-use crate::node::raft::batch::WalBatch;
-use crate::node::raft::fetch::{FetchResult, FetchedData};
-use crate::node::raft::group::{GroupReplica, ReplicaInitialState, StepEffects};
-use crate::node::raft::machine::GroupStateMachine;
-use crate::node::raft::pending::{GroupResult, PendingRead, ReadTarget, Requester};
-use crate::node::raft::timers::{GroupTimers, duration_to_ticks};
-use crate::node::raft::watches::WatchPolls;
-use crate::node::replica::group_rows::GroupError;
-use crate::node::replica::value_budget::ValueBudget;
-use crate::protocol::admission::Utilization;
-use crate::protocol::message::{ForwardRejection, GroupMessage, GroupRequest, SnapshotChunk};
-use crate::protocol::raft::RaftOptions;
-use crate::protocol::raft::message::Body;
-use crate::protocol::system::SystemState;
-use crate::storage::store::Store;
-use crate::storage::wal::WalRecord;
-use crate::types::{GroupId, NodeId, ReplicaId};
+use crate::context::observer::{GroupObservation, ObserverContext};
+use crate::raft::batch::WalBatch;
+use crate::raft::fetch::{FetchResult, FetchedData};
+use crate::raft::group::{GroupReplica, ReplicaInitialState, StepEffects};
+use crate::raft::machine::GroupStateMachine;
+use crate::raft::pending::{GroupResult, PendingRead, ReadTarget, Requester};
+use crate::raft::timers::{GroupTimers, duration_to_ticks};
+use crate::raft::watches::WatchPolls;
+use crate::replica::group_rows::GroupError;
+use crate::replica::value_budget::ValueBudget;
 
 /// Groups stop applying Raft entries while at least this many bytes of changed rows are waiting to
 /// be written to the WAL.

@@ -9,29 +9,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::oneshot;
-
-use crate::node::peers::pending::RequestKind;
-use crate::node::raft::driver::RaftDriver;
-use crate::node::raft::gateway::DriverEvent;
-use crate::node::raft::group::{GroupReplica, ReplicaInitialState};
-use crate::node::raft::machine::GroupStateMachine;
-use crate::node::raft::open;
-use crate::node::raft::pending::Requester;
-use crate::node::replica::group_rows::{GroupError, read_applied_state};
-use crate::protocol::group::command::{Action, Command, Operation, TxnOp};
-use crate::protocol::group::expiry::ExpiryEntry;
-use crate::protocol::message::{
+use coterie_core::group::command::{Action, Command, Operation, TxnOp};
+use coterie_core::group::expiry::ExpiryEntry;
+use coterie_core::message::{
     Forward, GroupRequest, Message, SnapshotRejection, SnapshotReply, TrafficClass,
 };
-use crate::protocol::planted::{PlantedBug, planted};
-use crate::protocol::raft::membership::{Membership, TargetMembership};
-use crate::protocol::system::group_moves::{GroupMove, pending_group_moves};
-use crate::protocol::system::placement::GroupPlacement;
-use crate::protocol::system::voters::choose_voters;
-use crate::protocol::system::{SystemCommand, SystemRequest, SystemState};
-use crate::storage::wal::{GroupRecord, WalRecord};
-use crate::types::{GroupId, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Timestamp};
+use coterie_core::plant;
+use coterie_core::raft::membership::{Membership, TargetMembership};
+use coterie_core::system::group_moves::{GroupMove, pending_group_moves};
+use coterie_core::system::placement::GroupPlacement;
+use coterie_core::system::voters::choose_voters;
+use coterie_core::system::{SystemCommand, SystemRequest, SystemState};
+use coterie_core::types::{GroupId, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Timestamp};
+use coterie_storage::wal::{GroupRecord, WalRecord};
+use tokio::sync::oneshot;
+
+use crate::peers::pending::RequestKind;
+use crate::raft::driver::RaftDriver;
+use crate::raft::gateway::DriverEvent;
+use crate::raft::group::{GroupReplica, ReplicaInitialState};
+use crate::raft::machine::GroupStateMachine;
+use crate::raft::open;
+use crate::raft::pending::Requester;
+use crate::replica::group_rows::{GroupError, read_applied_state};
 
 /// A learner can be promoted once it is at most this many entries behind.
 const MAX_CATCH_UP_ENTRIES: u64 = 64;
@@ -594,9 +594,8 @@ fn eligible_system_group_voters(
     let is_eligible = |node: &&NodeId| {
         let replica = state.members().get(node).map(|record| record.system_replica);
         let is_voter = |replica| group.raft.log().membership().voters.contains(&replica);
-        replica.is_none_or(is_voter)
-            || is_caught_up(group, replica)
-            || planted(PlantedBug::VotersPromotedEarly)
+        plant!(VotersPromotedEarly, return true);
+        replica.is_none_or(is_voter) || is_caught_up(group, replica)
     };
     up.iter().filter(is_eligible).copied().collect()
 }

@@ -11,9 +11,10 @@
 //! complete. The replica may then be the only one that can win an election. It therefore accepts
 //! leadership, and transfers the leadership as soon as another replica has caught up.
 
-use crate::node::replica::group_rows::snapshot_install_marker_row;
-use crate::protocol::message::{SnapshotChunk, SnapshotRejection};
-use crate::types::{PartitionId, ReplicaId, Row, Timestamp};
+use coterie_core::message::{SnapshotChunk, SnapshotRejection};
+use coterie_core::types::{PartitionId, ReplicaId, Row, Timestamp};
+
+use crate::replica::group_rows::snapshot_install_marker_row;
 
 /// Ticks after which an unacknowledged chunk is resent.
 pub(super) const RESEND_TICKS: u64 = 40;
@@ -127,11 +128,12 @@ pub(crate) fn split_chunk_into_wal_records(
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::message::ChunkRoute;
+    use coterie_core::raft::entry::{LogPosition, LogStart};
+    use coterie_core::raft::membership::Membership;
+    use coterie_core::types::{GroupId, LogIndex, NodeId};
+
     use super::*;
-    use crate::protocol::message::ChunkRoute;
-    use crate::protocol::raft::entry::{LogPosition, LogStart};
-    use crate::protocol::raft::membership::Membership;
-    use crate::types::{GroupId, LogIndex, NodeId};
 
     fn sample_chunk(transfer: u64, number: u32, last: bool) -> SnapshotChunk {
         let route = ChunkRoute { group: GroupId(1), from: ReplicaId(1), to: ReplicaId(2) };

@@ -7,14 +7,15 @@
 
 use std::collections::BTreeSet;
 
-use crate::node::raft::cooldowns::AUTO_TRANSFER_COOLDOWN;
-use crate::node::raft::driver::RaftDriver;
-use crate::node::raft::group::GroupReplica;
-use crate::node::raft::housekeeping::is_caught_up;
-use crate::protocol::kv::RequestError;
-use crate::protocol::system::SystemState;
-use crate::protocol::system::placement::GroupPlacement;
-use crate::types::{GroupId, NodeId, ReplicaId};
+use coterie_core::kv::RequestError;
+use coterie_core::system::SystemState;
+use coterie_core::system::placement::GroupPlacement;
+use coterie_core::types::{GroupId, NodeId, ReplicaId};
+
+use crate::raft::cooldowns::AUTO_TRANSFER_COOLDOWN;
+use crate::raft::driver::RaftDriver;
+use crate::raft::group::GroupReplica;
+use crate::raft::housekeeping::is_caught_up;
 
 /// Maximum number of leadership transfers that a node starts for balancing in one housekeeping
 /// round. It is small because each transfer leaves its group briefly without a leader.

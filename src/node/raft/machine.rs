@@ -5,22 +5,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use crate::node::raft::overlay::GroupRows;
-use crate::node::replica::group_rows::GroupError;
-use crate::protocol::group::WriteRejection;
-use crate::protocol::group::applied_state::AppliedState;
-use crate::protocol::group::command::{Command, Operation};
-use crate::protocol::group::machine::{ApplyError, StateMachine};
-use crate::protocol::group::reply::CommandReply;
-use crate::protocol::group::sessions::{Session, SessionLimits};
-use crate::protocol::group::stored::StoredValue;
-use crate::protocol::raft::entry::{Entry, Payload};
-use crate::protocol::system::state::{SystemState, SystemStateDecodeError};
-use crate::protocol::system::{SystemRejection, SystemReply, SystemRequest};
-use crate::types::{
+use coterie_core::group::WriteRejection;
+use coterie_core::group::applied_state::AppliedState;
+use coterie_core::group::command::{Command, Operation};
+use coterie_core::group::machine::{ApplyError, StateMachine};
+use coterie_core::group::reply::CommandReply;
+use coterie_core::group::sessions::{Session, SessionLimits};
+use coterie_core::group::stored::StoredValue;
+use coterie_core::raft::entry::{Entry, Payload};
+use coterie_core::system::state::{SystemState, SystemStateDecodeError};
+use coterie_core::system::{SystemRejection, SystemReply, SystemRequest};
+use coterie_core::types::{
     GroupId, Key, KeyspaceId, NodeId, Record, ReplicaId, Revision, Row, Timestamp, Version,
 };
+
+use crate::raft::overlay::GroupRows;
+use crate::replica::group_rows::GroupError;
 
 /// The state machine to which a Raft group applies its committed entries.
 pub(crate) enum GroupStateMachine {

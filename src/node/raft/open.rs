@@ -1,23 +1,24 @@
 //! Builds the initial state of a replica: from the WAL and the store after a restart, or from
 //! scratch.
 
-use crate::node::raft::group::{ReplicaInitialState, log_start_of, raft_state_from_applied};
-use crate::node::raft::machine::{GroupStateMachine, SystemStateMachine};
-use crate::node::raft::overlay::RowOverlay;
-use crate::node::replica::group_rows::{GroupError, is_installing_snapshot, read_applied_state};
-use crate::protocol::group::applied_state::AppliedState;
-use crate::protocol::group::expiry::ExpiryIndex;
-use crate::protocol::group::sessions::Session;
-use crate::protocol::planted::{PlantedBug, planted};
-use crate::protocol::raft::entry::{Entry, HardState, LogPosition, Payload, RestoredState};
-use crate::protocol::raft::membership::Membership;
-use crate::protocol::system::SystemState;
-use crate::storage::group_log::{GroupLogs, StoredLog};
-use crate::storage::store::Store;
-use crate::storage::wal::{GroupRecord, WalRecord};
-use crate::types::{
+use coterie_core::group::applied_state::AppliedState;
+use coterie_core::group::expiry::ExpiryIndex;
+use coterie_core::group::sessions::Session;
+use coterie_core::plant;
+use coterie_core::raft::entry::{Entry, HardState, LogPosition, Payload, RestoredState};
+use coterie_core::raft::membership::Membership;
+use coterie_core::system::SystemState;
+use coterie_core::types::{
     GroupId, KeyspaceId, KeyspacePartition, LogIndex, ReplicaId, Revision, Row, Term,
 };
+use coterie_storage::group_log::{GroupLogs, StoredLog};
+use coterie_storage::store::Store;
+use coterie_storage::wal::{GroupRecord, WalRecord};
+
+use crate::raft::group::{ReplicaInitialState, log_start_of, raft_state_from_applied};
+use crate::raft::machine::{GroupStateMachine, SystemStateMachine};
+use crate::raft::overlay::RowOverlay;
+use crate::replica::group_rows::{GroupError, is_installing_snapshot, read_applied_state};
 
 /// Page size for scanning a group's rows.
 const PAGE_BYTES: usize = 256 * 1024;
@@ -49,10 +50,9 @@ fn open_group(
     log: &StoredLog,
     store: &Store,
 ) -> Result<Option<ReplicaInitialState>, GroupError> {
-    let StoredLog { replica, mut hard_state, start, entries } = log.clone();
-    if planted(PlantedBug::ForgetVoteOnRestart) {
-        hard_state = HardState { commit: hard_state.commit, ..HardState::default() };
-    }
+    let StoredLog { replica, hard_state, start, entries } = log.clone();
+    plant!(ForgetVoteOnRestart, let hard_state =
+        HardState { commit: hard_state.commit, ..HardState::default() });
     let applied = read_applied_state(group, store)?;
     let applied = applied.unwrap_or_else(|| AppliedState::initial(start.membership.clone()));
     if applied.position.index < start.position.index {

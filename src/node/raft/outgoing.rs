@@ -15,15 +15,17 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use coterie_core::message::{ChunkRoute, ScanPage, SnapshotChunk};
+use coterie_core::types::{
+    GroupId, Key, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Row, Term,
+};
+use coterie_storage::store::Store;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use crate::node::raft::group::{GroupReplica, log_start_of};
-use crate::node::raft::incoming::RESEND_TICKS;
-use crate::node::replica::group_rows::GroupError;
-use crate::protocol::message::{ChunkRoute, ScanPage, SnapshotChunk};
-use crate::storage::store::Store;
-use crate::types::{GroupId, Key, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Row, Term};
+use crate::raft::group::{GroupReplica, log_start_of};
+use crate::raft::incoming::RESEND_TICKS;
+use crate::replica::group_rows::GroupError;
 
 /// Maximum number of changed rows in the final chunk of a snapshot or keyspace copy. As long as
 /// more than this many changed rows remain, they are sent in non-final chunks.

@@ -7,14 +7,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::node::raft::fetch::FetchTracker;
-use crate::node::replica::group_rows::GroupError;
-use crate::protocol::group::StoredValueError;
-use crate::protocol::group::row_source::RowSource;
-use crate::protocol::group::stored::StoredValue;
-use crate::protocol::message::{GroupResponse, ListPage, ListRange};
-use crate::storage::store::{Store, StoreError};
-use crate::types::{Key, KeyspaceId, PartitionId, Record, Revision, Row};
+use coterie_core::group::StoredValueError;
+use coterie_core::group::row_source::RowSource;
+use coterie_core::group::stored::StoredValue;
+use coterie_core::message::{GroupResponse, ListPage, ListRange};
+use coterie_core::types::{Key, KeyspaceId, PartitionId, Record, Revision, Row};
+use coterie_storage::store::{Store, StoreError};
+
+use crate::raft::fetch::FetchTracker;
+use crate::replica::group_rows::GroupError;
 
 /// An in-memory layer over the store. The layer holds the most recently applied rows of one Raft
 /// group.

@@ -3,14 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use tokio::sync::oneshot;
-
-use crate::net::transport::{SendError, Transport};
-use crate::protocol::message::{
+use coterie_core::message::{
     ForwardRejection, ForwardReply, GroupResponse, ListRange, Message, RequestId, TrafficClass,
 };
-use crate::protocol::raft::entry::LogPosition;
-use crate::types::{Key, KeyspaceId, LogIndex, NodeId, Term};
+use coterie_core::raft::entry::LogPosition;
+use coterie_core::types::{Key, KeyspaceId, LogIndex, NodeId, Term};
+use coterie_net::transport::{SendError, Transport};
+use tokio::sync::oneshot;
 
 /// The result of a request to a Raft group.
 pub(crate) type GroupResult = Result<GroupResponse, ForwardRejection>;

@@ -3,7 +3,7 @@
 //! The group is restarted from one surviving replica. That replica first applies its entire log,
 //! because any entry in the log may have been acknowledged to a client. The survivor is then
 //! replaced by a new replica on the same node, and the new replica is the group's only voter. This
-//! starts a new generation of the group (see [`crate::protocol::raft`], module `recovery`). Other
+//! starts a new generation of the group (see [`coterie_core::raft`], module `recovery`). Other
 //! replicas then join the recovered group in the usual way.
 //!
 //! For a partition's group, the system group (the Raft group that stores cluster metadata) records
@@ -13,22 +13,23 @@
 
 use std::collections::BTreeMap;
 
-use crate::node::raft::driver::RaftDriver;
-use crate::node::raft::group::{GroupReplica, ReplicaInitialState, raft_state_from_applied};
-use crate::node::raft::machine::GroupStateMachine;
-use crate::node::raft::open;
-use crate::node::raft::overlay::RowOverlay;
-use crate::node::raft::report::GroupStatus;
-use crate::node::replica::group_rows::{
+use coterie_core::group::expiry::ExpiryIndex;
+use coterie_core::message::SnapshotChunk;
+use coterie_core::plant;
+use coterie_core::raft::membership::Membership;
+use coterie_core::system::SystemState;
+use coterie_core::types::{GroupId, LogIndex, ReplicaId, Timestamp};
+use coterie_storage::wal::WalRecord;
+
+use crate::raft::driver::RaftDriver;
+use crate::raft::group::{GroupReplica, ReplicaInitialState, raft_state_from_applied};
+use crate::raft::machine::GroupStateMachine;
+use crate::raft::open;
+use crate::raft::overlay::RowOverlay;
+use crate::raft::report::GroupStatus;
+use crate::replica::group_rows::{
     is_installing_snapshot, read_applied_state, snapshot_install_marker_row,
 };
-use crate::protocol::group::expiry::ExpiryIndex;
-use crate::protocol::message::SnapshotChunk;
-use crate::protocol::planted::{PlantedBug, planted};
-use crate::protocol::raft::membership::Membership;
-use crate::protocol::system::SystemState;
-use crate::storage::wal::WalRecord;
-use crate::types::{GroupId, LogIndex, ReplicaId, Timestamp};
 
 impl RaftDriver {
     /// Advances the forced recovery of each group that is being restarted from this node's
@@ -201,7 +202,8 @@ impl RaftDriver {
         }) else {
             return Vec::new();
         };
-        if chunk.number > 0 || planted(PlantedBug::LeftoversKept) {
+        plant!(LeftoversKept, return Vec::new());
+        if chunk.number > 0 {
             return Vec::new();
         }
         if applied_position.index > LogIndex(0) {

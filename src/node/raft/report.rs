@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::node::raft::timers::duration_to_ticks;
-use crate::protocol::raft::Role;
-use crate::types::{GroupId, LogIndex, NodeId, ReplicaId, Term};
+use coterie_core::raft::Role;
+use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId, Term};
+
+use crate::raft::timers::duration_to_ticks;
 
 /// The status of a group, as seen by its local replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,7 +47,7 @@ impl GroupStatus {
     /// Returns whether this replica may count toward the group's majority. That is the case if the
     /// replica is a voter, or if a membership change is still in progress, so that the set of
     /// voters is not final.
-    pub fn may_vote(&self) -> bool {
+    pub(crate) fn may_vote(&self) -> bool {
         let is_voter =
             self.replicas.iter().any(|(id, _, is_voter)| *id == self.replica && *is_voter);
         is_voter || !self.membership_committed

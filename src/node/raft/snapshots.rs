@@ -2,27 +2,26 @@
 
 use std::collections::VecDeque;
 
-use crate::node::raft::driver::RaftDriver;
-use crate::node::raft::gateway::DriverEvent;
-use crate::node::raft::group::GroupReplica;
-use crate::node::raft::incoming::{ChunkAction, IncomingSnapshot, split_chunk_into_wal_records};
-use crate::node::raft::machine::{GroupStateMachine, is_valid_snapshot_row};
-use crate::node::raft::open;
-use crate::node::raft::outgoing::{
-    ChangedRows, KeyspaceCopyHandle, KeyspaceCopyTracker, OutgoingSnapshot, SnapshotStep,
-};
-use crate::node::replica::group_rows::{
-    GroupError, read_applied_state, snapshot_install_marker_row,
-};
-use crate::protocol::message::{
+use coterie_core::message::{
     ForwardRejection, Message, ScanPage, SnapshotChunk, SnapshotRejection, SnapshotReply,
     TrafficClass,
 };
-use crate::protocol::planted::{PlantedBug, planted};
-use crate::protocol::raft::entry::{LogPosition, LogStart};
-use crate::storage::store::StoreError;
-use crate::storage::wal::WalRecord;
-use crate::types::{GroupId, KeyspaceId, LogIndex, NodeId, ReplicaId, Row};
+use coterie_core::plant;
+use coterie_core::raft::entry::{LogPosition, LogStart};
+use coterie_core::types::{GroupId, KeyspaceId, LogIndex, NodeId, ReplicaId, Row};
+use coterie_storage::store::StoreError;
+use coterie_storage::wal::WalRecord;
+
+use crate::raft::driver::RaftDriver;
+use crate::raft::gateway::DriverEvent;
+use crate::raft::group::GroupReplica;
+use crate::raft::incoming::{ChunkAction, IncomingSnapshot, split_chunk_into_wal_records};
+use crate::raft::machine::{GroupStateMachine, is_valid_snapshot_row};
+use crate::raft::open;
+use crate::raft::outgoing::{
+    ChangedRows, KeyspaceCopyHandle, KeyspaceCopyTracker, OutgoingSnapshot, SnapshotStep,
+};
+use crate::replica::group_rows::{GroupError, read_applied_state, snapshot_install_marker_row};
 
 /// Maximum number of snapshots that a node sends concurrently.
 const MAX_OUTGOING_SNAPSHOTS: usize = 4;
@@ -37,10 +36,10 @@ impl RaftDriver {
         let Some(node) = replica.node_of(to) else { return };
         let is_full = self.outgoing_snapshots.len() >= self.share_of_limit(MAX_OUTGOING_SNAPSHOTS);
         if is_full || replica.installing || self.outgoing_snapshots.contains_key(&(group, to)) {
-            // Do not send a snapshot now, for one of these reasons: too many snapshots are in
-            // progress, one is already being sent to this replica, or the local rows are
-            // inconsistent. The Raft core requests the snapshot again when it next receives a
-            // message from the replica.
+            // This driver is at its limit of outgoing snapshots, the local replica is itself
+            // installing a snapshot, or a transfer to `to` is already in progress. Report the
+            // transfer as failed, so that the Raft core requests the snapshot again when it next
+            // receives a message from `to`.
             if let Some(replica) = self.host.group_mut(group) {
                 replica.raft.on_snapshot_transfer_finished(to, None);
             }
@@ -366,9 +365,7 @@ impl RaftDriver {
     /// A replica that is itself the leader first transfers leadership. It is not marked until that
     /// transfer completes, so in the meantime it still serves requests where possible.
     pub(super) fn repair_corrupt_replicas(&mut self) {
-        if planted(PlantedBug::CorruptReplicaKept) {
-            return;
-        }
+        plant!(CorruptReplicaKept, return);
         for group in self.host.group_ids_matching(GroupReplica::needs_repair) {
             if self.host.group(group).is_some_and(|replica| replica.raft.is_leader()) {
                 self.transfer_leadership_to_any_voter(group);

@@ -2,27 +2,28 @@
 
 use std::sync::Arc;
 
+use coterie_core::raft::RaftOptions;
+use coterie_core::system::{SystemRejection, SystemState};
+use coterie_core::types::{GroupId, NodeId};
+use coterie_storage::group_log::MAX_REWRITE_RECORD_BYTES;
+use coterie_storage::wal::WalRecord;
+
 use crate::config::GroupOptions;
-use crate::node::context::blocking_reads::BlockingReadLimiter;
-use crate::node::context::observer::ObserverContext;
-use crate::node::context::start_error::StartError;
-use crate::node::context::tasks::NodeTasks;
-use crate::node::peers::calls::PeerCalls;
-use crate::node::raft::client::GroupClient;
-use crate::node::raft::driver::{RaftDriver, RaftDriverDependencies};
-use crate::node::raft::gateway::{MAX_DRIVERS, RaftGateway, driver_index_of};
-use crate::node::raft::group::MAX_UNCOMMITTED_BYTES;
-use crate::node::raft::host::GroupHost;
-use crate::node::raft::open;
-use crate::node::raft::system::SystemClient;
-use crate::node::raft::timers::TICK_US;
-use crate::node::replica::LocalNode;
-use crate::node::topology::TopologyCell;
-use crate::protocol::raft::RaftOptions;
-use crate::protocol::system::{SystemRejection, SystemState};
-use crate::storage::group_log::MAX_REWRITE_RECORD_BYTES;
-use crate::storage::wal::WalRecord;
-use crate::types::{GroupId, NodeId};
+use crate::context::blocking_reads::BlockingReadLimiter;
+use crate::context::observer::ObserverContext;
+use crate::context::start_error::StartError;
+use crate::context::tasks::NodeTasks;
+use crate::peers::calls::PeerCalls;
+use crate::raft::client::GroupClient;
+use crate::raft::driver::{RaftDriver, RaftDriverDependencies};
+use crate::raft::gateway::{MAX_DRIVERS, RaftGateway, driver_index_of};
+use crate::raft::group::MAX_UNCOMMITTED_BYTES;
+use crate::raft::host::GroupHost;
+use crate::raft::open;
+use crate::raft::system::SystemClient;
+use crate::raft::timers::TICK_US;
+use crate::replica::LocalNode;
+use crate::topology::TopologyCell;
 
 /// The handles through which the rest of the node uses its Raft groups.
 #[derive(Clone)]

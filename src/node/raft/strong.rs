@@ -2,33 +2,32 @@
 //! to the partition's Raft group, and converts the group's response into the reply to the client.
 
 use std::collections::BTreeMap;
-
 use std::time::Duration;
 
-use crate::config::{Limits, MAX_ROW_BYTES};
-use crate::node::context::clock::Clock;
-use crate::node::context::health::NodeHealth;
-use crate::node::raft::client::{GroupCallResult, GroupClient};
-use crate::protocol::compatibility::ProtocolVersion;
-use crate::protocol::consistency::Consistency;
-use crate::protocol::group::WriteRejection;
-use crate::protocol::group::command::Operation::Write;
-use crate::protocol::group::command::{Action, Command, SessionTag, TxnOp};
-use crate::protocol::group::machine::MAX_TXN_RESULT_BYTES;
-use crate::protocol::group::reply::{CommandReply as GroupReply, TxnOpResult};
-use crate::protocol::group::stored::StoredValue;
-use crate::protocol::kv::{
+use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::consistency::Consistency;
+use coterie_core::group::WriteRejection;
+use coterie_core::group::command::Operation::Write;
+use coterie_core::group::command::{Action, Command, SessionTag, TxnOp};
+use coterie_core::group::machine::MAX_TXN_RESULT_BYTES;
+use coterie_core::group::reply::{CommandReply as GroupReply, TxnOpResult};
+use coterie_core::group::stored::StoredValue;
+use coterie_core::kv::{
     Guarantee, Operation, Receipt, Reply, Request, RequestError, RequestOptions,
 };
-use crate::protocol::message::{
-    GroupRequest, GroupResponse, ListPage, ListRange, ReplicaRejection,
-};
-use crate::protocol::planted::{PlantedBug, planted};
-use crate::protocol::quorum::Outcome;
-use crate::protocol::ring::Ring;
-use crate::protocol::system::keyspace::Keyspace;
-use crate::protocol::ttl::expiry_from_ttl;
-use crate::types::{GroupId, Key, LogIndex, Moment, NodeId, PartitionId, Record, Revision};
+use coterie_core::message::{GroupRequest, GroupResponse, ListPage, ListRange, ReplicaRejection};
+use coterie_core::plant;
+use coterie_core::quorum::Outcome;
+use coterie_core::ring::Ring;
+use coterie_core::system::keyspace::Keyspace;
+use coterie_core::ttl::expiry_from_ttl;
+use coterie_core::types::MAX_ROW_BYTES;
+use coterie_core::types::{GroupId, Key, LogIndex, Moment, NodeId, PartitionId, Record, Revision};
+
+use crate::config::Limits;
+use crate::context::clock::Clock;
+use crate::context::health::NodeHealth;
+use crate::raft::client::{GroupCallResult, GroupClient};
 
 /// Rejects operations that need disk space if this node's disk is full.
 ///
@@ -129,7 +128,7 @@ impl StrongKeyspaceCoordinator<'_> {
         options: &RequestOptions,
     ) -> Result<Reply, RequestError> {
         options.last_seen_version()?;
-        self.check_protocol_version(&mut operations)?;
+        self.check_protocol_version(&operations)?;
         let is_single = operations.len() == 1;
         let is_single_key = operations.iter().all(|(key, _)| *key == operations[0].0);
         let (expect, session) = match &options.guarantee {
@@ -183,22 +182,11 @@ impl StrongKeyspaceCoordinator<'_> {
     }
 
     /// Rejects operations that need a newer protocol version than the cluster has activated,
-    /// because some members would be unable to decode them. If the first check fails, this method
-    /// converts set updates to their older format and checks again.
-    fn check_protocol_version(&self, operations: &mut [(Key, Action)]) -> Result<(), RequestError> {
-        let check = |operations: &[(Key, Action)]| {
-            let required = operations.iter().map(|(_, action)| action.min_protocol_version()).max();
-            let required = required.filter(|required| *required > ProtocolVersion::OLDEST);
-            required.map_or(Ok(()), |required| self.client.gateway.check_protocol_version(required))
-        };
-        check(operations).or_else(|_| {
-            for (_, action) in operations.iter_mut() {
-                if let Action::UpdateSet(update) = action {
-                    update.always_rewrites = true;
-                }
-            }
-            check(operations)
-        })
+    /// because some members would be unable to decode them.
+    fn check_protocol_version(&self, operations: &[(Key, Action)]) -> Result<(), RequestError> {
+        let required = operations.iter().map(|(_, action)| action.min_protocol_version()).max();
+        let required = required.filter(|required| *required > ProtocolVersion::OLDEST);
+        required.map_or(Ok(()), |required| self.client.gateway.check_protocol_version(required))
     }
 
     fn build_write_command(
@@ -227,12 +215,19 @@ impl StrongKeyspaceCoordinator<'_> {
         // The value has expired by this node's clock, but perhaps not by the Raft group's logical
         // clock. A stale read can simply report it as absent. Any other read must first commit the
         // expiry through the group, and then read again.
-        if record.as_ref().is_some_and(|record| self.is_expired_locally(record)) {
+        let is_expired = record.as_ref().is_some_and(|record| self.is_expired_locally(record));
+        plant!(
+            ExpiryByReaderClock if is_expired && !matches!(consistency, Consistency::Stale { .. }),
+            let is_expired = {
+                record = None;
+                false
+            }
+        );
+        if is_expired {
             record = match consistency {
                 Consistency::Stale { .. } => {
                     record.map(|stored_row| Record { value: None, ..stored_row })
                 }
-                _ if planted(PlantedBug::ExpiryByReaderClock) => None,
                 _ => {
                     let read = vec![(key.clone(), Action::Read)];
                     Box::pin(self.advance_group_clock(group, read, deadline)).await?;
@@ -486,9 +481,9 @@ fn unknown_response_error(group: GroupId) -> RequestError {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use coterie_core::group::SessionError;
 
     use super::*;
-    use crate::protocol::group::SessionError;
 
     fn keyed_action(key: &str, action: Action) -> (Key, Action) {
         (Key::from(key), action)

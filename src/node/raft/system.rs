@@ -4,17 +4,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::sync::{Mutex, Semaphore};
-
-use crate::node::raft::client::{GroupCallResult, GroupClient, GroupRoute};
-use crate::node::raft::machine::SystemStateMachine;
-use crate::protocol::consistency::Consistency;
-use crate::protocol::kv::RequestError;
-use crate::protocol::message::{GroupRequest, GroupResponse};
-use crate::protocol::system::{
+use coterie_core::consistency::Consistency;
+use coterie_core::kv::RequestError;
+use coterie_core::message::{GroupRequest, GroupResponse};
+use coterie_core::system::{
     SystemCommand, SystemRejection, SystemReply, SystemRequest, SystemState,
 };
-use crate::types::{GroupId, KeyspaceId, NodeId};
+use coterie_core::types::{GroupId, KeyspaceId, NodeId};
+use tokio::sync::{Mutex, Semaphore};
+
+use crate::raft::client::{GroupCallResult, GroupClient, GroupRoute};
+use crate::raft::machine::SystemStateMachine;
 
 /// Timeout for a proposal to the system group.
 pub(crate) const SYSTEM_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::types::GroupId;
+use coterie_core::types::GroupId;
 
 /// The length of a tick in microseconds (50 ms).
 pub(crate) const TICK_US: u64 = 50_000;

@@ -7,14 +7,15 @@
 
 use std::collections::BTreeMap;
 
-use crate::config::HistoryLimits;
-use crate::node::raft::group::GroupReplica;
-use crate::node::raft::pending::{GroupResult, Requester};
-use crate::node::raft::timers::duration_to_ticks;
-use crate::protocol::message::{ForwardRejection, GroupResponse};
-use crate::protocol::watch::history::WatchHistory;
-use crate::protocol::watch::{WatchPage, WatchPoll, WatchTarget};
-use crate::types::{GroupId, LogIndex, Row};
+use coterie_core::message::{ForwardRejection, GroupResponse};
+use coterie_core::types::{GroupId, LogIndex, Row};
+use coterie_core::watch::history::HistoryLimits;
+use coterie_core::watch::history::WatchHistory;
+use coterie_core::watch::{WatchPage, WatchPoll, WatchTarget};
+
+use crate::raft::group::GroupReplica;
+use crate::raft::pending::{GroupResult, Requester};
+use crate::raft::timers::duration_to_ticks;
 
 /// Maximum number of watch polls (long-poll requests for changes) waiting on one Raft driver.
 ///
@@ -200,12 +201,12 @@ mod tests {
     use std::time::Duration;
 
     use bytes::Bytes;
+    use coterie_core::group::stored::StoredValue;
+    use coterie_core::types::{Key, KeyspaceId, Revision};
+    use coterie_core::watch::{KeySelection, WatchEntry};
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::protocol::group::stored::StoredValue;
-    use crate::protocol::watch::{KeySelection, WatchEntry};
-    use crate::types::{Key, KeyspaceId, Revision};
 
     const GROUP: GroupId = GroupId(1);
 

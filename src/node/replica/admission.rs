@@ -1,6 +1,6 @@
 //! Admission control: limits client requests and defers background work under load.
 //!
-//! [`crate::protocol::admission`] defines the policy, and this module measures the load. The
+//! [`coterie_core::admission`] defines the policy, and this module measures the load. The
 //! following kinds of background work must be admitted by this module before they start:
 //!
 //! * incoming hints and repairs
@@ -13,14 +13,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
+use coterie_core::admission::{NodeLoad, Utilization, is_admitted_at_load};
+use coterie_core::kv::RequestError;
+use coterie_core::message::TrafficClass;
+use coterie_proto::v1::Activity;
+
 use crate::config::live::Live;
-use crate::node::context::pacing::BackgroundPacer;
-use crate::node::context::status::ActivityStatus;
-use crate::node::replica::committer::Committer;
-use crate::node::replica::value_budget::ValueBudget;
-use crate::protocol::admission::{NodeLoad, Utilization, is_admitted_at_load};
-use crate::protocol::kv::RequestError;
-use crate::protocol::message::TrafficClass;
+use crate::context::pacing::BackgroundPacer;
+use crate::replica::committer::Committer;
+use crate::replica::value_budget::ValueBudget;
 
 /// How often background work that was deferred because of high load checks the load again.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -87,7 +88,7 @@ impl AdmissionControl {
 
     /// Returns a status entry that describes the current load and how often work of each traffic
     /// class has been deferred.
-    pub(crate) fn activity_status(&self) -> ActivityStatus {
+    pub(crate) fn activity_status(&self) -> Activity {
         let load = self.current_load();
         let deferred: Vec<String> = TrafficClass::ALL
             .into_iter()
@@ -112,7 +113,7 @@ impl AdmissionControl {
             "load {} %, {used} of {max} requests in flight; {throttle}; deferred: {deferred}",
             load.percent()
         );
-        ActivityStatus { name: "admission", state, detail }
+        Activity::new("admission", state, detail)
     }
 
     fn current_load(&self) -> NodeLoad {

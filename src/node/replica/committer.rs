@@ -18,31 +18,31 @@ mod ranking;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use coterie_core::admission::Utilization;
+use coterie_core::message::{ReplicaRejection, VersionRank};
+use coterie_core::types::{Lsn, Moment, Row};
+use coterie_storage::StorageOptions;
+use coterie_storage::group_log;
+use coterie_storage::group_log::{CommitError, GroupLogs};
+use coterie_storage::store::Store;
+use coterie_storage::wal::{Wal, WalError, WalRecord, WalStats};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use crate::config::StorageOptions;
-use crate::node::context::env::{Env, run_blocking};
-use crate::node::context::health::{DiskSpace, NodeHealth};
-use crate::node::context::tasks::StopSignal;
-use crate::node::replica::committer::batching::{BatchTimer, TARGET_BATCH_WRITES};
-pub(crate) use crate::node::replica::committer::crdt_merge::DotGenerator;
-use crate::node::replica::committer::crdt_merge::MergedBatch;
-pub(crate) use crate::node::replica::committer::queue::{
+use crate::context::env::{Env, run_blocking};
+use crate::context::health::{DiskSpace, NodeHealth};
+use crate::context::tasks::StopSignal;
+use crate::replica::committer::batching::{GroupCommitPacer, TARGET_BATCH_WRITES};
+pub(crate) use crate::replica::committer::crdt_merge::DotGenerator;
+use crate::replica::committer::crdt_merge::MergedBatch;
+pub(crate) use crate::replica::committer::queue::{
     ClientCrdtUpdate, CommittedWrite, ReplyTo, RowSubmission,
 };
-use crate::node::replica::committer::queue::{
+use crate::replica::committer::queue::{
     CommitBatch, CommitOutcomes, CommitQueue, QueueEntry, RowMeta, RowOrigin,
 };
-use crate::node::replica::committer::ranking::RecentVersions;
-use crate::protocol::admission::Utilization;
-use crate::protocol::message::{ReplicaRejection, VersionRank};
-use crate::storage::group_log;
-use crate::storage::group_log::{CommitError, GroupLogs};
-use crate::storage::store::Store;
-use crate::storage::wal::{Wal, WalError, WalRecord, WalStats};
+use crate::replica::committer::ranking::RecentVersions;
 use crate::telemetry::Metrics;
-use crate::types::{Lsn, Moment, Row};
 
 /// The limit on unflushed data, as a multiple of the maximum memtable size. Above this limit, new
 /// writes are rejected as overloaded.
@@ -244,7 +244,7 @@ impl Committer {
 
     /// Commits batches until shutdown is requested and the queue is empty.
     pub(crate) async fn run(&self, completions: Arc<dyn CommitListener>, mut stop: StopSignal) {
-        let mut batching = BatchTimer::default();
+        let mut batching = GroupCommitPacer::default();
         loop {
             // Take the whole queue. Writes that arrive during the commit form the next batch.
             let waiting = std::mem::take(&mut *self.queue.lock()).waiting;
@@ -270,7 +270,7 @@ impl Committer {
     }
 
     /// Waits until the batch is large enough or the group commit interval ends.
-    async fn wait_for_batch(&self, batching: &BatchTimer) {
+    async fn wait_for_batch(&self, batching: &GroupCommitPacer) {
         while !is_batch_ready(&self.queue.lock())
             && let Some(until) = self.batch_deadline(batching)
         {
@@ -283,7 +283,7 @@ impl Committer {
 
     /// Returns the time until which the next commit may wait for more writes, or `None` if it must
     /// not wait.
-    pub(crate) fn batch_deadline(&self, batching: &BatchTimer) -> Option<Moment> {
+    pub(crate) fn batch_deadline(&self, batching: &GroupCommitPacer) -> Option<Moment> {
         let until = batching.next_commit_deadline(self.options.group_commit_interval);
         until.filter(|until| self.env.now() < *until)
     }

@@ -9,16 +9,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::config::file_watch::wait_for_next_check;
-use crate::node::context::env::run_blocking;
-use crate::node::context::status::ActivityStatus;
-use crate::node::context::tasks::StopSignal;
-use crate::node::replica::LocalNode;
-use crate::node::replica::flusher::{CHECK_INTERVAL, FLUSH_SLICE_ROWS};
-use crate::protocol::message::TrafficClass;
-use crate::protocol::system::partition_map::partition_ids;
-use crate::storage::store::StoreError;
-use crate::types::{GroupId, KeyspacePartition};
+use coterie_core::message::TrafficClass;
+use coterie_core::system::partition_map::partition_ids;
+use coterie_core::types::{GroupId, KeyspacePartition};
+use coterie_file_watch::wait_for_next_check;
+use coterie_proto::v1::Activity;
+use coterie_storage::store::StoreError;
+
+use crate::context::env::run_blocking;
+use crate::context::tasks::StopSignal;
+use crate::replica::LocalNode;
+use crate::replica::flusher::{CHECK_INTERVAL, FLUSH_SLICE_ROWS};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -82,7 +83,7 @@ impl LocalNode {
         }
     }
 
-    pub(crate) fn encryption_activity_status(&self) -> ActivityStatus {
+    pub(crate) fn encryption_activity_status(&self) -> Activity {
         let [total, done] = [&self.encryption.total, &self.encryption.done]
             .map(|counter| counter.load(Ordering::Relaxed));
         let prefix = "encrypting existing data";
@@ -99,7 +100,7 @@ impl LocalNode {
         } else {
             ("busy", format!("{prefix}: all rows done; WAL segments or hints remain"))
         };
-        ActivityStatus { name: "encryption at rest", state, detail }
+        Activity::new("encryption at rest", state, detail)
     }
 
     /// Rewrites every row in the storage engine, so that all rows are stored encrypted. Works in

@@ -7,14 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::node::context::env::run_blocking;
-use crate::node::replica::LocalNode;
-use crate::protocol::message::ReplicaRejection;
-use crate::protocol::reaping::write_cutoff_timestamp_at;
-use crate::types::Timestamp;
+use coterie_core::message::ReplicaRejection;
+use coterie_core::reaping::write_cutoff_timestamp_at;
+use coterie_core::types::Timestamp;
+
+use crate::context::env::run_blocking;
+use crate::replica::LocalNode;
 
 /// This node's reap fence, which is a timestamp. The node accepts no new writes at or below the
-/// fence, so older tombstones can be removed safely. See [`crate::protocol::reaping`].
+/// fence, so older tombstones can be removed safely. See [`coterie_core::reaping`].
 pub(crate) struct ReapFence {
     replica: Arc<LocalNode>,
     /// The age at which tombstones may be reaped. Zero disables reaping.

@@ -4,16 +4,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::node::context::env::run_blocking;
-use crate::node::context::health::DiskSpace;
-use crate::node::context::tasks::StopSignal;
-use crate::node::replica::LocalNode;
-use crate::protocol::pacing::ThrottleFactor;
-use crate::storage::group_log::{self, CommitError};
-use crate::storage::identity::IdentityError;
-use crate::storage::store::StoreError;
-use crate::storage::wal::WalError;
-use crate::types::Moment;
+use coterie_core::pacing::ThrottleFactor;
+use coterie_core::types::Moment;
+use coterie_storage::group_log::{self, CommitError};
+use coterie_storage::identity::IdentityError;
+use coterie_storage::store::StoreError;
+use coterie_storage::wal::WalError;
+
+use crate::context::env::run_blocking;
+use crate::context::health::DiskSpace;
+use crate::context::tasks::StopSignal;
+use crate::replica::LocalNode;
 
 /// The number of rows that one blocking task flushes to the storage engine. A memtable is flushed
 /// in slices of this size. Each slice takes only a few milliseconds, so other work is not starved.

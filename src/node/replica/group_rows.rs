@@ -3,16 +3,17 @@
 
 use std::collections::BTreeSet;
 
-use crate::node::replica::value_budget::ValueBudgetExceeded;
-use crate::protocol::group::StoredValueError;
-use crate::protocol::group::applied_state::AppliedState;
-use crate::protocol::system::partition_map::partition_ids;
-use crate::storage::group_log::GroupLogs;
-use crate::storage::store::{Store, StoreError};
-use crate::storage::wal::{GroupRecord, WalRecord};
-use crate::types::{
+use coterie_core::group::StoredValueError;
+use coterie_core::group::applied_state::AppliedState;
+use coterie_core::system::partition_map::partition_ids;
+use coterie_core::types::{
     GroupId, Incarnation, Key, KeyspaceId, PartitionId, Record, Row, Timestamp, Version,
 };
+use coterie_storage::group_log::GroupLogs;
+use coterie_storage::store::{Store, StoreError};
+use coterie_storage::wal::{GroupRecord, WalRecord};
+
+use crate::replica::value_budget::ValueBudgetExceeded;
 
 /// The key of the row that marks a group's rows as inconsistent until a snapshot is installed.
 const INSTALLING_KEY: &str = "installing";

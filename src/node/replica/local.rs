@@ -3,37 +3,39 @@
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
-use crate::config::live::LiveSettings;
-use crate::config::{ClusterSettings, Config, MAX_ROW_BYTES};
-use crate::net::budget::ByteBudget;
-use crate::node::context::clock::Clock;
-use crate::node::context::env::Env;
-use crate::node::context::health::NodeHealth;
-use crate::node::context::hot_keys::HotKeySampler;
-use crate::node::context::identity::IdentityStore;
-use crate::node::context::pacing::BackgroundPacer;
-use crate::node::context::start_error::StartError;
-use crate::node::context::traces::Tracer;
-use crate::node::replica::LocalNode;
-use crate::node::replica::admission::AdmissionControl;
-use crate::node::replica::committer::{Committer, DotGenerator};
-use crate::node::replica::group_rows::build_replica_removal_records;
-use crate::node::replica::value_budget::ValueBudget;
-use crate::protocol::membership::MemberSet;
-use crate::protocol::ring::Ring;
-use crate::storage::encryption::{Cipher, EncryptedEngine};
-use crate::storage::engine::Engine;
-use crate::storage::files::Files;
-use crate::storage::group_log::{self, GroupLogs};
-use crate::storage::hint_log::HintLog;
-use crate::storage::identity::NodeIdentity;
-use crate::storage::store::{Store, StoreError};
-use crate::storage::wal::{ReplayError, Wal, WalError, WalRecord, WalRecoveryReport};
-use crate::types::{
+use coterie_core::membership::MemberSet;
+use coterie_core::ring::Ring;
+use coterie_core::system::settings::ClusterSettings;
+use coterie_core::types::MAX_ROW_BYTES;
+use coterie_core::types::{
     Epoch, Incarnation, KeyspaceId, Lsn, Moment, NodeId, PartitionId, Row, Timestamp,
 };
+use coterie_net::budget::ByteBudget;
+use coterie_storage::encryption::{Cipher, EncryptedEngine};
+use coterie_storage::engine::Engine;
+use coterie_storage::files::Files;
+use coterie_storage::group_log::{self, GroupLogs};
+use coterie_storage::hint_log::HintLog;
+use coterie_storage::identity::NodeIdentity;
+use coterie_storage::store::{Store, StoreError};
+use coterie_storage::wal::{ReplayError, Wal, WalError, WalRecord, WalRecoveryReport};
+use parking_lot::Mutex;
+
+use crate::config::Config;
+use crate::config::live::LiveSettings;
+use crate::context::clock::Clock;
+use crate::context::env::Env;
+use crate::context::health::NodeHealth;
+use crate::context::hot_keys::HotKeySampler;
+use crate::context::identity::IdentityStore;
+use crate::context::pacing::BackgroundPacer;
+use crate::context::start_error::StartError;
+use crate::context::traces::Tracer;
+use crate::replica::LocalNode;
+use crate::replica::admission::AdmissionControl;
+use crate::replica::committer::{Committer, DotGenerator};
+use crate::replica::group_rows::build_replica_removal_records;
+use crate::replica::value_budget::ValueBudget;
 
 const HINT_SEGMENT_BYTES: u64 = 8 << 20;
 

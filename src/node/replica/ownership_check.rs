@@ -10,22 +10,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::message::{CrdtUpdate, List, ReplicaReadResult, ReplicaRejection, TrafficClass};
+use coterie_core::plant;
+use coterie_core::reaping::ReapFloor;
+use coterie_core::types::{Epoch, NodeId, PartitionId, Record, Row, Version};
 use tokio::sync::oneshot;
 
-use crate::node::context::blocking_reads::BlockingReadLimiter;
-use crate::node::context::env::{Env, run_blocking};
-use crate::node::context::tasks::NodeTasks;
-use crate::node::replica::committer::{self, ReplyTo};
-use crate::node::replica::fence::ReapFence;
-use crate::node::replica::{KeyLookup, LocalNode};
-pub(crate) use crate::node::topology::RejectReason;
-use crate::node::topology::{AccessKind, TopologyCell};
-use crate::protocol::message::{
-    CrdtUpdate, List, ReplicaReadResult, ReplicaRejection, TrafficClass,
-};
-use crate::protocol::planted::{PlantedBug, planted};
-use crate::protocol::reaping::ReapFloor;
-use crate::types::{Epoch, NodeId, PartitionId, Record, Row, Version};
+use crate::context::blocking_reads::BlockingReadLimiter;
+use crate::context::env::{Env, run_blocking};
+use crate::context::tasks::NodeTasks;
+use crate::replica::committer::{self, ReplyTo};
+use crate::replica::fence::ReapFence;
+use crate::replica::{KeyLookup, LocalNode};
+pub(crate) use crate::topology::RejectReason;
+use crate::topology::{AccessKind, TopologyCell};
 
 /// The entry point to the local replica. It rejects a request if this node does not own the
 /// partition. It also rejects a write that is old enough to resurrect a deleted key whose tombstone
@@ -89,8 +87,9 @@ impl OwnershipCheckedReplica {
             // floor, already have this write or a newer one.
             let is_old =
                 || row.record.version.timestamp <= floor.at.max(self.fence.fence_timestamp());
-            if class == TrafficClass::Hint && is_old() && !planted(PlantedBug::HintsIgnoreReapFloor)
-            {
+            let is_late_hint = class == TrafficClass::Hint && is_old();
+            plant!(HintsIgnoreReapFloor, let is_late_hint = false);
+            if is_late_hint {
                 self.replica.metrics.late_hints_dropped.inc();
                 let done = self.replica.committer.submit_raft_records(Vec::new(), reply_to);
                 return done.map_err(RejectReason::Rejected);

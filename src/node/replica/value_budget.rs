@@ -4,9 +4,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use crate::net::budget::{ByteBudget, ByteReservation};
-use crate::types::Record;
+use coterie_core::types::Record;
+use coterie_net::budget::{ByteBudget, ByteReservation};
 
 /// Values up to this size are not counted against the memory budget, because the limit on the
 /// number of requests (`max_requests_in_flight`) already bounds their total size.
@@ -18,7 +17,7 @@ pub(crate) struct ValueBudget(pub(crate) Arc<ByteBudget>);
 
 /// The error returned when the value budget is exhausted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("too many bytes of values are in flight on this node; retry later")]
+#[error("this node has reached its memory limit for values in flight; retry later")]
 pub(crate) struct ValueBudgetExceeded;
 
 /// An unlimited budget.

@@ -1,34 +1,35 @@
-//! Authorization checks, and the administration of users, roles and tokens.
+//! Authentication and authorization checks, and the administration of users, roles and tokens.
 //!
 //! Permissions are checked against the local copy of the system state. After a restart that copy
 //! may be stale: a token may have been revoked while the node was down. A restarted node therefore
 //! rejects all requests until it has caught up with the system group or ten seconds have passed,
 //! whichever comes first.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::node::context::env::run_blocking;
-use crate::node::raft::system::SYSTEM_READ_TIMEOUT;
-use crate::node::service::call::ResolvedKeyspace;
-use crate::node::service::{ClusterComponents, Node};
-use crate::protocol::access::{
-    AccessCommand, Caller, DEFAULT_JOIN_AND_LOGIN_TTL_MS, DenyEntry, Grant, Permission,
-    RequiredAccess, Token,
+use coterie_core::access::{
+    AccessCommand, Caller, DEFAULT_JOIN_AND_LOGIN_TTL_MS, DenyEntry, Grant, NODE_PREFIX,
+    NodeCertificate, Permission, RequiredAccess, Token,
 };
-use crate::protocol::kv::{Operation, Request, RequestError, RequestOptions};
-use crate::protocol::planted::{PlantedBug, planted};
-use crate::protocol::system::{SystemCommand, SystemReply, SystemState};
-use crate::telemetry;
-use crate::tls::ca::is_reserved_for_nodes;
-use crate::types::{NodeId, Sha256, hex, random_bytes};
+use coterie_core::kv::RequestError;
+use coterie_core::system::{SystemCommand, SystemReply, SystemState};
+use coterie_core::types::{NodeId, Sha256, hex, random_bytes};
+use coterie_net::tls::NODE_NAME;
+use coterie_net::tls::ca::{NodeDnsName, is_reserved_for_nodes};
+use coterie_net::tls::peer_certificate::PeerCertificate;
+
+use crate::config::Config;
+use crate::context::env::run_blocking;
+use crate::dispatcher::ClusterComponents;
+use crate::raft::system::SYSTEM_READ_TIMEOUT;
+use crate::replica::LocalNode;
+use crate::service::SharedComponents;
+use crate::service::cluster::{ClusterService, stale_permissions_warning};
 
 /// Prefix of every token, so that people and secret scanners can recognize one.
 const TOKEN_PREFIX: &str = "coterie_";
-
-/// How long a restarted node rejects requests while it waits for current permissions.
-const MAX_PERMISSION_SYNC_WAIT: Duration = Duration::from_secs(10);
 
 /// Delay between attempts to fetch the current permissions from the system group.
 const PERMISSION_SYNC_RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -44,7 +45,22 @@ pub struct NewToken {
     pub token: Token,
 }
 
-impl Node {
+/// Authenticates and authorizes callers, and manages users, roles, tokens and the deny list.
+pub struct AccessService {
+    config: Arc<Config>,
+    local: Arc<LocalNode>,
+    cluster: Arc<ClusterService>,
+}
+
+impl AccessService {
+    pub(super) fn new(shared: &SharedComponents) -> Self {
+        AccessService {
+            config: Arc::clone(&shared.config),
+            local: Arc::clone(&shared.local),
+            cluster: Arc::clone(&shared.cluster),
+        }
+    }
+
     /// Checks that the caller has the required permission. Returns the user name, if the caller is
     /// authenticated as a user.
     ///
@@ -59,16 +75,16 @@ impl Node {
         // Check that permissions are synced before reading the system state, because a restarted
         // node's copy of the users and tokens may be stale until it has caught up with the system
         // group.
-        self.check_permissions_synced()?;
-        let Some(state) = self.system_state() else {
+        self.cluster.check_permissions_synced()?;
+        let Some(state) = self.cluster.system_state() else {
             // This node has no cluster metadata yet, so it does not know the users. Calls that need
             // the `operate` or `admin` permission are rejected, because the node cannot verify that
             // the caller has the permission. Other calls are allowed: they can only reveal why the
             // node is not serving.
             if matches!(required, RequiredAccess::Cluster(Permission::Admin | Permission::Operate))
             {
-                self.require_cluster_components()?;
-                self.require_system_state()?;
+                self.cluster.require_cluster_components()?;
+                self.cluster.require_system_state()?;
             }
             return Ok(None);
         };
@@ -92,12 +108,12 @@ impl Node {
         name: &str,
         allow: bool,
     ) -> Result<(), RequestError> {
-        let attached = self.require_cluster_components()?;
-        let state = self.require_system_state()?;
+        let attached = self.cluster.require_cluster_components()?;
+        let state = self.cluster.require_system_state()?;
         let denied = match kind {
             "user" if state.access().users().contains_key(name) => DenyEntry::User(name.to_owned()),
             "token" => DenyEntry::Token(self.find_token_hash_by_prefix(name)?),
-            "node" => DenyEntry::Node(self.find_member(name)?),
+            "node" => DenyEntry::Node(self.cluster.find_member(name)?),
             _ => {
                 return Err(RequestError::invalid_field(
                     "name",
@@ -148,7 +164,7 @@ impl Node {
     /// Returns a warning if the deny list is not empty.
     pub(crate) fn deny_list_warning(&self) -> Option<String> {
         let denied = self.local.identity.deny_list();
-        let state = self.system_state()?;
+        let state = self.cluster.system_state()?;
         let descriptions: Vec<String> =
             denied.iter().filter_map(|entry| entry.describe(&state)).collect();
         (!descriptions.is_empty()).then(|| {
@@ -159,24 +175,13 @@ impl Node {
         })
     }
 
-    /// Fails while a restarted node's permissions may be stale.
-    pub(crate) fn check_permissions_synced(&self) -> Result<(), RequestError> {
-        let pending = self
-            .dispatcher
-            .attached
-            .get()
-            .and_then(ClusterComponents::permission_sync_rejection_reason);
-        let Some(reason) = pending else { return Ok(()) };
-        Err(RequestError::not_serving(self.local.health.disabled_reason().unwrap_or(reason)))
-    }
-
     /// Queries the system group until this node has applied the current permissions.
     pub(crate) async fn sync_permissions(&self) {
-        let Some(attached) = self.dispatcher.attached.get() else { return };
+        let Some(attached) = self.cluster.attached() else { return };
         let env = &self.local.env;
         let mut has_warned = false;
         while !self.try_sync_permissions(attached).await {
-            if let Some(warning) = attached.stale_permissions_warning().filter(|_| !has_warned) {
+            if let Some(warning) = stale_permissions_warning(attached).filter(|_| !has_warned) {
                 tracing::warn!("{warning}");
                 has_warned = true;
             }
@@ -188,7 +193,7 @@ impl Node {
     /// Returns a warning if the node runs with `--secure` but authentication is disabled.
     pub(crate) fn auth_disabled_warning(&self) -> Option<&'static str> {
         let is_auth_disabled =
-            self.config.enrollment.secure && !self.system_state()?.access().is_enforced();
+            self.config.enrollment.secure && !self.cluster.system_state()?.access().is_enforced();
         is_auth_disabled.then_some(
             "this node was started with --secure, but authentication is disabled and any client \
              has full access; enable it with `coterie cluster secure` (see \
@@ -209,90 +214,21 @@ impl Node {
         };
         let deadline = self.local.env.now() + SYSTEM_READ_TIMEOUT;
         let find = |state: &SystemState| state.includes_access_changes_of(&committed).then_some(());
-        self.wait_for_system_state(attached, deadline, find).await.is_some()
+        self.cluster.wait_for_system_state(attached, deadline, find).await.is_some()
     }
 
     /// Returns whether authentication is enabled. Also returns true before the node has joined a
     /// cluster, because the node cannot know yet whether that cluster requires authentication.
-    pub(crate) fn requires_auth(&self) -> bool {
-        let attached = self.dispatcher.attached.get();
+    pub fn requires_auth(&self) -> bool {
+        let attached = self.cluster.attached();
         attached.is_none_or(|attached| attached.groups.gateway.requires_auth())
-    }
-
-    /// Checks the caller's permissions for each key of a request.
-    pub(crate) fn authorize_keys(
-        &self,
-        attached: &ClusterComponents,
-        target: &ResolvedKeyspace,
-        request: &Request,
-    ) -> Result<(), RequestError> {
-        let Some(state) = attached.groups.gateway.system_state_if_auth_enabled() else {
-            return Ok(());
-        };
-        let keyspace = target.keyspace_id();
-        let (reads, writes) = request.required_read_write_access();
-        // Some writes reveal stored data in their response, so they also need read permission.
-        let reveals_data = match target {
-            // In a CRDT keyspace, the response to a write contains the merged state.
-            ResolvedKeyspace::Quorum(keyspace) => keyspace.merge_strategy().is_crdt(),
-            // The response to a delete reveals whether the key existed.
-            ResolvedKeyspace::Strong(_) => matches!(request.operation, Operation::Delete),
-        };
-        let reads = (reads || reveals_data) && !planted(PlantedBug::ReadsUnchecked);
-        let caller = request.options.caller.as_deref();
-        let now_ms = self.local.env.wall_ms();
-        request.try_for_each_key(|key, _| {
-            let required = RequiredAccess::Keys { keyspace, prefix: key.as_bytes(), reads, writes };
-            state.access().authorize(caller, required, now_ms)?;
-            Ok(())
-        })
-    }
-
-    /// Checks the caller's permissions for all items of a batch.
-    ///
-    /// The first denied key fails the whole batch. If items were denied individually, a single
-    /// request could record one denial per key in the metrics and the audit log.
-    ///
-    /// # Errors
-    /// [`RequestError::Denied`]. Any other problem is reported per item when the batch runs.
-    pub(crate) fn authorize_batch(
-        &self,
-        options: &RequestOptions,
-        items: impl Iterator<Item = Request>,
-    ) -> Result<(), RequestError> {
-        let Some(attached) = self.dispatcher.attached.get() else { return Ok(()) };
-        if !attached.groups.gateway.requires_auth() {
-            return Ok(());
-        }
-        let Ok(target) = attached.find_keyspace(options.keyspace_name()) else { return Ok(()) };
-        let items: Vec<Request> = items.collect();
-        let denied = items.iter().filter(|item| !item.key.as_bytes().is_empty()).find_map(|item| {
-            let denial = self.authorize_keys(attached, &target, item).err()?;
-            Some((item, denial))
-        });
-        let Some((item, denial)) = denied else { return Ok(()) };
-        // Record the denial once for the whole batch, in the metrics and the audit log.
-        let operation = telemetry::OperationKind::from_request(&item.operation);
-        let (_, writes) = item.required_read_write_access();
-        let first_key = || items.first().map(|item| item.key.clone()).into_iter().collect();
-        let mut audit_event = self.start_audit_event(operation, writes, options, first_key);
-        if let Some(audit_event) = &mut audit_event {
-            audit_event.key_count = items.len();
-        }
-        self.record_finished_request(
-            operation,
-            options.keyspace.clone(),
-            self.local.env.now(),
-            audit_event,
-            Err(denial),
-        )
     }
 
     /// Changes users, roles or tokens, and waits until this node has applied the change.
     ///
     /// # Errors
     /// [`RequestError::Invalid`] if a new user's name is reserved for nodes. Otherwise the same as
-    /// [`Node::propose`].
+    /// [`ClusterService::propose`].
     pub async fn apply_access_command(&self, command: AccessCommand) -> Result<(), RequestError> {
         if let AccessCommand::ChangeUser { name, create: true, .. } = &command
             && is_reserved_for_nodes(name)
@@ -307,17 +243,20 @@ impl Node {
             }
             _ => None,
         };
-        self.propose_and_wait_until_applied(SystemCommand::Access(command), None, is_applied).await
+        self.cluster
+            .propose_and_wait_until_applied(SystemCommand::Access(command), None, is_applied)
+            .await
     }
 
     /// Enables authentication and permission checks on all nodes.
     ///
     /// # Errors
     /// [`RequestError::Rejected`] if a member is down or accepts plaintext connections, or if no
-    /// user would be able to manage users afterwards. Otherwise the same as [`Node::propose`].
+    /// user would be able to manage users afterwards. Otherwise the same as
+    /// [`ClusterService::propose`].
     pub async fn enable_auth(&self) -> Result<(), RequestError> {
-        let reports = self.require_cluster_components()?.members.member_reports();
-        let state = self.require_system_state()?;
+        let reports = self.cluster.require_cluster_components()?.members.member_reports();
+        let state = self.cluster.require_system_state()?;
         let is_insecure = |node: &NodeId| {
             reports.get(node).is_none_or(|report| !report.up || !report.requires_tls)
         };
@@ -339,7 +278,7 @@ impl Node {
     ///
     /// # Errors
     /// [`RequestError::Rejected`] if the user does not exist. Otherwise the same as
-    /// [`Node::propose`].
+    /// [`ClusterService::propose`].
     pub async fn create_token(
         &self,
         user: String,
@@ -355,7 +294,7 @@ impl Node {
     /// [`RequestError::Invalid`] if the code is unknown, already used or expired.
     pub async fn log_in(&self, code: &str) -> Result<NewToken, RequestError> {
         let login = Sha256::digest(code.trim().as_bytes());
-        let state = self.require_system_state()?;
+        let state = self.cluster.require_system_state()?;
         let user = state.access().tokens().get(&login).filter(|token| token.is_login);
         let unknown = || {
             RequestError::invalid_field(
@@ -396,7 +335,7 @@ impl Node {
     /// # Errors
     /// [`RequestError::Invalid`] if no token or more than one token matches.
     pub fn find_token_hash_by_prefix(&self, name: &str) -> Result<Sha256, RequestError> {
-        let state = self.require_system_state()?;
+        let state = self.cluster.require_system_state()?;
         let access = state.access();
         let hashes = access.tokens().keys().chain(access.join_tokens().map(|(hash, _)| hash));
         let mut found =
@@ -424,41 +363,119 @@ impl Node {
         name: String,
         prefix: String,
     ) -> Result<Grant, RequestError> {
-        let state = self.require_system_state()?;
+        let state = self.cluster.require_system_state()?;
         let keyspace = state.keyspace_named(&name).map(|keyspace| keyspace.id);
         if keyspace.is_none() && !name.is_empty() {
             return Err(RequestError::UnknownKeyspace { name });
         }
         Ok(Grant { permission, keyspace, prefix })
     }
+
+    /// Returns the name of the authenticated user, or of the node whose certificate the caller
+    /// presented. The name returned for a node starts with `node` and a space. It cannot be
+    /// mistaken for a user name, because user names contain no spaces.
+    pub fn caller_name(&self, caller: Option<&Caller>) -> Option<String> {
+        if let Some(node) = caller.and_then(Caller::node_description) {
+            return Some(node);
+        }
+        let state = self.cluster.system_state()?;
+        let user = state.access().authenticate(caller, self.local.env.wall_ms()).ok()?;
+        Some(user.to_owned())
+    }
+
+    /// Returns whether a certificate identifies a cluster node, and therefore grants all
+    /// permissions. Nodes that were removed or are on the deny list do not qualify.
+    pub(crate) fn is_node_certificate(&self, certificate: &PeerCertificate) -> bool {
+        certificate.names.iter().any(|name| name == NODE_NAME)
+            && match NodeDnsName::from_certificate_names(&certificate.names) {
+                Some(name) if self.is_node_on_deny_list(name.node) => false,
+                Some(name) => self
+                    .cluster
+                    .system_state()
+                    .is_some_and(|state| is_member_certificate(&state, name, certificate)),
+                None => !self.is_issued_by_cluster_ca(certificate),
+            }
+    }
+
+    /// Wraps the certificate of a connection so that each request on that connection can check
+    /// whether the certificate still identifies a cluster member. Returns `None` if the certificate
+    /// has no names.
+    pub(crate) fn wrap_peer_certificate(
+        self: &Arc<Self>,
+        certificate: PeerCertificate,
+    ) -> Option<Arc<dyn NodeCertificate>> {
+        let access = Arc::downgrade(self);
+        (!certificate.names.is_empty())
+            .then(|| Arc::new(MembershipCheckedCertificate { access, certificate }) as _)
+    }
+
+    /// Returns the names in a client certificate that may be treated as user names.
+    ///
+    /// A certificate issued by the built-in CA yields no names. If it did, any node that holds the
+    /// CA key could sign a certificate for any user and impersonate that user.
+    pub(crate) fn certificate_user_names(&self, certificate: PeerCertificate) -> Arc<[String]> {
+        if self.is_issued_by_cluster_ca(&certificate) { Arc::default() } else { certificate.names }
+    }
+
+    fn is_issued_by_cluster_ca(&self, certificate: &PeerCertificate) -> bool {
+        if certificate.names.is_empty() {
+            return false;
+        }
+        // Without the system state, the cluster's CA is unknown. Returning `false` is safe in that
+        // case, because the node serves no requests until it has the system state.
+        let Ok(state) = self.cluster.require_system_state() else { return false };
+        certificate.is_from_builtin_ca(|| state.access().ca_state().certificate_chain())
+    }
 }
 
-impl ClusterComponents {
-    /// Returns the reason for rejecting requests while the node is still syncing permissions.
-    pub(crate) fn permission_sync_rejection_reason(&self) -> Option<&'static str> {
-        let reason = "fetching the current permissions from other nodes";
-        self.time_with_unconfirmed_permissions()
-            .filter(|elapsed| *elapsed < MAX_PERMISSION_SYNC_WAIT)
-            .map(|_| reason)
-    }
+/// A peer certificate that is checked against the current membership each time it is used.
+#[derive(Debug)]
+struct MembershipCheckedCertificate {
+    access: Weak<AccessService>,
+    certificate: PeerCertificate,
+}
 
-    /// Returns a warning if this node is serving requests with possibly stale permissions. That
-    /// happens when it could not fetch the current permissions in time after a restart.
-    pub(crate) fn stale_permissions_warning(&self) -> Option<&'static str> {
-        let warning = "permissions may be stale: this node has not reached a majority of the system group \
-             since it restarted, so it may still accept tokens that were revoked while it was \
-             down";
-        self.time_with_unconfirmed_permissions()
-            .filter(|elapsed| *elapsed >= MAX_PERMISSION_SYNC_WAIT)
-            .map(|_| warning)
+impl NodeCertificate for MembershipCheckedCertificate {
+    fn node_description(&self) -> Option<String> {
+        // After a restart, this node's member list may be stale and still include removed nodes. Do
+        // not accept any node certificate until the permissions have been synced with the system
+        // group.
+        let access = self.access.upgrade()?;
+        access.cluster.check_permissions_synced().ok()?;
+        access
+            .is_node_certificate(&self.certificate)
+            .then(|| node_audit_name(&self.certificate.names))
     }
+}
 
-    /// Returns how long the node has been running with unconfirmed permissions, or `None` if they
-    /// are confirmed or authentication is disabled.
-    fn time_with_unconfirmed_permissions(&self) -> Option<Duration> {
-        let is_synced = self.permissions_current.load(Ordering::Acquire);
-        let is_unconfirmed =
-            !is_synced && self.groups.gateway.system_state_if_auth_enabled().is_some();
-        is_unconfirmed.then(|| self.ownership.replica.env.now().since(self.attached_at))
+/// Returns whether the certificate names a current member and carries that member's registered
+/// public key.
+pub(super) fn is_member_certificate(
+    state: &SystemState,
+    name: NodeDnsName,
+    certificate: &PeerCertificate,
+) -> bool {
+    name.cluster == state.settings().cluster_id
+        && state.members().contains_key(&name.node)
+        && certificate.key_hash.is_some_and(|key| state.access().is_node_key(name.node, &key))
+}
+
+/// Returns the name under which the audit log lists a node, given the names in its certificate.
+pub(super) fn node_audit_name(names: &[String]) -> String {
+    // A certificate issued by an external CA does not have to identify the node.
+    NodeDnsName::from_certificate_names(names)
+        .map_or("a node".to_owned(), |name| format!("{NODE_PREFIX}{}", name.node))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_audit_name_comes_from_certificate() {
+        let names = ["000000000000000a.000000000000000b.coterie-node", "coterie-node"];
+        let names = names.map(str::to_owned);
+        assert_eq!(node_audit_name(&names), "node 000000000000000a");
+        assert_eq!(node_audit_name(&names[1..]), "a node");
     }
 }

@@ -9,40 +9,71 @@
 //! Failures are reported as [`RequestError::Unfinished`], whose message states what failed and why.
 
 mod coordinator;
+mod error;
 mod restore;
-pub(crate) mod schedules;
+pub mod schedules;
 mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
 
-use std::sync::Arc;
-
+use coterie_core::kv::RequestError;
+use coterie_core::system::SystemState;
+use coterie_core::system::keyspace::Keyspace;
+use coterie_core::system::partition_map::partition_ids;
+use coterie_core::types::{KeyspaceId, PartitionId};
 use parking_lot::Mutex;
 
 use self::coordinator::{BackupCoordinator, CandidateNodes, FileLocations, nodes_with_part_files};
+use self::error::{BackupError, unfinished_backup_error};
 use crate::backup::catalog::{
-    BackupCatalog, MANIFEST_FILE, START_FILE, USERS_FILE, backup_name_for_time,
+    BackupCatalog, MANIFEST_FILE, START_FILE, USERS_FILE, add_note, backup_name_for_time,
     latest_complete_backup_name,
 };
 use crate::backup::chunk::object_name;
 use crate::backup::manifest::{BackupKeyspace, BackupPart, Manifest, part_metadata_file_name};
 use crate::backup::{Backup, BackupProgress, BackupRequest};
-use crate::node::backups::parts::PartitionBackupRequest;
-use crate::node::backups::{BackupFileJob, BackupJob};
-use crate::node::service::Node;
-use crate::protocol::compatibility::ProtocolVersion;
-use crate::protocol::kv::RequestError;
-use crate::protocol::system::SystemState;
-use crate::protocol::system::keyspace::Keyspace;
-use crate::protocol::system::partition_map::partition_ids;
-use crate::types::{KeyspaceId, PartitionId};
+use crate::backups::parts::PartitionBackupRequest;
+use crate::backups::{BackupFileJob, BackupJob};
+use crate::replica::LocalNode;
+use crate::service::SharedComponents;
+use crate::service::access::AccessService;
+use crate::service::backups::restore::BackupRestorer;
+use crate::service::cluster::ClusterService;
+use crate::service::listing::ListingService;
 
 /// Maximum length of a backup name.
 const MAX_BACKUP_NAME_BYTES: usize = 64;
 
-impl Node {
+/// A backup, restore or verification that this node coordinates. The string names the kind of
+/// operation. The weak reference points to the operation's progress, and becomes invalid when the
+/// operation ends.
+type TrackedBackupOperation = (&'static str, Weak<Mutex<BackupProgress>>);
+
+/// Creates, lists, verifies, restores and deletes backups.
+pub struct BackupService {
+    local: Arc<LocalNode>,
+    cluster: Arc<ClusterService>,
+    restorer: BackupRestorer,
+    running: Mutex<Vec<TrackedBackupOperation>>,
+}
+
+impl BackupService {
+    pub(super) fn new(
+        shared: &SharedComponents,
+        access: &Arc<AccessService>,
+        listing: &Arc<ListingService>,
+    ) -> Self {
+        BackupService {
+            local: Arc::clone(&shared.local),
+            cluster: Arc::clone(&shared.cluster),
+            restorer: BackupRestorer::new(shared, access, listing),
+            running: Mutex::default(),
+        }
+    }
+
     /// Creates, verifies or restores a backup, and publishes the progress in `progress`.
-    pub(crate) async fn run_backup_operation(
+    pub async fn run_backup_operation(
         &self,
         request: &BackupRequest,
         progress: &Arc<Mutex<BackupProgress>>,
@@ -52,7 +83,7 @@ impl Node {
         self.track_backup(kind.unwrap_or("backup"), progress);
         match &*request.action {
             "create" => self.create_backup(&coordinator, request).await,
-            "restore" => self.restore_backup(&coordinator, request).await,
+            "restore" => self.restorer.restore_backup(&coordinator, request).await,
             "verify" => {
                 coordinator.verify_backup(&request.name).await.map_err(unfinished_backup_error)
             }
@@ -108,10 +139,7 @@ impl Node {
     }
 
     /// Lists the backups at a destination, including incomplete and unreadable ones.
-    pub(crate) async fn list_backups(
-        &self,
-        destination: &str,
-    ) -> Result<BackupCatalog, RequestError> {
+    pub async fn list_backups(&self, destination: &str) -> Result<BackupCatalog, RequestError> {
         self.backup_coordinator(destination, &Mutex::default())?
             .list_backups()
             .await
@@ -119,11 +147,7 @@ impl Node {
     }
 
     /// Deletes a complete or incomplete backup, unless an incremental backup depends on it.
-    pub(crate) async fn delete_backup(
-        &self,
-        destination: &str,
-        name: &str,
-    ) -> Result<(), RequestError> {
+    pub async fn delete_backup(&self, destination: &str, name: &str) -> Result<(), RequestError> {
         check_backup_name(name)?;
         self.backup_coordinator(destination, &Mutex::default())?
             .delete_backup_files(name)
@@ -136,11 +160,25 @@ impl Node {
         destination: &'n str,
         progress: &'n Mutex<BackupProgress>,
     ) -> Result<BackupCoordinator<'n>, RequestError> {
-        self.require_system_state()?;
-        let attached = self.require_cluster_components()?;
-        // Before protocol version 11, backup tasks and restore commands had a different format.
-        attached.groups.gateway.check_protocol_version(ProtocolVersion(11))?;
+        self.cluster.require_system_state()?;
+        let attached = self.cluster.require_cluster_components()?;
         Ok(BackupCoordinator { attached, destination, progress, in_flight: Mutex::default() })
+    }
+
+    /// Returns the kind and the progress of each operation that this node is coordinating.
+    pub(crate) fn running_operations(&self) -> Vec<(&'static str, BackupProgress)> {
+        let mut operations = Vec::new();
+        self.running.lock().retain(|(kind, progress)| {
+            let Some(progress) = progress.upgrade() else { return false };
+            operations.push((*kind, progress.lock().clone()));
+            true
+        });
+        operations
+    }
+
+    /// Lists an operation in [`Self::running_operations`] until the caller drops `progress`.
+    fn track_backup(&self, kind: &'static str, progress: &Arc<Mutex<BackupProgress>>) {
+        self.running.lock().push((kind, Arc::downgrade(progress)));
     }
 }
 
@@ -153,7 +191,7 @@ impl BackupCoordinator<'_> {
         files: &FileLocations,
         started: Manifest,
         request: &BackupRequest,
-    ) -> Result<(), String> {
+    ) -> Result<(), BackupError> {
         let name = started.summary.name.clone();
         if files.contains_key(&object_name(&name, MANIFEST_FILE)) {
             return if request.is_retry { Ok(()) } else { Err(self.name_taken_error(&name)) };
@@ -177,11 +215,8 @@ impl BackupCoordinator<'_> {
         self.store_final_manifest(manifest).await
     }
 
-    fn name_taken_error(&self, name: &str) -> String {
-        format!(
-            "{} already contains a backup named {name:?}; choose another name",
-            self.destination
-        )
+    fn name_taken_error(&self, name: &str) -> BackupError {
+        BackupError::NameTaken { destination: self.destination.to_owned(), name: name.to_owned() }
     }
 
     /// Builds the final manifest from the written parts, each of which holds one partition of one
@@ -191,7 +226,7 @@ impl BackupCoordinator<'_> {
         &self,
         mut started: Manifest,
         mut parts: Vec<BackupPart>,
-    ) -> Result<Manifest, String> {
+    ) -> Result<Manifest, BackupError> {
         let state = self.attached.backups.fetch_system_state().await?;
         let is_dropped = |entry: &mut BackupKeyspace| state.keyspace(entry.keyspace.id).is_none();
         let dropped = started.keyspaces.extract_if(.., is_dropped).map(|entry| entry.keyspace.name);
@@ -201,7 +236,7 @@ impl BackupCoordinator<'_> {
                 "skipped keyspaces that were dropped during the backup: {}",
                 dropped.join(", ")
             );
-            self.progress.lock().add_note(&note);
+            add_note(&mut self.progress.lock(), &note);
         }
         let Backup { keyspaces, rows, bytes, .. } = &mut started.summary;
         keyspaces.retain(|name| !dropped.contains(name));
@@ -209,10 +244,7 @@ impl BackupCoordinator<'_> {
         let written = |name: &str| parts.iter().filter(|part| part.keyspace == name).count();
         let partitions = partition_ids(state.partitions()).count();
         if let Some(incomplete) = keyspaces.iter().find(|name| written(name) != partitions) {
-            return Err(format!(
-                "cannot complete the backup: some partitions of keyspace {incomplete:?} were not \
-                 written"
-            ));
+            return Err(BackupError::PartitionsNotWritten(incomplete.clone()));
         }
         *rows = parts.iter().map(|part| part.rows).sum();
         *bytes = parts.iter().map(BackupPart::stored_bytes).sum();
@@ -224,7 +256,7 @@ impl BackupCoordinator<'_> {
     ///
     /// Data files that no manifest refers to are kept until the backup is deleted, because another
     /// coordinator may still rely on them.
-    async fn store_final_manifest(&self, mut completed: Manifest) -> Result<(), String> {
+    async fn store_final_manifest(&self, mut completed: Manifest) -> Result<(), BackupError> {
         let name = &completed.summary.name;
         let files = self.list_files(name).await?;
         let manifest = object_name(name, MANIFEST_FILE);
@@ -257,26 +289,24 @@ impl BackupCoordinator<'_> {
         files: &FileLocations,
         mut started: Manifest,
         incremental: bool,
-    ) -> Result<Manifest, String> {
+    ) -> Result<Manifest, BackupError> {
         let name = &started.summary.name;
         let cluster_id = &started.summary.cluster_id;
         let file = object_name(name, START_FILE);
         if files.contains_key(&file) {
             let existing: Manifest = self.read_document(files, file).await?;
             if existing.summary.cluster_id != *cluster_id {
-                return Err(format!(
-                    "another cluster has already started a backup named {name:?} at this \
-                     destination; choose another name"
-                ));
+                return Err(BackupError::StartedByOtherCluster(name.clone()));
             }
             if existing.requested_keyspaces != started.requested_keyspaces {
                 let [existing, requested] =
                     [&existing.requested_keyspaces, &started.requested_keyspaces]
                         .map(describe_keyspaces);
-                return Err(format!(
-                    "cannot resume backup {name:?}: it was started for {existing}, not for {requested}; \
-                     request the same keyspaces or choose another name"
-                ));
+                return Err(BackupError::DifferentKeyspaces {
+                    name: name.clone(),
+                    existing,
+                    requested,
+                });
             }
             return Ok(existing);
         }
@@ -309,7 +339,7 @@ impl BackupCoordinator<'_> {
     async fn build_partition_backup_requests(
         &self,
         started: &Manifest,
-    ) -> Result<Vec<PartitionBackupRequest>, String> {
+    ) -> Result<Vec<PartitionBackupRequest>, BackupError> {
         let name = &started.summary.base;
         let mut base = Manifest::default();
         if !name.is_empty() {
@@ -351,7 +381,7 @@ impl BackupCoordinator<'_> {
         &self,
         files: &FileLocations,
         part_request: PartitionBackupRequest,
-    ) -> Result<Option<BackupPart>, String> {
+    ) -> Result<Option<BackupPart>, BackupError> {
         let (id, PartitionId(partition)) = part_request.partition;
         let local_state = self.attached.groups.gateway.durable_system_state();
         // A keyspace that is missing from this node's metadata was either dropped, or created so
@@ -361,7 +391,7 @@ impl BackupCoordinator<'_> {
         if is_unknown && self.is_keyspace_dropped(id).await? {
             return Ok(None);
         }
-        let description = format!("partition {partition} of keyspace {:?}", part_request.keyspace);
+        let keyspace = part_request.keyspace.clone();
         let file = object_name(
             &part_request.backup,
             &part_metadata_file_name(&part_request.keyspace, partition),
@@ -392,18 +422,22 @@ impl BackupCoordinator<'_> {
         if written.is_err() && self.is_keyspace_dropped(id).await? {
             return Ok(None);
         }
-        let part = written.map_err(|error| format!("{description}: {error}"))?;
+        let part = written.map_err(|error| BackupError::Partition {
+            keyspace,
+            partition,
+            cause: Box::new(error),
+        })?;
         self.record_part_done(&part);
         Ok(Some(part))
     }
 
-    async fn is_keyspace_dropped(&self, keyspace: KeyspaceId) -> Result<bool, String> {
+    async fn is_keyspace_dropped(&self, keyspace: KeyspaceId) -> Result<bool, BackupError> {
         Ok(self.attached.backups.fetch_system_state().await?.keyspace(keyspace).is_none())
     }
 
     /// Reads and checks the data of every partition in a backup and in the backups that it depends
     /// on.
-    async fn verify_backup(&self, name: &str) -> Result<(), String> {
+    async fn verify_backup(&self, name: &str) -> Result<(), BackupError> {
         // All members must have the same backup encryption keys. Otherwise the result would depend
         // on which member reads a file.
         self.check_encryption_keys_match().await?;
@@ -415,27 +449,25 @@ impl BackupCoordinator<'_> {
     ///
     /// The manifest is removed first, so an interrupted deletion leaves a backup that is listed as
     /// incomplete. Repeating the deletion removes the remaining files.
-    async fn delete_backup_files(&self, name: &str) -> Result<(), String> {
+    async fn delete_backup_files(&self, name: &str) -> Result<(), BackupError> {
         let backups = self.list_backups().await?;
         if let Some(other) = backups.values().find(|backup| backup.base == name) {
-            return Err(format!(
-                "incremental backup {0:?} depends on {name:?}; delete {0:?} first",
-                other.name
-            ));
+            return Err(BackupError::HasDependent {
+                name: name.to_owned(),
+                dependent: other.name.clone(),
+            });
         }
         let files = self.list_files(name).await?;
         if files.is_empty() {
-            return Err(format!("{} contains no backup named {name:?}", self.destination));
+            return Err(BackupError::UnknownBackup {
+                destination: self.destination.to_owned(),
+                name: name.to_owned(),
+            });
         }
         let mut names: Vec<String> = files.into_keys().collect();
         names.sort_by_key(|file| (!file.ends_with(MANIFEST_FILE), file.ends_with(START_FILE)));
         self.run_file_job_on_all_members::<()>(BackupFileJob::Remove { names }).await.map(drop)
     }
-}
-
-/// Returns the error for a backup operation that started but did not complete.
-fn unfinished_backup_error(reason: String) -> RequestError {
-    RequestError::Unfinished { reason }
 }
 
 fn describe_keyspaces(keyspaces: &BTreeSet<String>) -> String {

@@ -10,11 +10,18 @@
 //! The node's replicas are unaffected: they acknowledge writes and vote until the node stops.
 
 use std::future::ready;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::node::service::{ClusterComponents, Node};
-use crate::protocol::kv::RequestError;
+use coterie_core::kv::RequestError;
+use coterie_net::connections::PortConnections;
+
+use crate::dispatcher::ClusterComponents;
+use crate::replica::LocalNode;
+use crate::service::SharedComponents;
+use crate::service::cluster::{ClusterService, DRAINED_REASON};
+use crate::service::watch::WatchService;
 
 /// How long a drain waits for this node to transfer the leadership of its Raft groups.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,8 +43,6 @@ const REJECTION_GRACE: Duration = Duration::from_millis(300);
 /// How often a drain checks whether this node still leads Raft groups or has requests in flight.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(crate) const DRAINED_REASON: &str = "this node is drained; connect to another node";
-
 /// The work that was still outstanding when a drain returned.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DrainOutcome {
@@ -48,11 +53,28 @@ pub struct DrainOutcome {
     pub requests_left: usize,
 }
 
-impl Node {
-    /// Moves leadership and clients to other nodes. The node stays drained until [`Node::resume`]
+/// Drains and resumes the node.
+pub struct DrainService {
+    local: Arc<LocalNode>,
+    clients: Arc<PortConnections>,
+    cluster: Arc<ClusterService>,
+    watches: Arc<WatchService>,
+}
+
+impl DrainService {
+    pub(super) fn new(shared: &SharedComponents, watches: &Arc<WatchService>) -> Self {
+        DrainService {
+            local: Arc::clone(&shared.local),
+            clients: Arc::clone(&shared.clients),
+            cluster: Arc::clone(&shared.cluster),
+            watches: Arc::clone(watches),
+        }
+    }
+
+    /// Moves leadership and clients to other nodes. The node stays drained until [`Self::resume`]
     /// is called or it restarts.
     pub async fn drain(&self) -> DrainOutcome {
-        let Some(attached) = self.dispatcher.attached.get() else { return DrainOutcome::default() };
+        let Some(attached) = self.cluster.attached() else { return DrainOutcome::default() };
         attached.members.set_drained(true);
         let leaders = move || attached.groups.gateway.drain_leadership();
         self.wait_until_zero(leaders, LEADER_TRANSFER_TIMEOUT).await;
@@ -69,7 +91,7 @@ impl Node {
 
     /// Ends a drain: the node accepts clients and leadership again.
     pub fn resume(&self) {
-        let Some(attached) = self.dispatcher.attached.get() else { return };
+        let Some(attached) = self.cluster.attached() else { return };
         attached.members.set_drained(false);
         self.apply_drain_state(attached);
     }
@@ -78,7 +100,7 @@ impl Node {
     ///
     /// # Errors
     /// [`RequestError::NotServing`], which guarantees to the client that the request had no effect.
-    pub(crate) fn check_not_drained(&self) -> Result<(), RequestError> {
+    pub fn check_not_drained(&self) -> Result<(), RequestError> {
         match self.clients.draining.load(Ordering::Relaxed) {
             true => Err(RequestError::not_serving(DRAINED_REASON)),
             false => Ok(()),
@@ -92,7 +114,7 @@ impl Node {
         attached.topology.with_current(|topology| {
             let is_drained = topology.drained.contains(&attached.ownership.local_id);
             self.clients.draining.store(is_drained, Ordering::Relaxed);
-            self.watches.set_closed(is_drained);
+            self.watches.registry().set_closed(is_drained);
         });
     }
 

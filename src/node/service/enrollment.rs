@@ -14,27 +14,37 @@
 //! * The leader of the system group rotates the CA when necessary.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
-use crate::net::peer::enrollment::{EnrollError, request_certificate};
-use crate::node::context::env::run_blocking;
-use crate::node::context::status::ActivityStatus;
-use crate::node::service::audit::node_audit_name;
-use crate::node::service::{ClusterComponents, Node};
-use crate::protocol::access::join_token::JoinToken;
-use crate::protocol::access::{
+use coterie_core::access::join_token::JoinToken;
+use coterie_core::access::{
     AccessCommand, AccessError, CaState, Caller, DEFAULT_JOIN_AND_LOGIN_TTL_MS, DenyEntry,
-    JoinTokenRecord, NODE_PREFIX, NodeCertificate,
+    JoinTokenRecord, NODE_PREFIX,
 };
-use crate::protocol::kv::RequestError;
-use crate::protocol::system::SystemState;
-use crate::tls::NODE_NAME;
-use crate::tls::ca::{
+use coterie_core::kv::RequestError;
+use coterie_core::system::SystemState;
+use coterie_core::types::{GroupId, NodeId, Sha256, random_bytes};
+use coterie_net::connections::RemoteIdentity;
+use coterie_net::peer::enrollment::{EnrollError, request_certificate};
+use coterie_net::tls::NodeTls;
+use coterie_net::tls::ca::{
     CertificateAuthority, CertificateRequest, IssuedCertificate, NODE_CERT_VALIDITY, NodeDnsName,
 };
-use crate::tls::key_dir::{KeyDir, PendingKey};
-use crate::tls::peer_certificate::PeerCertificate;
-use crate::types::{GroupId, NodeId, Sha256, random_bytes};
+use coterie_net::tls::key_dir::{KeyDir, PendingKey};
+use coterie_net::tls::peer_certificate::PeerCertificate;
+use coterie_proto::v1::Activity;
+use serde_json::json;
+
+use crate::config::Config;
+use crate::context::audit::{AuditEvent, OUTCOME_REJECTED};
+use crate::context::env::run_blocking;
+use crate::dispatcher::ClusterComponents;
+use crate::replica::LocalNode;
+use crate::service::SharedComponents;
+use crate::service::access::{AccessService, is_member_certificate, node_audit_name};
+use crate::service::audit::AuditService;
+use crate::service::cluster::ClusterService;
+use crate::service::raft_admin::RaftAdminService;
 
 /// Default number of nodes that can join with one token.
 const DEFAULT_TOKEN_USES: u32 = 2;
@@ -42,7 +52,35 @@ const DEFAULT_TOKEN_USES: u32 = 2;
 /// Maximum number of member addresses embedded in a join token.
 const MAX_TOKEN_MEMBERS: usize = 5;
 
-impl Node {
+/// Creates join tokens, issues and renews node certificates, and rotates the built-in CA.
+pub struct EnrollmentService {
+    config: Arc<Config>,
+    local: Arc<LocalNode>,
+    tls: Arc<NodeTls>,
+    cluster: Arc<ClusterService>,
+    access: Arc<AccessService>,
+    audit: Arc<AuditService>,
+    raft: Arc<RaftAdminService>,
+}
+
+impl EnrollmentService {
+    pub(super) fn new(
+        shared: &SharedComponents,
+        access: &Arc<AccessService>,
+        audit: &Arc<AuditService>,
+        raft: &Arc<RaftAdminService>,
+    ) -> Self {
+        EnrollmentService {
+            config: Arc::clone(&shared.config),
+            local: Arc::clone(&shared.local),
+            tls: Arc::clone(&shared.tls),
+            cluster: Arc::clone(&shared.cluster),
+            access: Arc::clone(access),
+            audit: Arc::clone(audit),
+            raft: Arc::clone(raft),
+        }
+    }
+
     /// Creates a join token that admits up to `nodes` nodes and expires after 30 minutes. If
     /// `nodes` is 0, the token admits two nodes.
     ///
@@ -51,7 +89,7 @@ impl Node {
     ///
     /// # Errors
     /// [`RequestError::Rejected`] if the cluster has no built-in CA. Otherwise the same as
-    /// [`Node::propose`].
+    /// [`ClusterService::propose`].
     pub async fn create_join_token(
         &self,
         nodes: u32,
@@ -59,7 +97,7 @@ impl Node {
     ) -> Result<JoinToken, RequestError> {
         let local_id = self.local_node_name()?.node;
         let creator = match caller {
-            Some(_) => self.caller_name(caller).ok_or(AccessError::MissingCredentials)?,
+            Some(_) => self.access.caller_name(caller).ok_or(AccessError::MissingCredentials)?,
             None => format!("{NODE_PREFIX}{local_id}"),
         };
         let ca_fingerprint =
@@ -70,56 +108,48 @@ impl Node {
         let record =
             JoinTokenRecord { expires_ms, max_nodes, used_by: Default::default(), creator };
         let hash = Sha256::digest(&secret);
-        self.apply_access_command(AccessCommand::AddJoinToken { hash, record }).await?;
-        let local_address = self.initial_gossip_metadata().client_address;
-        let state = self.require_system_state()?;
+        self.access.apply_access_command(AccessCommand::AddJoinToken { hash, record }).await?;
+        let local_address = self.cluster.initial_gossip_metadata().client_address;
+        let state = self.cluster.require_system_state()?;
         let others = state.members().values().map(|record| record.member.client_address);
         let members =
             [local_address].into_iter().chain(others.filter(|address| *address != local_address));
         Ok(JoinToken { ca_fingerprint, secret, members: members.take(MAX_TOKEN_MEMBERS).collect() })
     }
 
-    /// Returns whether a certificate identifies a cluster node, and therefore grants all
-    /// permissions. Nodes that were removed or are on the deny list do not qualify.
-    pub(crate) fn is_node_certificate(&self, certificate: &PeerCertificate) -> bool {
-        certificate.names.iter().any(|name| name == NODE_NAME)
-            && match NodeDnsName::from_certificate_names(&certificate.names) {
-                Some(name) if self.is_node_on_deny_list(name.node) => false,
-                Some(name) => self
-                    .system_state()
-                    .is_some_and(|state| is_member_certificate(&state, name, certificate)),
-                None => !self.is_issued_by_cluster_ca(certificate),
+    /// Handles a node's certificate request and records the outcome in the audit log.
+    pub async fn enroll_node_and_audit(
+        &self,
+        request: CertificateRequest,
+        peer: &RemoteIdentity,
+    ) -> Result<IssuedCertificate, RequestError> {
+        let (address, certificate) = peer;
+        let audit_event = self.audit.log().map(|log| {
+            let hash = Sha256::digest(&request.secret);
+            let state = self.cluster.system_state();
+            let is_known = state.is_some_and(|state| state.access().join_token(&hash).is_some());
+            let mut audit_event = AuditEvent::new(log, "Enroll", *address);
+            audit_event.user = self
+                .access
+                .is_node_certificate(certificate)
+                .then(|| node_audit_name(&certificate.names));
+            audit_event.request = Some(json!({
+                "node_id": request.node.to_string(),
+                "addresses": request.addresses,
+                "join_token": is_known.then(|| hash.short_id()),
+            }));
+            audit_event
+        });
+        let outcome = self.issue_node_certificate(request, certificate).await;
+        if let Some(mut audit_event) = audit_event {
+            audit_event.set_outcome(outcome.as_ref().err());
+            if outcome.is_err() && audit_event.user.is_none() {
+                // Mark the event as a rejection. The audit log rate-limits rejections, so
+                // unauthenticated clients cannot flood it.
+                audit_event.outcome = Some(OUTCOME_REJECTED);
             }
-    }
-
-    /// Wraps the certificate of a connection so that each request on that connection can check
-    /// whether the certificate still identifies a cluster member. Returns `None` if the certificate
-    /// has no names.
-    pub(crate) fn wrap_peer_certificate(
-        self: &Arc<Node>,
-        certificate: PeerCertificate,
-    ) -> Option<Arc<dyn NodeCertificate>> {
-        let node = Arc::downgrade(self);
-        (!certificate.names.is_empty())
-            .then(|| Arc::new(MembershipCheckedCertificate { node, certificate }) as _)
-    }
-
-    /// Returns the names in a client certificate that may be treated as user names.
-    ///
-    /// A certificate issued by the built-in CA yields no names. If it did, any node that holds the
-    /// CA key could sign a certificate for any user and impersonate that user.
-    pub(crate) fn certificate_user_names(&self, certificate: PeerCertificate) -> Arc<[String]> {
-        if self.is_issued_by_cluster_ca(&certificate) { Arc::default() } else { certificate.names }
-    }
-
-    fn is_issued_by_cluster_ca(&self, certificate: &PeerCertificate) -> bool {
-        if certificate.names.is_empty() {
-            return false;
         }
-        // Without the system state, the cluster's CA is unknown. Returning `false` is safe in that
-        // case, because the node serves no requests until it has the system state.
-        let Ok(state) = self.require_system_state() else { return false };
-        certificate.is_from_builtin_ca(|| state.access().ca_state().certificate_chain())
+        outcome
     }
 
     /// Issues a certificate, either to a new node that presented a join token or to a member that
@@ -134,8 +164,8 @@ impl Node {
         certificate: &PeerCertificate,
     ) -> Result<IssuedCertificate, RequestError> {
         let local_name = self.local_node_name()?;
-        let state = self.require_system_state()?;
-        if self.is_node_on_deny_list(request.node) {
+        let state = self.cluster.require_system_state()?;
+        if self.access.is_node_on_deny_list(request.node) {
             return Err(RequestError::not_serving(
                 "the requesting node is on this node's deny list",
             ));
@@ -185,11 +215,14 @@ impl Node {
         let now_ms = self.local.env.wall_ms();
         // Record the public key in the system state before returning the certificate, so that other
         // members recognize the requester as soon as it connects with the new certificate.
-        self.apply_access_command(match certificate.key_hash.filter(|_| is_member) {
-            Some(current_key) => AccessCommand::ChangeNodeKey { node, presented: current_key, key },
-            None => AccessCommand::RedeemJoinToken { hash, node, now_ms, key },
-        })
-        .await?;
+        self.access
+            .apply_access_command(match certificate.key_hash.filter(|_| is_member) {
+                Some(current_key) => {
+                    AccessCommand::ChangeNodeKey { node, presented: current_key, key }
+                }
+                None => AccessCommand::RedeemJoinToken { hash, node, now_ms, key },
+            })
+            .await?;
         // If the requester is a voter of the system group, also give it the CA's private key.
         // Before doing so, record in the system state that the requester holds the key.
         if is_member && self.is_system_voter(request.node).await {
@@ -200,7 +233,7 @@ impl Node {
             }
             issued.ca_keys = Some(ca.keys);
         }
-        let local_address = self.initial_gossip_metadata().peer_address;
+        let local_address = self.cluster.initial_gossip_metadata().peer_address;
         let others = state.members().values().map(|record| record.member.peer_address);
         let seeds =
             [local_address].into_iter().chain(others.filter(|address| *address != local_address));
@@ -218,8 +251,10 @@ impl Node {
         let time_left = self.tls.time_until_expiry().unwrap_or_default();
         // Do not renew until this node is a member. Until then, it keeps the short-lived
         // certificate that it received in exchange for its join token.
-        let state =
-            self.system_state().filter(|state| state.members().contains_key(&local_name.node));
+        let state = self
+            .cluster
+            .system_state()
+            .filter(|state| state.members().contains_key(&local_name.node));
         let Some(state) = state else { return Ok(()) };
         let ca_state = state.access().ca_state();
         let ca = self.load_ca(local_name, &ca_state.current).await?;
@@ -264,7 +299,7 @@ impl Node {
     }
 
     fn is_connected_to_all_members(&self) -> bool {
-        let Some(attached) = self.dispatcher.attached.get() else { return false };
+        let Some(attached) = self.cluster.attached() else { return false };
         let others = attached.members.other_members();
         others.iter().all(|(node, _)| attached.transport.is_connected(*node))
     }
@@ -272,11 +307,11 @@ impl Node {
     /// Requests a rotation of the built-in CA.
     ///
     /// # Errors
-    /// Same as [`Node::create_join_token`].
+    /// Same as [`Self::create_join_token`].
     pub async fn rotate_ca(&self) -> Result<(), RequestError> {
         self.local_node_name()?;
         self.set_ca_state(
-            self.require_system_state()?.access().ca_state().with_rotation_requested(),
+            self.cluster.require_system_state()?.access().ca_state().with_rotation_requested(),
         )
         .await
     }
@@ -288,8 +323,10 @@ impl Node {
     /// a running rotation to its next phase.
     pub(crate) async fn advance_ca_rotation(&self) -> Result<(), RequestError> {
         let local_name = self.local_node_name()?;
-        let attached = self.dispatcher.attached.get();
-        let Some((attached, state)) = attached.zip(self.system_state()) else { return Ok(()) };
+        let attached = self.cluster.attached();
+        let Some((attached, state)) = attached.zip(self.cluster.system_state()) else {
+            return Ok(());
+        };
         let ca_state = state.access().ca_state();
         if self.tls.local_certificate().is_issued_by_any_of(&ca_state.current) {
             attached.members.update_metadata(|facts| facts.ca_version = ca_state.revision);
@@ -337,11 +374,8 @@ impl Node {
     }
 
     /// Returns the line of `coterie status` that is shown during a CA rotation.
-    pub(crate) fn ca_rotation_activity(
-        &self,
-        attached: &ClusterComponents,
-    ) -> Option<ActivityStatus> {
-        let state = self.system_state()?;
+    pub(crate) fn ca_rotation_activity(&self, attached: &ClusterComponents) -> Option<Activity> {
+        let state = self.cluster.system_state()?;
         let remaining_ms = state.access().ca_state().overlap_remaining_ms(self.local.env.wall_ms());
         let hours = remaining_ms.map(|remaining_ms| remaining_ms.div_ceil(3_600_000));
         let lagging = members_not_on_current_ca(attached, &state).join(", ");
@@ -353,14 +387,14 @@ impl Node {
             }
             Some(hours) => format!("clients have {hours} h left to switch to the new ca.pem"),
         };
-        Some(ActivityStatus { name: "CA rotation", state: "waiting", detail })
+        Some(Activity::new("CA rotation", "waiting", detail))
     }
 
     /// Returns a warning that clients need the new CA certificate. The warning appears only during
     /// the overlap period of a CA rotation. In that period, clients can still connect even if they
     /// trust only the previous CA.
     pub(crate) fn ca_rotation_warning(&self) -> Option<String> {
-        let state = self.system_state()?;
+        let state = self.cluster.system_state()?;
         let remaining_ms =
             state.access().ca_state().overlap_remaining_ms(self.local.env.wall_ms())?;
         Some(format!(
@@ -372,7 +406,7 @@ impl Node {
 
     /// Commits `next` as the cluster's CA state through the system group.
     async fn set_ca_state(&self, next: CaState) -> Result<(), RequestError> {
-        self.apply_access_command(AccessCommand::SetCaState(next)).await
+        self.access.apply_access_command(AccessCommand::SetCaState(next)).await
     }
 
     /// Sends a certificate request to each connected member in turn, until one of them issues the
@@ -381,7 +415,7 @@ impl Node {
         &self,
         request: &CertificateRequest,
     ) -> Result<IssuedCertificate, RequestError> {
-        let attached = self.require_cluster_components()?;
+        let attached = self.cluster.require_cluster_components()?;
         let cluster = self.local_node_name()?.cluster;
         let mut failure =
             "cannot request a node certificate: no other member is connected".to_owned();
@@ -403,7 +437,7 @@ impl Node {
     }
 
     async fn is_system_voter(&self, node: NodeId) -> bool {
-        let groups = self.group_statuses().await;
+        let groups = self.raft.group_statuses().await;
         let system = groups.iter().find(|status| status.group == GroupId::SYSTEM);
         system.is_some_and(|system| {
             system.replicas.iter().any(|replica| replica.1 == Some(node) && replica.2)
@@ -474,34 +508,4 @@ fn members_not_on_current_ca(attached: &ClusterComponents, state: &SystemState) 
         |node: &NodeId| reports.get(node).is_none_or(|report| report.ca_revision != number);
     let lagging = state.members().iter().filter(|(node, _)| is_lagging(node));
     lagging.map(|(_, record)| record.member.name.clone()).collect()
-}
-
-/// A peer certificate that is checked against the current membership each time it is used.
-#[derive(Debug)]
-struct MembershipCheckedCertificate {
-    node: Weak<Node>,
-    certificate: PeerCertificate,
-}
-
-impl NodeCertificate for MembershipCheckedCertificate {
-    fn node_description(&self) -> Option<String> {
-        // After a restart, this node's member list may be stale and still include removed nodes. Do
-        // not accept any node certificate until the permissions have been synced with the system
-        // group.
-        let node = self.node.upgrade().filter(|node| node.check_permissions_synced().is_ok())?;
-        node.is_node_certificate(&self.certificate)
-            .then(|| node_audit_name(&self.certificate.names))
-    }
-}
-
-/// Returns whether the certificate names a current member and carries that member's registered
-/// public key.
-fn is_member_certificate(
-    state: &SystemState,
-    name: NodeDnsName,
-    certificate: &PeerCertificate,
-) -> bool {
-    name.cluster == state.settings().cluster_id
-        && state.members().contains_key(&name.node)
-        && certificate.key_hash.is_some_and(|key| state.access().is_node_key(name.node, &key))
 }

@@ -1,41 +1,84 @@
-//! Reads each replica's copy of a key, for `coterie inspect`.
+//! Looks up the nodes that store a key, and reads each replica's copy for `coterie inspect`.
 //!
 //! In a quorum keyspace, the copies are fetched with ordinary replica reads. These reads bypass the
 //! quorum coordinator and therefore trigger no read repair. In a strong keyspace, the copies are
 //! fetched with stale reads that have no staleness limit, so each replica responds with the state
 //! that it has applied from its Raft log so far.
 
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-
-use crate::node::context::status::PreferenceListEntryView;
-use crate::node::raft::client::GroupRoute;
-use crate::node::replica::KeyLookup;
-use crate::node::replica::ownership_check::RejectReason;
-use crate::node::service::call::operation_cost;
-use crate::node::service::{ClusterComponents, Node};
-use crate::node::topology::WriteRings;
-use crate::protocol::access::RequiredAccess;
-use crate::protocol::consistency::Consistency;
-use crate::protocol::inspection::{
+use coterie_core::access::RequiredAccess;
+use coterie_core::consistency::Consistency;
+use coterie_core::inspection::{
     CopyState, KeyCopyResponse, KeyCopyView, KeyInspector, summarize_copies,
 };
-use crate::protocol::kv::{RequestError, RequestOptions};
-use crate::protocol::message::{
+use coterie_core::kv::{RequestError, RequestOptions};
+use coterie_core::message::{
     ForwardRejection, GroupRequest, GroupResponse, Message, Read, ReadMode, RecordOrVersion,
     ReplicaReadResult, ReplicaRejection, TrafficClass,
 };
-use crate::protocol::system::keyspace::Mode;
+use coterie_core::ring::{tagged_token_of, token_of};
+use coterie_core::system::keyspace::Mode;
+use coterie_core::types::{GroupId, Key, KeyspaceId, NodeId, PartitionId, Token};
+use futures_util::future::join_all;
+use serde::Serialize;
+
+use crate::dispatcher::ClusterComponents;
+use crate::raft::client::GroupRoute;
+use crate::replica::ownership_check::RejectReason;
+use crate::replica::{KeyLookup, LocalNode};
+use crate::service::SharedComponents;
+use crate::service::access::AccessService;
+use crate::service::audit::AuditService;
+use crate::service::cluster::ClusterService;
+use crate::service::requests::{RequestService, ResolvedKeyspace, operation_cost};
 use crate::telemetry::OperationKind;
-use crate::types::{GroupId, Key, KeyspaceId, NodeId, PartitionId};
+use crate::topology::WriteRings;
+
+/// The token, partition and preference list of a key.
+#[derive(Clone, Debug, Serialize)]
+pub struct KeyOwners {
+    /// The key, formatted as text for display.
+    pub key: String,
+    /// The key's position on the hash ring.
+    pub token: Token,
+    /// The partition that contains the key, or 0 if this node has not joined a cluster yet.
+    pub partition: PartitionId,
+    /// The preference list. In a quorum keyspace, the primaries are followed by the fallback nodes.
+    /// In a strong keyspace, it holds the voters of the partition's Raft group, with the leader
+    /// first if it is known. Empty if this node has not joined a cluster yet.
+    pub owners: Vec<PreferenceListEntryView>,
+}
+
+/// One entry of a preference list.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct PreferenceListEntryView {
+    /// The ID of the cluster member that this entry describes.
+    pub node_id: NodeId,
+    /// The member's human-readable node name.
+    pub name: String,
+    /// The member's role for the key: `primary` or `fallback` in a quorum keyspace, and `leader` or
+    /// `voter` in a strong keyspace. While a partition is being transferred, a key inspection can
+    /// also report `joining` or `leaving`.
+    pub role: &'static str,
+    /// The member's liveness, as seen by the node that handled the request.
+    pub state: String,
+    /// The address at which the member accepts client requests.
+    pub client_address: SocketAddr,
+}
 
 /// The copies of one key on all its replicas.
-pub(crate) struct KeyInspection {
-    pub(crate) mode: Mode,
-    pub(crate) partition: PartitionId,
-    pub(crate) summary: String,
-    pub(crate) replicas: Vec<(PreferenceListEntryView, KeyCopyView)>,
+pub struct KeyInspection {
+    /// The mode of the key's keyspace.
+    pub mode: Mode,
+    /// The partition that contains the key.
+    pub partition: PartitionId,
+    /// A description of whether the copies agree.
+    pub summary: String,
+    /// Each replica and its copy of the key.
+    pub replicas: Vec<(PreferenceListEntryView, KeyCopyView)>,
 }
 
 /// The nodes that hold a key.
@@ -46,24 +89,49 @@ struct KeyReplicas {
     is_moving: bool,
 }
 
-impl Node {
+/// Reports where a key is stored and what each replica holds.
+pub struct InspectionService {
+    local: Arc<LocalNode>,
+    cluster: Arc<ClusterService>,
+    access: Arc<AccessService>,
+    audit: Arc<AuditService>,
+    requests: Arc<RequestService>,
+}
+
+impl InspectionService {
+    pub(super) fn new(
+        shared: &SharedComponents,
+        access: &Arc<AccessService>,
+        audit: &Arc<AuditService>,
+        requests: &Arc<RequestService>,
+    ) -> Self {
+        InspectionService {
+            local: Arc::clone(&shared.local),
+            cluster: Arc::clone(&shared.cluster),
+            access: Arc::clone(access),
+            audit: Arc::clone(audit),
+            requests: Arc::clone(requests),
+        }
+    }
+
     /// Describes each replica's copy of a key. For permissions, rate limits and auditing, an
     /// inspection counts as a read of the key.
     ///
     /// # Errors
     /// Returns an error only if the request fails before any replica is contacted. A replica that
     /// fails to respond is reported in the returned [`KeyInspection`] instead.
-    pub(crate) async fn inspect_key(
+    pub async fn inspect_key(
         &self,
         key: &Key,
         options: RequestOptions,
     ) -> Result<KeyInspection, RequestError> {
         let keyspace = options.keyspace.clone();
         let audit_event =
-            self.start_audit_event(OperationKind::Inspect, false, &options, || vec![key.clone()]);
+            self.audit
+                .start_audit_event(OperationKind::Inspect, false, &options, || vec![key.clone()]);
         let started = self.local.env.now();
         let outcome = self.read_and_compare_replica_copies(key, options).await;
-        self.record_finished_request(
+        self.requests.record_finished_request(
             OperationKind::Inspect,
             keyspace,
             started,
@@ -77,19 +145,19 @@ impl Node {
         key: &Key,
         mut options: RequestOptions,
     ) -> Result<KeyInspection, RequestError> {
-        let attached = self.require_cluster_components()?;
-        self.check_key_size(key.as_bytes())?;
-        let (target, _epoch) = self.resolve_keyspace(attached, &mut options).await?;
+        let attached = self.cluster.require_cluster_components()?;
+        self.requests.check_key_size(key.as_bytes())?;
+        let (target, _epoch) = self.requests.resolve_keyspace(attached, &mut options).await?;
         let keyspace = target.keyspace_id();
         let mode = target.mode();
         let required =
             RequiredAccess::Keys { keyspace, prefix: key.as_bytes(), reads: true, writes: false };
-        self.authorize(options.caller.as_deref(), required)?;
-        self.charge_request_to_rate_limits(keyspace, operation_cost(key, 0), &options)?;
+        self.access.authorize(options.caller.as_deref(), required)?;
+        self.requests.charge_request_to_rate_limits(keyspace, operation_cost(key, 0), &options)?;
         let _ticket = self.local.admission.admit_request()?;
         let KeyReplicas { partition, owners, is_moving } = match mode {
-            Mode::Quorum => attached.replicas_in_quorum_keyspace(keyspace, key),
-            Mode::Strong => attached.replicas_in_strong_keyspace(key),
+            Mode::Quorum => replicas_in_quorum_keyspace(attached, keyspace, key),
+            Mode::Strong => replicas_in_strong_keyspace(attached, key),
         };
         let lookup = KeyLookup {
             keyspace,
@@ -100,123 +168,217 @@ impl Node {
             deadline: self.local.env.now() + attached.coordinator.request_timeout(options.timeout),
         };
         let responses = join_all(
-            owners.iter().map(|owner| attached.read_replica_copy(owner.node_id, mode, &lookup)),
+            owners.iter().map(|owner| read_replica_copy(attached, owner.node_id, mode, &lookup)),
         );
         let responses = responses.await;
         let now_ms = self.local.clock.corrected_wall_ms();
         let copies = KeyInspector { mode, merge: keyspace.merge_strategy(), now_ms }
             .compare_copies(responses);
         let size_bytes = copies.iter().filter_map(|copy| copy.size_bytes).max();
-        self.charge_read_bytes(keyspace, size_bytes.unwrap_or_default() as usize);
+        self.requests.charge_read_bytes(keyspace, size_bytes.unwrap_or_default() as usize);
         let named: Vec<_> = owners.iter().map(|owner| owner.name.as_str()).zip(&copies).collect();
         let summary = summarize_copies(&named, is_moving);
         let replicas = owners.into_iter().zip(copies).collect();
         Ok(KeyInspection { mode, partition, summary, replicas })
     }
+
+    /// Returns the owners of a key in the default keyspace. The list is empty before the node has
+    /// joined.
+    pub fn owners(&self, key: &Key) -> KeyOwners {
+        match self.cluster.attached() {
+            Some(attached) => owners_in_quorum_keyspace(attached, KeyspaceId::DEFAULT, key),
+            None => build_key_owners(key, token_of(key), PartitionId(0), Vec::new()),
+        }
+    }
+
+    /// Returns the owners of a key in the keyspace that `options` names.
+    ///
+    /// # Errors
+    /// [`RequestError::NotServing`] before the node has joined, or
+    /// [`RequestError::UnknownKeyspace`].
+    pub async fn owners_in_keyspace(
+        &self,
+        key: &Key,
+        mut options: RequestOptions,
+    ) -> Result<KeyOwners, RequestError> {
+        let attached = self.cluster.require_cluster_components()?;
+        Ok(match self.requests.resolve_keyspace(attached, &mut options).await?.0 {
+            ResolvedKeyspace::Quorum(keyspace) => {
+                owners_in_quorum_keyspace(attached, keyspace, key)
+            }
+            ResolvedKeyspace::Strong(_) => owners_in_strong_keyspace(attached, key),
+        })
+    }
 }
 
-impl ClusterComponents {
-    /// Returns the current owners of the key's partition in a quorum keyspace. While the partition
-    /// is being transferred, the result also includes the nodes that will become its owners.
-    fn replicas_in_quorum_keyspace(&self, keyspace: KeyspaceId, key: &Key) -> KeyReplicas {
-        let topology = self.topology.load();
-        let partition = topology.ring.partition_of(key);
-        let placement = topology.placement(keyspace).unwrap_or(topology.default_placement());
-        let WriteRings { current, next: pending } = placement.rings_for_writes(partition);
-        let current_owners = current.primaries(partition);
-        let next_owners = pending.unwrap_or(current).primaries(partition);
-        let role = |node| if next_owners.contains(node) { "primary" } else { "leaving" };
-        let joining = next_owners
-            .iter()
-            .filter(|node| !current_owners.contains(node))
-            .map(|node| (*node, "joining"));
-        let owners =
-            self.owner_views(current_owners.iter().map(|node| (*node, role(node))).chain(joining));
-        KeyReplicas { partition, owners, is_moving: pending.is_some() }
-    }
+/// Returns the owners of a key in a quorum keyspace: first the primaries that serve its reads,
+/// then the fallback nodes.
+fn owners_in_quorum_keyspace(
+    attached: &ClusterComponents,
+    keyspace: KeyspaceId,
+    key: &Key,
+) -> KeyOwners {
+    let topology = attached.topology.load();
+    let partition = topology.ring.partition_of(key);
+    let placement = topology.placement(keyspace);
+    let ring = placement.map_or(&*topology.ring, |placement| placement.ring_for_reads(partition));
+    let primaries = ring.primaries(partition).iter().map(|node| (*node, "primary"));
+    let owners = primaries.chain(ring.fallback_nodes(partition).map(|node| (node, "fallback")));
+    build_key_owners(key, token_of(key), partition, owner_views(attached, owners))
+}
 
-    fn replicas_in_strong_keyspace(&self, key: &Key) -> KeyReplicas {
-        let found = self.owners_in_strong_keyspace(key);
-        let group = GroupId::from_partition(found.partition);
-        let state = self.groups.gateway.durable_system_state();
-        let placement = state.as_ref().and_then(|state| state.groups().get(&group));
-        let is_moving = placement.is_some_and(|placement| !placement.is_converged());
-        KeyReplicas { partition: found.partition, owners: found.owners, is_moving }
-    }
+/// Returns the voters of the key's Raft group, with the leader first.
+fn owners_in_strong_keyspace(attached: &ClusterComponents, key: &Key) -> KeyOwners {
+    let partition = attached.topology.load().ring.partitioning().partition_for_tagged_key(key);
+    let group = GroupId::from_partition(partition);
+    let leader = attached.groups.gateway.known_leader_of(group);
+    let state = attached.groups.gateway.durable_system_state();
+    let placement = state.as_ref().and_then(|state| state.groups().get(&group));
+    let voters = placement.iter().flat_map(|placement| placement.replicas.values());
+    let role = |node: &NodeId| if Some(*node) == leader { "leader" } else { "voter" };
+    let mut owners: Vec<(NodeId, &str)> = voters.map(|node| (*node, role(node))).collect();
+    owners.sort_by_key(|(node, role)| (*role, *node));
+    build_key_owners(
+        key,
+        tagged_token_of(key),
+        partition,
+        owner_views(attached, owners.into_iter()),
+    )
+}
 
-    /// Reads the versioned value of a key from the replica on `node`, or returns the reason why it
-    /// cannot be read.
-    async fn read_replica_copy(
-        &self,
-        node: NodeId,
-        mode: Mode,
-        lookup: &KeyLookup,
-    ) -> KeyCopyResponse {
-        if !self.groups.client.is_reachable(node) {
-            return Err((CopyState::Unreachable, "the replica's node is not connected".to_owned()));
-        }
-        let read = async {
-            match mode {
-                Mode::Quorum => {
-                    to_copy_response(self.read_row_from_quorum_replica(node, lookup).await)
-                }
-                Mode::Strong => self.read_copy_from_raft_replica(node, lookup).await,
+/// Builds the status entry of each given node, with its role for the key. Nodes that are not
+/// members are skipped.
+fn owner_views(
+    attached: &ClusterComponents,
+    owners: impl Iterator<Item = (NodeId, &'static str)>,
+) -> Vec<PreferenceListEntryView> {
+    let set = attached.members.member_set();
+    let owner = |(node, role)| {
+        let member = set.get(node)?;
+        Some(PreferenceListEntryView {
+            node_id: node,
+            name: member.name.clone(),
+            role,
+            state: attached.members.liveness(node).name().to_owned(),
+            client_address: member.client_address,
+        })
+    };
+    owners.filter_map(owner).collect()
+}
+
+fn build_key_owners(
+    key: &Key,
+    token: Token,
+    partition: PartitionId,
+    owners: Vec<PreferenceListEntryView>,
+) -> KeyOwners {
+    KeyOwners { key: key.to_string(), token, partition, owners }
+}
+
+/// Returns the current owners of the key's partition in a quorum keyspace. While the partition
+/// is being transferred, the result also includes the nodes that will become its owners.
+fn replicas_in_quorum_keyspace(
+    attached: &ClusterComponents,
+    keyspace: KeyspaceId,
+    key: &Key,
+) -> KeyReplicas {
+    let topology = attached.topology.load();
+    let partition = topology.ring.partition_of(key);
+    let placement = topology.placement(keyspace).unwrap_or(topology.default_placement());
+    let WriteRings { current, next: pending } = placement.rings_for_writes(partition);
+    let current_owners = current.primaries(partition);
+    let next_owners = pending.unwrap_or(current).primaries(partition);
+    let role = |node| if next_owners.contains(node) { "primary" } else { "leaving" };
+    let joining = next_owners
+        .iter()
+        .filter(|node| !current_owners.contains(node))
+        .map(|node| (*node, "joining"));
+    let owners =
+        owner_views(attached, current_owners.iter().map(|node| (*node, role(node))).chain(joining));
+    KeyReplicas { partition, owners, is_moving: pending.is_some() }
+}
+
+fn replicas_in_strong_keyspace(attached: &ClusterComponents, key: &Key) -> KeyReplicas {
+    let found = owners_in_strong_keyspace(attached, key);
+    let group = GroupId::from_partition(found.partition);
+    let state = attached.groups.gateway.durable_system_state();
+    let placement = state.as_ref().and_then(|state| state.groups().get(&group));
+    let is_moving = placement.is_some_and(|placement| !placement.is_converged());
+    KeyReplicas { partition: found.partition, owners: found.owners, is_moving }
+}
+
+/// Reads the versioned value of a key from the replica on `node`, or returns the reason why it
+/// cannot be read.
+async fn read_replica_copy(
+    attached: &ClusterComponents,
+    node: NodeId,
+    mode: Mode,
+    lookup: &KeyLookup,
+) -> KeyCopyResponse {
+    if !attached.groups.client.is_reachable(node) {
+        return Err((CopyState::Unreachable, "the replica's node is not connected".to_owned()));
+    }
+    let read = async {
+        match mode {
+            Mode::Quorum => {
+                to_copy_response(read_row_from_quorum_replica(attached, node, lookup).await)
             }
-        };
-        tokio::select! { biased;
-            response = read => response,
-            () = self.ownership.env.sleep_until(lookup.deadline) => timed_out_response(),
+            Mode::Strong => read_copy_from_raft_replica(attached, node, lookup).await,
         }
+    };
+    tokio::select! { biased;
+        response = read => response,
+        () = attached.ownership.env.sleep_until(lookup.deadline) => timed_out_response(),
     }
+}
 
-    async fn read_row_from_quorum_replica(
-        &self,
-        node: NodeId,
-        lookup: &KeyLookup,
-    ) -> Result<ReplicaReadResult, ReplicaRejection> {
-        if node == self.ownership.local_id {
-            return self
-                .ownership
-                .read_on_blocking_pool(lookup.clone())
-                .await
-                .map_err(RejectReason::into_rejection);
-        }
-        let KeyLookup { keyspace, key, want: mode, epoch, deadline, .. } = lookup.clone();
-        let time_left = deadline.since(self.ownership.env.now());
-        let read = |request| Message::Read(Read { request, keyspace, key, mode, epoch, time_left });
-        match self.calls.send(node, TrafficClass::Client, read)?.recv_reply().await {
-            Some(Message::ReadReply(reply)) => reply.outcome,
-            _ => Err(ReplicaRejection::Expired),
-        }
-    }
-
-    async fn read_copy_from_raft_replica(
-        &self,
-        node: NodeId,
-        lookup: &KeyLookup,
-    ) -> KeyCopyResponse {
-        let KeyLookup { keyspace, partition, key, deadline, .. } = lookup.clone();
-        let consistency = Consistency::Stale { max_staleness: Duration::MAX };
-        let route = GroupRoute { node, relay: false };
-        let request = GroupRequest::Read { keyspace, key, consistency };
-        match self
-            .groups
-            .client
-            .send_once(route, GroupId::from_partition(partition), request, deadline)
+async fn read_row_from_quorum_replica(
+    attached: &ClusterComponents,
+    node: NodeId,
+    lookup: &KeyLookup,
+) -> Result<ReplicaReadResult, ReplicaRejection> {
+    if node == attached.ownership.local_id {
+        return attached
+            .ownership
+            .read_on_blocking_pool(lookup.clone())
             .await
-        {
-            Ok(GroupResponse::Read { record, .. }) => Ok(record),
-            Ok(_) | Err(ForwardRejection::Unknown) => timed_out_response(),
-            Err(ForwardRejection::Storage) => Err((
-                CopyState::Corrupt,
-                "the replica cannot read its copy; see its server log".to_owned(),
-            )),
-            Err(ForwardRejection::NotLeader { .. }) => {
-                let reason = "the replica is waiting for a snapshot or for contact with a leader";
-                Err((CopyState::Unavailable, reason.to_owned()))
-            }
-            Err(rejection) => Err((CopyState::Unavailable, rejection.to_string())),
+            .map_err(RejectReason::into_rejection);
+    }
+    let KeyLookup { keyspace, key, want: mode, epoch, deadline, .. } = lookup.clone();
+    let time_left = deadline.since(attached.ownership.env.now());
+    let read = |request| Message::Read(Read { request, keyspace, key, mode, epoch, time_left });
+    match attached.calls.send(node, TrafficClass::Client, read)?.recv_reply().await {
+        Some(Message::ReadReply(reply)) => reply.outcome,
+        _ => Err(ReplicaRejection::Expired),
+    }
+}
+
+async fn read_copy_from_raft_replica(
+    attached: &ClusterComponents,
+    node: NodeId,
+    lookup: &KeyLookup,
+) -> KeyCopyResponse {
+    let KeyLookup { keyspace, partition, key, deadline, .. } = lookup.clone();
+    let consistency = Consistency::Stale { max_staleness: Duration::MAX };
+    let route = GroupRoute { node, relay: false };
+    let request = GroupRequest::Read { keyspace, key, consistency };
+    match attached
+        .groups
+        .client
+        .send_once(route, GroupId::from_partition(partition), request, deadline)
+        .await
+    {
+        Ok(GroupResponse::Read { record, .. }) => Ok(record),
+        Ok(_) | Err(ForwardRejection::Unknown) => timed_out_response(),
+        Err(ForwardRejection::Storage) => Err((
+            CopyState::Corrupt,
+            "the replica cannot read its copy; see its server log".to_owned(),
+        )),
+        Err(ForwardRejection::NotLeader { .. }) => {
+            let reason = "the replica is waiting for a snapshot or for contact with a leader";
+            Err((CopyState::Unavailable, reason.to_owned()))
         }
+        Err(rejection) => Err((CopyState::Unavailable, rejection.to_string())),
     }
 }
 

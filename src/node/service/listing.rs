@@ -7,21 +7,27 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
-
-use crate::node::service::call::{ResolvedKeyspace, operation_cost};
-use crate::node::service::{ClusterComponents, Node};
-use crate::protocol::access::RequiredAccess;
-use crate::protocol::kv::{RequestError, RequestOptions};
-use crate::protocol::listing::page_builder::{PageBuilder, PageRow, PartitionRowsRequest};
-use crate::protocol::listing::{
+use coterie_core::access::RequiredAccess;
+use coterie_core::kv::{RequestError, RequestOptions};
+use coterie_core::listing::page_builder::{PageBuilder, PageRow, PartitionRowsRequest};
+use coterie_core::listing::{
     DEFAULT_LIST_ROWS, ListPosition, MAX_LIST_PAGE_BYTES, MAX_LIST_ROWS, cursor,
 };
-use crate::protocol::message::ListRange;
-use crate::protocol::version::dvv::Siblings;
-use crate::protocol::version::merging::CrdtContent;
+use coterie_core::message::ListRange;
+use coterie_core::types::{Expiry, Key, KeyspaceId, MergeStrategy, Moment, Record, Version};
+use coterie_core::version::dvv::Siblings;
+use coterie_core::version::merging::CrdtContent;
+use futures_util::future::join_all;
+
+use crate::context::tasks::NodeTasks;
+use crate::dispatcher::ClusterComponents;
+use crate::replica::LocalNode;
+use crate::service::SharedComponents;
+use crate::service::access::AccessService;
+use crate::service::audit::AuditService;
+use crate::service::cluster::ClusterService;
+use crate::service::requests::{RequestService, ResolvedKeyspace, operation_cost};
 use crate::telemetry;
-use crate::types::{Expiry, Key, KeyspaceId, MergeStrategy, Moment, Record, Version};
 
 /// A request to list the keys of a keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -90,7 +96,33 @@ struct ListScanContext<'r> {
     deadline: Moment,
 }
 
-impl Node {
+/// Lists the keys of a keyspace.
+pub struct ListingService {
+    local: Arc<LocalNode>,
+    tasks: Arc<NodeTasks>,
+    cluster: Arc<ClusterService>,
+    access: Arc<AccessService>,
+    audit: Arc<AuditService>,
+    requests: Arc<RequestService>,
+}
+
+impl ListingService {
+    pub(super) fn new(
+        shared: &SharedComponents,
+        access: &Arc<AccessService>,
+        audit: &Arc<AuditService>,
+        requests: &Arc<RequestService>,
+    ) -> Self {
+        ListingService {
+            local: Arc::clone(&shared.local),
+            tasks: Arc::clone(&shared.tasks),
+            cluster: Arc::clone(&shared.cluster),
+            access: Arc::clone(access),
+            audit: Arc::clone(audit),
+            requests: Arc::clone(requests),
+        }
+    }
+
     /// Returns one page of the keys that have a value.
     ///
     /// # Errors
@@ -106,14 +138,15 @@ impl Node {
         let operation = telemetry::OperationKind::List;
         let keyspace = options.keyspace.clone();
         let audit_event = self
+            .audit
             .start_audit_event(operation, false, &options, || vec![Key(request.prefix.clone())]);
-        let outcome = match self.start_span(operation, &options) {
+        let outcome = match self.requests.start_span(operation, &options) {
             None => self.list_page(&request, options, started).await,
             Some(span) => {
                 Box::pin(span.instrument(self.list_page(&request, options, started))).await
             }
         };
-        self.record_finished_request(operation, keyspace, started, audit_event, outcome)
+        self.requests.record_finished_request(operation, keyspace, started, audit_event, outcome)
     }
 
     /// Validates a list request and scans partitions to build one page of the response.
@@ -123,16 +156,16 @@ impl Node {
         mut options: RequestOptions,
         started: Moment,
     ) -> Result<KeyPage, RequestError> {
-        let attached = self.require_cluster_components()?;
+        let attached = self.cluster.require_cluster_components()?;
         let limit = check_row_limit(request.limit)?;
         if !request.prefix.is_empty() {
-            self.check_key_size(&request.prefix)?;
+            self.requests.check_key_size(&request.prefix)?;
         }
         // `resolve_keyspace` deducts the time that it waits from `options.timeout`. Restore the
         // original timeout afterward: the deadline below is measured from `started`, so the wait
         // would otherwise be deducted twice.
         let original_timeout = options.timeout;
-        let (target, _epoch) = self.resolve_keyspace(attached, &mut options).await?;
+        let (target, _epoch) = self.requests.resolve_keyspace(attached, &mut options).await?;
         options.timeout = original_timeout;
         let name = options.keyspace_name();
         let mode = target.mode();
@@ -146,7 +179,7 @@ impl Node {
         let keyspace = target.keyspace_id();
         let required =
             RequiredAccess::Keys { keyspace, prefix: &request.prefix, reads: true, writes: false };
-        self.authorize(options.caller.as_deref(), required)?;
+        self.access.authorize(options.caller.as_deref(), required)?;
         let _permit = attached.lists.acquire_list_permit()?;
         let partitions = attached.topology.load().ring.partition_count();
         let start = match &request.cursor {
@@ -155,7 +188,11 @@ impl Node {
                 .map_err(|error| RequestError::invalid_field("cursor", error))?,
         };
         let prefix = Key(request.prefix.clone());
-        self.charge_request_to_rate_limits(keyspace, operation_cost(&prefix, 0), &options)?;
+        self.requests.charge_request_to_rate_limits(
+            keyspace,
+            operation_cost(&prefix, 0),
+            &options,
+        )?;
         let timeout = attached.coordinator.request_timeout(options.timeout);
         let context = ListScanContext {
             attached,
@@ -166,7 +203,7 @@ impl Node {
         };
         let walk = PageBuilder::new(start, partitions, limit, MAX_LIST_PAGE_BYTES);
         let (rows, next) = self.scan_partitions(walk, &context, started + timeout / 2).await?;
-        self.charge_read_bytes(keyspace, rows.iter().map(PageRow::cost_bytes).sum());
+        self.requests.charge_read_bytes(keyspace, rows.iter().map(PageRow::cost_bytes).sum());
         let cursor = next.map(|next| cursor::encode_cursor(keyspace, &request.prefix, &next));
         Ok(KeyPage { rows, cursor })
     }
@@ -246,7 +283,8 @@ impl Node {
             }
             ResolvedKeyspace::Strong(keyspace) => {
                 let topology = context.attached.topology.load();
-                let strong = self.strong_coordinator(context.attached, &topology.ring, keyspace);
+                let strong =
+                    self.requests.strong_coordinator(context.attached, &topology.ring, keyspace);
                 let page = strong.list(partition, range, context.options, context.deadline);
                 let (page, sets) = page.await?;
                 // The Raft group has already omitted expired values. Use 0 as the current time, so
@@ -316,8 +354,9 @@ fn check_row_limit(limit: Option<u32>) -> Result<u32, RequestError> {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::types::{Incarnation, Timestamp};
+
     use super::*;
-    use crate::types::{Incarnation, Timestamp};
 
     #[test]
     fn row_limit_must_be_between_1_and_1000() {

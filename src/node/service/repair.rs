@@ -1,14 +1,27 @@
 //! Anti-entropy repairs requested by an operator.
 
-pub use crate::node::partitions::anti_entropy::RepairProgress;
-use crate::node::partitions::anti_entropy::RepairScope;
-use crate::node::service::Node;
-use crate::protocol::kv::RequestError;
-use crate::protocol::system::SystemState;
-use crate::protocol::system::keyspace::Mode;
-use crate::types::{KeyspaceId, PartitionId};
+use std::sync::Arc;
 
-impl Node {
+use coterie_core::kv::RequestError;
+use coterie_core::system::SystemState;
+use coterie_core::system::keyspace::Mode;
+use coterie_core::types::{KeyspaceId, PartitionId};
+
+pub use crate::partitions::anti_entropy::RepairProgress;
+use crate::partitions::anti_entropy::RepairScope;
+use crate::service::SharedComponents;
+use crate::service::cluster::ClusterService;
+
+/// Starts anti-entropy repairs and reports their progress.
+pub struct RepairService {
+    cluster: Arc<ClusterService>,
+}
+
+impl RepairService {
+    pub(super) fn new(shared: &SharedComponents) -> Self {
+        RepairService { cluster: Arc::clone(&shared.cluster) }
+    }
+
     /// Starts comparing this node's copy of each partition with the copies on the partition's other
     /// owners. This repair takes priority over scheduled anti-entropy work. It can be restricted to
     /// one quorum keyspace, one partition, or both.
@@ -21,8 +34,8 @@ impl Node {
         keyspace: Option<&str>,
         partition: Option<u32>,
     ) -> Result<RepairProgress, RequestError> {
-        let attached = self.require_cluster_components()?;
-        let state = self.require_system_state()?;
+        let attached = self.cluster.require_cluster_components()?;
+        let state = self.cluster.require_system_state()?;
         let keyspace = keyspace.map(|name| resolve_quorum_keyspace_id(&state, name)).transpose()?;
         let partition =
             partition.map(|number| validate_partition_number(&state, number)).transpose()?;
@@ -34,7 +47,7 @@ impl Node {
     /// # Errors
     /// [`RequestError::Invalid`] if the run is unknown or no longer tracked.
     pub fn repair_progress(&self, run: u64) -> Result<RepairProgress, RequestError> {
-        let progress = self.require_cluster_components()?.anti_entropy.repair_progress(run);
+        let progress = self.cluster.require_cluster_components()?.anti_entropy.repair_progress(run);
         let explanation =
             "it may have finished long ago, or the node may have restarted since it began";
         let not_found = || {

@@ -1,31 +1,28 @@
 //! Ring administration: plans and applies membership changes, and reports their progress.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 
-use crate::node::context::status::{
-    MemberTransitionView, NodePartitionChangeView, PartitionMoveView, RingChangePreview,
-    TransfersView,
-};
-use crate::node::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
-use crate::node::service::{ClusterComponents, Node};
-use crate::overview::join_names;
-use crate::protocol::kv::RequestError;
-use crate::protocol::membership::liveness::Liveness;
-use crate::protocol::ring::OwnerChange;
-use crate::protocol::system::group_moves::pending_group_moves;
-use crate::protocol::system::partition_map::MovePhase;
-use crate::protocol::system::ring_change_plan::{
+use coterie_core::kv::RequestError;
+use coterie_core::membership::liveness::Liveness;
+use coterie_core::ring::OwnerChange;
+use coterie_core::system::group_moves::pending_group_moves;
+use coterie_core::system::partition_map::MovePhase;
+use coterie_core::system::ring_change_plan::{
     DataLossRisk, RingChangePlan, partitions_gained_and_lost_per_node, plan_ring_change,
 };
-use crate::protocol::system::state::{RingState, SystemState};
-use crate::protocol::system::transfers::moves_in_progress;
-use crate::protocol::system::{SystemCommand, SystemReply};
-use crate::types::{Epoch, GroupId, NodeId};
+use coterie_core::system::state::{RingState, SystemState};
+use coterie_core::system::transfers::moves_in_progress;
+use coterie_core::system::{SystemCommand, SystemReply};
+use coterie_core::types::{Epoch, GroupId, NodeId};
+use coterie_proto::v1::{MemberRingState, PartitionMove, RingPlan, RingShare, TransfersResponse};
 
-/// The reason reported by a node that has just started and has not yet received the partition
-/// placement from the system group.
-const NO_PLACEMENT_REASON: &str = "waiting for the partition placement from the system group";
+use crate::dispatcher::ClusterComponents;
+use crate::partitions::sizes::SizeEstimator;
+use crate::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
+use crate::replica::LocalNode;
+use crate::service::SharedComponents;
+use crate::service::cluster::{ClusterService, NO_PLACEMENT_REASON};
 
 /// A ring change requested by an operator. Nodes are given by ID or name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,28 +42,43 @@ pub struct RingChange {
     pub expected_epoch: Option<Epoch>,
 }
 
-impl Node {
+/// Plans and applies changes of the ring, and reports their progress.
+pub struct RingService {
+    local: Arc<LocalNode>,
+    sizes: Arc<SizeEstimator>,
+    cluster: Arc<ClusterService>,
+}
+
+impl RingService {
+    pub(super) fn new(shared: &SharedComponents) -> Self {
+        RingService {
+            local: Arc::clone(&shared.local),
+            sizes: Arc::clone(&shared.sizes),
+            cluster: Arc::clone(&shared.cluster),
+        }
+    }
+
     /// Computes which partitions a ring change would move, without applying it.
     ///
     /// # Errors
     /// [`RequestError::Invalid`] for an unknown node, [`RequestError::Rejected`] if the change is
     /// not allowed, and [`RequestError::NotServing`] before the node has joined.
-    pub fn plan_ring_change(&self, change: &RingChange) -> Result<RingChangePreview, RequestError> {
-        let attached = self.require_cluster_components()?;
+    pub fn plan_ring_change(&self, change: &RingChange) -> Result<RingPlan, RequestError> {
+        let attached = self.cluster.require_cluster_components()?;
         let state = system_state(attached)?;
         let (_, planned) = plan_commands_and_moves(attached, &state, change)?;
         let sizes = self.sizes.sizes_by_keyspace().into_values();
         let bytes = sizes.map(|(partitions, size)| size.bytes / u64::from(partitions)).sum();
-        Ok(to_ring_change_preview(attached, &state, planned, bytes))
+        Ok(to_ring_plan(attached, &state, planned, bytes))
     }
 
     /// Commits a ring change and returns the resulting ring epoch.
     ///
     /// # Errors
-    /// Same as [`Node::plan_ring_change`]. Without `force`, also fails if a member to remove is up
+    /// Same as [`Self::plan_ring_change`]. Without `force`, also fails if a member to remove is up
     /// or may hold the only copy of acknowledged writes.
     pub async fn change_ring(&self, change: &RingChange) -> Result<Epoch, RequestError> {
-        let attached = self.require_cluster_components()?;
+        let attached = self.cluster.require_cluster_components()?;
         let state = system_state(attached)?;
         let (commands, planned) = plan_commands_and_moves(attached, &state, change)?;
         if !change.force {
@@ -90,67 +102,43 @@ impl Node {
         }
         // Wait until the change is applied locally, so that a progress query to this node sees it.
         let deadline = self.local.env.now() + SYSTEM_PROPOSAL_TIMEOUT;
-        self.wait_for_system_state(attached, deadline, |state| {
-            (state.epoch() >= epoch).then_some(())
-        })
-        .await;
+        self.cluster
+            .wait_for_system_state(attached, deadline, |state| {
+                (state.epoch() >= epoch).then_some(())
+            })
+            .await;
         Ok(epoch)
-    }
-
-    /// Returns the reason why this node is not ready yet while it is joining the cluster. Returns
-    /// `None` once it has joined.
-    ///
-    /// A new node becomes ready only once it has received its partitions, so that it is not sent
-    /// client traffic before it can take its share of the load. Later partition moves do not affect
-    /// readiness.
-    pub(crate) fn join_in_progress_reason(&self, attached: &ClusterComponents) -> Option<String> {
-        let Some(state) = attached.groups.gateway.durable_system_state() else {
-            return Some(NO_PLACEMENT_REASON.to_owned());
-        };
-        let local_id = self.local.identity.node_id();
-        let record = state.members().get(&local_id);
-        if record.is_none() && attached.is_joining.load(Ordering::Relaxed) {
-            return Some("waiting to be admitted to the cluster".to_owned());
-        }
-        let is_active = record.is_some_and(|record| record.ring_state == RingState::Active);
-        let is_moving = is_active && !state.partition_map().is_settled();
-        if is_moving && attached.is_joining.load(Ordering::Relaxed) {
-            let remaining = state.partition_map().unfinished_move_count(state.partitions());
-            let reason = format!("joining the ring: {remaining} partitions are still moving");
-            return Some(reason + &down_members_suffix(attached));
-        }
-        attached.is_joining.store(false, Ordering::Relaxed);
-        None
     }
 
     /// Returns the progress of partition transfers according to the local system state.
     ///
     /// # Errors
     /// [`RequestError::NotServing`] before the node has joined.
-    pub fn transfer_progress(&self) -> Result<TransfersView, RequestError> {
-        let attached = self.require_cluster_components()?;
+    pub fn transfer_progress(&self) -> Result<TransfersResponse, RequestError> {
+        let attached = self.cluster.require_cluster_components()?;
         let state = system_state(attached)?;
         let moves = moves_in_progress(&state).into_iter().map(|(change, moving)| {
             let (phase, waiting) = match &moving.phase {
                 MovePhase::Copying { waiting } => ("copying", waiting.iter().copied().collect()),
                 MovePhase::Serving { .. } => ("serving", Vec::new()),
             };
-            to_partition_move_view(change, phase, waiting)
+            to_partition_move(change, phase, waiting)
         });
         let members = state.members().iter();
-        Ok(TransfersView {
-            epoch: state.epoch(),
+        Ok(TransfersResponse {
+            epoch: state.epoch().0,
             settled: state.partition_map().is_settled(),
             partitions: state.partitions(),
-            pending: state.partition_map().partitions_awaiting_move(state.partitions()).count(),
+            pending: state.partition_map().partitions_awaiting_move(state.partitions()).count()
+                as u32,
             moves: moves.collect(),
-            groups: count_moving_groups(&state),
+            groups: count_moving_groups(&state) as u32,
             members: members
                 .filter(|(_, record)| record.ring_state != RingState::Active)
-                .map(|(node, record)| MemberTransitionView {
-                    node_id: *node,
+                .map(|(node, record)| MemberRingState {
+                    node_id: node.to_string(),
                     name: record.member.name.clone(),
-                    ring_state: record.ring_state.name(),
+                    ring_state: record.ring_state.name().to_owned(),
                     holds: match state.reason_cannot_retire(*node) {
                         Some(needed) => needed,
                         None if record.ring_state != RingState::Leaving => String::new(),
@@ -163,21 +151,6 @@ impl Node {
     }
 }
 
-/// Returns a suffix for the "joining the ring" message. The suffix names the members that are down,
-/// because such members may block partition transfers. The suffix is empty if all members are up.
-fn down_members_suffix(attached: &ClusterComponents) -> String {
-    let set = attached.members.member_set();
-    let down = set.iter().filter(|(node, _)| attached.members.liveness(*node) != Liveness::Up);
-    let names: Vec<String> = down.map(|(_, member)| member.name.clone()).collect();
-    match names.is_empty() {
-        true => String::new(),
-        false => format!(
-            "; some transfers may be blocked by nodes that are down ({}); restart or remove them",
-            join_names(&names)
-        ),
-    }
-}
-
 /// Returns the reason why a leaving member is still in the cluster although it no longer owns any
 /// partitions.
 fn pending_leave_reason(attached: &ClusterComponents, epoch: Epoch) -> String {
@@ -187,11 +160,11 @@ fn pending_leave_reason(attached: &ClusterComponents, epoch: Epoch) -> String {
     let lagging = reports.into_iter().filter(|(_, report)| report.up && report.epoch < epoch);
     let lagging: Vec<String> = lagging.map(|(node, _)| name(node)).collect();
     match lagging.is_empty() {
-        true => "waiting for it to deliver its hints, give up its vote in the system group, or \
-             finish requests in flight"
+        true => "waiting for the leaving node to deliver its hints, give up its vote in the \
+             system group, or finish requests in flight"
             .to_owned(),
         false => format!(
-            "waiting for {} to learn that it no longer owns any partitions",
+            "waiting for {} to learn that the leaving node no longer owns any partitions",
             lagging.join(", ")
         ),
     }
@@ -317,48 +290,49 @@ fn describe_data_loss_risk(risk: &DataLossRisk) -> String {
     )
 }
 
-fn to_ring_change_preview(
+fn to_ring_plan(
     attached: &ClusterComponents,
     state: &SystemState,
     planned: RingChangePlan,
     partition_bytes: u64,
-) -> RingChangePreview {
+) -> RingPlan {
     let set = attached.members.member_set();
     let name = |node: NodeId| set.get(node).map(|member| member.name.clone()).unwrap_or_default();
-    let share = |(node, (gains, loses)): (NodeId, (usize, usize))| NodePartitionChangeView {
-        node_id: node,
+    let share = |(node, (gains, loses)): (NodeId, (usize, usize))| RingShare {
+        node_id: node.to_string(),
         name: name(node),
-        gains,
-        loses,
+        gains: gains as u32,
+        loses: loses as u32,
     };
     let copies: usize = planned.moves.iter().map(|planned_move| planned_move.gained.len()).sum();
-    RingChangePreview {
-        epoch: state.epoch(),
-        partitions: planned.moves.len(),
-        copies,
+    RingPlan {
+        epoch: state.epoch().0,
+        partitions: planned.moves.len() as u32,
+        copies: copies as u32,
         bytes_estimated: partition_bytes.saturating_mul(copies as u64),
-        groups: planned.groups,
+        groups: planned.groups as u32,
         shares: partitions_gained_and_lost_per_node(&planned.moves)
             .into_iter()
             .map(share)
             .collect(),
         at_risk: planned.at_risk.iter().map(describe_data_loss_risk).collect(),
         moves: (planned.moves.into_iter())
-            .map(|planned_move| to_partition_move_view(planned_move, "planned", Vec::new()))
+            .map(|planned_move| to_partition_move(planned_move, "planned", Vec::new()))
             .collect(),
     }
 }
 
-fn to_partition_move_view(
+fn to_partition_move(
     partition_move: OwnerChange,
     phase: &'static str,
     waiting: Vec<NodeId>,
-) -> PartitionMoveView {
-    PartitionMoveView {
-        partition: partition_move.partition,
-        to: partition_move.gained,
-        from: partition_move.lost,
-        phase,
-        waiting,
+) -> PartitionMove {
+    let ids = |nodes: &[NodeId]| nodes.iter().map(NodeId::to_string).collect();
+    PartitionMove {
+        partition: partition_move.partition.0.into(),
+        to: ids(&partition_move.gained),
+        from: ids(&partition_move.lost),
+        phase: phase.to_owned(),
+        waiting: ids(&waiting),
     }
 }

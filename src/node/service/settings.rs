@@ -1,21 +1,46 @@
 //! Lists this node's settings, and changes those that can be changed at runtime.
 
-use crate::config::running::{RunningSettings, SettingError, SettingView};
-use crate::node::service::Node;
-use crate::protocol::kv::RequestError;
+use std::sync::{Arc, OnceLock};
 
-impl Node {
+use coterie_core::kv::RequestError;
+
+use crate::config::running::{RunningSettings, SettingError, SettingView};
+use crate::replica::LocalNode;
+use crate::service::SharedComponents;
+use crate::service::cluster::ClusterService;
+
+/// Lists and changes the node's settings.
+pub struct SettingsService {
+    local: Arc<LocalNode>,
+    cluster: Arc<ClusterService>,
+    /// The source of each setting, and the changes made to settings at runtime. Set only if the
+    /// node was started by `coterie serve`.
+    running: OnceLock<RunningSettings>,
+}
+
+impl SettingsService {
+    pub(super) fn new(shared: &SharedComponents) -> Self {
+        SettingsService {
+            local: Arc::clone(&shared.local),
+            cluster: Arc::clone(&shared.cluster),
+            running: OnceLock::new(),
+        }
+    }
+
+    /// Makes the settings of a server available for listing and changing. Only the first call has
+    /// an effect.
+    pub fn install(&self, settings: RunningSettings) {
+        self.running.get_or_init(|| settings);
+    }
+
     /// Returns the named setting, or all settings if `name` is `None`.
-    pub(crate) fn list_settings(
-        &self,
-        name: Option<&str>,
-    ) -> Result<Vec<SettingView>, RequestError> {
+    pub fn list_settings(&self, name: Option<&str>) -> Result<Vec<SettingView>, RequestError> {
         self.running_settings()?.setting_views(name).map_err(invalid_setting_error)
     }
 
     /// Overrides a setting until the process exits, or resets it to its startup value if `value` is
     /// `None`. Returns the updated setting and its previous value.
-    pub(crate) fn change_setting(
+    pub fn change_setting(
         &self,
         name: &str,
         value: Option<&str>,
@@ -26,7 +51,7 @@ impl Node {
         tracing::warn!(setting = name, before, value, "setting changed");
         // Wake the hinted handoff task in case its rate limit changed. It may be sleeping for a
         // duration that was computed from the old rate.
-        if let Some(attached) = self.dispatcher.attached.get() {
+        if let Some(attached) = self.cluster.attached() {
             attached.handoff.wakeup.notify_one();
         }
         Ok((setting, before))
@@ -37,7 +62,7 @@ impl Node {
     fn running_settings(&self) -> Result<&RunningSettings, RequestError> {
         let reason = "settings are not available: this node is embedded in another application, which \
              manages them";
-        self.settings.get().ok_or_else(|| RequestError::Rejected { reason: reason.to_owned() })
+        self.running.get().ok_or_else(|| RequestError::Rejected { reason: reason.to_owned() })
     }
 }
 

@@ -1,13 +1,29 @@
 //! Rolling upgrades: reports the cluster's protocol version and activates a newer one.
 
-use crate::node::context::status::ActivityStatus;
-use crate::node::service::{ClusterComponents, Node};
-use crate::protocol::compatibility::ProtocolVersion;
-use crate::protocol::kv::RequestError;
-use crate::protocol::system::upgrade::protocol_version_to_activate;
-use crate::protocol::system::{SystemCommand, SystemState};
+use std::sync::Arc;
 
-impl Node {
+use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::kv::RequestError;
+use coterie_core::system::upgrade::protocol_version_to_activate;
+use coterie_core::system::{SystemCommand, SystemState};
+use coterie_proto::v1::Activity;
+
+use crate::config::Config;
+use crate::dispatcher::ClusterComponents;
+use crate::service::SharedComponents;
+use crate::service::cluster::ClusterService;
+
+/// Reports and finalizes rolling upgrades.
+pub struct UpgradeService {
+    config: Arc<Config>,
+    cluster: Arc<ClusterService>,
+}
+
+impl UpgradeService {
+    pub(super) fn new(shared: &SharedComponents) -> Self {
+        UpgradeService { config: Arc::clone(&shared.config), cluster: Arc::clone(&shared.cluster) }
+    }
+
     /// Activates the newest protocol version that all members support, and returns the active
     /// version.
     ///
@@ -18,7 +34,7 @@ impl Node {
     /// version. [`RequestError::NotServing`] before the node has joined. Other errors explain why
     /// the change could not be committed.
     pub async fn finalize_upgrade(&self) -> Result<ProtocolVersion, RequestError> {
-        let attached = self.require_cluster_components()?;
+        let attached = self.cluster.require_cluster_components()?;
         let not_loaded =
             || RequestError::not_serving("this node has not received the cluster metadata yet");
         let state = attached.groups.gateway.durable_system_state().ok_or_else(not_loaded)?;
@@ -39,30 +55,29 @@ impl Node {
         let is_active =
             |state: &SystemState| Some(state.version()).filter(|active| *active >= version);
         let command = SystemCommand::Activate { version };
-        self.propose_and_wait_until_applied(command, None, |_, state| is_active(state)).await
+        self.cluster
+            .propose_and_wait_until_applied(command, None, |_, state| is_active(state))
+            .await
     }
-}
 
-/// Returns the `upgrade` line of `coterie status`.
-pub(super) fn upgrade_activity_status(node: &Node, attached: &ClusterComponents) -> ActivityStatus {
-    let state = attached.groups.gateway.durable_system_state();
-    let active = state.as_ref().map(|state| state.version()).unwrap_or_default();
-    let newest = node.config.max_protocol_version;
-    let blockers =
-        state.map(|state| upgrade_blockers(attached, &state, newest)).unwrap_or_default();
-    let (state, suffix) = match blockers.as_slice() {
-        _ if active >= newest => ("idle", String::new()),
-        [] => {
-            ("waiting", format!("; run `coterie cluster finalize` to activate protocol {newest}"))
-        }
-        blockers => {
-            ("waiting", format!("; protocol {newest} is waiting for {}", blockers.join(", ")))
-        }
-    };
-    ActivityStatus {
-        name: "upgrade",
-        state,
-        detail: format!("protocol {active} is in use{suffix}"),
+    /// Returns the `upgrade` line of `coterie status`.
+    pub(super) fn upgrade_activity_status(&self, attached: &ClusterComponents) -> Activity {
+        let state = attached.groups.gateway.durable_system_state();
+        let active = state.as_ref().map(|state| state.version()).unwrap_or_default();
+        let newest = self.config.max_protocol_version;
+        let blockers =
+            state.map(|state| upgrade_blockers(attached, &state, newest)).unwrap_or_default();
+        let (state, suffix) = match blockers.as_slice() {
+            _ if active >= newest => ("idle", String::new()),
+            [] => (
+                "waiting",
+                format!("; run `coterie cluster finalize` to activate protocol {newest}"),
+            ),
+            blockers => {
+                ("waiting", format!("; protocol {newest} is waiting for {}", blockers.join(", ")))
+            }
+        };
+        Activity::new("upgrade", state, format!("protocol {active} is in use{suffix}"))
     }
 }
 

@@ -5,7 +5,7 @@
 //!
 //! Each partition has at most one poll in flight, and the next poll starts only after the client
 //! has consumed the previous response. A slow client therefore blocks no other client, and the node
-//! buffers at most one page of changes per partition for it. [`crate::protocol::watch`] defines the
+//! buffers at most one page of changes per partition for it. [`coterie_core::watch`] defines the
 //! requests and chooses the replica.
 
 use std::collections::BTreeMap;
@@ -13,30 +13,33 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::access::{Caller, DenyEntry, RequiredAccess};
+use coterie_core::kv::error::KeyspaceFeature;
+use coterie_core::kv::{RequestError, RequestOptions};
+use coterie_core::message::{GroupRequest, GroupResponse};
+use coterie_core::ring::Partitioning;
+use coterie_core::system::SystemState;
+use coterie_core::types::{GroupId, Key, LogIndex, Moment, PartitionId};
+use coterie_core::watch::selector::{ReplicaSelector, WatchAction};
+use coterie_core::watch::token::{self, WatchPositions};
+use coterie_core::watch::{
+    KeySelection, WATCH_WAIT, WatchEntry, WatchPage, WatchPoll, WatchTarget,
+};
 use futures_util::future::FutureExt;
 use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::config::live::Live;
-use crate::node::raft::client::{GroupClient, GroupRoute};
-use crate::node::replica::LocalNode;
-use crate::node::service::call::ResolvedKeyspace;
-use crate::node::service::drain::DRAINED_REASON;
-use crate::node::service::{ClusterComponents, Node};
-use crate::protocol::access::{Caller, DenyEntry, RequiredAccess};
-use crate::protocol::kv::error::KeyspaceFeature;
-use crate::protocol::kv::{RequestError, RequestOptions};
-use crate::protocol::message::{GroupRequest, GroupResponse};
-use crate::protocol::ring::Partitioning;
-use crate::protocol::system::SystemState;
-use crate::protocol::watch::selector::{ReplicaSelector, WatchAction};
-use crate::protocol::watch::token::{self, WatchPositions};
-use crate::protocol::watch::{
-    KeySelection, WATCH_WAIT, WatchEntry, WatchPage, WatchPoll, WatchTarget,
-};
+use crate::dispatcher::ClusterComponents;
+use crate::raft::client::{GroupClient, GroupRoute};
+use crate::replica::LocalNode;
+use crate::service::SharedComponents;
+use crate::service::access::AccessService;
+use crate::service::audit::AuditService;
+use crate::service::cluster::{ClusterService, DRAINED_REASON};
+use crate::service::requests::{RequestService, ResolvedKeyspace};
 use crate::telemetry::OperationKind;
-use crate::types::{GroupId, Key, LogIndex, Moment, PartitionId};
 
 /// How long a watch may be idle before the client is sent a progress message.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -117,7 +120,7 @@ pub struct LostWatchPosition {
 }
 
 /// Tracks and limits the open watches on a node.
-pub(crate) struct WatchRegistry {
+pub struct WatchRegistry {
     max: Live<usize>,
     open: Arc<Mutex<OpenWatches>>,
     closing: watch::Sender<bool>,
@@ -138,13 +141,13 @@ impl WatchRegistry {
 
     /// Sets whether this node is closed to watches. Closing it ends all open watches, and any watch
     /// that is opened while it is closed ends immediately.
-    pub(crate) fn set_closed(&self, closed: bool) {
+    pub fn set_closed(&self, closed: bool) {
         self.closing.send_replace(closed);
     }
 
     /// Returns a receiver whose value becomes `true` when this node is drained. Watch clients must
     /// then reconnect to another node.
-    pub(crate) fn subscribe_closing(&self) -> watch::Receiver<bool> {
+    pub fn subscribe_closing(&self) -> watch::Receiver<bool> {
         self.closing.subscribe()
     }
 
@@ -206,7 +209,38 @@ pub struct Watch {
     _permit: WatchPermit,
 }
 
-impl Node {
+/// Opens watches and limits their number.
+pub struct WatchService {
+    local: Arc<LocalNode>,
+    cluster: Arc<ClusterService>,
+    access: Arc<AccessService>,
+    audit: Arc<AuditService>,
+    requests: Arc<RequestService>,
+    registry: WatchRegistry,
+}
+
+impl WatchService {
+    pub(super) fn new(
+        shared: &SharedComponents,
+        access: &Arc<AccessService>,
+        audit: &Arc<AuditService>,
+        requests: &Arc<RequestService>,
+    ) -> Self {
+        WatchService {
+            local: Arc::clone(&shared.local),
+            cluster: Arc::clone(&shared.cluster),
+            access: Arc::clone(access),
+            audit: Arc::clone(audit),
+            requests: Arc::clone(requests),
+            registry: WatchRegistry::new(shared.local.live.max_watches.clone()),
+        }
+    }
+
+    /// Returns the registry of the open watches.
+    pub fn registry(&self) -> &WatchRegistry {
+        &self.registry
+    }
+
     /// Opens a watch on keys of a strong keyspace.
     ///
     /// With a resume token, the watch continues from that position. Without one, it reports every
@@ -224,11 +258,18 @@ impl Node {
         let started = self.local.env.now();
         let keyspace = options.keyspace.clone();
         let watched = request.selection.key_or_prefix();
-        let audit_event = self.start_audit_event(OperationKind::Watch, false, &options, || {
-            vec![Key(watched.clone())]
-        });
+        let audit_event =
+            self.audit.start_audit_event(OperationKind::Watch, false, &options, || {
+                vec![Key(watched.clone())]
+            });
         let outcome = self.open_watch(request, options).await;
-        self.record_finished_request(OperationKind::Watch, keyspace, started, audit_event, outcome)
+        self.requests.record_finished_request(
+            OperationKind::Watch,
+            keyspace,
+            started,
+            audit_event,
+            outcome,
+        )
     }
 
     async fn open_watch(
@@ -236,12 +277,12 @@ impl Node {
         request: WatchRequest,
         mut options: RequestOptions,
     ) -> Result<Watch, RequestError> {
-        let attached = self.require_cluster_components()?;
+        let attached = self.cluster.require_cluster_components()?;
         match &request.selection {
             KeySelection::Prefix(prefix) if prefix.is_empty() => {}
-            selection => self.check_key_size(selection.key_or_prefix())?,
+            selection => self.requests.check_key_size(selection.key_or_prefix())?,
         }
-        let (target, _epoch) = self.resolve_keyspace(attached, &mut options).await?;
+        let (target, _epoch) = self.requests.resolve_keyspace(attached, &mut options).await?;
         let ResolvedKeyspace::Strong(keyspace) = target else {
             let name = options.keyspace_name();
             let feature = KeyspaceFeature::StrongOnly("watch");
@@ -267,8 +308,9 @@ impl Node {
         let system_changes = attached.groups.gateway.subscribe_to_system_state();
         context.check_keyspace_and_permission(&self.local)?;
         let requires_auth = attached.groups.gateway.requires_auth();
-        let user = requires_auth.then(|| self.caller_name(options.caller.as_deref())).flatten();
-        let permit = self.watches.acquire_permit(user)?;
+        let user =
+            requires_auth.then(|| self.access.caller_name(options.caller.as_deref())).flatten();
+        let permit = self.registry.acquire_permit(user)?;
         let positions = match &request.from {
             Some(text) => token::decode(text, &context.watched, partitioning)
                 .map_err(|error| RequestError::invalid_field("from", error))?,
@@ -287,7 +329,7 @@ impl Node {
             is_finished: false,
             last_message_at: self.local.env.now(),
             local: Arc::clone(&self.local),
-            closing: self.watches.subscribe_closing(),
+            closing: self.registry.subscribe_closing(),
             system_changes,
             _permit: permit,
         })
@@ -307,7 +349,7 @@ impl Node {
         let keyspace = state.as_ref().and_then(|state| state.keyspace(context.watched.keyspace));
         let not_found = || RequestError::UnknownKeyspace { name: context.keyspace_name.clone() };
         let keyspace = keyspace.ok_or_else(not_found)?;
-        let strong = self.strong_coordinator(attached, &topology.ring, keyspace);
+        let strong = self.requests.strong_coordinator(attached, &topology.ring, keyspace);
         let position = async |partition| {
             let position = strong.current_log_position(partition, options).await?;
             Ok::<_, RequestError>((partition, position))

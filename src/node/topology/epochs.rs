@@ -10,9 +10,8 @@
 
 use std::sync::{Arc, Weak};
 
+use coterie_core::types::Epoch;
 use parking_lot::Mutex;
-
-use crate::types::Epoch;
 
 /// Tracks which ring epochs are still in use by in-flight requests.
 #[derive(Default)]

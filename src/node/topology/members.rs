@@ -13,25 +13,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use coterie_core::access::DenyEntry;
+use coterie_core::kv::RequestError;
+use coterie_core::membership::liveness::{GossipEntry, Liveness, LivenessChange, LivenessView};
+use coterie_core::membership::{Member, MemberSet};
+use coterie_core::ring::RingError;
+use coterie_core::system::SystemState;
+use coterie_core::system::member_report::MemberReport;
+use coterie_core::system::settings::ClusterSettings;
+use coterie_core::system::state::RingState;
+use coterie_core::types::{Epoch, NodeId};
+use coterie_net::transport::{DiscoveredNode, Discovery, DiscoveryHealth, NodeMetadata, Transport};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::config::ClusterSettings;
-use crate::net::transport::{DiscoveredNode, Discovery, DiscoveryHealth, NodeMetadata, Transport};
-use crate::node::context::env::{Env, run_blocking};
-use crate::node::context::health::NodeHealth;
-use crate::node::context::identity::IdentityStore;
-use crate::node::topology::epochs::EpochsInUse;
-use crate::node::topology::{Topology, TopologyCell};
-use crate::protocol::access::DenyEntry;
-use crate::protocol::kv::RequestError;
-use crate::protocol::membership::liveness::{GossipEntry, Liveness, LivenessChange, LivenessView};
-use crate::protocol::membership::{Member, MemberSet};
-use crate::protocol::ring::RingError;
-use crate::protocol::system::SystemState;
-use crate::protocol::system::member_report::MemberReport;
-use crate::protocol::system::state::RingState;
-use crate::types::{Epoch, NodeId};
+use crate::context::env::{Env, run_blocking};
+use crate::context::health::NodeHealth;
+use crate::context::identity::IdentityStore;
+use crate::topology::epochs::EpochsInUse;
+use crate::topology::{Topology, TopologyCell};
 
 const LEFT_CLUSTER_MESSAGE: &str = "node has left the cluster and can be shut down permanently";
 
@@ -116,7 +116,7 @@ pub(crate) struct MembershipDependencies {
 
 /// Tracks the cluster's members and their liveness on this node, and rebuilds the topology when
 /// they change.
-pub(crate) struct MembershipTracker {
+pub struct MembershipTracker {
     deps: MembershipDependencies,
     topology: Arc<TopologyCell>,
     /// The ring epochs in use by the in-flight requests that this node coordinates.
@@ -184,7 +184,7 @@ impl MembershipTracker {
         if let Err(outdated) =
             self.inner.lock().metadata.max_protocol_version.check_supports(state.version())
         {
-            self.deps.health.disable(&outdated);
+            self.deps.health.disable(&outdated.to_string());
         }
         let now = self.deps.env.now();
         self.apply_membership_change(true, |inner| {
@@ -238,7 +238,7 @@ impl MembershipTracker {
     /// Returns the state that each member gossips about itself, such as its ring epoch and protocol
     /// version, and whether it is up. These reports determine when partition moves, upgrades and CA
     /// rotations can advance.
-    pub(crate) fn member_reports(&self) -> BTreeMap<NodeId, MemberReport> {
+    pub fn member_reports(&self) -> BTreeMap<NodeId, MemberReport> {
         let inner = self.inner.lock();
         let report = |metadata: &NodeMetadata, epoch, up| {
             let NodeMetadata { node_id, max_protocol_version, requires_tls, ca_version, .. } =
@@ -544,8 +544,9 @@ fn build_topology(inner: &MembershipState) -> Result<Topology, RingError> {
 
 #[cfg(test)]
 mod tests {
+    use coterie_net::gossip::testing::test_node_metadata;
+
     use super::*;
-    use crate::net::gossip::tests::test_node_metadata;
 
     #[test]
     fn node_with_open_stream_is_alive_despite_gossip() {

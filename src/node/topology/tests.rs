@@ -1,14 +1,15 @@
 //! Tests of placement for keyspaces with different replication settings.
 
+use coterie_core::quorum::level::Level;
+use coterie_core::system::keyspace::ReplicationOptions;
+use coterie_core::system::limits::LimitOptions;
+use coterie_core::system::replication::PreviousReplication;
+use coterie_core::system::settings::ClusterSettings;
+use coterie_core::system::transfers::next_advance_moves_command;
+use coterie_core::system::{SystemCommand, fixtures};
+use coterie_core::types::{ClusterId, Key, MergeStrategy};
+
 use super::*;
-use crate::protocol::quorum::level::Level;
-use crate::protocol::system::keyspace::ReplicationOptions;
-use crate::protocol::system::limits::LimitOptions;
-use crate::protocol::system::replication::PreviousReplication;
-use crate::protocol::system::settings::ClusterSettings;
-use crate::protocol::system::transfers::next_advance_moves_command;
-use crate::protocol::system::{SystemCommand, fixtures};
-use crate::types::{ClusterId, Key, MergeStrategy};
 
 const PARTITIONS: u32 = 16;
 

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use tempfile::TempDir;
 
 use super::*;
-use crate::storage::encryption::tests::counting_random_source;
-use crate::storage::files::testing::MemoryFiles;
+use crate::encryption::testing::counting_random_source;
+use crate::files::testing::MemoryFiles;
 
 const FIRST_KEY: &str = "00112233445566778899aabbccddeeff00112233445566778899AABBCCDDEEFF\n";
 const SECOND_KEY: &str = "ffeeddccbbaa99887766554433221100ffeeddccbbaa99887766554433221100\n";
@@ -19,7 +19,7 @@ fn create_key_file(text: &str, mode: u32) -> (TempDir, PathBuf) {
     (dir, path)
 }
 
-fn open_with_key_file(files: &MemoryFiles, text: &str) -> Result<Arc<Cipher>, String> {
+fn open_with_key_file(files: &MemoryFiles, text: &str) -> Result<Arc<Cipher>, DataKeyError> {
     let (_dir, path) = create_key_file(text, 0o600);
     load_cipher(files, Some(&path), &counting_random_source())
         .map(|cipher| cipher.expect("a key file was given"))
@@ -105,9 +105,9 @@ fn wrong_or_missing_key_is_distinguished_from_corruption() {
     let (files, _) = encrypted_directory();
     let before = files.file_contents(FILE_NAME);
     let wrong = open_with_key_file(&files, SECOND_KEY).unwrap_err();
-    assert!(wrong.contains("encrypted with a different key"), "{wrong}");
+    assert!(matches!(wrong, DataKeyError::WrongKey(_)), "{wrong}");
     let missing = load_cipher(&files, None, &counting_random_source()).unwrap_err();
-    assert!(missing.contains("pass its key with --encryption-key-file"), "{missing}");
+    assert!(matches!(missing, DataKeyError::MissingKey), "{missing}");
     assert_eq!(
         (files.file_names(), files.file_contents(FILE_NAME)),
         (vec![FILE_NAME.to_owned()], before)
@@ -116,7 +116,7 @@ fn wrong_or_missing_key_is_distinguished_from_corruption() {
         let corrupt = files.copy();
         corrupt.edit_file(FILE_NAME, |bytes| bytes[bit / 8] ^= 1 << (bit % 8));
         let error = open_with_key_file(&corrupt, FIRST_KEY).unwrap_err();
-        assert!(error.contains("is corrupt"), "bit {bit}: {error}");
+        assert!(matches!(error, DataKeyError::Corrupt(_)), "bit {bit}: {error}");
     }
 }
 
@@ -239,6 +239,7 @@ fn invalid_key_file_is_rejected_without_leaking_contents() {
         let (_dir, path) = create_key_file(text, mode);
         let files = MemoryFiles::default();
         let error = load_cipher(&files, Some(&path), &counting_random_source()).unwrap_err();
+        let error = error.to_string();
         assert!(error.contains(reason) && !error.contains("secret"), "{text:?}: {error}");
         assert!(
             error.contains("--encryption-key-file") && files.file_names().is_empty(),
@@ -247,5 +248,7 @@ fn invalid_key_file_is_rejected_without_leaking_contents() {
     }
     let absent =
         load_cipher(&MemoryFiles::default(), Some(Path::new("/absent")), &counting_random_source());
-    assert!(absent.unwrap_err().contains("--encryption-key-file /absent: No such file"));
+    assert!(
+        absent.unwrap_err().to_string().contains("--encryption-key-file /absent: No such file")
+    );
 }

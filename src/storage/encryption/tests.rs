@@ -1,24 +1,13 @@
-use std::sync::atomic::{AtomicU64, Ordering};
-
+use coterie_core::sealing::KEY_BYTES;
+use coterie_core::types::{Incarnation, Moment, PartitionId, Record, Row, Timestamp, Version};
 use proptest::prelude::*;
 
+use super::testing::{counting_random_source, fixed_key_cipher};
 use super::*;
-use crate::storage::engine::conformance::{Harness, conformance_tests};
-use crate::storage::memory::{MemoryDisk, MemoryEngine};
-use crate::storage::record_codec::{self, CorruptRecord};
-use crate::storage::store::Store;
-use crate::types::{Incarnation, Moment, PartitionId, Record, Row, Timestamp, Version};
-
-/// Returns a deterministic `RandomSource` for tests. It counts upward, so that nonces never repeat.
-pub(crate) fn counting_random_source() -> RandomSource {
-    static NEXT: AtomicU64 = AtomicU64::new(1);
-    Arc::new(|| NEXT.fetch_add(1, Ordering::Relaxed))
-}
-
-/// Returns a cipher with the fixed key that all tests share.
-pub(crate) fn fixed_key_cipher() -> Arc<Cipher> {
-    Arc::new(Cipher::new(&[[7; KEY_BYTES]], &counting_random_source()))
-}
+use crate::engine::conformance::{Harness, conformance_tests};
+use crate::memory::{MemoryDisk, MemoryEngine};
+use crate::record_codec::{self, CorruptRecord};
+use crate::store::Store;
 
 fn encrypt_to_vec(cipher: &Cipher, aad: &[u8], plaintext: &[u8]) -> Vec<u8> {
     let mut bytes = plaintext.to_vec();
@@ -41,7 +30,7 @@ proptest! {
         prop_assert_eq!(encrypted.len(), plaintext.len() + ENCRYPTION_OVERHEAD_BYTES);
         prop_assert_eq!(fixed_key_cipher().decrypt(&aad, encrypted), Some(plaintext));
         prop_assert!(aad == other_aad || fixed_key_cipher().decrypt(&other_aad, encrypted).is_none());
-        let other = Cipher::new(&[[8; KEY_BYTES]], &counting_random_source());
+        let other = Cipher::new(&[SecretKey::new(&[8; KEY_BYTES])], &counting_random_source());
         prop_assert_eq!(other.decrypt(&aad, encrypted), None);
     }
 }
@@ -61,13 +50,13 @@ fn every_bit_flip_and_truncation_is_rejected() {
 
 #[test]
 fn newest_key_encrypts_and_older_keys_still_decrypt() {
-    let keys = [[7; KEY_BYTES], [8; KEY_BYTES]];
+    let keys = [7, 8].map(|byte| SecretKey::new(&[byte; KEY_BYTES]));
     let old = fixed_key_cipher();
     let new = Cipher::new(&keys, &counting_random_source());
     assert_eq!(new.decrypt(b"", &encrypt_to_vec(&old, b"", b"old")), Some(b"old".to_vec()));
     assert_eq!(old.decrypt(b"", &encrypt_to_vec(&new, b"", b"new")), None);
     let before = encrypt_to_vec(&old, b"", b"old");
-    old.keys.write().push(keys[1]);
+    old.keys.write().push(keys[1].clone());
     assert_eq!(new.decrypt(b"", &encrypt_to_vec(&old, b"", b"new")), Some(b"new".to_vec()));
     assert_eq!(fixed_key_cipher().decrypt(b"", &encrypt_to_vec(&old, b"", b"new")), None);
     assert_eq!(old.decrypt(b"", &before), Some(b"old".to_vec()));

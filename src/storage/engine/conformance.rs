@@ -6,12 +6,12 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 
 use bytes::Bytes;
+use coterie_core::message::Page;
+use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::{Engine, EngineError, RowChange};
-use crate::protocol::message::Page;
-use crate::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 
 /// An engine under test that can be crashed and reopened.
 pub(crate) trait Harness {
@@ -34,13 +34,13 @@ macro_rules! conformance_tests {
             $(
                 #[test]
                 fn $test() {
-                    $crate::storage::engine::conformance::$test::<$harness>();
+                    $crate::engine::conformance::$test::<$harness>();
                 }
             )*
         }
     };
     ($harness:ty) => {
-        $crate::storage::engine::conformance::conformance_tests!($harness:
+        $crate::engine::conformance::conformance_tests!($harness:
             last_change_in_batch_wins
             apply_is_idempotent
             unknown_keyspace_is_empty_and_rejects_writes

@@ -16,10 +16,11 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use coterie_core::types::Lsn;
+
 use super::markers::EngineMarkerFiles;
 use super::{EngineError, QuarantinedEngineDir};
-use crate::storage::disk::sync_parent_dir;
-use crate::types::Lsn;
+use crate::disk::sync_parent_dir;
 
 /// A point read that takes longer than this has most likely blocked on disk I/O.
 const SLOW_READ_THRESHOLD: Duration = Duration::from_micros(150);

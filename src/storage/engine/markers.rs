@@ -17,8 +17,9 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use crate::storage::disk::sync_dir;
-use crate::types::Lsn;
+use coterie_core::types::Lsn;
+
+use crate::disk::sync_dir;
 
 const CHECKPOINT_MARKER_FILE: &str = "checkpoint-mark";
 const CORRUPTION_MARKER_FILE: &str = "damage-found";
@@ -100,21 +101,18 @@ fn read_if_exists(path: &Path) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-const FORMAT: u8 = 1;
-const MARKER_BYTES: usize = 13;
+/// The start of a checkpoint marker: the magic number and the format version.
+const HEADER: &[u8] = b"COTR-CKP\x01";
 
-/// Encodes a checkpoint marker: a format byte, the LSN and a CRC32C.
-fn encode_checkpoint_marker(lsn: Lsn) -> [u8; MARKER_BYTES] {
-    let mut bytes = [0; MARKER_BYTES];
-    bytes[0] = FORMAT;
-    bytes[1..9].copy_from_slice(&lsn.0.to_be_bytes());
-    let checksum = crc32c::crc32c(&bytes[..9]);
-    bytes[9..].copy_from_slice(&checksum.to_be_bytes());
+/// Encodes a checkpoint marker: the header, the LSN and a CRC32C.
+fn encode_checkpoint_marker(lsn: Lsn) -> Vec<u8> {
+    let mut bytes = [HEADER, &lsn.0.to_be_bytes()].concat();
+    bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
     bytes
 }
 
 fn decode_checkpoint_marker(bytes: &[u8]) -> Option<Lsn> {
-    let lsn = Lsn(u64::from_be_bytes(*bytes.get(1..)?.first_chunk()?));
+    let lsn = Lsn(u64::from_be_bytes(*bytes.strip_prefix(HEADER)?.first_chunk()?));
     (bytes == encode_checkpoint_marker(lsn)).then_some(lsn)
 }
 
@@ -136,12 +134,12 @@ mod tests {
     #[test]
     fn corrupt_checkpoint_marker_is_ignored() {
         let valid = encode_checkpoint_marker(Lsn(77));
-        for bit in 0..MARKER_BYTES * 8 {
-            let mut corrupt = valid;
+        for bit in 0..valid.len() * 8 {
+            let mut corrupt = valid.clone();
             corrupt[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(decode_checkpoint_marker(&corrupt), None, "bit {bit}");
         }
-        assert_eq!(decode_checkpoint_marker(&valid[..MARKER_BYTES - 1]), None);
+        assert_eq!(decode_checkpoint_marker(&valid[..valid.len() - 1]), None);
     }
 
     #[test]

@@ -1,11 +1,11 @@
 //! Tests of engine selection and of failed or interrupted migrations.
 
+use coterie_core::types::KeyspaceId;
 use tempfile::TempDir;
 
 use super::*;
-use crate::config::EngineKind::{Lsm, Sled};
-use crate::storage::engine::conformance::{copy_dir, random_value};
-use crate::types::KeyspaceId;
+use crate::EngineKind::{Lsm, Sled};
+use crate::engine::conformance::{copy_dir, random_value};
 
 const KEYSPACE: KeyspaceId = KeyspaceId(u32::MAX);
 
@@ -51,7 +51,7 @@ fn opening_with_different_engine_is_rejected() {
     for (kind, other) in [(Sled, Lsm), (Lsm, Sled)] {
         let dir = dir_with_sample_rows(kind);
         let error = engine_dir(&dir, Some(other)).open().err().unwrap().to_string();
-        assert!(error.contains(&format!("engine migrate --to {}", value_name(&other))), "{error}");
+        assert!(error.contains(&format!("engine migrate --to {other}")), "{error}");
         assert_contains_sample_rows(&dir, kind);
     }
 }

@@ -3,6 +3,7 @@
 //! After a power loss, each page of a file randomly has either its last synced or its last written
 //! contents. The directory entries either all revert to their last synced state or all keep their
 //! current state.
+#![allow(clippy::unwrap_used, reason = "only tests use this module")]
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -12,9 +13,9 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::storage::encryption::Cipher;
-use crate::storage::encryption::tests::fixed_key_cipher;
-use crate::storage::files::{FileHandle, Files};
+use crate::encryption::Cipher;
+use crate::encryption::testing::fixed_key_cipher;
+use crate::files::{FileHandle, Files};
 
 /// The size of the pages that a simulated power loss keeps or reverts independently. It is small,
 /// so that even a few small WAL records span several pages.
@@ -22,19 +23,26 @@ const PAGE_BYTES: usize = 64;
 
 /// A mutating disk operation into which a fault can be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DiskOperation {
+pub enum DiskOperation {
+    /// Creating a file with `Files::create`.
     Create,
+    /// Writing bytes at an offset with `FileHandle::write_at`.
     Write,
+    /// Making a file's contents durable with `FileHandle::sync_data`.
     Sync,
+    /// Truncating or extending a file with `FileHandle::set_len`.
     SetLen,
+    /// Deleting a file with `Files::remove`.
     Remove,
+    /// Renaming a file with `Files::rename`.
     Rename,
+    /// Making a directory's entries durable with `Files::sync_dir`.
     SyncDir,
 }
 
 /// An in-memory disk. Clones share the same state.
 #[derive(Clone, Default)]
-pub(crate) struct MemoryFiles {
+pub struct MemoryFiles {
     disk: Arc<Mutex<MemoryDiskState>>,
     cipher: Option<Arc<Cipher>>,
 }
@@ -73,46 +81,46 @@ struct InjectedFault {
 
 impl MemoryFiles {
     /// Creates an empty disk, with or without encryption.
-    pub(crate) fn new(encrypted: bool) -> MemoryFiles {
+    pub fn new(encrypted: bool) -> MemoryFiles {
         MemoryFiles::default().with_cipher(encrypted.then(fixed_key_cipher))
     }
 
     /// Returns a handle to the same disk that uses `cipher`.
-    pub(crate) fn with_cipher(&self, cipher: Option<Arc<Cipher>>) -> MemoryFiles {
+    pub fn with_cipher(&self, cipher: Option<Arc<Cipher>>) -> MemoryFiles {
         MemoryFiles { disk: Arc::clone(&self.disk), cipher }
     }
 
     /// Injects one failure: the next `passes` operations of type `op` succeed, and the one after
     /// them fails with `kind`.
-    pub(crate) fn inject_failure(&self, op: DiskOperation, passes: u64, kind: ErrorKind) {
+    pub fn inject_failure(&self, op: DiskOperation, passes: u64, kind: ErrorKind) {
         self.disk.lock().fault = Some(InjectedFault { op, passes, kind: Some(kind) });
     }
 
     /// Makes the next `op` fail once with EMFILE.
-    pub(crate) fn fail_with_emfile(&self, op: DiskOperation) {
+    pub fn fail_with_emfile(&self, op: DiskOperation) {
         self.disk.lock().fault = Some(InjectedFault { op, passes: 0, kind: None });
     }
 
     /// Limits the total size of all files. `None` removes the limit.
-    pub(crate) fn set_capacity_bytes(&self, max_bytes: Option<usize>) {
+    pub fn set_capacity_bytes(&self, max_bytes: Option<usize>) {
         self.disk.lock().max_bytes = max_bytes;
     }
 
     /// Schedules a simulated crash. The next `operations` disk operations succeed, and all later
     /// ones fail. If the first operation that fails is a write, half of its bytes are written.
-    pub(crate) fn crash_after_operations(&self, operations: u64) {
+    pub fn crash_after_operations(&self, operations: u64) {
         let mut disk = self.disk.lock();
         disk.crash_after = Some(disk.operations + operations);
     }
 
     /// Ends the simulated crash, so that operations succeed again. Unsynced writes are kept, as
     /// they are when a process is killed but the machine keeps running.
-    pub(crate) fn restart(&self) {
+    pub fn restart(&self) {
         self.disk.lock().crash_after = None;
     }
 
     /// Returns one possible state of the disk after a power loss.
-    pub(crate) fn after_power_loss(&self, seed: u64) -> MemoryFiles {
+    pub fn after_power_loss(&self, seed: u64) -> MemoryFiles {
         let disk = self.disk.lock();
         let mut rng = StdRng::seed_from_u64(seed);
         let names = if rng.random_bool(0.5) { &disk.names } else { &disk.durable_names };
@@ -124,7 +132,7 @@ impl MemoryFiles {
     }
 
     /// Returns an independent copy of the disk.
-    pub(crate) fn copy(&self) -> MemoryFiles {
+    pub fn copy(&self) -> MemoryFiles {
         let after = MemoryFiles::default().with_cipher(self.cipher.clone());
         for name in self.file_names() {
             after.set_file_contents(&name, self.file_contents(&name));
@@ -132,17 +140,20 @@ impl MemoryFiles {
         after
     }
 
-    pub(crate) fn file_names(&self) -> Vec<String> {
+    /// Returns the paths of all files in sorted order, including files that are not durable yet.
+    pub fn file_names(&self) -> Vec<String> {
         self.disk.lock().names.keys().cloned().collect()
     }
 
-    pub(crate) fn file_contents(&self, name: &str) -> Vec<u8> {
+    /// Returns the current contents of a file, including writes that have not been synced. Panics
+    /// if the file does not exist.
+    pub fn file_contents(&self, name: &str) -> Vec<u8> {
         let disk = self.disk.lock();
         disk.contents[&disk.names[name]].bytes.clone()
     }
 
     /// Durably sets the contents of a file.
-    pub(crate) fn set_file_contents(&self, name: &str, bytes: Vec<u8>) {
+    pub fn set_file_contents(&self, name: &str, bytes: Vec<u8>) {
         let mut disk = self.disk.lock();
         let id = disk.add_empty_file(name);
         disk.durable_names.insert(name.to_owned(), id);
@@ -150,7 +161,7 @@ impl MemoryFiles {
     }
 
     /// Durably modifies the contents of a file.
-    pub(crate) fn edit_file(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
+    pub fn edit_file(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut bytes = self.file_contents(name);
         change(&mut bytes);
         self.set_file_contents(name, bytes);
@@ -358,7 +369,8 @@ impl Files for MemoryFiles {
 }
 
 /// Runs a test with `count` seeds. On failure, prints the command that replays the failing seed.
-pub(crate) fn run_with_seeds(test: &str, count: u64, run: impl Fn(u64)) {
+#[allow(clippy::print_stderr, reason = "the test harness captures the replay command")]
+pub fn run_with_seeds(test: &str, count: u64, run: impl Fn(u64)) {
     struct ReplayOnPanic<'a>(&'a str, u64);
     impl Drop for ReplayOnPanic<'_> {
         fn drop(&mut self) {

@@ -2,10 +2,11 @@
 
 use std::ops::RangeBounds;
 
-use crate::protocol::raft::entry::{Entry, HardState, LogStart};
-use crate::storage::group_log::StoredLog;
-use crate::storage::wal::{GroupChange, GroupRecord};
-use crate::types::{GroupId, LogIndex, Lsn, ReplicaId};
+use coterie_core::raft::entry::{Entry, HardState, LogStart};
+use coterie_core::types::{GroupId, LogIndex, Lsn, ReplicaId};
+
+use crate::group_log::StoredLog;
+use crate::wal::{GroupChange, GroupRecord};
 
 /// An error that means a WAL record is inconsistent with the previous records of its Raft group.
 /// The record is not applied to the in-memory Raft log.

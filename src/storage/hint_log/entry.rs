@@ -11,29 +11,26 @@
 //!
 //! An entry's checksum is seeded with the target and segment number, so bytes from another file
 //! never parse as an entry. The top bit of the row length marks an encrypted row. See
-//! [`crate::storage::encryption`].
+//! [`crate::encryption`].
 
 use std::io;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
+use coterie_core::types::{NodeId, Row};
 
-use crate::storage::encryption::Cipher;
-use crate::storage::files::Files;
-use crate::storage::hint_log::Hint;
-use crate::storage::wal::encoding::{CRC_BYTES, decode_header, encode_header, encoded_len};
-use crate::storage::wal::record::{decode_row, encode_row};
-use crate::types::{NodeId, Row};
+use crate::encryption::Cipher;
+use crate::files::Files;
+use crate::hint_log::Hint;
+use crate::wal::encoding::{CRC_BYTES, decode_header, encode_header, encoded_len};
+use crate::wal::record::{decode_row, encode_row};
 
-pub(super) const HINTS_DIR: &str = "hints";
-/// The format version of new, unencrypted hint segments.
-///
-/// Format 1 is still read but no longer written. Format 2 adds expiry times, and format 3 encrypts
-/// rows. The header layout is the same in all formats.
-const FORMAT: u32 = 2;
-const FORMAT_ENCRYPTED: u32 = 3;
-const FORMAT_OLDEST: u32 = 1;
-const MAGIC: [u8; 8] = *b"CoterHNT";
+pub(crate) const HINTS_DIR: &str = "hints";
+/// The format version of plaintext hint segments. Segments with encrypted rows use
+/// `FORMAT_ENCRYPTED`. Both formats have the same header layout.
+const FORMAT_PLAINTEXT: u32 = 1;
+const FORMAT_ENCRYPTED: u32 = 2;
+const MAGIC: [u8; 8] = *b"COTR-HNT";
 const ENTRY_HEADER_BYTES: usize = 24;
 const ENCRYPTED_FLAG: u32 = 1 << 31;
 /// The suffix added to the file name of an unreadable segment. A file with this suffix is ignored,
@@ -43,13 +40,29 @@ pub(super) const QUARANTINE_SUFFIX: &str = ".damaged";
 /// An error from storing or reading hints.
 #[derive(Debug, thiserror::Error)]
 pub enum HintLogError {
+    /// A segment's header has a format version that this binary cannot read.
     #[error(
         "hint segment {segment} has unsupported format {got} (this version supports formats up to \
          {supported}); run the version that wrote it, or a newer one"
     )]
-    UnknownFormat { segment: String, got: u32, supported: u32 },
+    UnknownFormat {
+        /// The file name of the segment.
+        segment: String,
+        /// The format version in the segment header.
+        got: u32,
+        /// The highest format version that this binary can read.
+        supported: u32,
+    },
+    /// A file system operation on the hint log failed.
     #[error("failed to {operation} hint segment {segment}: {source}")]
-    Io { operation: &'static str, segment: String, source: io::Error },
+    Io {
+        /// The operation that failed, as a verb for the error message.
+        operation: &'static str,
+        /// The name of the affected segment, for the error message.
+        segment: String,
+        /// The underlying I/O error.
+        source: io::Error,
+    },
 }
 
 impl HintLogError {
@@ -94,7 +107,7 @@ impl SegmentId {
     }
 
     pub(super) fn encode_header(&self, preceding: u64, encrypted: bool) -> Vec<u8> {
-        let format = if encrypted { FORMAT_ENCRYPTED } else { FORMAT };
+        let format = if encrypted { FORMAT_ENCRYPTED } else { FORMAT_PLAINTEXT };
         encode_header(&MAGIC, format, [self.target.0, self.number, preceding])
     }
 
@@ -104,7 +117,7 @@ impl SegmentId {
         let Ok((format, [target, number, preceding])) = decode_header(&MAGIC, bytes) else {
             return Ok(None);
         };
-        if !(FORMAT_OLDEST..=FORMAT_ENCRYPTED).contains(&format) {
+        if !(FORMAT_PLAINTEXT..=FORMAT_ENCRYPTED).contains(&format) {
             let segment = self.file_name();
             let supported = FORMAT_ENCRYPTED;
             return Err(HintLogError::UnknownFormat { segment, got: format, supported });
@@ -189,11 +202,12 @@ pub(super) fn encoded_entry_size(row: &Row) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::types::{Expiry, Incarnation, Key, KeyspaceId, Record, Timestamp, Version};
+
     use super::*;
-    use crate::storage::encryption::ENCRYPTION_OVERHEAD_BYTES;
-    use crate::storage::encryption::tests::fixed_key_cipher;
-    use crate::storage::wal::encoding::SEGMENT_HEADER_BYTES;
-    use crate::types::{Expiry, Incarnation, Key, KeyspaceId, Record, Timestamp, Version};
+    use crate::encryption::ENCRYPTION_OVERHEAD_BYTES;
+    use crate::encryption::testing::fixed_key_cipher;
+    use crate::wal::encoding::SEGMENT_HEADER_BYTES;
 
     const ID: SegmentId = SegmentId { target: NodeId(0xab), number: 3 };
 
@@ -262,14 +276,15 @@ mod tests {
     fn unknown_format_is_reported() {
         let error = ID.read_header(&header_with_format(4)).unwrap_err();
         assert!(
-            matches!(error, HintLogError::UnknownFormat { got: 4, supported: 3, .. }),
+            matches!(error, HintLogError::UnknownFormat { got: 4, supported: 2, .. }),
             "{error}"
         );
     }
 
     #[test]
-    fn format_1_segment_is_still_readable() {
-        assert_eq!(ID.read_header(&header_with_format(1)).unwrap(), Some(8));
+    fn header_encoding_is_stable() {
+        assert!(ID.encode_header(8, false).starts_with(b"COTR-HNT\x01\0\0\0"));
+        assert!(ID.encode_header(8, true).starts_with(b"COTR-HNT\x02\0\0\0"));
     }
 
     fn header_with_format(format: u8) -> Vec<u8> {

@@ -17,18 +17,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use coterie_core::types::{NodeId, Row};
 use parking_lot::RwLock;
 
-use crate::storage::files::Files;
-use crate::types::{NodeId, Row};
+use crate::files::Files;
 
-mod entry;
+pub(crate) mod entry;
 mod recovery;
 mod target;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use entry::HintLogError;
+pub use entry::HintLogError;
 use entry::{HINTS_DIR, QUARANTINE_SUFFIX};
 use target::TargetHintQueue;
 

@@ -10,15 +10,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use coterie_core::types::NodeId;
 use tracing::{error, warn};
 
-use crate::storage::encryption::Cipher;
-use crate::storage::files::{FileHandle, Files};
-use crate::storage::hint_log::entry::{HINTS_DIR, HintLogError, SegmentId};
-use crate::storage::hint_log::target::HintSegment;
-use crate::storage::hint_log::{Hint, HintRecoveryReport};
-use crate::storage::wal::encoding::SEGMENT_HEADER_BYTES;
-use crate::types::NodeId;
+use crate::encryption::Cipher;
+use crate::files::{FileHandle, Files};
+use crate::hint_log::entry::{HINTS_DIR, HintLogError, SegmentId};
+use crate::hint_log::target::HintSegment;
+use crate::hint_log::{Hint, HintRecoveryReport};
+use crate::wal::encoding::SEGMENT_HEADER_BYTES;
 
 /// The recovered hint segments for each target node, oldest first.
 pub(super) type SegmentsByTarget = BTreeMap<NodeId, Vec<HintSegment>>;

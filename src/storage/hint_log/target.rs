@@ -14,14 +14,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use coterie_core::types::{NodeId, Row};
 use parking_lot::Mutex;
 use tracing::error;
 
-use crate::storage::files::FileHandle;
-use crate::storage::hint_log::entry::{HINTS_DIR, HintLogError, SegmentId, encoded_entry_size};
-use crate::storage::hint_log::{Hint, HintLogSharedState, TargetHintStats};
-use crate::storage::wal::encoding::SEGMENT_HEADER_BYTES;
-use crate::types::{NodeId, Row};
+use crate::files::FileHandle;
+use crate::hint_log::entry::{HINTS_DIR, HintLogError, SegmentId, encoded_entry_size};
+use crate::hint_log::{Hint, HintLogSharedState, TargetHintStats};
+use crate::wal::encoding::SEGMENT_HEADER_BYTES;
 
 /// The metadata of a segment file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

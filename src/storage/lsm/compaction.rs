@@ -24,10 +24,10 @@ use parking_lot::{Condvar, Mutex};
 use super::LATEST_SEQNO;
 use super::layout::{self, KeyspacePrefix};
 use super::tree::{LsmTree, ROW_OVERHEAD_BYTES};
-use crate::config::StorageOptions;
-use crate::storage::disk::free_bytes;
-use crate::storage::engine::EngineError;
-use crate::storage::engine::guard::ErrorContext;
+use crate::StorageOptions;
+use crate::disk::free_bytes;
+use crate::engine::EngineError;
+use crate::engine::guard::ErrorContext;
 
 const OPERATION: &str = "compacting";
 

@@ -55,8 +55,9 @@ impl GarbageEstimate {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::rng::SplitMix64;
+
     use super::*;
-    use crate::protocol::rng::SplitMix64;
 
     #[test]
     fn garbage_of_many_writes_is_estimated_from_few_samples() {

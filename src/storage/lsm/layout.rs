@@ -15,7 +15,7 @@
 
 use std::ops::{Bound, Range};
 
-use crate::types::{KeyspaceId, PartitionId};
+use coterie_core::types::{KeyspaceId, PartitionId};
 
 /// The key prefix under which the rows of one keyspace are stored.
 pub(super) type KeyspacePrefix = u64;

@@ -25,24 +25,24 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
+use coterie_core::message::Page;
+use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn};
 use lsm_tree::{AbstractTree, Guard as _, SeqNo};
 use parking_lot::Mutex;
 
 use self::compaction::Compactor;
 use self::layout::{KeyspacePrefix, PREFIX_BYTES};
 use self::tree::LsmTree;
-use crate::config::StorageOptions;
-use crate::protocol::message::Page;
-use crate::storage::engine::guard::ErrorContext;
-use crate::storage::engine::{Engine, EngineError, EngineStats, MAX_PAGE_BYTES, RowChange};
-use crate::types::{Key, KeyspaceId, KeyspacePartition, Lsn};
+use crate::StorageOptions;
+use crate::engine::guard::ErrorContext;
+use crate::engine::{Engine, EngineError, EngineStats, MAX_PAGE_BYTES, RowChange};
 
 /// The sequence number for all reads and compactions. Reads see the newest version of a key, and
 /// compactions keep only that version.
 const LATEST_SEQNO: SeqNo = SeqNo::MAX;
 
 /// An `Engine` backed by an LSM tree.
-pub struct LsmEngine {
+pub(crate) struct LsmEngine {
     tree: Arc<LsmTree>,
     compactor: Arc<Compactor>,
     thread: Option<JoinHandle<()>>,
@@ -65,7 +65,7 @@ impl LsmEngine {
     /// # Errors
     /// Returns `EngineError::Corrupt` if the files are inconsistent, and `EngineError::Failed` for
     /// other problems such as missing permissions, a full disk or a newer format.
-    pub fn open(dir: &Path, options: &StorageOptions) -> Result<Self, EngineError> {
+    pub(crate) fn open(dir: &Path, options: &StorageOptions) -> Result<Self, EngineError> {
         let (tree, applied) = LsmTree::open(dir, options.engine_cache_bytes)?;
         let tree = Arc::new(tree);
         let compactor = Arc::new(Compactor::new(Arc::clone(&tree), options));

@@ -6,13 +6,13 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use coterie_core::types::PartitionId;
 use tempfile::TempDir;
 
 use super::*;
-use crate::storage::engine::conformance::{
+use crate::engine::conformance::{
     Harness, conformance_tests, copy_dir, random_value, try_scan_all,
 };
-use crate::types::PartitionId;
 
 const MIB: u64 = 1 << 20;
 const MAIN_PARTITION: KeyspacePartition = (KeyspaceId(5), PartitionId(7));

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use coterie_core::types::{KeyspaceId, Lsn};
 use lsm_tree::compaction::filter::Context;
 use lsm_tree::compaction::{CompactionFilter, Factory, ItemAccessor, Verdict};
 use lsm_tree::config::PinningPolicy;
@@ -23,10 +24,9 @@ use super::garbage::GarbageEstimate;
 use super::layout::{self, KeyspacePrefix, META_PREFIX};
 use super::view::ReadView;
 use super::writeback::WritebackPacer;
-use crate::storage::disk::sync_parent_dir;
-use crate::storage::engine::EngineError;
-use crate::storage::engine::guard::{EngineGuard, ErrorContext, catch_panic, is_corruption};
-use crate::types::{KeyspaceId, Lsn};
+use crate::disk::sync_parent_dir;
+use crate::engine::EngineError;
+use crate::engine::guard::{EngineGuard, ErrorContext, catch_panic, is_corruption};
 
 /// The file that holds the number and checksum of the current manifest (the list of tables).
 pub(super) const CURRENT_FILE: &str = "current";

@@ -1,7 +1,7 @@
 //! Converts sled errors into engine errors.
 
-use crate::storage::engine::EngineError;
-use crate::storage::engine::guard::{ErrorContext, is_corruption};
+use crate::engine::EngineError;
+use crate::engine::guard::{ErrorContext, is_corruption};
 
 impl<T> ErrorContext<T> for ::sled::Result<T> {
     fn with_operation_context(self, during: &'static str) -> Result<T, EngineError> {

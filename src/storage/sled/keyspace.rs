@@ -12,12 +12,12 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use ::sled::{IVec, Tree};
 use bytes::{Bytes, BytesMut};
+use coterie_core::message::Page;
+use coterie_core::types::{Key, PartitionId};
 
 use super::layout::{self, CHUNK_BYTES, ChunkManifest, StoredValue};
-use crate::protocol::message::Page;
-use crate::storage::engine::guard::ErrorContext;
-use crate::storage::engine::{EngineError, MAX_PAGE_BYTES, RowChange};
-use crate::types::{Key, PartitionId};
+use crate::engine::guard::ErrorContext;
+use crate::engine::{EngineError, MAX_PAGE_BYTES, RowChange};
 
 /// To make sled's cache evict large values sooner, reading or writing a value is counted as one
 /// cache access per this many bytes. See `accelerate_eviction`.

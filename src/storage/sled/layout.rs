@@ -11,9 +11,9 @@ use std::ops::Bound;
 
 use ::sled::IVec;
 use bytes::Bytes;
+use coterie_core::types::{Key, KeyspaceId, PartitionId};
 
-use crate::storage::engine::EngineError;
-use crate::types::{Key, KeyspaceId, PartitionId};
+use crate::engine::EngineError;
 
 /// The tree that holds engine-wide metadata.
 pub(super) const META_TREE: &str = "meta";
@@ -22,12 +22,12 @@ pub(super) const FORMAT_KEY: &str = "format";
 /// The metadata key for the highest applied LSN (u64).
 pub(super) const APPLIED_KEY: &str = "applied";
 /// The metadata key for the number of times the engine has been opened (u64).
-pub(super) const OPEN_COUNT_KEY: &str = "lives";
+pub(super) const OPEN_COUNT_KEY: &str = "open-count";
 pub(super) const FORMAT: u16 = 1;
 
 /// Returns the metadata key for the total size of a keyspace's keys and values (u64).
 pub(super) fn stored_bytes_key(keyspace: KeyspaceId) -> String {
-    format!("held-{:08x}", keyspace.0)
+    format!("stored-bytes-{:08x}", keyspace.0)
 }
 
 /// Values larger than this are split into chunks of this size.

@@ -4,12 +4,12 @@
 //! Without the workarounds, flushed data may not survive a power loss, a bit flip makes sled panic
 //! or silently drop rows, and large values go to files that sled never syncs. The workarounds are:
 //!
-//! * `durability` overrides the system call that sled uses to flush.
+//! * `durability` checks that the system call with which sled flushes has been replaced.
 //! * `watchdog` detects calls that never return.
 //! * `keyspace` splits large values into chunks.
-//! * `crate::storage::engine::guard` converts panics into errors, and detects rows that were lost
+//! * `crate::engine::guard` converts panics into errors, and detects rows that were lost
 //!   because sled truncated its own log.
-//! * `crate::storage::record_codec` uses a checksum to detect any remaining corrupt row.
+//! * `crate::record_codec` uses a checksum to detect any remaining corrupt row.
 //!
 //! Each keyspace has its own trees, as described in `layout`. Rows are inserted one at a time in
 //! key order. With a million rows in sorted batches of 1,000, that takes 9 µs of CPU per row.
@@ -36,14 +36,14 @@ use std::time::{Duration, Instant};
 
 use ::sled::{Db, Tree};
 use bytes::Bytes;
+use coterie_core::message::Page;
+use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn};
 use parking_lot::RwLock;
 
 use self::keyspace::KeyspaceTrees;
 use self::watchdog::Watchdog;
-use crate::protocol::message::Page;
-use crate::storage::engine::guard::{EngineGuard, ErrorContext};
-use crate::storage::engine::{Engine, EngineError, EngineStats, RowChange};
-use crate::types::{Key, KeyspaceId, KeyspacePartition, Lsn};
+use crate::engine::guard::{EngineGuard, ErrorContext};
+use crate::engine::{Engine, EngineError, EngineStats, RowChange};
 
 /// An `Engine` backed by sled.
 pub struct SledEngine {

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::Duration;
 
 use ::sled::{Db, Tree};
+use coterie_core::types::{KeyspaceId, Lsn};
 use parking_lot::RwLock;
 
 use super::failure::classify_open_error;
@@ -17,9 +18,8 @@ use super::layout::{
 };
 use super::watchdog::{Watchdog, WatchdogConfig};
 use super::{SledEngine, abort_on_stall, durability};
-use crate::storage::engine::EngineError;
-use crate::storage::engine::guard::{EngineGuard, ErrorContext, catch_panic};
-use crate::types::{KeyspaceId, Lsn};
+use crate::engine::EngineError;
+use crate::engine::guard::{EngineGuard, ErrorContext, catch_panic};
 
 #[cfg(not(test))]
 const WATCHDOG_CONFIG: WatchdogConfig = WatchdogConfig::DEFAULT;
@@ -104,8 +104,8 @@ pub(super) fn open_keyspace(
     let stored = match read_metadata_u64(meta, &layout::stored_bytes_key(keyspace))? {
         Some(stored) => stored,
         None if rows.is_empty() => 0,
-        // Older versions of Coterie did not record a keyspace's size. Use the size of the whole
-        // database, which conservatively treats none of its space as reusable.
+        // The process crashed before a checkpoint recorded the keyspace's size. Use the size of the
+        // whole database, which conservatively treats none of its space as reusable.
         None => db.size_on_disk().with_operation_context("reading the database size")?,
     };
     let stored_bytes = Arc::new(AtomicI64::new(i64::try_from(stored).unwrap_or(i64::MAX)));
@@ -144,10 +144,6 @@ fn remove_unfinished_snapshots(dir: &Path) -> io::Result<()> {
 /// writers. The segment is then never written, and every flush hangs.
 const SEGMENT_BYTES: usize = 8 << 20;
 
-/// The segment size used by older versions of Coterie. An existing directory keeps its segment
-/// size.
-pub(super) const LEGACY_SEGMENT_BYTES: usize = 16 << 20;
-
 /// How long to wait for the lock on sled's data file when opening the engine. The lock may still
 /// belong to a recently dropped engine, or to a previous process that is shutting down. In both
 /// cases it is released after a few milliseconds, when sled's last thread exits.
@@ -180,22 +176,7 @@ fn sled_config(dir: &Path, cache_bytes: u64) -> ::sled::Config {
     // Disable sled's periodic flushes. They are not needed, because checkpoints flush explicitly
     // and the WAL holds every write since the last checkpoint.
     let config = ::sled::Config::new().path(dir).flush_every_ms(None);
-    config.segment_size(segment_bytes(dir)).cache_capacity(cache_bytes)
-}
-
-/// Returns the segment size with which to open the sled directory `dir`: the legacy size if the
-/// directory was created with it, and the current size otherwise. An unreadable configuration file
-/// is ignored here, because sled reports it when it opens.
-fn segment_bytes(dir: &Path) -> usize {
-    let settings = std::fs::read(dir.join("conf")).unwrap_or_default();
-    if !settings.starts_with(format!("segment_size: {LEGACY_SEGMENT_BYTES}\n").as_bytes()) {
-        return SEGMENT_BYTES;
-    }
-    tracing::warn!(
-        "sled files use a legacy segment size that can stall under heavy writes; stop this node \
-         and run `coterie engine compact`",
-    );
-    LEGACY_SEGMENT_BYTES
+    config.segment_size(SEGMENT_BYTES).cache_capacity(cache_bytes)
 }
 
 fn check_format(meta: &Tree, applied: Lsn) -> Result<(), EngineError> {
@@ -263,11 +244,10 @@ fn open_all_keyspaces(
 /// called `fdatasync`. The value counts how often the engine has been opened. This function
 /// increments the count and returns it.
 fn verify_durable_flush(db: &Db, meta: &Tree) -> Result<u64, EngineError> {
+    durability::check_sync_override_is_linked()?;
     let open_count = read_metadata_u64(meta, OPEN_COUNT_KEY)?.unwrap_or(0) + 1;
     meta.insert(OPEN_COUNT_KEY, &open_count.to_be_bytes())
         .with_operation_context("writing the open count")?;
-    let calls_before = durability::sync_override_call_count();
     db.flush().with_operation_context("flushing")?;
-    durability::check_sync_override_called_since(calls_before)?;
     Ok(open_count)
 }

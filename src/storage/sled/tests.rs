@@ -4,14 +4,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use coterie_core::types::PartitionId;
 use tempfile::TempDir;
 
 use super::watchdog::WatchdogConfig;
 use super::*;
-use crate::storage::engine::QuarantinedEngineDir;
-use crate::storage::engine::conformance::{Harness, conformance_tests, copy_dir, random_value};
-use crate::storage::engine::guard::open_or_quarantine;
-use crate::types::PartitionId;
+use crate::engine::QuarantinedEngineDir;
+use crate::engine::conformance::{Harness, conformance_tests, copy_dir, random_value};
+use crate::engine::guard::open_or_quarantine;
 
 const CACHE_BYTES: u64 = 8 * 1024 * 1024;
 /// Sizes of test values that are split into two and three chunks. In both, the last chunk is only
@@ -144,9 +144,9 @@ fn opening_a_locked_directory_fails_without_quarantine() {
 fn checkpoint_calls_fdatasync() {
     let harness = start_with_rows();
     harness.sled().apply(&[put_row_change("more", random_value(1, 10))], Lsn(501)).unwrap();
-    let before = durability::sync_override_call_count();
+    let before = coterie_libc_overrides::testing::sync_count();
     harness.sled().checkpoint().unwrap();
-    assert!(!cfg!(target_os = "linux") || durability::sync_override_call_count() > before);
+    assert!(!cfg!(target_os = "linux") || coterie_libc_overrides::testing::sync_count() > before);
     assert!(harness.sled().stats().disk_bytes > 0);
 }
 
@@ -246,7 +246,7 @@ fn fail_syncs_of(path: &Path) {
     let mut found =
         open.filter(|entry| fs::read_link(entry.path()).is_ok_and(|target| target == path));
     let fd = found.next().unwrap().file_name().to_str().unwrap().parse().unwrap();
-    durability::FAILING_FD.store(fd, Ordering::Relaxed);
+    coterie_libc_overrides::testing::fail_syncs_of(fd);
 }
 
 #[cfg(target_os = "linux")]
@@ -400,13 +400,7 @@ fn keyspace_size_is_tracked_and_survives_restart() {
 
 /// Regression test: with 16 MiB segments, a node stalled after a few gigabytes of writes.
 #[test]
-fn new_directory_uses_safe_segment_size_and_legacy_directory_still_opens() {
-    let segment_bytes = |harness: &SledHarness| harness.sled().db.context.segment_size;
-    assert!(segment_bytes(&SledHarness::start()) < 1 << 24);
-
-    let mut harness = SledHarness { dir: tempfile::tempdir().unwrap(), engine: None };
-    let legacy = ::sled::Config::new().path(harness.path()).flush_every_ms(None);
-    drop(legacy.segment_size(open::LEGACY_SEGMENT_BYTES).open().unwrap());
-    assert_eq!(harness.open(), None);
-    assert_eq!(segment_bytes(&harness), open::LEGACY_SEGMENT_BYTES);
+fn new_directory_uses_safe_segment_size() {
+    let harness = SledHarness::start();
+    assert!(harness.sled().db.context.segment_size < 1 << 24);
 }

@@ -13,15 +13,16 @@
 
 use std::collections::BTreeSet;
 
-use super::reap::ReapSchedule;
-use super::{Store, StoreError};
-use crate::protocol::version::lww::supersedes;
-use crate::storage::engine::{Engine, EngineError, RowChange};
-use crate::storage::memtable::Memtable;
-use crate::storage::record_codec;
-use crate::types::{
+use coterie_core::types::{
     Incarnation, Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId, Record, Timestamp, Version,
 };
+use coterie_core::version::lww::supersedes;
+
+use super::reap::ReapSchedule;
+use super::{Store, StoreError};
+use crate::engine::{Engine, EngineError, RowChange};
+use crate::memtable::Memtable;
+use crate::record_codec;
 
 /// A flush batch ends once its values total this many bytes. The limit bounds memory use, because
 /// each value is copied when it is encoded for the engine.
@@ -84,6 +85,11 @@ impl Store {
             return Ok(FlushProgress { rows: 0, done: false });
         }
         let rows = cursor.next_batch(&frozen, max_rows);
+        debug_assert!(rows.len() <= max_rows, "invariant: a batch is within its row limit");
+        debug_assert!(
+            rows.iter().all(|(.., record)| record.version.timestamp <= flush_state.watermark),
+            "invariant: the watermark is stored before the rows that it bounds"
+        );
         let changes = to_engine_changes(self, &frozen, &rows)?;
         // These rows may include tombstones and expiring values. Record the earliest time at which
         // they can be purged, so that their partitions are not scanned for garbage before then.
@@ -107,6 +113,10 @@ impl Store {
         if done {
             // The engine now has every row, so readers no longer need the frozen memtable.
             let flushed = self.tables.write().frozen.take();
+            debug_assert!(
+                flushed.as_ref().is_some_and(|flushed| std::sync::Arc::ptr_eq(flushed, &frozen)),
+                "invariant: the frozen memtable is not replaced during its flush"
+            );
             // Freeing the memtable takes milliseconds, so do it after releasing the lock.
             drop(flushed);
         } else {

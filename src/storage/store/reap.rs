@@ -15,14 +15,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-
-use super::{Store, StoreError};
-use crate::protocol::reaping::ReapFloor;
-use crate::storage::engine::RowChange;
-use crate::storage::record_codec;
-use crate::types::{
+use coterie_core::reaping::ReapFloor;
+use coterie_core::types::{
     Key, KeyspaceId, KeyspacePartition, Moment, ROW_OVERHEAD_BYTES, Record, Timestamp,
 };
+
+use super::{Store, StoreError};
+use crate::engine::RowChange;
+use crate::record_codec;
 
 /// The result of one [`Store::reap`] call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -188,11 +188,11 @@ mod tests {
     use std::sync::Arc;
 
     use bytes::Bytes;
+    use coterie_core::types::{Epoch, Expiry, Incarnation, Lsn, PartitionId, Row, Version};
 
     use super::*;
-    use crate::storage::engine::Engine;
-    use crate::storage::memory::{MemoryDisk, MemoryEngine};
-    use crate::types::{Epoch, Expiry, Incarnation, Lsn, PartitionId, Row, Version};
+    use crate::engine::Engine;
+    use crate::memory::{MemoryDisk, MemoryEngine};
 
     const LOCATION: KeyspacePartition = (KeyspaceId::DEFAULT, PartitionId(3));
 

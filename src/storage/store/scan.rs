@@ -11,12 +11,13 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::IntoIter;
 use std::sync::Arc;
 
+use coterie_core::message::{ListRange, Page, ScanPage};
+use coterie_core::types::{Key, KeyspacePartition, Record, cost_bytes};
+use coterie_core::version::lww::merge_optional_records;
+
 use super::{Store, StoreError};
-use crate::protocol::message::{ListRange, Page, ScanPage};
-use crate::protocol::version::lww::merge_optional_records;
-use crate::storage::memtable::Memtable;
-use crate::storage::record_codec;
-use crate::types::{Key, KeyspacePartition, Record, cost_bytes};
+use crate::memtable::Memtable;
+use crate::record_codec;
 
 /// The maximum number of rows that a scan reads from each memtable and from the engine in one
 /// batch. For comparison, a 64 KiB page holds about 400 typical 100-byte rows.

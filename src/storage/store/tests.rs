@@ -9,15 +9,15 @@ mod trees;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use coterie_core::message::{ListRange, ScanPage};
+use coterie_core::types::{Incarnation, Timestamp, Version};
+use coterie_core::version::lww::supersedes;
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseResult;
 
 use self::probe::InstrumentedEngine;
 use super::*;
-use crate::protocol::message::{ListRange, ScanPage};
-use crate::protocol::version::lww::supersedes;
-use crate::storage::memory::{MemoryDisk, MemoryEngine};
-use crate::types::{Incarnation, Timestamp, Version};
+use crate::memory::{MemoryDisk, MemoryEngine};
 
 const KEYSPACE: KeyspaceId = KeyspaceId(4);
 

@@ -3,21 +3,20 @@
 //! A partition's tree is built on first request. From then on, each write marks its bucket (leaf)
 //! in the tree as stale, and a refresh rehashes the marked buckets. The mark is set after the row
 //! becomes visible, so a refresh that clears the mark always sees the row (see
-//! [`crate::protocol::merkle`]). Freezing and flushing a memtable change no rows and therefore no
+//! [`coterie_core::merkle`]). Freezing and flushing a memtable change no rows and therefore no
 //! trees. A tree that was evicted or lost in a restart is rebuilt by one scan of the partition.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use coterie_core::merkle::{BucketSet, MerkleTree, TreeRefresh, bucket_for_key};
+use coterie_core::message::Page;
+use coterie_core::types::{
+    Key, KeyspaceId, KeyspacePartition, PartitionId, Record, Row, Version, cost_bytes,
+};
 use parking_lot::Mutex;
 
 use super::{Store, StoreError};
-use crate::protocol::merkle::{BucketSet, MerkleTree, TreeRefresh, bucket_for_key};
-use crate::protocol::message::Page;
-use crate::protocol::planted::{PlantedBug, planted};
-use crate::types::{
-    Key, KeyspaceId, KeyspacePartition, PartitionId, Record, Row, Version, cost_bytes,
-};
 
 /// The maximum number of cached trees (32 MiB in total). With the default of 256 partitions on
 /// three nodes, this covers sixteen keyspaces. Beyond that, the least recently used trees are
@@ -78,12 +77,8 @@ pub(super) struct MerkleTreeCache {
 
 /// Returns the partition and the Merkle tree bucket that must be marked as stale when `row` is
 /// inserted into the store.
-pub(super) fn bucket_changed_by_row(
-    partition: PartitionId,
-    row: &Row,
-) -> Option<(KeyspacePartition, u16)> {
-    let is_missed = row.record.value.is_none() && planted(PlantedBug::TreeMissesDeletes);
-    (!is_missed).then(|| ((row.keyspace, partition), bucket_for_key(&row.key)))
+pub(super) fn bucket_changed_by_row(partition: PartitionId, row: &Row) -> (KeyspacePartition, u16) {
+    ((row.keyspace, partition), bucket_for_key(&row.key))
 }
 
 impl MerkleTreeCache {

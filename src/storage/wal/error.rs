@@ -2,10 +2,10 @@
 
 use std::io;
 
-use crate::types::Lsn;
+use coterie_core::types::Lsn;
 
 /// An error returned by the replay callback.
-pub(crate) type ReplayError = Box<dyn std::error::Error + Send + Sync>;
+pub type ReplayError = Box<dyn std::error::Error + Send + Sync>;
 
 /// An error returned by the WAL.
 #[derive(Debug, thiserror::Error)]
@@ -22,31 +22,75 @@ pub enum WalError {
     TooManyOpenFiles,
     /// An earlier write or sync failed, so the state on disk is unknown.
     #[error("the WAL rejects writes after an earlier failure: {cause}; restart the node")]
-    Poisoned { cause: String },
+    Poisoned {
+        /// The error message of the earlier failure.
+        cause: String,
+    },
+    /// The WAL failed an integrity check and cannot be recovered safely.
     #[error(
-        "WAL segment {segment:016x} is corrupt at byte {offset}: {reason}; restore the data \
-         directory, or move it away so that the node refills from its replicas"
+        "the WAL is corrupt: {reason} (WAL segment {segment:016x}, offset {offset}); restore the \
+         data directory, or move it away so that the node refills from its replicas"
     )]
-    Corrupt { segment: u64, offset: u64, reason: String },
+    Corrupt {
+        /// The segment number, which appears in hexadecimal in its file name.
+        segment: u64,
+        /// The byte offset in the segment at which the corruption was detected.
+        offset: u64,
+        /// A description of the check that failed.
+        reason: String,
+    },
+    /// A segment's header has a format version that this binary cannot read.
     #[error(
         "WAL segment {segment:016x} has unsupported format {got} (this version supports formats up \
          to {supported}); run the version that wrote it, or a newer one"
     )]
-    UnknownFormat { segment: u64, got: u32, supported: u32 },
+    UnknownFormat {
+        /// The segment number, which appears in hexadecimal in its file name.
+        segment: u64,
+        /// The format version in the segment header.
+        got: u32,
+        /// The highest format version that this binary can read.
+        supported: u32,
+    },
+    /// A segment contains a kind of record that only a newer version can decode.
     #[error(
         "WAL segment {segment:016x} was written by a newer version (it has a record of unknown \
          kind {kind} at byte {offset}); run that version or a later one"
     )]
-    UnknownRecord { segment: u64, offset: u64, kind: u8 },
-    #[error("failed to {operation} WAL segment {segment:016x}: {source}")]
+    UnknownRecord {
+        /// The segment number, which appears in hexadecimal in its file name.
+        segment: u64,
+        /// The byte offset in the segment of the frame (batch of records) that holds the record.
+        offset: u64,
+        /// The unrecognized byte that identifies the record type.
+        kind: u8,
+    },
+    /// A file system operation on a segment or on the WAL directory failed.
+    #[error("failed to {operation} {}: {source}", describe_segment(*segment))]
     Io {
+        /// The operation that failed, as a verb for the error message.
         operation: &'static str,
         /// The segment number, or 0 for the WAL directory itself.
         segment: u64,
+        /// The underlying I/O error.
         source: io::Error,
     },
-    #[error("failed to replay WAL record {}: {source}", lsn.0)]
-    Replay { lsn: Lsn, source: ReplayError },
+    /// The replay callback returned an error during recovery.
+    #[error("failed to replay the WAL record at LSN {}: {source}", lsn.0)]
+    Replay {
+        /// The log sequence number of the record that could not be replayed.
+        lsn: Lsn,
+        /// The error that the callback returned.
+        source: ReplayError,
+    },
+}
+
+/// Names a WAL segment in an error message. Segment 0 stands for the WAL directory.
+fn describe_segment(segment: u64) -> String {
+    match segment {
+        0 => String::from("the WAL directory"),
+        _ => format!("WAL segment {segment:016x}"),
+    }
 }
 
 impl WalError {

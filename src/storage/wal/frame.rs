@@ -12,12 +12,12 @@
 //! be trusted even if its payload cannot.
 //!
 //! In an encrypted segment, the payload of data frames is encrypted. See
-//! [`crate::storage::encryption`]. The checksums cover the bytes as they are stored on disk.
+//! [`crate::encryption`]. The checksums cover the bytes as they are stored on disk.
 
 use bytes::{Buf, BufMut};
+use coterie_core::types::Lsn;
 
-use crate::storage::wal::encoding::CRC_BYTES;
-use crate::types::Lsn;
+use crate::wal::encoding::CRC_BYTES;
 
 pub(super) const FRAME_HEADER_BYTES: usize = 24;
 /// The range of bytes within a frame header that the header's own checksum covers.

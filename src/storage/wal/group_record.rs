@@ -4,19 +4,23 @@
 //! previous replica can be distinguished from those of the current one.
 
 use bytes::Buf;
+use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogStart, Payload};
+use coterie_core::raft::membership::Membership;
+use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId, Term};
 
-use crate::protocol::raft::entry::{Entry, HardState, LogPosition, LogStart, Payload};
-use crate::protocol::raft::membership::Membership;
-use crate::storage::wal::encoding::{
+use crate::wal::encoding::{
     ByteSink, RecordDecodeError, encoded_len, put_bytes, put_count, take_bytes, take_list,
 };
-use crate::types::{GroupId, LogIndex, NodeId, ReplicaId, Term};
 
 /// A change to the persistent Raft state of one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupRecord {
+    /// The Raft group that the replica belongs to.
     pub group: GroupId,
+    /// The ID of this node's replica in the group. IDs are never reused, so the ID distinguishes it
+    /// from earlier replicas of the same group on this node.
     pub replica: ReplicaId,
+    /// The change to apply to the replica's Raft log or other persistent state.
     pub change: GroupChange,
 }
 
@@ -40,7 +44,9 @@ pub enum GroupChange {
     /// A new replica starts with a base record that has no entries. For an existing replica, a base
     /// record only repeats the current state and does not change it.
     Base {
+        /// The replica's term, vote and commit index.
         hard_state: HardState,
+        /// The last compacted position of the Raft log, and the membership in effect there.
         start: LogStart,
         /// The index of the last Raft log entry, or the index at which the log starts if it has no
         /// entries.
@@ -262,7 +268,7 @@ fn decode_membership(bytes: &mut &[u8]) -> Result<Membership, RecordDecodeError>
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use std::collections::BTreeSet;
 
     use bytes::Bytes;

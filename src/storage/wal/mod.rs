@@ -25,10 +25,11 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::protocol::planted::{PlantedBug, planted};
-use crate::storage::encryption::ENCRYPTION_OVERHEAD_BYTES;
-use crate::storage::files::Files;
-use crate::types::Lsn;
+use coterie_core::plant;
+use coterie_core::types::Lsn;
+
+use crate::encryption::ENCRYPTION_OVERHEAD_BYTES;
+use crate::files::Files;
 
 pub(crate) mod encoding;
 mod error;
@@ -41,16 +42,15 @@ mod segment;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use error::{ReplayError, WalError};
-pub(crate) use group_record::{GroupChange, GroupRecord};
+use encoding::SEGMENT_HEADER_BYTES;
+pub use error::{ReplayError, WalError};
+use frame::{FRAME_HEADER_BYTES, FrameKind};
+pub use group_record::{GroupChange, GroupRecord};
 pub use preparer::SegmentPreparer;
 pub use record::WalRecord;
-pub use recovery::WalRecoveryReport;
-pub(crate) use segment::WAL_DIR;
-
-use encoding::SEGMENT_HEADER_BYTES;
-use frame::{FRAME_HEADER_BYTES, FrameKind};
 use recovery::RecoveryScan;
+pub use recovery::WalRecoveryReport;
+pub use segment::WAL_DIR;
 use segment::{
     ActiveSegment, SealedSegment, active_or_sealed_segment_path, max_payload_bytes,
     segment_size_for,
@@ -96,7 +96,7 @@ impl Wal {
     /// Opens or creates the WAL, verifies every record, and replays the needed ones in order.
     ///
     /// `replay_above` is the engine's applied LSN, or 0 for an empty engine.
-    /// [`WalRecord::needs_replay`] uses it to decide which records are needed. The first segment of
+    /// `WalRecord::needs_replay` uses it to decide which records are needed. The first segment of
     /// a new WAL is written before this returns. The size of new segments is `segment_bytes`,
     /// clamped to between 512 bytes and 1 GiB. A segment is larger if a single record needs more
     /// space.
@@ -158,6 +158,7 @@ impl Wal {
         // whole batch instead of leaving part of it in the WAL.
         let segments: Vec<u64> = frames.iter().filter_map(|frame| frame.segment_bytes).collect();
         self.preparer.reserve_segments(&segments)?;
+        let first_lsn = self.next_lsn;
         // Each frame is synced before the next is written, so a crash can tear only the last one.
         for frame in frames {
             if frame.segment_bytes.is_some() {
@@ -167,6 +168,11 @@ impl Wal {
             self.closed = false;
             self.commits += 1;
         }
+        assert_eq!(
+            self.next_lsn.0 - first_lsn.0,
+            records.len() as u64,
+            "invariant: every record of a commit gets one LSN"
+        );
         Ok(self.last_lsn())
     }
 
@@ -191,7 +197,7 @@ impl Wal {
 
     /// Returns the last LSN that `truncate_through(lsn)` would delete, or `None` if it would delete
     /// no segment.
-    pub fn last_truncatable_lsn(&self, lsn: Lsn) -> Option<Lsn> {
+    pub(crate) fn last_truncatable_lsn(&self, lsn: Lsn) -> Option<Lsn> {
         self.sealed.iter().map(|sealed| sealed.last_lsn).take_while(|last| *last <= lsn).last()
     }
 
@@ -291,6 +297,10 @@ impl Wal {
             }
             free -= bytes;
         }
+        debug_assert!(
+            frames.windows(2).all(|pair| pair[0].records.end == pair[1].records.start),
+            "invariant: frames hold consecutive records"
+        );
         frames
     }
 
@@ -302,6 +312,15 @@ impl Wal {
     /// Writes and syncs one frame. A data frame holds `records`. The other kinds mark the end of a
     /// segment or a clean shutdown, and have no records.
     fn append_frame(&mut self, kind: FrameKind, records: &[WalRecord]) -> Result<(), WalError> {
+        assert!(
+            self.poison.is_none(),
+            "invariant: nothing is written after a failed write or sync"
+        );
+        debug_assert_eq!(
+            kind == FrameKind::Data,
+            !records.is_empty(),
+            "invariant: data frames, and only data frames, have records"
+        );
         frame::start_frame(&mut self.buffer);
         for record in records {
             record.encode(&mut self.buffer);
@@ -309,8 +328,9 @@ impl Wal {
         let segment = self.active.header.segment;
         // Encrypt the payload before computing the checksums, so that they cover the bytes on disk.
         // Only data frames have a payload to encrypt.
-        let should_encrypt = kind == FrameKind::Data && !planted(PlantedBug::PlaintextWal);
-        if let Some(cipher) = self.files.cipher().filter(|_| should_encrypt) {
+        let cipher = self.files.cipher().filter(|_| kind == FrameKind::Data);
+        plant!(PlaintextWal, let cipher = None);
+        if let Some(cipher) = cipher {
             let aad = frame::associated_data(segment, self.next_lsn);
             cipher.encrypt(&aad, &mut self.buffer, FRAME_HEADER_BYTES);
         }
@@ -334,6 +354,10 @@ impl Wal {
         // record in the next segment proves that the seal was written.
         let started = prepared.activate(self.files.as_ref(), self.next_lsn);
         let next = self.poison_on_error(started)?;
+        debug_assert!(
+            next.header.segment > self.active.header.segment,
+            "invariant: segments are used in order"
+        );
         self.append_frame(FrameKind::Sealed, &[])?;
         let old = std::mem::replace(&mut self.active, next);
         self.sealed.push_back(old.to_sealed_segment(self.last_lsn()));

@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use crate::storage::files::{FileHandle, Files};
-use crate::storage::wal::error::WalError;
-use crate::storage::wal::segment::{PreparedSegment, WAL_DIR, prepared_segment_path};
+use crate::files::{FileHandle, Files};
+use crate::wal::error::WalError;
+use crate::wal::segment::{PreparedSegment, WAL_DIR, prepared_segment_path};
 
 /// The size of each write that fills a new segment with zeros.
 ///

@@ -6,14 +6,14 @@
 //! the checksum.
 
 use bytes::Buf;
-
-use crate::storage::wal::encoding::{
-    ByteSink, RecordDecodeError, encoded_len, put_bytes, put_count, take_bytes, take_list,
-};
-use crate::storage::wal::group_record::GroupRecord;
-use crate::types::{
+use coterie_core::types::{
     Expiry, Incarnation, Key, KeyspaceId, Lsn, PartitionId, Record, Row, Timestamp, Version,
 };
+
+use crate::wal::encoding::{
+    ByteSink, RecordDecodeError, encoded_len, put_bytes, put_count, take_bytes, take_list,
+};
+use crate::wal::group_record::GroupRecord;
 
 /// A record in the WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,12 +36,7 @@ pub enum WalRecord {
 const KIND_ROW: u8 = 1;
 const KIND_DROP_KEYSPACE: u8 = 2;
 const KIND_ROWS: u8 = 3;
-/// Alternatives to `KIND_ROW` and `KIND_ROWS` for records that contain an expiry. The body is
-/// decoded in the same way. The distinct kind makes older versions of Coterie, which do not support
-/// expiry, reject the record.
-const KIND_ROW_EXPIRING: u8 = 4;
-const KIND_ROWS_EXPIRING: u8 = 5;
-const KIND_DROP_PARTITION: u8 = 6;
+const KIND_DROP_PARTITION: u8 = 4;
 
 /// Bit flags for the optional fields of an encoded row. Each flag marks a field as present. The
 /// fields follow the key: first the expiry, then the value. A row without a value is a tombstone.
@@ -54,7 +49,7 @@ impl WalRecord {
     ///
     /// Raft group records must always be replayed, because the engine stores only rows and not Raft
     /// logs.
-    pub fn needs_replay(&self, applied: Lsn, lsn: Lsn) -> bool {
+    pub(crate) fn needs_replay(&self, applied: Lsn, lsn: Lsn) -> bool {
         lsn > applied || matches!(self, WalRecord::Group(_))
     }
 
@@ -66,7 +61,7 @@ impl WalRecord {
     pub(super) fn encode(&self, out: &mut impl ByteSink) {
         match self {
             WalRecord::Row(row) => {
-                out.put(&[if has_expiry(row) { KIND_ROW_EXPIRING } else { KIND_ROW }]);
+                out.put(&[KIND_ROW]);
                 encode_row(row, out);
             }
             WalRecord::DropKeyspace(keyspace) => {
@@ -79,8 +74,7 @@ impl WalRecord {
                 out.put(&partition.0.to_le_bytes());
             }
             WalRecord::Rows(rows) => {
-                let any_expires = rows.iter().any(|(_, row)| has_expiry(row));
-                out.put(&[if any_expires { KIND_ROWS_EXPIRING } else { KIND_ROWS }]);
+                out.put(&[KIND_ROWS]);
                 put_count(rows.len(), out);
                 for (partition, row) in rows {
                     out.put(&partition.0.to_le_bytes());
@@ -93,13 +87,13 @@ impl WalRecord {
 
     pub(super) fn decode(bytes: &mut &[u8]) -> Result<WalRecord, RecordDecodeError> {
         match bytes.try_get_u8()? {
-            KIND_ROW | KIND_ROW_EXPIRING => decode_row(bytes).map(WalRecord::Row),
+            KIND_ROW => decode_row(bytes).map(WalRecord::Row),
             KIND_DROP_KEYSPACE => Ok(WalRecord::DropKeyspace(KeyspaceId(bytes.try_get_u32_le()?))),
             KIND_DROP_PARTITION => {
                 let keyspace = KeyspaceId(bytes.try_get_u32_le()?);
                 Ok(WalRecord::DropPartition(keyspace, PartitionId(bytes.try_get_u16_le()?)))
             }
-            KIND_ROWS | KIND_ROWS_EXPIRING => {
+            KIND_ROWS => {
                 let row = |bytes: &mut &[u8]| {
                     Ok((PartitionId(bytes.try_get_u16_le()?), decode_row(bytes)?))
                 };
@@ -108,10 +102,6 @@ impl WalRecord {
             kind => GroupRecord::decode(kind, bytes).map(WalRecord::Group),
         }
     }
-}
-
-fn has_expiry(row: &Row) -> bool {
-    row.record.expires_at.is_some()
 }
 
 /// Encodes a row. The hint log uses the same encoding.
@@ -157,11 +147,10 @@ pub(crate) fn decode_row(bytes: &mut &[u8]) -> Result<Row, RecordDecodeError> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-
     use proptest::prelude::*;
 
     use super::*;
-    use crate::storage::wal::group_record::tests::any_group_record;
+    use crate::wal::group_record::tests::any_group_record;
 
     fn any_row() -> impl Strategy<Value = Row> {
         let value = proptest::option::of(proptest::collection::vec(any::<u8>(), 0..300));
@@ -229,31 +218,26 @@ mod tests {
     }
 
     #[test]
-    fn row_without_expiry_keeps_original_encoding() {
+    fn encoding_of_row_without_expiry_is_stable() {
         let mut bytes = Vec::new();
         WalRecord::Row(sample_row(None)).encode(&mut bytes);
         let expected = [
-            &[KIND_ROW, 1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0][..],
+            &[1, 1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0][..],
             &[1, 0, 0, 0, b'k', 1, 1, 0, 0, 0, b'v'],
         ];
         assert_eq!(bytes, expected.concat());
     }
 
     #[test]
-    fn expiring_rows_use_distinct_record_kinds() {
-        let permanent = sample_row(None);
-        let expiring = sample_row(Some(Expiry(9)));
-        let kind = |record: WalRecord| {
-            let mut bytes = Vec::new();
-            record.encode(&mut bytes);
-            bytes[0]
-        };
-        let rows = |row: Row| {
-            WalRecord::Rows(vec![(PartitionId(1), permanent.clone()), (PartitionId(2), row)])
-        };
-        assert_eq!(kind(WalRecord::Row(expiring.clone())), KIND_ROW_EXPIRING);
-        assert_eq!(kind(rows(expiring)), KIND_ROWS_EXPIRING);
-        assert_eq!(kind(rows(permanent.clone())), KIND_ROWS);
+    fn encoding_of_rows_with_expiry_is_stable() {
+        let mut bytes = Vec::new();
+        WalRecord::Rows(vec![(PartitionId(7), sample_row(Some(Expiry(9))))]).encode(&mut bytes);
+        let expected = [
+            &[3, 1, 0, 0, 0, 7, 0][..],
+            &[1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0],
+            &[1, 0, 0, 0, b'k', 3, 9, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, b'v'],
+        ];
+        assert_eq!(bytes, expected.concat());
     }
 
     #[test]

@@ -15,25 +15,25 @@
 //! Limitation: after a crash, corruption in an acknowledged last frame looks like a torn write, so
 //! the frame is discarded and reported as torn. If corruption has zeroed the last frames, they
 //! appear never to have been written. After a clean shutdown with
-//! [`crate::storage::wal::Wal::close`], corruption of the last commit is detected, because the
+//! [`crate::wal::Wal::close`], corruption of the last commit is detected, because the
 //! shutdown marker follows that commit. The engine's applied LSN also reveals a WAL that ends too
 //! early.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
 
+use coterie_core::types::Lsn;
 use tracing::warn;
 
-use crate::storage::files::{FileHandle, Files};
-use crate::storage::wal::encoding::{RecordDecodeError, SEGMENT_HEADER_BYTES};
-use crate::storage::wal::error::{ReplayError, WalError};
-use crate::storage::wal::frame::{self, Frame, FrameKind, torn_frame_bytes};
-use crate::storage::wal::record::WalRecord;
-use crate::storage::wal::segment::{
+use crate::files::{FileHandle, Files};
+use crate::wal::encoding::{RecordDecodeError, SEGMENT_HEADER_BYTES};
+use crate::wal::error::{ReplayError, WalError};
+use crate::wal::frame::{self, Frame, FrameKind, torn_frame_bytes};
+use crate::wal::record::WalRecord;
+use crate::wal::segment::{
     ActiveSegment, PREPARED_SUFFIX, STARTED_SUFFIX, SealedSegment, SegmentHeader, WAL_DIR,
     active_or_sealed_segment_path, corruption_error, parse_segment_number, prepared_segment_path,
 };
-use crate::types::Lsn;
 
 /// A summary of WAL recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -89,7 +89,7 @@ pub(super) fn recover<'a>(
 /// with zeros.
 fn started_segments(files: &dyn Files) -> Result<Vec<u64>, WalError> {
     let mut started = Vec::new();
-    for name in files.list(WAL_DIR).map_err(WalError::map_io_error("list the directory of", 0))? {
+    for name in files.list(WAL_DIR).map_err(WalError::map_io_error("list", 0))? {
         if let Some(segment) = parse_segment_number(&name, STARTED_SUFFIX) {
             started.push(segment);
         } else if let Some(segment) = parse_segment_number(&name, PREPARED_SUFFIX) {
@@ -102,11 +102,11 @@ fn started_segments(files: &dyn Files) -> Result<Vec<u64>, WalError> {
     }
     // Segment numbers are consecutive, and segments are deleted only from the front.
     if let Some(pair) = started.windows(2).find(|pair| pair[1] != pair[0] + 1) {
-        return Err(corruption_error(pair[0] + 1, 0, "the segment file is missing"));
+        return Err(corruption_error(pair[0] + 1, 0, "a segment file is missing"));
     }
     if !started.is_empty() {
         // A killed process may have left directory entries that are visible but not yet durable.
-        files.sync_dir(WAL_DIR).map_err(WalError::map_io_error("sync the directory of", 0))?;
+        files.sync_dir(WAL_DIR).map_err(WalError::map_io_error("sync", 0))?;
     }
     Ok(started)
 }
@@ -299,7 +299,7 @@ impl RecoveryScan<'_> {
         // If there is no unsealed segment, the last segment is sealed. A segment is sealed only
         // after the next one has been created, so that next segment is missing.
         if let (Some(last), None) = (last, &self.active) {
-            return Err(corruption_error(last + 1, 0, "the segment file is missing"));
+            return Err(corruption_error(last + 1, 0, "a segment file is missing"));
         }
         // Only records that are durable in the WAL are flushed to the engine, so the WAL must
         // extend at least to the engine's applied LSN.

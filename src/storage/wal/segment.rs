@@ -9,13 +9,15 @@
 //! frames, then zeros
 //! ```
 
-use crate::storage::files::{FileHandle, Files};
-use crate::storage::wal::encoding::{SEGMENT_HEADER_BYTES, decode_header, encode_header};
-use crate::storage::wal::error::WalError;
-use crate::storage::wal::frame::FRAME_HEADER_BYTES;
-use crate::types::Lsn;
+use coterie_core::types::Lsn;
 
-pub(crate) const WAL_DIR: &str = "wal";
+use crate::files::{FileHandle, Files};
+use crate::wal::encoding::{SEGMENT_HEADER_BYTES, decode_header, encode_header};
+use crate::wal::error::WalError;
+use crate::wal::frame::FRAME_HEADER_BYTES;
+
+/// The directory that holds the WAL segments, relative to the data directory.
+pub const WAL_DIR: &str = "wal";
 /// The file name suffix of segments that are part of the WAL, whether active or sealed.
 pub(super) const STARTED_SUFFIX: &str = ".log";
 pub(super) const PREPARED_SUFFIX: &str = ".new";
@@ -23,7 +25,7 @@ pub(super) const PREPARED_SUFFIX: &str = ".new";
 /// `FORMAT_ENCRYPTED`. Both formats have the same header layout.
 pub(super) const FORMAT_PLAINTEXT: u32 = 1;
 const FORMAT_ENCRYPTED: u32 = 2;
-const MAGIC: [u8; 8] = *b"CoterWAL";
+const MAGIC: [u8; 8] = *b"COTR-WAL";
 /// The space reserved for two empty frames at the end of a segment. One frame marks a clean
 /// shutdown, and the other seals the segment against further writes.
 const RESERVED_BYTES: u64 = 2 * FRAME_HEADER_BYTES as u64;
@@ -169,7 +171,7 @@ pub(super) fn corruption_error(segment: u64, offset: usize, reason: impl Into<St
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::wal::encoding::CRC_BYTES;
+    use crate::wal::encoding::CRC_BYTES;
 
     const HEADER: SegmentHeader =
         SegmentHeader { segment: 3, first_lsn: Lsn(9), capacity: 1024, encrypted: false };

@@ -1,10 +1,10 @@
 //! Authorization tables: every gRPC method and HTTP path, with the users that may call it.
 
 use bytes::Bytes;
-use coterie::proto::v1;
-use coterie::proto::v1::condition::Expect;
-use coterie::proto::v1::operation::Action;
-use coterie::proto::v1::watch_request::Selection;
+use coterie_proto::v1;
+use coterie_proto::v1::condition::Expect;
+use coterie_proto::v1::operation::Action;
+use coterie_proto::v1::watch_request::Selection;
 use prost::Message;
 use prost_types::FileDescriptorSet;
 

@@ -11,13 +11,13 @@ use std::hash::{BuildHasher, RandomState};
 use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 
+use coterie_test_support::harness::{WAIT_TIMEOUT, wait_until};
+use coterie_test_support::ports::free_address;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::{RespConnection, RespReply, STRONG_KEYSPACE_FLAG};
-use crate::harness::{WAIT_TIMEOUT, free_address, wait_until};
 use crate::strong::start_strong_cluster_with_arguments;
-use crate::upgrade::wait_for_newest_protocol;
 
 /// The number of random command sequences to test, each generated from its own seed.
 const SEEDS: u64 = 40;
@@ -249,7 +249,6 @@ impl Drop for RedisServer {
 #[ignore = "requires redis-server, which .ci/run installs"]
 fn strong_keyspace_matches_redis() {
     let cluster = start_strong_cluster_with_arguments(&[STRONG_KEYSPACE_FLAG]);
-    wait_for_newest_protocol(&cluster);
     let address = free_address();
     let _redis = RedisServer::start(address);
     let servers = [0, 1].map(|node: usize| [cluster.nodes[node].spec.client_address, address]);

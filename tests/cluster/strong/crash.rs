@@ -1,7 +1,8 @@
 //! Tests that writes continue after a leader is killed, and that no acknowledged write is lost or
 //! applied twice.
 
-use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_for, wait_until};
+use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_for, wait_until};
+
 use crate::strong::{key_path, start_cluster_with_strong_keyspace, wait_until_serving};
 
 /// The number of keys to write, which is enough to cover several partitions.

@@ -1,11 +1,11 @@
 //! Tests of strong keyspaces over gRPC.
 
 use bytes::Bytes;
-use coterie::proto::v1::{self, append_request, compare_and_set_request, condition, operation};
+use coterie_proto::v1::{self, append_request, compare_and_set_request, condition, operation};
+use coterie_test_support::harness::{Cluster, GrpcClients};
 use tonic::{Code, Status};
 
 use crate::grpc::{get_request, key_exists_via_grpc_and_cli, put_text_request};
-use crate::harness::{Cluster, GrpcClients};
 use crate::strong::{NAME, start_cluster_with_strong_keyspace};
 
 fn append_request_for(keyspace: &str, key: &str, suffix: &str) -> v1::AppendRequest {

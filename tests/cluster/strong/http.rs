@@ -1,9 +1,9 @@
 //! Tests of strong keyspaces over HTTP.
 
+use coterie_test_support::harness::{Cluster, HttpReply, NodeProcess, run_coterie_cli};
 use serde_json::{Value, json};
 
 use crate::batches::{field_of_each_result, send_http_batch};
-use crate::harness::{Cluster, HttpReply, NodeProcess, run_coterie_cli};
 use crate::strong::{NAME, key_path, start_cluster_with_strong_keyspace};
 
 const RAW_CONTENT_TYPE: [(&str, &str); 1] = [("content-type", "application/octet-stream")];
@@ -309,11 +309,15 @@ fn check_stale_and_lease_reads(cluster: &Cluster) {
         // A stale read may miss a write that is more recent than its staleness bound, so poll until
         // the write is visible.
         let bound = "?consistency=stale&max_staleness=5s";
-        crate::harness::wait_until("the write is visible", crate::harness::WAIT_TIMEOUT, || {
-            let read = node.get(&format!("{}{bound}", key_path("stale")));
-            let is_visible = read.status == 200 && read.json()["value"] == "v";
-            if is_visible { Ok(()) } else { Err(read.text()) }
-        });
+        coterie_test_support::harness::wait_until(
+            "the write is visible",
+            coterie_test_support::harness::WAIT_TIMEOUT,
+            || {
+                let read = node.get(&format!("{}{bound}", key_path("stale")));
+                let is_visible = read.status == 200 && read.json()["value"] == "v";
+                if is_visible { Ok(()) } else { Err(read.text()) }
+            },
+        );
         let read = node.get(&format!("{}{bound}", key_path("stale"))).expect_status(200).json();
         assert_eq!(read["consistency"], "stale", "{read}");
         let lease =

@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
-use coterie::Client;
-use coterie::client::{ClientError, Keyspace, Lease, WatchEvent, WatchStream};
+use coterie_client::Client;
+use coterie_client::{ClientError, Keyspace, Lease, WatchEvent, WatchStream};
+use coterie_test_support::harness::WAIT_TIMEOUT;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
 use super::{NAME, start_cluster_with_strong_keyspace};
-use crate::harness::WAIT_TIMEOUT;
 
 /// The lease TTL. It is longer than any scheduling delay on a busy machine, so that a lease does
 /// not expire merely because a renewal ran late.

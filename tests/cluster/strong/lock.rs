@@ -5,13 +5,15 @@ use std::io::{BufRead, BufReader, Lines, read_to_string};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use coterie::Client;
-use coterie::client::ClientError;
+use coterie_client::Client;
+use coterie_client::ClientError;
+use coterie_test_support::harness::{
+    NodeProcess, WAIT_TIMEOUT, run_coterie_cli, signals, wait_for,
+};
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
 use super::{NAME, key_path, start_cluster_with_strong_keyspace};
-use crate::harness::{NodeProcess, WAIT_TIMEOUT, run_coterie_cli, signals, wait_for};
 
 /// The lock TTL. It is longer than any scheduling delay on a busy machine, so that a lock does not
 /// expire merely because a renewal ran late.

@@ -9,9 +9,8 @@ mod redis;
 mod value_types;
 mod watch;
 
-use coterie::proto::v1;
-
-use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_until};
+use coterie_proto::v1;
+use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_until};
 
 /// The name of the strong keyspace that these tests use.
 const NAME: &str = "lists";

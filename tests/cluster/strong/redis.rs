@@ -3,15 +3,14 @@
 use std::future::Future;
 use std::pin::Pin;
 
+use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
 
 use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
-use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT};
 use crate::strong::{NAME, start_strong_cluster_with_arguments};
 use crate::tls::connect_tls;
-use crate::upgrade::wait_for_newest_protocol;
 
 /// A minimal client for RESP, the Redis protocol.
 struct RespClient<S>(BufReader<S>);
@@ -105,7 +104,6 @@ const QUORUM_CASES: [(&str, &str); 5] = [
 #[test]
 fn redis_commands_work_in_both_keyspace_modes() {
     let cluster = start_strong_cluster_with_arguments(&[&format!("--redis-keyspace={NAME}")]);
-    wait_for_newest_protocol(&cluster);
     let runtime = Runtime::new().expect("a runtime");
     runtime.block_on(async {
         let mut client = connect_plaintext(&cluster.nodes[1]).await;

@@ -1,10 +1,12 @@
 //! Tests of integers, sets and expiring values in strong keyspaces.
 
-use coterie::proto::v1::{self, operation};
+use coterie_proto::v1::{self, operation};
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+};
 use serde_json::{Value, json};
 use tonic::Code;
 
-use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 use crate::strong::{NAME, key_path, start_cluster_with_strong_keyspace};
 
 fn post_operation(

@@ -7,12 +7,15 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use coterie::Client;
-use coterie::client::Keyspace;
-use coterie::proto::v1;
-use coterie::proto::v1::operation::Action;
-use coterie::proto::v1::watch_request::Selection;
-use coterie::proto::v1::watch_response::Kind;
+use coterie_client::Client;
+use coterie_client::Keyspace;
+use coterie_proto::v1;
+use coterie_proto::v1::operation::Action;
+use coterie_proto::v1::watch_request::Selection;
+use coterie_proto::v1::watch_response::Kind;
+use coterie_test_support::harness::{
+    Cluster, GrpcClients, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tonic::{Code, Status, Streaming};
@@ -20,9 +23,6 @@ use tonic::{Code, Status, Streaming};
 use super::{
     NAME, key_path, start_cluster_with_strong_keyspace, start_strong_cluster_with_arguments,
     wait_until_serving,
-};
-use crate::harness::{
-    Cluster, GrpcClients, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
 
 /// The number of concurrent writers, each with its own key.

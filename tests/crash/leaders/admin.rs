@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use coterie::proto::v1;
+use coterie_proto::v1;
+use coterie_test_support::harness::{
+    Cluster, GrpcClients, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
+};
 
-use crate::harness::{Cluster, GrpcClients, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until};
 use crate::leaders::workers::{KEYSPACE, PARTITIONS};
 
 /// Connections to the admin service of every node.

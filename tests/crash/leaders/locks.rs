@@ -11,7 +11,8 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use crate::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, signals, wait_for};
+use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, signals, wait_for};
+
 use crate::leaders::admin::ClusterAdmin;
 use crate::leaders::workers::KEYSPACE;
 use crate::leaders::{ARGUMENTS, NODES};

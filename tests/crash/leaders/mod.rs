@@ -2,7 +2,7 @@
 //!
 //! The histories that clients of a strong keyspace observe must be linearizable, and appended lists
 //! must show no lost, duplicated or reordered elements. Four workloads run through
-//! `coterie::Client`, with its sessions and retries:
+//! `coterie_client::Client`, with its sessions and retries:
 //!
 //! * registers with every kind of operation, checked by searching for a valid order;
 //! * read-modify-write with compare-and-set, also checked by that search;
@@ -22,13 +22,14 @@ mod locks;
 mod pipelines;
 mod workers;
 
-use crate::harness::{Cluster, WAIT_TIMEOUT, wait_for};
+use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, wait_for};
+use coterie_test_support::linearizability::{appends, search, zones};
+use coterie_test_support::rng::SimRng;
+
 use crate::leaders::admin::ClusterAdmin;
 use crate::leaders::gaps::WriteGaps;
 use crate::leaders::workers::{Histories, PARTITIONS, Workers, Workload};
-use crate::linearizability::{appends, search, zones};
 use crate::plan::{TestPlan, sleep_for_random_time};
-use crate::rng::SimRng;
 
 const ARGUMENTS: [&str; 4] =
     ["--partitions=8", "--wal-segment-size=4MiB", "--disk-reserve=1MiB", "--log-level=info"];

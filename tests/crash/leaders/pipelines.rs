@@ -1,12 +1,13 @@
 //! Runs pipelined Redis clients while leaders are killed with `kill -9` and restarted.
 
-use crate::harness::Cluster;
+use coterie_test_support::harness::Cluster;
+use coterie_test_support::redis::RedisClients;
+use coterie_test_support::rng::SimRng;
+
 use crate::leaders::admin::ClusterAdmin;
 use crate::leaders::workers::{KEYSPACE, PARTITIONS};
 use crate::leaders::{ARGUMENTS, NODES};
 use crate::plan::{TestPlan, sleep_for_random_time};
-use crate::redis::RedisClients;
-use crate::rng::SimRng;
 
 const CLIENTS: usize = 4;
 

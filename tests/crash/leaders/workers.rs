@@ -8,15 +8,14 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coterie::Client;
-use coterie::client::{ClientError, Condition, CurrentValue, Keyspace, Outcome, Receipt};
+use coterie_client::Client;
+use coterie_client::{ClientError, Condition, CurrentValue, Keyspace, Outcome, Receipt};
+use coterie_test_support::harness::Cluster;
+use coterie_test_support::linearizability::appends::{ListCall, decode, encode};
+use coterie_test_support::linearizability::history::{Call, CasOutcome, Operation};
+use coterie_test_support::rng::SimRng;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
-
-use crate::harness::Cluster;
-use crate::linearizability::appends::{ListCall, decode, encode};
-use crate::linearizability::history::{Call, CasOutcome, Operation};
-use crate::rng::SimRng;
 
 pub(crate) const KEYSPACE: &str = "contested";
 pub(crate) const PARTITIONS: u32 = 8;

@@ -1,11 +1,11 @@
 //! The adapter for Coterie's Raft core.
 
 use bytes::Bytes;
-use coterie::protocol::raft::entry::{LogStart, Payload};
-use coterie::protocol::raft::membership::Membership;
-use coterie::protocol::raft::message::Message;
-use coterie::protocol::raft::{Raft, RaftOptions};
-use coterie::types::ReplicaId;
+use coterie_core::raft::entry::{LogStart, Payload};
+use coterie_core::raft::membership::Membership;
+use coterie_core::raft::message::Message;
+use coterie_core::raft::{Raft, RaftOptions};
+use coterie_core::types::ReplicaId;
 
 use super::group::{ELECTION_TICKS, HEARTBEAT_TICKS, Replica};
 use crate::machine::Machine;

@@ -2,10 +2,11 @@
 //! must produce the same response, commit index and log.
 
 use bytes::Bytes;
-use coterie::protocol::raft::Raft;
-use coterie::protocol::raft::entry::{Entry, HardState, LogPosition, Payload};
-use coterie::protocol::raft::message::{Append, AppendOutcome, Body, Message, Vote};
-use coterie::types::{LogIndex, ReplicaId, Term};
+use coterie_core::raft::Raft;
+use coterie_core::raft::entry::{Entry, HardState, LogPosition, Payload};
+use coterie_core::raft::message::{Append, AppendOutcome, Body, Message, Vote};
+use coterie_core::types::{LogIndex, ReplicaId, Term};
+use coterie_test_support::rng::SimRng;
 use raft::eraftpb;
 use raft::storage::MemStorage;
 
@@ -13,7 +14,6 @@ use super::coterie_replica::initial_log_start;
 use super::group::Replica;
 use super::reference_replica::ReferenceReplica;
 use crate::machine::Machine;
-use crate::rng::SimRng;
 
 /// The number of random requests to compare.
 const REQUEST_COUNT: u64 = 4_000;

@@ -5,7 +5,7 @@
 //! sides, so one side has a majority, and proposals to a leader on the minority side are eventually
 //! lost.
 
-use crate::rng::SimRng;
+use coterie_test_support::rng::SimRng;
 
 /// One step of a schedule.
 #[derive(Clone, Copy, Debug)]

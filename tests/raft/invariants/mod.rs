@@ -1,14 +1,15 @@
 //! Invariants that are checked after every action, one per file.
 //!
-//! The invariants in the `steps` module are shared with the simulation of complete nodes. Those in
+//! The invariants in `raft_invariants` are shared with the simulation of complete nodes. Those in
 //! this directory need direct access to the Raft core. An invariant sees the machine that just
 //! acted, the resulting events and a global record of all committed entries. It may keep state, and
 //! describes any violation in a message.
 
-use coterie::protocol::raft::Raft;
-use coterie::protocol::raft::entry::{HardState, LogPosition};
-use coterie::protocol::raft::reads::ConfirmedRead;
-use coterie::types::{LogIndex, ReplicaId, Term};
+use coterie_core::raft::Raft;
+use coterie_core::raft::entry::{HardState, LogPosition};
+use coterie_core::raft::reads::ConfirmedRead;
+use coterie_core::types::{LogIndex, ReplicaId, Term};
+use coterie_test_support::raft_invariants;
 
 use crate::cluster::SimState;
 use crate::machine::Machine;
@@ -17,14 +18,12 @@ mod freshness_is_accurate;
 mod lease_is_exclusive;
 mod membership_change_is_current;
 mod read_index_is_linearizable;
-#[path = "../../simulation/invariants/steps/mod.rs"]
-pub(crate) mod steps;
 
 /// An event caused by an action.
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
     /// An event for the invariants that are shared with the node simulation.
-    Step(steps::StepEvent),
+    Step(raft_invariants::StepEvent),
     /// A read was requested when the highest commit index in the group was `min_index`.
     ReadRequested { token: u64, min_index: LogIndex },
     /// A read was confirmed with a read index.
@@ -49,7 +48,7 @@ impl InvariantInput<'_> {
     }
 }
 
-impl steps::DurableState for SimState {
+impl raft_invariants::DurableState for SimState {
     fn hard_state(&self, replica: ReplicaId) -> HardState {
         self.machines[&replica].disk.hard_state
     }
@@ -94,7 +93,7 @@ pub(crate) struct Violation {
 
 /// All invariants and their state for one run.
 pub(crate) struct Invariants {
-    steps: steps::Invariants,
+    steps: raft_invariants::Invariants,
     all: Vec<(&'static str, Box<dyn Invariant>)>,
 }
 
@@ -113,7 +112,7 @@ impl Invariants {
             lease_is_exclusive::LeaseIsExclusive,
             freshness_is_accurate::FreshnessIsAccurate,
         ];
-        Invariants { steps: steps::Invariants::default(), all }
+        Invariants { steps: raft_invariants::Invariants::default(), all }
     }
 
     /// Checks a machine's latest action. Machines that are down are skipped.
@@ -129,8 +128,8 @@ impl Invariants {
             Event::Step(event) => Some(event.clone()),
             _ => None,
         });
-        let step_events: Vec<steps::StepEvent> = step_events.collect();
-        let violation = self.steps.check(steps::StepView {
+        let step_events: Vec<raft_invariants::StepEvent> = step_events.collect();
+        let violation = self.steps.check(raft_invariants::StepView {
             replica: id,
             boot: machine.incarnation,
             core,

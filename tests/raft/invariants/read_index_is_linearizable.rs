@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use coterie::types::LogIndex;
+use coterie_core::types::LogIndex;
 
 use super::{Event, Invariant, InvariantInput, ensure};
 

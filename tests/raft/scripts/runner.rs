@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use coterie::protocol::raft::entry::{LogStart, Payload};
-use coterie::protocol::raft::membership::{Membership, TargetMembership};
-use coterie::protocol::raft::message::Message;
-use coterie::protocol::raft::{Raft, RaftOptions, Ready};
-use coterie::types::{LogIndex, ReplicaId};
+use coterie_core::raft::entry::{LogStart, Payload};
+use coterie_core::raft::membership::{Membership, TargetMembership};
+use coterie_core::raft::message::Message;
+use coterie_core::raft::{Raft, RaftOptions, Ready};
+use coterie_core::types::{LogIndex, ReplicaId};
 
 use crate::machine::Machine;
 use crate::setup::{empty_log, node_for_replica};

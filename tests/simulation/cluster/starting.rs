@@ -3,18 +3,20 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
-use coterie::config::Trigger;
-use coterie::node::context::start_error::StartError;
-use coterie::node::replica::local::NodeResources;
-use coterie::node::service::Node;
-use coterie::node::{context::identity::StartMode, launch::assembly::ClusterAttachment};
-use coterie::protocol::membership::MemberSet;
+use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::membership::MemberSet;
+use coterie_node::config::Trigger;
+use coterie_node::context::identity::StartMode;
+use coterie_node::context::start_error::StartError;
+use coterie_node::launch::assembly::{ClusterAttachment, attach_to_cluster};
+use coterie_node::replica::local::NodeResources;
+use coterie_node::service::Node;
+use coterie_storage::memory::MemoryEngine;
+use coterie_test_support::rng::SimRng;
 
 use super::{Cluster, NodeProcess, node_config};
 use crate::machine::SimEnv;
-use crate::memory::MemoryEngine;
 use crate::raft_observer::NodeObserver;
-use crate::rng::SimRng;
 
 impl Cluster {
     /// Starts a machine's node from its disk, unless it is already running. The start of a joining
@@ -30,6 +32,7 @@ impl Cluster {
             return self.log(format_args!("{machine} waits for a seed"));
         }
         let mut config = node_config(&self.spec, machine);
+        config.max_protocol_version = *self.hosts[machine].max_protocol_version.lock();
         if *self.hosts[machine].manual_join.lock() {
             config.join = Trigger::Manual;
         }
@@ -58,6 +61,11 @@ impl Cluster {
         *self.hosts[machine].manual_join.lock() = true;
     }
 
+    /// Sets the newest protocol version that a node supports, from its next start on.
+    pub(crate) fn set_max_protocol_version(&self, machine: usize, version: ProtocolVersion) {
+        *self.hosts[machine].max_protocol_version.lock() = version;
+    }
+
     fn node_resources(&self, machine: usize) -> NodeResources {
         let host = &self.hosts[machine];
         let seed = host.rng.lock().next();
@@ -84,19 +92,20 @@ impl Cluster {
 
     fn attach_started_node(&self, machine: usize, node: Arc<Node>) -> Result<(), StartError> {
         let host = &self.hosts[machine];
-        let node_id = node.initial_gossip_metadata().node_id;
+        let node_id = node.cluster().initial_gossip_metadata().node_id;
         *host.node_id.lock() = Some(node_id);
         let start_mode = self.start_mode(machine);
         *host.has_joined.lock() = true;
         self.log(format_args!("{machine} starts as {node_id}, {start_mode:?}"));
-        node.attach_to_cluster(ClusterAttachment {
+        let attachment = ClusterAttachment {
             transport: self.network.attach(machine, node_id, node.inbox()),
             discovery: self.gossip.attach_node(machine),
             settings: self.settings(),
             seed_members: self.seed_members(start_mode),
             start_mode,
             close: Box::pin(async {}),
-        })?;
+        };
+        attach_to_cluster(&node, attachment)?;
         *host.process.lock() = Some(NodeProcess { node, crashed: Arc::default() });
         Ok(())
     }
@@ -105,6 +114,6 @@ impl Cluster {
     fn seed_members(&self, start_mode: StartMode) -> MemberSet {
         let seed =
             self.running_nodes().into_iter().next().filter(|_| start_mode == StartMode::Joining);
-        seed.map(|node| node.members()).unwrap_or_default()
+        seed.map(|node| node.cluster().members()).unwrap_or_default()
     }
 }

@@ -4,11 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::protocol::group::command::Action;
-use coterie::protocol::group::stored::StoredValue;
-use coterie::protocol::planted::PlantedBug;
-use coterie::protocol::system::partition_map::MovePhase;
-use coterie::types::{GroupId, Key, KeyspaceId, NodeId, PartitionId};
+use coterie_core::group::command::Action;
+use coterie_core::group::stored::StoredValue;
+use coterie_core::planted::PlantedBug;
+use coterie_core::system::partition_map::MovePhase;
+use coterie_core::types::{GroupId, Key, KeyspaceId, NodeId, PartitionId};
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::convergence::read_local_rows_of_group;
@@ -16,11 +18,9 @@ use crate::directed::moves::{assert_detects_planted_bug, predict_keys_that_move}
 use crate::directed::system_group_voter_machines;
 use crate::disk::UnsyncedDataSurvival;
 use crate::requests::{NodeClient, RequestOptions};
-use crate::rng::SimRng;
 use crate::run::{start_initial_nodes, wait_until};
 use crate::strong;
 use crate::strong::monitor::node_group_statuses;
-use crate::trace::Trace;
 
 /// Three nodes that each replicate every key, and a fourth that joins later.
 const SPEC: ClusterSpec =
@@ -118,7 +118,7 @@ fn set_isolated(cluster: &Cluster, machine: usize, blocked: bool) {
 
 /// Returns whether, in the system state of `machine`, the partition is being copied to a new owner.
 fn is_partition_being_copied(cluster: &Cluster, machine: usize, partition: PartitionId) -> bool {
-    let state = cluster.session(machine).expect("node is running").node.system_state();
+    let state = cluster.session(machine).expect("node is running").node.cluster().system_state();
     state.is_some_and(|state| {
         let mut moving = state.partition_map().active_moves();
         moving.any(|(item, _, moving)| {
@@ -142,9 +142,9 @@ async fn corrupt_replica_is_restored() -> bool {
     strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
     assert!(write_strong(&cluster, &key, "old").await);
     let node = cluster.session(0).expect("node is running").node;
-    let state = node.system_state().expect("node has the system state");
+    let state = node.cluster().system_state().expect("node has the system state");
     let keyspace = state.keyspace_named(strong::KEYSPACE).expect("keyspace exists").id;
-    let partition = node.owners(&key).partition;
+    let partition = node.inspection().owners(&key).partition;
     let keyspace_partition = (keyspace, partition);
     let group = GroupId(partition.0);
     let is_stored = || cluster.engine_disk(corrupt).contains(keyspace_partition, &key);
@@ -206,7 +206,7 @@ pub(super) async fn make_leader(cluster: &Cluster, group: GroupId, machine: usiz
         for node in cluster.running_nodes() {
             // Ignore the result: every node is asked, and all but the current leader reject the
             // request.
-            let _rejected = node.transfer_leader(group, to).await;
+            let _rejected = node.raft().transfer_leader(group, to).await;
         }
         if leader_seen_by(cluster, group, machine).await == Some(to) {
             return;

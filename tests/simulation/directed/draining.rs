@@ -5,19 +5,19 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::node::service::drain::DrainOutcome;
-use coterie::protocol::raft::Role;
-use coterie::types::{Key, Moment};
+use coterie_core::raft::Role;
+use coterie_core::types::{Key, Moment};
+use coterie_node::service::drain::DrainOutcome;
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
 use tokio::task::JoinSet;
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::directed::corruption::strong_options;
 use crate::requests::NodeClient;
-use crate::rng::SimRng;
 use crate::run::{run_in_virtual_time, start_initial_nodes};
 use crate::strong;
 use crate::strong::monitor::node_group_statuses;
-use crate::trace::Trace;
 
 const SPEC: ClusterSpec = ClusterSpec { machines: 3, ..crate::directed::SPEC };
 
@@ -51,13 +51,13 @@ fn drained_node_leads_no_groups_until_resumed() {
         cluster.scheduler.sleep(BALANCE_TIME).await;
         assert!(becomes_leader_of_any_group(&cluster, 0).await, "node should lead some groups");
         let node = cluster.session(0).expect("node is running").node;
-        assert_eq!(node.drain().await, DrainOutcome::default());
-        assert!(!node.status().serving.ready);
+        assert_eq!(node.draining().drain().await, DrainOutcome::default());
+        assert!(!node.reports().status().is_ready());
         assert!(
             !becomes_leader_of_any_group(&cluster, 0).await,
             "drained node should not lead any group"
         );
-        node.resume();
+        node.draining().resume();
         assert!(
             becomes_leader_of_any_group(&cluster, 0).await,
             "resumed node should lead groups again"
@@ -107,7 +107,7 @@ fn write_latency_stays_low_during_drain() {
             ));
         }
         let node = cluster.session(0).expect("node is running").node;
-        assert_eq!(node.drain().await, DrainOutcome::default());
+        assert_eq!(node.draining().drain().await, DrainOutcome::default());
         let longest = writers.join_all().await.into_iter().max();
         assert!(longest < Some(MAX_LATENCY), "a write took {longest:?}");
         cluster.shut_down();

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use coterie::protocol::system::SystemCommand;
+use coterie_core::system::SystemCommand;
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::disk::UnsyncedDataSurvival;
-use crate::rng::SimRng;
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
 use crate::strong;
-use crate::trace::Trace;
 
 const SPEC: ClusterSpec = ClusterSpec { machines: 3, ..crate::directed::SPEC };
 
@@ -33,7 +33,7 @@ fn dropped_strong_keyspace_stays_dropped_after_restart() {
         start_initial_nodes(&cluster).await;
         strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
         let node = cluster.session(0).expect("node is running").node;
-        let state = node.system_state().expect("system state has the strong keyspace");
+        let state = node.cluster().system_state().expect("system state has the strong keyspace");
         let id = state
             .keyspace_named(strong::KEYSPACE)
             .expect("system state has the strong keyspace")
@@ -48,7 +48,10 @@ fn dropped_strong_keyspace_stays_dropped_after_restart() {
             "not all replicas have the data"
         );
         let name = strong::KEYSPACE.to_owned();
-        node.propose(SystemCommand::DropKeyspace { name }).await.expect("drop should succeed");
+        node.cluster()
+            .propose(SystemCommand::DropKeyspace { name })
+            .await
+            .expect("drop should succeed");
         let none_holds = || holders() == 0;
         assert!(
             wait_until(&cluster, STEP_TIMEOUT, none_holds).await,

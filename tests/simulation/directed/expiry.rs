@@ -4,19 +4,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::protocol::group::command::{Action, Precondition};
-use coterie::protocol::kv::Operation;
-use coterie::types::{Expiry, GroupId, Key, KeyspaceId, Revision, Row};
+use coterie_core::group::command::{Action, Precondition};
+use coterie_core::kv::Operation;
+use coterie_core::types::{Expiry, GroupId, Key, KeyspaceId, Revision, Row};
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::convergence::read_local_rows_of_group;
 use crate::directed::corruption::strong_options;
 use crate::disk::UnsyncedDataSurvival;
 use crate::requests::{NodeClient, RequestError, RequestOptions};
-use crate::rng::SimRng;
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
 use crate::strong;
-use crate::trace::Trace;
 
 const SPEC: ClusterSpec = ClusterSpec { machines: 3, ..crate::directed::SPEC };
 
@@ -108,7 +108,7 @@ fn lock_is_reacquired_only_after_expiry_despite_skew() {
 fn value_count_per_replica(cluster: &Cluster, key: &Key) -> [usize; 3] {
     [0, 1, 2].map(|machine| {
         let node = cluster.session(machine).expect("node is running").node;
-        let group = GroupId(node.owners(key).partition.0);
+        let group = GroupId(node.inspection().owners(key).partition.0);
         let rows = read_local_rows_of_group(&node, group).expect("read local rows");
         let is_value = |row: &&Row| row.keyspace != KeyspaceId::SESSIONS;
         rows.iter().filter(is_value).filter(|row| row.record.value.is_some()).count()

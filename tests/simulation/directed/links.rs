@@ -4,18 +4,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::protocol::group::command::Action;
-use coterie::types::{GroupId, Key};
+use coterie_core::group::command::Action;
+use coterie_core::types::{GroupId, Key};
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::directed::corruption::{leader_seen_by, make_leader, strong_options};
 use crate::disk::UnsyncedDataSurvival;
 use crate::requests::{NodeClient, RequestOptions};
-use crate::rng::SimRng;
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
 use crate::strong;
 use crate::strong::monitor::node_group_statuses;
-use crate::trace::Trace;
 
 /// A three-node cluster whose WAL segments are large enough for the values that these tests build
 /// up by appending.
@@ -36,7 +36,8 @@ fn request_to_paused_leader_fails_at_its_deadline() {
         let leader_machine = 1;
         let node = cluster.session(coordinator).expect("node is running").node;
         let key = Key::from("key");
-        make_leader(&cluster, GroupId(node.owners(&key).partition.0), leader_machine).await;
+        make_leader(&cluster, GroupId(node.inspection().owners(&key).partition.0), leader_machine)
+            .await;
         cluster.set_paused(leader_machine, true);
         let started = cluster.scheduler.now();
         let options = RequestOptions { timeout: Some(TIMEOUT), ..strong_options() };
@@ -64,15 +65,15 @@ fn requests_are_forwarded_around_a_broken_link() {
         let third = 2;
         let node = cluster.session(isolated).expect("node is running").node;
         let key = Key::from("key");
-        let group = GroupId(node.owners(&key).partition.0);
+        let group = GroupId(node.inspection().owners(&key).partition.0);
         make_leader(&cluster, group, leader_machine).await;
         for (from, to) in [(isolated, leader_machine), (leader_machine, isolated)] {
             cluster.network.set_link_blocked(from, to, true);
         }
         let leader = cluster.node_ids()[&leader_machine];
         let is_connected = || {
-            let members = node.status().members;
-            members.iter().any(|member| member.node_id == leader && member.connected)
+            let members = node.reports().status().members;
+            members.iter().any(|member| member.node_id == leader.to_string() && member.connected)
         };
         assert!(
             wait_until(&cluster, DISCONNECT_TIMEOUT, || !is_connected()).await,
@@ -111,7 +112,8 @@ fn non_replica_learns_new_leader_after_failover() {
         start_initial_nodes(&cluster).await;
         strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
         let key = Key::from("key");
-        let partition = cluster.session(0).expect("node is running").node.owners(&key).partition;
+        let partition =
+            cluster.session(0).expect("node is running").node.inspection().owners(&key).partition;
         let group = GroupId(partition.0);
         let mut replica_machines = Vec::new();
         let mut other_machines = Vec::new();
@@ -133,12 +135,14 @@ fn non_replica_learns_new_leader_after_failover() {
         let write = || node.put(key.clone(), Bytes::from_static(b"v"), strong_options());
         write().await.expect("write should succeed");
         let previous = cluster.node_ids()[leader_machine];
-        assert_eq!(node.leader_for_key(&key), Some(previous));
+        assert_eq!(node.cluster().leader_for_key(&key), Some(previous));
 
         cluster.crash(*leader_machine, UnsyncedDataSurvival::Everything);
         let is_down = || {
-            let members = node.status().members;
-            members.iter().any(|member| member.node_id == previous && member.state != "up")
+            let members = node.reports().status().members;
+            members
+                .iter()
+                .any(|member| member.node_id == previous.to_string() && member.state != "up")
         };
         assert!(
             wait_until(&cluster, DETECTION_TIMEOUT, is_down).await,
@@ -151,7 +155,7 @@ fn non_replica_learns_new_leader_after_failover() {
             cluster.scheduler.sleep(Duration::from_millis(100)).await;
         }
         write().await.expect("two of three replicas are serving");
-        assert!(node.leader_for_key(&key).is_some_and(|leader| leader != previous));
+        assert!(node.cluster().leader_for_key(&key).is_some_and(|leader| leader != previous));
         cluster.shut_down();
     });
 }

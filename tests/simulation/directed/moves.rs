@@ -5,21 +5,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::config::Replication;
-use coterie::node::service::Node;
-use coterie::node::service::ring_admin::RingChange;
-use coterie::protocol::planted::PlantedBug;
-use coterie::protocol::system::partition_map::MovePhase;
-use coterie::types::{Key, PartitionId};
+use coterie_core::planted::PlantedBug;
+use coterie_core::system::partition_map::MovePhase;
+use coterie_core::system::replication::Replication;
+use coterie_core::types::{Key, PartitionId};
+use coterie_node::service::Node;
+use coterie_node::service::ring_admin::RingChange;
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::directed::system_group_voter_machines;
 use crate::disk::UnsyncedDataSurvival;
 use crate::planted::InfrastructureBug as NetworkPlanted;
 use crate::requests::{NodeClient, RequestOptions};
-use crate::rng::SimRng;
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
-use crate::trace::Trace;
 
 const SPEC: ClusterSpec = ClusterSpec {
     machines: 6,
@@ -85,8 +85,8 @@ impl PartitionMoveFixture {
         }
         let ids = cluster.node_ids();
         let leads = |machine: usize| {
-            let status = cluster.session(machine).expect("node is running").node.status();
-            status.raft.system_leader == Some(ids[&machine])
+            let status = cluster.session(machine).expect("node is running").node.reports().status();
+            status.raft.unwrap_or_default().system_leader == ids[&machine].to_string()
         };
         let leader = (0..JOINER).find(|item| leads(*item)).expect("the system group has a leader");
         // Find out which keys will move to the joining node, by running the same join in a separate
@@ -126,7 +126,7 @@ impl PartitionMoveFixture {
         condition: impl Fn(Option<&MovePhase>) -> bool,
     ) -> bool {
         let reached = || {
-            let state = self.node(machine).system_state();
+            let state = self.node(machine).cluster().system_state();
             state.is_some_and(|state| {
                 let mut moving = state.partition_map().active_moves();
                 let phase = moving.find(|(partition, ..)| *partition == self.partition);
@@ -163,7 +163,7 @@ pub(crate) async fn predict_keys_that_move(
     let moved = before.into_iter().filter_map(|(key, before)| {
         let after = cluster.primary_machines_of(&key);
         let lost = before.into_iter().find(|machine| !after.contains(machine));
-        let partition = node.owners(&key).partition;
+        let partition = node.inspection().owners(&key).partition;
         lost.filter(|_| after.contains(&joiner)).map(|lost| (key, partition, lost))
     });
     let moved = moved.collect();
@@ -243,8 +243,8 @@ async fn transfer_uses_enough_sources() -> bool {
     start_initial_nodes(&cluster).await;
     let ids = cluster.node_ids();
     let leads = |machine: &usize| {
-        let status = cluster.session(*machine).expect("node is running").node.status();
-        status.raft.system_leader == Some(ids[machine])
+        let status = cluster.session(*machine).expect("node is running").node.reports().status();
+        status.raft.unwrap_or_default().system_leader == ids[machine].to_string()
     };
     let leader = (0..NEW_OWNER).find(leads).expect("the system group has a leader");
     let others: Vec<usize> = (0..NEW_OWNER).filter(|machine| *machine != leader).collect();
@@ -325,7 +325,7 @@ async fn change_ring_with_retries(
     change: RingChange,
 ) {
     for _ in 0..MAX_ATTEMPTS {
-        if fixture.node(coordinator).change_ring(&change).await.is_ok() {
+        if fixture.node(coordinator).ring().change_ring(&change).await.is_ok() {
             return;
         }
         fixture.cluster.scheduler.sleep(Duration::from_secs(1)).await;
@@ -347,7 +347,7 @@ async fn leaving_node_delivers_its_hints() -> bool {
     fixture.cluster.plant_bug(Some(NetworkPlanted::BlockedHints));
     fixture.cluster.start_node(fixture.owner);
     let node_id = fixture.cluster.node_ids()[&hint_holder];
-    let is_removed = || fixture.node(coordinator).members().is_removed(node_id);
+    let is_removed = || fixture.node(coordinator).cluster().members().is_removed(node_id);
     let left_early = wait_until(&fixture.cluster, STEP_TIMEOUT, is_removed).await;
     fixture.cluster.plant_bug(None);
     let left = wait_until(&fixture.cluster, STEP_TIMEOUT * 2, is_removed).await;

@@ -6,11 +6,13 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::node::raft::report::GroupStatus;
-use coterie::protocol::group::command::Action;
-use coterie::protocol::group::stored::StoredValue;
-use coterie::protocol::planted::PlantedBug;
-use coterie::types::{GroupId, Key};
+use coterie_core::group::command::Action;
+use coterie_core::group::stored::StoredValue;
+use coterie_core::planted::PlantedBug;
+use coterie_core::types::{GroupId, Key};
+use coterie_node::raft::report::GroupStatus;
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::convergence::read_local_rows_of_group;
@@ -19,11 +21,9 @@ use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::{retry, system_group_voter_machines};
 use crate::disk::UnsyncedDataSurvival;
 use crate::requests::NodeClient;
-use crate::rng::SimRng;
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
 use crate::strong;
 use crate::strong::monitor::node_group_statuses;
-use crate::trace::Trace;
 
 const SPEC: ClusterSpec = ClusterSpec { machines: 3, ..crate::directed::SPEC };
 
@@ -136,7 +136,7 @@ async fn force_recovery(cluster: &Cluster, machine: usize, group_ids: BTreeSet<G
         let session = cluster.session(machine).expect("node is running");
         // Ignore rejections. A forced recovery is rejected while a majority of the replicas may
         // still be up, and also after the group has a leader again.
-        let _rejected = session.node.recover_groups(&group_ids).await;
+        let _rejected = session.node.raft().recover_groups(&group_ids).await;
         cluster.scheduler.sleep(Duration::from_secs(1)).await;
         let all = node_group_statuses(session).await;
         let mut recovering = all.iter().filter(|item| group_ids.contains(&item.group));
@@ -164,7 +164,7 @@ async fn wait_until_all_machines_are_voters(cluster: &Cluster, machine: usize) {
 fn stores_expected_values(cluster: &Cluster, machine: usize, expected: &ExpectedValues) -> bool {
     let Some(session) = cluster.session(machine) else { return false };
     expected.iter().all(|(key, value)| {
-        let group = GroupId::from_partition(session.node.owners(key).partition);
+        let group = GroupId::from_partition(session.node.inspection().owners(key).partition);
         let rows = read_local_rows_of_group(&session.node, group).unwrap_or_default();
         let row = rows.iter().find(|row| row.key == *key);
         let actual = row.and_then(|row| StoredValue::from_record(&row.record).ok()?.value);

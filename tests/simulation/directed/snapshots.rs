@@ -5,23 +5,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::config::GroupOptions;
-use coterie::node::raft::report::GroupStatus;
-use coterie::protocol::system::SystemCommand;
-use coterie::protocol::system::keyspace::Mode;
-use coterie::protocol::system::limits::LimitOptions;
-use coterie::types::{GroupId, Key, LogIndex, MergeStrategy};
+use coterie_core::system::SystemCommand;
+use coterie_core::system::keyspace::Mode;
+use coterie_core::system::limits::LimitOptions;
+use coterie_core::types::{GroupId, Key, LogIndex, MergeStrategy};
+use coterie_node::config::GroupOptions;
+use coterie_node::raft::report::GroupStatus;
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::directed::corruption::{leader_seen_by, make_leader, strong_options};
 use crate::directed::{retry, system_group_voter_machines};
 use crate::disk::UnsyncedDataSurvival;
 use crate::requests::{NodeClient, RequestOptions};
-use crate::rng::SimRng;
 use crate::run::{run_in_virtual_time, start_initial_nodes};
 use crate::strong;
 use crate::strong::monitor::node_group_statuses;
-use crate::trace::Trace;
 
 /// A cluster with very short Raft logs. A replica needs a snapshot after missing only a few writes.
 const SPEC: ClusterSpec = ClusterSpec {
@@ -65,7 +65,7 @@ fn snapshot_includes_keyspaces_unknown_to_the_sender() {
         let leader = others.next().expect("N is 3");
         let absent = others.next().expect("N is 3");
         let node = |machine: usize| cluster.session(machine).expect("node is running").node;
-        let group = GroupId(node(informed).owners(&key).partition.0);
+        let group = GroupId(node(informed).inspection().owners(&key).partition.0);
         // The leader balancer must not move this group's leadership during the test. The balancer
         // leaves a leader in place only if that leader was chosen by an explicit transfer. Transfer
         // the leadership away and back, so that a transfer happens even if `leader` already leads
@@ -88,7 +88,7 @@ fn snapshot_includes_keyspaces_unknown_to_the_sender() {
         }
         cluster.start_node(absent);
         wait_until_applied_past(&cluster, absent, group, missed_after).await;
-        let state = node(leader).system_state().expect("node has the system state");
+        let state = node(leader).cluster().system_state().expect("node has the system state");
         assert!(
             state.keyspace_named(NEW_KEYSPACE).is_none(),
             "leader should not know the keyspace"
@@ -115,7 +115,8 @@ async fn create_new_keyspace(cluster: &Cluster, machine: usize) {
         replication: None,
         limits: LimitOptions::default(),
     };
-    let created = cluster.session(machine).expect("node is running").node.propose(command).await;
+    let created =
+        cluster.session(machine).expect("node is running").node.cluster().propose(command).await;
     assert!(created.is_ok(), "three of five voters should be enough: {created:?}");
 }
 

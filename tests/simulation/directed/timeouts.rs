@@ -5,13 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::node::service::ring_admin::RingChange;
-use coterie::protocol::planted::PlantedBug;
-use coterie::protocol::quorum::level::Level;
-use coterie::protocol::system::SystemCommand;
-use coterie::protocol::system::keyspace::Mode;
-use coterie::protocol::system::limits::LimitOptions;
-use coterie::types::{Key, MergeStrategy};
+use coterie_core::planted::PlantedBug;
+use coterie_core::quorum::level::Level;
+use coterie_core::system::SystemCommand;
+use coterie_core::system::keyspace::Mode;
+use coterie_core::system::limits::LimitOptions;
+use coterie_core::types::{Key, MergeStrategy};
+use coterie_node::service::ring_admin::RingChange;
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::directed::moves::assert_detects_planted_bug;
@@ -19,9 +21,7 @@ use crate::directed::{SPEC, retry};
 use crate::disk::UnsyncedDataSurvival;
 use crate::planted::InfrastructureBug as NetworkPlanted;
 use crate::requests::{NodeClient, RequestError, RequestOptions};
-use crate::rng::SimRng;
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
-use crate::trace::Trace;
 
 /// Returns options for a write at level ALL. These tests drop the messages that carry writes to
 /// replicas, so such a write stays in flight until `timeout`.
@@ -45,7 +45,8 @@ fn keyspace_lookup_counts_toward_the_request_timeout() {
         start_initial_nodes(&cluster).await;
         let nodes = cluster.running_nodes();
         let leader = nodes.iter().position(|node| {
-            node.status().raft.system_leader == Some(node.initial_gossip_metadata().node_id)
+            let status = node.reports().status();
+            status.raft.unwrap_or_default().system_leader == status.node_id
         });
         let leader = leader.expect("the system group has a leader");
         let lagging = (leader + 1) % nodes.len();
@@ -57,7 +58,7 @@ fn keyspace_lookup_counts_toward_the_request_timeout() {
             replication: None,
             limits: LimitOptions::default(),
         };
-        retry(&cluster, || nodes[leader].propose(create.clone()))
+        retry(&cluster, || nodes[leader].cluster().propose(create.clone()))
             .await
             .expect("a majority is reachable");
         cluster.plant_bug(Some(NetworkPlanted::LostWrites));
@@ -99,7 +100,7 @@ async fn leave_waits_for_long_request() -> bool {
         async move { writer.put(Key::from("k"), value, level_all_options(None, TIMEOUT)).await };
     let request = tokio::spawn(request);
     let leave = RingChange { leave: vec![format!("n{LEAVER}")], ..RingChange::default() };
-    retry(&cluster, || node.change_ring(&leave)).await.expect("leave should be accepted");
+    retry(&cluster, || node.ring().change_ring(&leave)).await.expect("leave should be accepted");
     assert!(!request.is_finished(), "request should still be in flight");
     cluster.mark_as_leaving(LEAVER);
     let is_removed = || cluster.is_removed(LEAVER);
@@ -129,7 +130,7 @@ fn shutdown_does_not_wait_for_a_leader() {
             .for_each(|machine| cluster.crash(machine, UnsyncedDataSurvival::Everything));
         let caller = Arc::clone(&node);
         let request = tokio::spawn(async move {
-            caller.propose(SystemCommand::DropKeyspace { name: "none".to_owned() }).await
+            caller.cluster().propose(SystemCommand::DropKeyspace { name: "none".to_owned() }).await
         });
         cluster.scheduler.sleep(SOON).await;
         let started = cluster.scheduler.now();

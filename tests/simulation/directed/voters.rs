@@ -3,22 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie::node::service::Node;
-use coterie::node::service::ring_admin::RingChange;
-use coterie::protocol::planted::PlantedBug;
-use coterie::protocol::system::SystemCommand;
-use coterie::protocol::system::keyspace::Mode;
-use coterie::protocol::system::limits::LimitOptions;
-use coterie::protocol::system::voters::MAX_VOTERS;
-use coterie::types::MergeStrategy;
+use coterie_core::planted::PlantedBug;
+use coterie_core::system::SystemCommand;
+use coterie_core::system::keyspace::Mode;
+use coterie_core::system::limits::LimitOptions;
+use coterie_core::system::voters::MAX_VOTERS;
+use coterie_core::types::MergeStrategy;
+use coterie_node::service::Node;
+use coterie_node::service::ring_admin::RingChange;
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::{retry, system_group_voter_machines};
 use crate::disk::UnsyncedDataSurvival;
-use crate::rng::SimRng;
 use crate::run::{start_initial_nodes, wait_until};
-use crate::trace::Trace;
 
 /// Five machines, two of which join later.
 const SPEC: ClusterSpec = ClusterSpec { late_joiners: 2, ..crate::directed::SPEC };
@@ -47,7 +47,9 @@ async fn unresponsive_nodes_are_not_promoted() -> bool {
         cluster.network.set_raft_blocked(machine, true);
         cluster.start_node(machine);
     }
-    let joined = || node.system_state().is_some_and(|state| state.members().len() == SPEC.machines);
+    let joined = || {
+        node.cluster().system_state().is_some_and(|state| state.members().len() == SPEC.machines)
+    };
     assert!(
         wait_until(&cluster, Duration::from_secs(60), joined).await,
         "new nodes did not become members"
@@ -68,7 +70,7 @@ async fn system_group_can_commit(cluster: &Cluster, node: &Node) -> bool {
         replication: None,
         limits: LimitOptions::default(),
     };
-    retry(cluster, || node.propose(command.clone())).await.is_ok()
+    retry(cluster, || node.cluster().propose(command.clone())).await.is_ok()
 }
 
 /// Runs a scenario in which three nodes join a three-node cluster. During an outage of one original
@@ -109,7 +111,7 @@ async fn leaving_voters_are_demoted_first() -> bool {
 
     let names = late.map(|machine| format!("n{machine}")).to_vec();
     let leave = RingChange { leave: names, ..RingChange::default() };
-    retry(&cluster, || node.change_ring(&leave)).await.expect("leave should be accepted");
+    retry(&cluster, || node.ring().change_ring(&leave)).await.expect("leave should be accepted");
     late.into_iter().for_each(|machine| cluster.mark_as_leaving(machine));
     let are_removed = || late.into_iter().all(|machine| cluster.is_removed(machine));
     let left = wait_until(&cluster, SETTLE_TIMEOUT, are_removed).await;

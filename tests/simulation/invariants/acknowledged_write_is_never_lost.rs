@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use coterie::types::{Key, Version};
+use coterie_core::types::{Key, Version};
 
 use crate::history::RecordedRun;
 

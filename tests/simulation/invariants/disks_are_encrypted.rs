@@ -4,7 +4,7 @@
 //! This holds because values are encrypted before they are written, and data that was written
 //! before the encryption key was configured is rewritten or deleted.
 
-use coterie::node::service::Node;
+use coterie_node::service::Node;
 
 use super::Violation;
 use crate::cluster::Cluster;
@@ -19,11 +19,11 @@ pub(crate) const PLAINTEXT_MARKER: &str = " is a secret";
 /// Waits for re-encryption to finish, and then searches the disks for plaintext.
 pub(crate) async fn check(cluster: &Cluster) -> Vec<Violation> {
     let progress = |node: &Node| {
-        let activities = node.status().activities;
+        let activities = node.reports().status().activities;
         activities
-            .iter()
+            .into_iter()
             .find(|activity| activity.name == "encryption at rest")
-            .map_or("", |activity| activity.state)
+            .map_or_else(String::new, |activity| activity.state)
     };
     let is_busy = || {
         // A leaving node may be removed only now. It then stops all work, including re-encryption,
@@ -35,7 +35,8 @@ pub(crate) async fn check(cluster: &Cluster) -> Vec<Violation> {
     let has_plaintext = |machine: &usize| {
         let engine_has_plaintext =
             || format!("{:?}", cluster.engine_disk(*machine)).contains(PLAINTEXT_MARKER);
-        match cluster.session(*machine).map_or("", |session| progress(&session.node)) {
+        let state = cluster.session(*machine).map(|session| progress(&session.node));
+        match state.as_deref().unwrap_or_default() {
             "idle" => {
                 cluster.disk(*machine).contains_text(PLAINTEXT_MARKER) || engine_has_plaintext()
             }
@@ -43,7 +44,8 @@ pub(crate) async fn check(cluster: &Cluster) -> Vec<Violation> {
         }
     };
     let to_violation = |machine| {
-        let activities = cluster.session(machine).map(|session| session.node.status().activities);
+        let activities =
+            cluster.session(machine).map(|session| session.node.reports().status().activities);
         let mut activities = activities.into_iter().flatten();
         let status_detail = activities
             .find(|activity| activity.name == "encryption at rest")

@@ -27,7 +27,7 @@ pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use coterie::types::{GroupId, Term};
+    use coterie_core::types::{GroupId, Term};
 
     use super::*;
     use crate::strong::builders::{follower_sample, recorded_run_from_samples};

@@ -60,9 +60,8 @@ fn find_inconsistency(
 mod tests {
     use std::time::Duration;
 
-    use crate::requests::Outcome;
-
     use super::*;
+    use crate::requests::Outcome;
 
     fn is_timeout_error_accurate(is_read: bool, received: u32, waited_ms: u64) -> bool {
         let timeout = Some(Duration::from_millis(200));

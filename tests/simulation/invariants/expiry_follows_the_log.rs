@@ -13,11 +13,11 @@
 
 use std::collections::BTreeMap;
 
-use coterie::node::context::observer::AppliedEntry;
-use coterie::protocol::group::command::{Action, Command, Operation, TxnOp};
-use coterie::protocol::group::reply::CommandReply;
-use coterie::protocol::raft::entry::Payload;
-use coterie::types::{Expiry, GroupId, Key, KeyspaceId, LogIndex, Revision, Timestamp};
+use coterie_core::group::command::{Action, Command, Operation, TxnOp};
+use coterie_core::group::reply::CommandReply;
+use coterie_core::raft::entry::Payload;
+use coterie_core::types::{Expiry, GroupId, Key, KeyspaceId, LogIndex, Revision, Timestamp};
+use coterie_node::context::observer::AppliedEntry;
 
 use crate::history::RecordedRun;
 
@@ -129,9 +129,9 @@ impl GroupModel {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use coterie::protocol::group::reply::TxnOpResult;
-    use coterie::protocol::raft::entry::Entry;
-    use coterie::types::Term;
+    use coterie_core::group::reply::TxnOpResult;
+    use coterie_core::raft::entry::Entry;
+    use coterie_core::types::Term;
 
     use super::*;
     use crate::strong::StrongObservations;

@@ -60,11 +60,10 @@ fn check_counter_total(observation: &ReadCheck<'_, CounterOrSetOp, i128>) -> Opt
 
 #[cfg(test)]
 mod tests {
-    use crate::requests::Outcome;
-
     use super::*;
     use crate::crdt_checker::two_of_three_write_receipt;
     use crate::crdt_workload::CrdtCall;
+    use crate::requests::Outcome;
 
     fn recorded_call(
         at: u64,

@@ -8,9 +8,9 @@
 
 use std::collections::BTreeMap;
 
-use coterie::node::service::listing::ListedRow;
-use coterie::protocol::quorum::level::Level;
-use coterie::types::Key;
+use coterie_core::quorum::level::Level;
+use coterie_core::types::Key;
+use coterie_node::service::listing::ListedRow;
 
 use crate::history::{Action, Operation, RecordedRun, required_replicas};
 use crate::keyspaces;

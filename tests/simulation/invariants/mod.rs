@@ -4,9 +4,9 @@
 //! stop and the cluster must recover on its own. Most invariants inspect the recorded history and
 //! final state after the run, and describe each violation.
 //!
-//! The Raft invariants (`steps`, `session_at_most_once` and `replicas_apply_deterministically`) are
-//! checked during the run, each time a node has processed events for a Raft group.
-//! `permissions_are_enforced` is checked after every response.
+//! The Raft invariants (those in `tests/support/raft_invariants`, `session_at_most_once` and
+//! `replicas_apply_deterministically`) are checked during the run, each time a node has processed
+//! events for a Raft group. `permissions_are_enforced` is checked after every response.
 
 use crate::history::RecordedRun;
 
@@ -40,7 +40,6 @@ pub(crate) mod sessions_execute_once;
 pub(crate) mod sets_are_add_wins;
 pub(crate) mod siblings_are_the_causal_maximum;
 pub(crate) mod stale_reads_are_fresh_enough;
-pub(crate) mod steps;
 pub(crate) mod strong_operations_are_linearizable;
 pub(crate) mod transactions_are_atomic;
 pub(crate) mod values_expire_on_time;

@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use coterie::types::Key;
+use coterie_core::types::Key;
 
 use crate::history::{Operation, RecordedRun, quorums_overlap, required_a_majority};
 

@@ -10,14 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie::node::service::Node;
-use coterie::protocol::access::{ADMIN_ROLE, AccessCommand, Caller, Token};
-use coterie::types::{NodeId, Sha256};
+use coterie_core::access::{ADMIN_ROLE, AccessCommand, Caller, Token};
+use coterie_core::types::{NodeId, Sha256};
+use coterie_node::service::Node;
+use coterie_test_support::rng::SimRng;
 
 use super::Violation;
 use crate::cluster::Cluster;
 use crate::requests::{Outcome, RequestError};
-use crate::rng::SimRng;
 
 pub(crate) const NAME: &str = "permissions_are_enforced";
 
@@ -75,8 +75,8 @@ pub(crate) async fn with_permission_check<T>(
 /// none.
 fn access_revision_and_verdict(node: &Node) -> Option<(u64, bool)> {
     let (name, token) = CLIENT.try_with(|client| user_for_client(*client)).ok()?;
-    let state = node.system_state()?;
-    let node = node.initial_gossip_metadata().node_id;
+    let state = node.cluster().system_state()?;
+    let node = node.cluster().initial_gossip_metadata().node_id;
     let access = state.access();
     if APPLIED_CHANGES.with_borrow_mut(|applied| applied.insert(node, access.revision()))
         > Some(access.revision())
@@ -127,14 +127,14 @@ pub(crate) async fn run_access_admin_workload(cluster: Arc<Cluster>, mut rng: Si
         let node = Arc::clone(&session.node);
         tokio::select! { biased;
             () = session.wait_for_crash() => {}
-            _ = node.apply_access_command(command) => {}
+            _ = node.access().apply_access_command(command) => {}
         }
     }
 }
 
 #[test]
 fn detects_wrongly_denied_and_wrongly_served_requests() {
-    let denied = coterie::protocol::access::AccessError::InvalidToken.into();
+    let denied = coterie_core::access::AccessError::InvalidToken.into();
     assert_eq!(
         [true, false].map(|is_allowed| contradicts_permissions(is_allowed, Some(&denied))),
         [true, false]

@@ -62,8 +62,8 @@ fn both_use_default_quorums(run: &RecordedRun, write: &Operation, read: &Operati
 
 #[cfg(test)]
 mod tests {
-    use coterie::config::Replication;
-    use coterie::types::NodeId;
+    use coterie_core::system::replication::Replication;
+    use coterie_core::types::NodeId;
 
     use super::*;
     use crate::history::OperationResult;

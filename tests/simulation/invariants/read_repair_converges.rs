@@ -5,7 +5,7 @@
 //! This holds because read repair updates every stale replica that a read contacts, and the result
 //! of merging versions does not depend on their order.
 
-use coterie::types::Record;
+use coterie_core::types::Record;
 
 use crate::history::RecordedRun;
 
@@ -34,7 +34,7 @@ pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use coterie::types::{Expiry, Key};
+    use coterie_core::types::{Expiry, Key};
 
     use super::*;
     use crate::history::builders::{recorded_run, version_at};

@@ -13,7 +13,7 @@
 
 use std::collections::BTreeMap;
 
-use coterie::types::{Key, Version};
+use coterie_core::types::{Key, Version};
 
 use crate::history::{Action, Operation, RecordedRun};
 use crate::requests::ReadResponse;
@@ -175,7 +175,7 @@ mod tests {
         let mut read = successful_get(None, 2, 3..4);
         if let Some(OperationResult::Read(result)) = &mut read.result {
             result.receipt.version = Some(crate::history::builders::version_at(5));
-            result.receipt.expires_at = Some(coterie::types::Expiry(3));
+            result.receipt.expires_at = Some(coterie_core::types::Expiry(3));
         }
         assert_eq!(violation_count(vec![write.clone(), read.clone()]), 1);
         write.options.ttl = Some(std::time::Duration::from_millis(1));

@@ -102,8 +102,8 @@ fn violated_rules(
 
 #[cfg(test)]
 mod tests {
-    use coterie::protocol::quorum::level::Level;
-    use coterie::types::NodeId;
+    use coterie_core::quorum::level::Level;
+    use coterie_core::types::NodeId;
 
     use super::*;
     use crate::history::OperationResult;

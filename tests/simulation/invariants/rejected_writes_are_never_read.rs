@@ -34,12 +34,12 @@ fn check_write_was_not_read(run: &RecordedRun, write: &Operation) -> Option<Stri
 
 #[cfg(test)]
 mod tests {
-    use crate::requests::RequestError;
     use bytes::Bytes;
 
     use super::*;
     use crate::history::OperationResult;
     use crate::history::builders::{operation, recorded_run, successful_get};
+    use crate::requests::RequestError;
 
     fn violation_count(outcome: Outcome, duplicated: bool) -> usize {
         let failed = RequestError::quorum_failed(2, 0, Vec::new(), outcome);

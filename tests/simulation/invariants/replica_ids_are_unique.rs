@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use coterie::types::GroupId;
+use coterie_core::types::GroupId;
 
 use crate::history::RecordedRun;
 
@@ -32,7 +32,7 @@ pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use coterie::types::ReplicaId;
+    use coterie_core::types::ReplicaId;
 
     use super::*;
     use crate::strong::builders::{follower_sample, recorded_run_from_samples};

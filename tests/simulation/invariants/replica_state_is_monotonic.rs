@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use coterie::types::{GroupId, ReplicaId, Term};
+use coterie_core::types::{GroupId, ReplicaId, Term};
 
 use crate::history::RecordedRun;
 use crate::strong::monitor::ReplicaSample;
@@ -50,7 +50,7 @@ pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use coterie::types::LogIndex;
+    use coterie_core::types::LogIndex;
 
     use super::*;
     use crate::strong::builders::{follower_sample, recorded_run_from_samples};

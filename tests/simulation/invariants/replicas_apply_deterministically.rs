@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use coterie::node::context::observer::AppliedEntry;
-use coterie::types::{LogIndex, ReplicaId};
+use coterie_core::types::{LogIndex, ReplicaId};
+use coterie_node::context::observer::AppliedEntry;
 
 pub(crate) const NAME: &str = "replicas_apply_deterministically";
 
@@ -40,8 +40,8 @@ impl ReplicasApplyDeterministically {
 
 #[cfg(test)]
 mod tests {
-    use coterie::protocol::raft::entry::{Entry, Payload};
-    use coterie::types::Term;
+    use coterie_core::raft::entry::{Entry, Payload};
+    use coterie_core::types::Term;
 
     use super::*;
 

@@ -18,7 +18,7 @@ pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use coterie::types::{Key, Record};
+    use coterie_core::types::{Key, Record};
 
     use super::*;
     use crate::history::builders::{recorded_run, version_at};

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use coterie::types::{GroupId, Row};
+use coterie_core::types::{GroupId, Row};
 
 use crate::history::RecordedRun;
 use crate::strong::ReplicaContents;
@@ -58,7 +58,7 @@ fn describe_first_difference(one: &ReplicaContents, other: &ReplicaContents) -> 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use coterie::types::{Key, KeyspaceId, LogIndex, NodeId, Record, ReplicaId};
+    use coterie_core::types::{Key, KeyspaceId, LogIndex, NodeId, Record, ReplicaId};
 
     use super::*;
     use crate::history::builders::version_at;

@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use coterie::node::context::observer::AppliedEntry;
-use coterie::protocol::group::command::Command;
-use coterie::protocol::group::reply::CommandReply;
-use coterie::protocol::raft::entry::Payload;
-use coterie::types::{ClientId, Revision};
+use coterie_core::group::command::Command;
+use coterie_core::group::reply::CommandReply;
+use coterie_core::raft::entry::Payload;
+use coterie_core::types::{ClientId, Revision};
+use coterie_node::context::observer::AppliedEntry;
 
 pub(crate) const NAME: &str = "session_at_most_once";
 
@@ -42,20 +42,15 @@ impl SessionAtMostOnce {
 
 #[cfg(test)]
 mod tests {
-    use coterie::protocol::group::command::{Operation, SessionTag};
-    use coterie::protocol::raft::entry::Entry;
-    use coterie::types::{LogIndex, Term, Timestamp};
+    use coterie_core::group::command::{Operation, SessionTag};
+    use coterie_core::raft::entry::Entry;
+    use coterie_core::types::{LogIndex, Term, Timestamp};
 
     use super::*;
 
     fn applied_entry(sequence: u64, index: u64, revision: u64) -> AppliedEntry {
-        let session = Some(SessionTag {
-            client: ClientId(1),
-            sequence,
-            acknowledged: 0,
-            can_open: true,
-            request: None,
-        });
+        let session =
+            Some(SessionTag { client: ClientId(1), sequence, acknowledged: 0, request: None });
         let operation = Operation::Write(Vec::new());
         let command =
             Command { session, timestamp: Timestamp(0), max_value_bytes: 1, operation }.encode();

@@ -2,18 +2,18 @@
 //! returns only values that were written.
 //!
 //! This holds because a follower computes the age of its state from those heartbeats of the leader
-//! that a quorum has acknowledged. The computation, [`coterie::protocol::raft::Raft::freshness`],
+//! that a quorum has acknowledged. The computation, [`coterie_core::raft::Raft::freshness`],
 //! requires all monotonic clocks to advance at the same rate, which is true in the simulation.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::protocol::consistency::Consistency;
-use coterie::protocol::group::command::Action;
-use coterie::types::Key;
+use coterie_core::consistency::Consistency;
+use coterie_core::group::command::Action;
+use coterie_core::types::Key;
+use coterie_test_support::linearizability::appends;
 
 use crate::history::RecordedRun;
-use crate::linearizability::appends;
 use crate::strong::history::{
     AttemptResult, CommandOutcome, HistoryPosition, RecordedCommand, StrongRequest,
 };

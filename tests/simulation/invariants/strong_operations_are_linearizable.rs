@@ -5,9 +5,10 @@
 //! This holds because each partition has one Raft log (Ongaro 2014, section 3), sessions
 //! deduplicate retries (section 6.3), and the leader confirms reads with a quorum (section 6.4).
 
+use coterie_test_support::linearizability::history::{Call, Operation, Verdict, check_each_key};
+use coterie_test_support::linearizability::{appends, search};
+
 use crate::history::RecordedRun;
-use crate::linearizability::history::{Call, Operation, Verdict, check_each_key};
-use crate::linearizability::{appends, search};
 use crate::strong::histories::LinearizabilityHistories;
 
 pub(crate) const NAME: &str = "strong_operations_are_linearizable";

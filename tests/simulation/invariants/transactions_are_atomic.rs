@@ -10,11 +10,11 @@
 
 use std::collections::BTreeMap;
 
-use coterie::protocol::group::command::Action;
-use coterie::types::{Key, KeyspaceId, Record};
+use coterie_core::group::command::Action;
+use coterie_core::types::{Key, KeyspaceId, Record};
+use coterie_test_support::linearizability::appends::{self, Element};
 
 use crate::history::RecordedRun;
-use crate::linearizability::appends::{self, Element};
 use crate::requests::RequestError;
 use crate::strong::history::{AttemptResult, RecordedCommand, StrongRequest};
 
@@ -112,8 +112,8 @@ fn find_non_atomic_appends(commands: &[RecordedCommand]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use coterie::protocol::group::command::Precondition;
-    use coterie::types::{GroupId, LogIndex, NodeId, ReplicaId, Row};
+    use coterie_core::group::command::Precondition;
+    use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId, Row};
 
     use super::*;
     use crate::history::builders::version_at;

@@ -13,7 +13,7 @@
 
 use std::collections::BTreeMap;
 
-use coterie::types::{Expiry, Key, Version};
+use coterie_core::types::{Expiry, Key, Version};
 
 use crate::history::{Action, Operation, RecordedRun};
 use crate::requests::Receipt;
@@ -113,7 +113,7 @@ mod tests {
     use std::ops::Range;
     use std::time::Duration;
 
-    use coterie::types::Record;
+    use coterie_core::types::Record;
 
     use super::*;
     use crate::history::OperationResult;

@@ -11,12 +11,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use coterie::node::context::observer::AppliedEntry;
-use coterie::node::service::watch::LogEntryChanges;
-use coterie::protocol::group::command::{Action, Command, Operation, TxnOp};
-use coterie::protocol::group::reply::{CommandReply, TxnOpResult};
-use coterie::protocol::raft::entry::Payload;
-use coterie::types::{GroupId, Key, LogIndex, PartitionId, Revision};
+use coterie_core::group::command::{Action, Command, Operation, TxnOp};
+use coterie_core::group::reply::{CommandReply, TxnOpResult};
+use coterie_core::raft::entry::Payload;
+use coterie_core::types::{GroupId, Key, LogIndex, PartitionId, Revision};
+use coterie_node::context::observer::AppliedEntry;
+use coterie_node::service::watch::LogEntryChanges;
 
 use crate::history::RecordedRun;
 use crate::strong::watcher::{AppliedEntries, WatchSegment};
@@ -206,9 +206,9 @@ fn expected_value(action: Action, result: TxnOpResult) -> Option<ExpectedValue> 
 
 #[cfg(test)]
 mod tests {
-    use coterie::protocol::raft::entry::Entry;
-    use coterie::protocol::watch::{WatchEntry, WatchEvent};
-    use coterie::types::{Expiry, KeyspaceId, Term, Timestamp};
+    use coterie_core::raft::entry::Entry;
+    use coterie_core::types::{Expiry, KeyspaceId, Term, Timestamp};
+    use coterie_core::watch::{WatchEntry, WatchEvent};
 
     use super::*;
     use crate::strong::StrongObservations;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie::types::NodeId;
+use coterie_core::types::NodeId;
 
 use super::{InterfaceEvent, Network, NetworkState};
 

@@ -1,4 +1,4 @@
-use coterie::protocol::message::{RequestId, WriteAck, WriteReply};
+use coterie_core::message::{RequestId, WriteAck, WriteReply};
 
 use super::*;
 

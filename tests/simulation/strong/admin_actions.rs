@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use coterie::protocol::raft::Role;
-use coterie::protocol::system::SystemCommand;
-use coterie::types::NodeId;
+use coterie_core::raft::Role;
+use coterie_core::system::SystemCommand;
+use coterie_core::types::NodeId;
+use coterie_test_support::rng::SimRng;
 
 use super::final_checks::{find_group_problem, replica_statuses};
 use super::monitor::node_group_statuses;
 use crate::cluster::Cluster;
-use crate::rng::SimRng;
 
 /// Makes the node on `machine` transfer the leadership of some of its groups.
 pub(crate) async fn transfer_leaders(cluster: Arc<Cluster>, machine: usize, seed: u64) {
@@ -31,7 +31,7 @@ pub(crate) async fn transfer_leaders(cluster: Arc<Cluster>, machine: usize, seed
         let result = tokio::select! {
             biased;
             () = node.wait_for_crash() => return,
-            result = session.node.transfer_leader(status.group, to) => result,
+            result = session.node.raft().transfer_leader(status.group, to) => result,
         };
         cluster.log(format_args!(
             "{machine} transfers leadership of {} to {to}: {result:?}",
@@ -44,7 +44,7 @@ pub(crate) async fn transfer_leaders(cluster: Arc<Cluster>, machine: usize, seed
 /// placements through the node on `machine`.
 pub(crate) async fn move_replicas(cluster: Arc<Cluster>, machine: usize, seed: u64) {
     let Some(mut session) = cluster.session(machine) else { return };
-    let Some(state) = session.node.system_state() else { return };
+    let Some(state) = session.node.cluster().system_state() else { return };
     let mut rng = SimRng::new(seed);
     let members: Vec<NodeId> = state.members().keys().copied().collect();
     let statuses = replica_statuses(&cluster).await;
@@ -66,7 +66,7 @@ pub(crate) async fn move_replicas(cluster: Arc<Cluster>, machine: usize, seed: u
         let result = tokio::select! {
             biased;
             () = session.wait_for_crash() => return,
-            result = node.propose(command) => result,
+            result = node.cluster().propose(command) => result,
         };
         cluster.log(format_args!("{machine} {description}: {result:?}"));
     }

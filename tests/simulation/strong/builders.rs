@@ -4,12 +4,13 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use coterie::protocol::consistency::Consistency;
-use coterie::protocol::group::command::{Action, SessionTag};
-use coterie::types::{
+use coterie_core::consistency::Consistency;
+use coterie_core::group::command::{Action, SessionTag};
+use coterie_core::types::{
     ClientId, GroupId, Incarnation, Key, LogIndex, Moment, NodeId, ReplicaId, Term, Timestamp,
     Version,
 };
+use coterie_test_support::linearizability::appends;
 
 use super::StrongObservations;
 use super::history::{
@@ -17,7 +18,6 @@ use super::history::{
 };
 use super::monitor::ReplicaSample;
 use crate::history::RecordedRun;
-use crate::linearizability::appends;
 
 /// Returns the position of the event with sequence number `number` in a test history. The event's
 /// simulated time is `number` milliseconds.
@@ -76,8 +76,7 @@ pub(crate) fn recorded_read(
 /// history position `at` and succeeds with the revision `revision`.
 pub(crate) fn with_retry(mut command: RecordedCommand, at: u64, revision: u64) -> RecordedCommand {
     let client = ClientId(1);
-    command.session =
-        Some(SessionTag { client, sequence: 1, acknowledged: 0, can_open: true, request: None });
+    command.session = Some(SessionTag { client, sequence: 1, acknowledged: 0, request: None });
     let result = Some((history_position(at + 1), written_result(revision)));
     command.attempts.push(CommandAttempt { machine: 1, invoked: history_position(at), result });
     command

@@ -8,18 +8,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::protocol::consistency::Consistency;
-use coterie::protocol::group::command::{Action, Precondition, SessionTag, SetUpdate};
-use coterie::protocol::kv::Operation;
-use coterie::types::{ClientId, Expiry, Key};
+use coterie_core::consistency::Consistency;
+use coterie_core::group::command::{Action, Precondition, SessionTag, SetUpdate};
+use coterie_core::kv::Operation;
+use coterie_core::types::{ClientId, Expiry, Key};
+use coterie_test_support::linearizability::appends;
+use coterie_test_support::rng::SimRng;
 
 use super::KEYSPACE;
 use super::history::{AttemptResult, CommandOutcome, StrongHistory, StrongRequest};
 use super::keys::{CommandTarget, KeyCounts};
 use crate::cluster::{Cluster, RESPONSE_TIMEOUT, Session};
-use crate::linearizability::appends;
 use crate::requests::{NodeClient, RequestOptions};
-use crate::rng::SimRng;
 
 /// Maximum number of attempts per command.
 const MAX_ATTEMPTS: usize = 6;
@@ -127,8 +127,7 @@ impl StrongClient {
         let lag = self.rng.between(1, 3);
         let acknowledged = session.next_sequence.saturating_sub(lag);
         let ClientSession { client, next_sequence: sequence } = session;
-        let session_tag =
-            SessionTag { client, sequence, acknowledged, can_open: true, request: None };
+        let session_tag = SessionTag { client, sequence, acknowledged, request: None };
         let command = self.history.add_command(
             self.number,
             Some(session_tag),

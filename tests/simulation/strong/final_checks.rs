@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::node::raft::report::GroupStatus;
-use coterie::protocol::consistency::Consistency;
-use coterie::protocol::group::command::Action;
-use coterie::protocol::raft::Role;
-use coterie::protocol::system::SystemState;
-use coterie::protocol::system::keyspace::Keyspace;
-use coterie::types::{GroupId, Key, NodeId, PartitionId, ReplicaId};
+use coterie_core::consistency::Consistency;
+use coterie_core::group::command::Action;
+use coterie_core::raft::Role;
+use coterie_core::system::SystemState;
+use coterie_core::system::keyspace::Keyspace;
+use coterie_core::types::{GroupId, Key, NodeId, PartitionId, ReplicaId};
+use coterie_node::raft::report::GroupStatus;
+use coterie_test_support::rng::SimRng;
 
 use super::history::{AttemptResult, StrongHistory, StrongRequest};
 use super::keys::KeyCounts;
@@ -19,7 +20,6 @@ use super::monitor::node_group_statuses;
 use super::{ReplicaContents, StrongObservations, client};
 use crate::cluster::Cluster;
 use crate::convergence::read_local_rows_of_group;
-use crate::rng::SimRng;
 use crate::run::has_panicked;
 
 /// Interval at which the groups are polled.
@@ -65,7 +65,7 @@ pub(super) async fn replica_statuses(
     let mut all: BTreeMap<GroupId, Vec<(NodeId, GroupStatus)>> = BTreeMap::new();
     for machine in 0..cluster.spec.machines {
         let Some(session) = cluster.session(machine) else { continue };
-        let node = session.node.initial_gossip_metadata().node_id;
+        let node = session.node.cluster().initial_gossip_metadata().node_id;
         for status in node_group_statuses(session).await {
             all.entry(status.group).or_default().push((node, status));
         }
@@ -79,17 +79,18 @@ pub(super) async fn replica_statuses(
 /// group. Each of those replicas has applied every committed entry.
 async fn find_group_health_problems(cluster: &Cluster) -> Vec<String> {
     cluster.stop_departed_nodes();
-    let states: Vec<_> = cluster.running_nodes().iter().map(|node| node.system_state()).collect();
+    let states: Vec<_> =
+        cluster.running_nodes().iter().map(|node| node.cluster().system_state()).collect();
     let Some(Some(state)) = states.iter().max_by_key(|s| s.as_ref().map(|s| s.epoch())) else {
         return vec!["no node has the state of the system group".to_owned()];
     };
     let mut problems = Vec::new();
     for node in cluster.running_nodes() {
-        let serving = node.readiness();
+        let serving = node.cluster().readiness();
         if !serving.ready {
             problems.push(format!(
                 "{} is not serving: {}",
-                node.initial_gossip_metadata().name,
+                node.cluster().initial_gossip_metadata().name,
                 serving.reason
             ));
         }
@@ -229,7 +230,7 @@ fn one_key_per_partition(cluster: &Cluster) -> BTreeMap<PartitionId, Key> {
     let Some(node) = cluster.running_nodes().first().cloned() else { return keys };
     for number in 0..MAX_KEYS {
         let key = Key::from(format!("served-{number}"));
-        keys.entry(node.owners(&key).partition).or_insert(key);
+        keys.entry(node.inspection().owners(&key).partition).or_insert(key);
         if keys.len() as u64 == u64::from(cluster.spec.partitions) {
             break;
         }
@@ -253,8 +254,8 @@ async fn read_replica_contents(
     let mut copies = Vec::new();
     for machine in 0..cluster.spec.machines {
         let Some(session) = cluster.session(machine) else { continue };
-        let node = session.node.initial_gossip_metadata().node_id;
-        let placed = session.node.system_state();
+        let node = session.node.cluster().initial_gossip_metadata().node_id;
+        let placed = session.node.cluster().system_state();
         for status in node_group_statuses(session.clone()).await {
             let group = status.group;
             let replica = status.replica;

@@ -1,15 +1,15 @@
 //! Converts the recorded client commands to operation histories, the input format of the
 //! linearizability checkers.
 
-use coterie::protocol::consistency::Consistency;
-use coterie::protocol::group::command::{Action, Precondition, SetUpdate};
-use coterie::protocol::group::reply::TxnOpResult;
-use coterie::types::Key;
+use coterie_core::consistency::Consistency;
+use coterie_core::group::command::{Action, Precondition, SetUpdate};
+use coterie_core::group::reply::TxnOpResult;
+use coterie_core::types::Key;
+use coterie_test_support::linearizability::appends::{self, ListCall};
+use coterie_test_support::linearizability::history::{Call, CasOutcome, Operation, Update, Value};
 
 use super::history::{AttemptResult, CommandOutcome, RecordedCommand, StrongRequest};
 use super::keys::is_list_key;
-use crate::linearizability::appends::{self, ListCall};
-use crate::linearizability::history::{Call, CasOutcome, Operation, Update, Value};
 use crate::requests::RequestError;
 
 /// The operations of a simulation run in the form that the linearizability checkers take: one

@@ -2,10 +2,10 @@
 //! session and sequence number belong to one command.
 
 use bytes::Bytes;
-use coterie::protocol::consistency::Consistency;
-use coterie::protocol::group::command::{Action, SessionTag};
-use coterie::protocol::group::reply::TxnOpResult;
-use coterie::types::{Key, Moment, Version};
+use coterie_core::consistency::Consistency;
+use coterie_core::group::command::{Action, SessionTag};
+use coterie_core::group::reply::TxnOpResult;
+use coterie_core::types::{Key, Moment, Version};
 use parking_lot::Mutex;
 
 use crate::requests::{Outcome, RequestError};

@@ -1,8 +1,7 @@
 //! The keys of the simulated strong keyspace, grouped by how they are used.
 
-use coterie::types::Key;
-
-use crate::rng::SimRng;
+use coterie_core::types::Key;
+use coterie_test_support::rng::SimRng;
 
 /// The number of keys of each kind in the simulated workload of a strong keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -15,22 +15,21 @@ pub(crate) mod watcher;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie::protocol::system::SystemCommand;
-use coterie::protocol::system::keyspace::Mode;
-use coterie::protocol::system::limits::LimitOptions;
-use coterie::types::{GroupId, LogIndex, MergeStrategy, NodeId, ReplicaId, Row};
+use coterie_core::system::SystemCommand;
+use coterie_core::system::keyspace::Mode;
+use coterie_core::system::limits::LimitOptions;
+use coterie_core::types::{GroupId, LogIndex, MergeStrategy, NodeId, ReplicaId, Row};
+use coterie_test_support::rng::SimRng;
 
 use crate::cluster::Cluster;
 use crate::invariants::permissions_are_enforced::CLIENT;
-use crate::rng::SimRng;
 use crate::scenario::StrongScenario;
+pub(crate) use admin_actions::{move_replicas, transfer_leaders};
 use client::{StrongClient, StrongWorkload};
+pub(crate) use final_checks::{collect_final_state, wait_until_groups_healthy};
 use history::{RecordedCommand, StrongHistory};
 use monitor::{RaftMonitor, ReplicaSample};
 use watcher::{AppliedEntries, WatchLog, WatchSegment, Watcher};
-
-pub(crate) use admin_actions::{move_replicas, transfer_leaders};
-pub(crate) use final_checks::{collect_final_state, wait_until_groups_healthy};
 
 /// The strong keyspace that the clients use.
 pub(crate) const KEYSPACE: &str = "ledger";
@@ -85,7 +84,7 @@ pub(crate) async fn create_strong_keyspace(cluster: &Cluster, rng: &mut SimRng) 
         replication: None,
         limits: LimitOptions::default(),
     };
-    let created = node.propose(command).await;
+    let created = node.cluster().propose(command).await;
     assert!(created.is_ok(), "failed to create the keyspace: {created:?}");
     let problems = final_checks::wait_for_groups(cluster, CREATE_TIMEOUT).await;
     assert!(

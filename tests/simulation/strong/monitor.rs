@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie::node::raft::report::GroupStatus;
-use coterie::types::{GroupId, LogIndex, Moment, NodeId, ReplicaId, Term};
+use coterie_core::types::{GroupId, LogIndex, Moment, NodeId, ReplicaId, Term};
+use coterie_node::raft::report::GroupStatus;
 use parking_lot::Mutex;
 
 use crate::cluster::{Cluster, Session};
@@ -87,6 +87,6 @@ pub(crate) async fn node_group_statuses(mut session: Session) -> Vec<GroupStatus
     tokio::select! {
         biased;
         () = session.wait_for_crash() => Vec::new(),
-        groups = node.group_statuses() => groups,
+        groups = node.raft().group_statuses() => groups,
     }
 }

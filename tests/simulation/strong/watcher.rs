@@ -6,17 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie::node::context::observer::AppliedEntry;
-use coterie::node::service::watch::{LogEntryChanges, Watch, WatchRequest, WatchUpdate};
-use coterie::protocol::watch::KeySelection;
-use coterie::protocol::watch::token::WatchPositions;
-use coterie::types::{GroupId, LogIndex};
+use coterie_core::types::{GroupId, LogIndex};
+use coterie_core::watch::KeySelection;
+use coterie_core::watch::token::WatchPositions;
+use coterie_node::context::observer::AppliedEntry;
+use coterie_node::service::watch::{LogEntryChanges, Watch, WatchRequest, WatchUpdate};
+use coterie_test_support::rng::SimRng;
 use parking_lot::Mutex;
 
 use super::KEYSPACE;
 use crate::cluster::{Cluster, Session};
 use crate::requests::RequestOptions;
-use crate::rng::SimRng;
 use crate::run::has_panicked;
 
 /// Every applied entry, as observed on the first replica that applied it.
@@ -133,7 +133,7 @@ impl Watcher {
         let node = session.node.clone();
         let started = tokio::select! { biased;
             () = session.wait_for_crash() => return,
-            started = node.watch(request, options.into()) => started,
+            started = node.watches().watch(request, options.into()) => started,
         };
         let mut watch = match started {
             Ok(watch) => watch,

@@ -1,10 +1,10 @@
 use axum::http::HeaderValue;
+use coterie_core::kv::QuorumSize;
+use coterie_core::types::{Expiry, Incarnation, NodeId, Timestamp};
+use coterie_node::config::Limits;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::config::Limits;
-use crate::protocol::kv::QuorumSize;
-use crate::types::{Expiry, Incarnation, NodeId, Timestamp};
 
 const ETAG: &str = "\"0000000000000001-0000000000000002\"";
 

@@ -79,17 +79,17 @@ async function fetchJson(path) {
   return body;
 }
 
-function drawHealth({ health, findings, nodes, partitions, degraded, ...served }) {
+function drawHealth({ health, findings, nodes, quorums, degraded }) {
   const label = { ok: "Healthy", warning: "Warning", outage: "Outage" }[health];
   const summary = nodes.length === 1 ? "the only node is up" : `all ${nodes.length} nodes are up`;
   const lines = (findings.length ? findings : [{ text: summary, remedy: "" }]).flatMap(({ text, remedy }, i) => [
     h("p", { class: i ? "" : "headline" }, i ? statusText("warning", "Also: ") : `${label}: `, withCodeSpans(text)),
     h("p", { class: "faint" }, withCodeSpans(remedy)),
   ]);
-  const quorum = health !== "outage"
-    ? `All ${partitions} partitions are readable and writable at QUORUM.`
-    : `At QUORUM, ${served.partitions_readable} of ${partitions} partitions are readable ` +
-      `and ${served.partitions_writable} are writable.`;
+  const quorum = !quorums ? "" : health !== "outage"
+    ? `All ${quorums.partitions} partitions are readable and writable at QUORUM.`
+    : `At QUORUM, ${quorums.readable} of ${quorums.partitions} partitions are readable ` +
+      `and ${quorums.writable} are writable.`;
   const degradedLine = ({ missing, partitions, readable, writable }) => {
     const effect = readable && writable ? "served by the other replicas"
       : readable ? "not writable" : writable ? "not readable" : "unavailable";
@@ -97,7 +97,7 @@ function drawHealth({ health, findings, nodes, partitions, degraded, ...served }
     return h("p", { class: "faint" }, `${subject} without ${missing.join(", ") || "a leader"}: ${effect}`);
   };
   $("health").className = `card banner wide ${health}`;
-  setContent("health", lines, h("p", {}, partitions ? quorum : ""), degraded.slice(0, 6).map(degradedLine));
+  setContent("health", lines, h("p", {}, quorum), degraded.slice(0, 6).map(degradedLine));
   document.title = `${label} · Coterie`;
 }
 
@@ -120,7 +120,7 @@ function nodeColor(node, nodes) {
 }
 
 // Draws one segment per partition, with one concentric band per replica.
-function drawRing({ overview: { nodes, degraded, ...overview }, ring, moves }) {
+function drawRing({ overview: { nodes, degraded, quorums }, ring, moves }) {
   const total = ring.partitions.length;
   const band = 42 / Math.max(1, ...ring.partitions.map((item) => item.primaries.length));
   const bands = nodes.map((node) => {
@@ -137,7 +137,7 @@ function drawRing({ overview: { nodes, degraded, ...overview }, ring, moves }) {
     ["moving", "var(--warning)", moves.map((item) => item.partition), 107, 111],
     ["selected key", "var(--text)", selectedPartition === null ? [] : [selectedPartition], 48, 111],
   ].filter(([, , partitions]) => partitions.length);
-  const served = Math.min(overview.partitions_readable, overview.partitions_writable);
+  const served = quorums ? Math.min(quorums.readable, quorums.writable) : 0;
   $("ring").replaceChildren(
     ...bands,
     ...marks.map(([name, fill, partitions, inner, outer]) =>
@@ -167,7 +167,7 @@ function chart(history, format, series) {
 }
 
 function drawTables({ nodes, keyspaces, tasks, findings }) {
-  const ifReported = (cell) => (node) => (node.binary_version ? cell(node) : null);
+  const ifReported = (cell) => (node) => (node.report ? cell(node.report) : null);
   const findingFor = (node) => findings.find((item) => item.kind !== "warning" && item.nodes.includes(node.name));
   const state = (node) => {
     const suffix = ["", "active"].includes(node.ring_state) ? "" : `, ${node.ring_state}`;
@@ -185,7 +185,7 @@ function drawTables({ nodes, keyspaces, tasks, findings }) {
     ">Keys": ifReported((item) => formatCount(item.keys)),
     ">Data": ifReported((item) => formatSize(item.data_bytes)),
     ">Disk free": ifReported((item) => formatSize(item.disk_free_bytes)),
-    ">Disk sync": (item) => formatLatency(item.disk_sync_us),
+    ">Disk sync": ifReported((item) => formatLatency(item.disk_sync_us)),
     ">Requests/s": ifReported((item) => formatCount(requests(item.load))),
     ">p99": ifReported((item) => formatLatency(item.load.p99_us)),
   });

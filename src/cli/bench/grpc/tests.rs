@@ -1,5 +1,6 @@
 use std::collections::VecDeque;
 
+use coterie_proto::v1::kv_server::{Kv, KvServer};
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -7,7 +8,6 @@ use tonic::transport::Server;
 use tonic::{Request, Response};
 
 use super::*;
-use crate::proto::v1::kv_server::{Kv, KvServer};
 
 /// A fake node that returns the scripted errors in order, and then succeeds.
 #[derive(Clone, Default)]
@@ -80,8 +80,7 @@ const GET: BenchOp = BenchOp { kind: OpKind::Get, key: 2 };
 
 /// Returns an address with no listener.
 fn unused_address() -> String {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-    listener.local_addr().expect("bound").to_string()
+    coterie_test_support::ports::free_address().to_string()
 }
 
 #[tokio::test]
@@ -173,7 +172,7 @@ async fn connect_error_lists_unreachable_nodes() {
         .await
         .err()
         .expect("none is reached");
-    assert!(nodes.iter().all(|node| error.contains(node)), "{error}");
+    assert!(nodes.iter().all(|node| error.to_string().contains(node)), "{error}");
 }
 
 #[test]

@@ -1,11 +1,11 @@
 //! The fake nodes' implementation of the `Admin` gRPC service, which reports the cluster status and
 //! lists and creates keyspaces.
 
+use coterie_proto::v1;
+use coterie_proto::v1::admin_server::Admin;
 use tonic::{Request, Response, Status};
 
 use super::FakeNode;
-use crate::proto::v1;
-use crate::proto::v1::admin_server::Admin;
 
 fn default_keyspaces() -> Vec<v1::Keyspace> {
     let named = |name: &str, mode: &str| v1::Keyspace {
@@ -21,14 +21,14 @@ impl Admin for FakeNode {
     async fn status(
         &self,
         _: Request<v1::StatusRequest>,
-    ) -> Result<Response<v1::StatusResponse>, Status> {
+    ) -> Result<Response<v1::NodeReport>, Status> {
         let addresses = self.store.lock().addresses.clone();
         let member = |(number, address)| v1::Member {
             node_id: format!("{number:016x}"),
             client_address: address,
             ..Default::default()
         };
-        Ok(Response::new(v1::StatusResponse {
+        Ok(Response::new(v1::NodeReport {
             node_id: format!("{:016x}", self.number),
             members: addresses.into_iter().enumerate().map(member).collect(),
             ring: Some(v1::RingSummary { partitions: 256, ..Default::default() }),

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use coterie_proto::v1;
+use coterie_proto::v1::any_request::Request as CallRequest;
+use coterie_proto::v1::any_response::Response as CallResponse;
+use coterie_proto::v1::kv_server::Kv;
 use futures_util::stream::{self, StreamExt};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::FakeNode;
-use crate::proto::v1;
-use crate::proto::v1::any_request::Request as CallRequest;
-use crate::proto::v1::any_response::Response as CallResponse;
-use crate::proto::v1::kv_server::Kv;
 
 /// Maximum number of concurrent calls per stream.
 const MAX_CALLS: usize = 1024;

@@ -1,17 +1,18 @@
 //! Proptest strategies and encoding tests for Raft messages.
 
-use super::*;
-use crate::protocol::consistency::Consistency;
-use crate::protocol::message::{
+use coterie_core::consistency::Consistency;
+use coterie_core::message::{
     Forward, ForwardRejection, ForwardReply, GroupMessage, GroupRequest, GroupResponse,
     SnapshotChunk, SnapshotRejection, SnapshotReply,
 };
-use crate::protocol::raft::entry::{Entry, LogPosition, LogStart, Payload};
-use crate::protocol::raft::membership::Membership;
-use crate::protocol::raft::message::{
+use coterie_core::raft::entry::{Entry, LogPosition, LogStart, Payload};
+use coterie_core::raft::membership::Membership;
+use coterie_core::raft::message::{
     Append, AppendOutcome, AppendReply, Heartbeat, Message as RaftMessage, Vote,
 };
-use crate::types::{GroupId, LogIndex, ReplicaId, Term};
+use coterie_core::types::{GroupId, LogIndex, ReplicaId, Term};
+
+use super::*;
 
 mod malformed;
 

@@ -1,5 +1,6 @@
+use coterie_core::message::{List, ListPage, ListRange, ListReply};
+
 use super::*;
-use crate::protocol::message::{List, ListPage, ListRange, ListReply};
 
 pub(super) fn list_range_strategy() -> impl Strategy<Value = ListRange> {
     let bounds = (bytes_strategy(), prop::option::of(bytes_strategy()));

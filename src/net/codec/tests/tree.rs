@@ -1,7 +1,8 @@
 //! Proptest strategies and decoding tests for the Merkle tree messages of anti-entropy repair.
 
+use coterie_core::message::{TreeQuery, TreeReply, TreeRequest, TreeResult, VersionPage};
+
 use super::*;
-use crate::protocol::message::{TreeQuery, TreeReply, TreeRequest, TreeResult, VersionPage};
 
 pub(super) fn merkle_tree_request_strategy() -> impl Strategy<Value = Message> {
     let query = prop_oneof![

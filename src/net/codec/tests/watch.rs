@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use coterie_core::message::GroupRequest;
+use coterie_core::types::{Key, KeyspaceId, LogIndex, Revision};
+use coterie_core::watch::{
+    KeySelection, WatchEntry, WatchEvent, WatchPage, WatchPoll, WatchTarget,
+};
 use proptest::prelude::*;
 
 use super::bytes_strategy;
-use crate::protocol::message::GroupRequest;
-use crate::protocol::watch::{
-    KeySelection, WatchEntry, WatchEvent, WatchPage, WatchPoll, WatchTarget,
-};
-use crate::types::{Key, KeyspaceId, LogIndex, Revision};
 
 pub(super) fn watch_request_strategy() -> impl Strategy<Value = GroupRequest> {
     let selection = prop_oneof![

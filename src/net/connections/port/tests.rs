@@ -1,6 +1,8 @@
 use std::pin::Pin;
 use std::sync::LazyLock;
 
+use bytes::Bytes;
+use coterie_core::types::tampering::any_tampered_copy;
 use hyper::body::Body;
 use proptest::prelude::*;
 use rustls::ClientConnection;
@@ -10,15 +12,12 @@ use tokio::net::tcp::OwnedWriteHalf;
 use tokio::time::timeout;
 use tonic::Status;
 
-use bytes::Bytes;
-
 use super::*;
-use crate::net::bodies::{BodyLimits, LimitedBody, MessageConsumedSignal};
-use crate::net::budget::ByteBudget;
-use crate::net::connections::{MAX_IDLE_SECONDS, MAX_UNREAD_SECONDS};
-use crate::tls::tests::{TestCa, plaintext_tls};
+use crate::bodies::{BodyLimits, LimitedBody, MessageConsumedSignal};
+use crate::budget::ByteBudget;
+use crate::connections::{MAX_IDLE_SECONDS, MAX_UNREAD_SECONDS};
+use crate::tls::testing::{TestCa, plaintext_tls};
 use crate::tls::{NODE_NAME, load_client_config};
-use crate::types::tampering::any_tampered_copy;
 
 /// Upper bound on waits in these tests. It is only reached when a test fails.
 const TIMEOUT: Duration = Duration::from_secs(3600);

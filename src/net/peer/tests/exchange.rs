@@ -1,10 +1,10 @@
 //! Tests of message delivery, batching, priorities and backpressure.
 
 use bytes::Bytes;
+use coterie_core::message::Write;
+use coterie_core::types::{Epoch, Incarnation, Key, KeyspaceId, Record, Row, Timestamp, Version};
 
 use super::*;
-use crate::protocol::message::Write;
-use crate::types::{Epoch, Incarnation, Key, KeyspaceId, Record, Row, Timestamp, Version};
 
 fn new_write_request(request: u64, value_bytes: usize) -> Message {
     let version = Version { timestamp: Timestamp(1), incarnation: Incarnation(1) };

@@ -1,24 +1,26 @@
 //! Tests of handshakes, connection rejections, reconnects, cluster information requests and
 //! shutdown.
 
+use coterie_core::access::{GossipKey, GossipKeys};
+use coterie_core::membership::MemberSet;
+use coterie_core::system::replication::Replication;
+use coterie_core::system::settings::ClusterSettings;
+use coterie_core::types::tampering::any_tampered_copy;
+use coterie_core::types::{ClusterId, Sha256};
+use coterie_test_support::ports::free_address;
 use proptest::prelude::*;
 use prost::Message as _;
 use tonic::Streaming;
 
 use super::*;
-use crate::config::{ClusterSettings, Replication};
-use crate::net::peer::dialer;
-use crate::net::peer::handshake::build_hello;
-use crate::net::peer::introduce::{self, fetch_cluster_info};
-use crate::proto::cluster as wire;
-use crate::proto::cluster::Frame;
-use crate::proto::cluster::peer_client::PeerClient;
-use crate::protocol::access::{GossipKey, GossipKeys};
-use crate::protocol::membership::MemberSet;
+use crate::peer::dialer;
+use crate::peer::handshake::build_hello;
+use crate::peer::introduce::{self, fetch_cluster_info};
+use crate::proto as wire;
+use crate::proto::Frame;
+use crate::proto::peer_client::PeerClient;
 use crate::tls::ca::CertificateAuthority;
 use crate::tls::tests::node_with_certificate;
-use crate::types::tampering::any_tampered_copy;
-use crate::types::{ClusterId, Sha256};
 
 #[tokio::test]
 async fn restarted_peer_reconnects_with_alternating_connect_and_disconnect_events() {
@@ -326,7 +328,8 @@ async fn failed_cluster_info_fetch_reports_its_cause() {
     let not_joined = fetch_cluster_info(&plaintext_tls(), &node.address.to_string(), None, TIMEOUT)
         .await
         .unwrap_err();
-    assert_eq!(not_joined, format!("seed {} has not joined a cluster yet", node.address));
+    let expected = format!("seed {} has not joined a cluster yet", node.address);
+    assert_eq!(not_joined.to_string(), expected);
     let stopped_address = node.address;
     node.stop().await;
     let unreachable =
@@ -334,7 +337,7 @@ async fn failed_cluster_info_fetch_reports_its_cause() {
             .await
             .unwrap_err();
     assert!(
-        unreachable.starts_with(&format!("cannot reach seed {stopped_address}: ")),
+        unreachable.to_string().starts_with(&format!("cannot reach seed {stopped_address}: ")),
         "{unreachable}"
     );
     // A listener that never responds.
@@ -343,7 +346,7 @@ async fn failed_cluster_info_fetch_reports_its_cause() {
     let silent = fetch_cluster_info(&plaintext_tls(), &address, None, Duration::from_millis(100))
         .await
         .unwrap_err();
-    assert!(silent.starts_with(&format!("cannot reach seed {address}: ")), "{silent}");
+    assert!(silent.to_string().starts_with(&format!("cannot reach seed {address}: ")), "{silent}");
 }
 
 #[tokio::test]
@@ -352,8 +355,7 @@ async fn stopping_transport_ends_all_tasks_and_connections() {
     let high = TestNode::start(2).await;
     connect_all(&[&low, &high]).await;
     // Add an unreachable peer, so that its dialer is waiting to retry when the transport stops.
-    low.transport
-        .set_peers(&[(NodeId(2), high.address), (NodeId(3), address_without_listener().await)]);
+    low.transport.set_peers(&[(NodeId(2), high.address), (NodeId(3), free_address())]);
     low.transport.stop().await;
     assert!(!low.transport.is_connected(NodeId(2)));
     let events = low.inbox.events.borrow().clone();
@@ -367,8 +369,4 @@ async fn stopping_transport_ends_all_tasks_and_connections() {
     drop(transport);
     assert_eq!(Arc::strong_count(&inbox), 1, "no task should still hold the inbox");
     high.stop().await;
-}
-
-async fn address_without_listener() -> SocketAddr {
-    bind_loopback_listener().await.local_addr().unwrap()
 }

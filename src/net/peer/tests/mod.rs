@@ -4,18 +4,18 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::compatibility::{AdvertisedVersions, ProtocolVersion};
+use coterie_core::message::{RequestId, WriteAck, WriteReply};
+use coterie_core::types::{ClusterId, Incarnation};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::net::budget::ByteBudget;
-use crate::net::peer::introduce::ClusterInfo;
-use crate::net::peer::server::{ClusterInfoProvider, PeerServer, serve};
-use crate::protocol::compatibility::{AdvertisedVersions, ProtocolVersion};
-use crate::protocol::message::{RequestId, WriteAck, WriteReply};
-use crate::tls::tests::plaintext_tls;
-use crate::types::{ClusterId, Incarnation};
+use crate::budget::ByteBudget;
+use crate::peer::introduce::ClusterInfo;
+use crate::peer::server::{ClusterInfoProvider, PeerServer, serve};
+use crate::tls::testing::plaintext_tls;
 
 mod exchange;
 mod lifecycle;

@@ -3,18 +3,19 @@ use std::future::{pending, ready};
 use std::os::unix::fs::PermissionsExt;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
+use coterie_core::kv::{Reply, SetUpdate};
+use coterie_core::system::SystemCommand;
+use coterie_core::system::backups::{BackupCommand, RestoreTarget};
+use coterie_core::system::limits::LimitOptions;
+use coterie_core::system::replication::Replication;
+use coterie_core::types::MergeStrategy;
+use coterie_test_support::ports::free_address;
 use tempfile::TempDir;
 
 use super::*;
-use crate::config::{Config, Replication};
-use crate::net::gossip::tests::free_address;
-use crate::node::launch::launch_node;
-use crate::node::service::Node;
-use crate::protocol::kv::{Reply, SetUpdate};
-use crate::protocol::system::SystemCommand;
-use crate::protocol::system::backups::{BackupCommand, RestoreTarget};
-use crate::protocol::system::limits::LimitOptions;
-use crate::types::MergeStrategy;
+use crate::config::Config;
+use crate::launch::launch_node;
+use crate::service::Node;
 
 /// A generous timeout, which only a failing test reaches.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,7 +46,7 @@ impl BackupFixture {
         };
         let node = launch_node(config).await.unwrap();
         let ready = async {
-            while !node.readiness().ready {
+            while !node.cluster().readiness().ready {
                 tokio::task::yield_now().await;
             }
         };
@@ -64,9 +65,10 @@ impl BackupFixture {
         let keyspace = name.to_owned();
         let command =
             SystemCommand::CreateKeyspace { name: keyspace, mode, merge, replication, limits };
-        let created = self.node.propose_and_wait_until_applied(command, None, |_, state| {
-            Some(state.keyspace_named(name)?.id)
-        });
+        let created =
+            self.node.cluster().propose_and_wait_until_applied(command, None, |_, state| {
+                Some(state.keyspace_named(name)?.id)
+            });
         created.await.unwrap()
     }
 
@@ -78,7 +80,7 @@ impl BackupFixture {
         base: Option<&BackupPart>,
     ) -> BackupPart {
         let destination = self.dir.path().join("backups").display().to_string();
-        let state = self.node.system_state().unwrap();
+        let state = self.node.cluster().system_state().unwrap();
         let keyspace = state.keyspace_named(keyspace_name).unwrap();
         let request = PartitionBackupRequest {
             backup: backup.to_owned(),
@@ -105,7 +107,7 @@ async fn execute_operation(node: &Node, keyspace: &str, key: &str, operation: Op
     let keyspace = Some(Arc::from(keyspace));
     let timeout = Some(TIMEOUT);
     let options = RequestOptions { keyspace, timeout, ..RequestOptions::default() };
-    node.call(Request { key: Key::from(key), operation, options }).await.unwrap()
+    node.kv().call(Request { key: Key::from(key), operation, options }).await.unwrap()
 }
 
 async fn read_value(node: &Node, keyspace: &str, key: &str) -> Option<Bytes> {
@@ -240,14 +242,17 @@ async fn forced_recovery_makes_next_backup_non_incremental() {
 
     // Force a recovery of the Raft group from one surviving replica, as if the group had lost its
     // majority.
-    let groups = [(group, node.system_state().unwrap().groups()[&group].generation)].into();
+    let groups =
+        [(group, node.cluster().system_state().unwrap().groups()[&group].generation)].into();
     let command =
         SystemCommand::RecoverGroups { node: fixture.backup_worker().ownership.local_id, groups };
     let recovered = node
+        .cluster()
         .propose_and_wait_until_applied(command, None, |_, state| state.groups()[&group].survivor);
     let survivor = recovered.await.unwrap();
     let recovered_leader = async {
         while !node
+            .raft()
             .group_statuses()
             .await
             .iter()
@@ -271,39 +276,40 @@ async fn restore_work_stops_when_superseded_or_finished() {
     let node = &fixture.node;
     let into = [fixture.create_keyspace("strong", Mode::Strong, MergeStrategy::Lww).await];
     let propose = async |command: BackupCommand| {
-        let applied =
-            node.propose_and_wait_until_applied(SystemCommand::Backup(command), None, |_, _| {
-                Some(())
-            });
+        let applied = node.cluster().propose_and_wait_until_applied(
+            SystemCommand::Backup(command),
+            None,
+            |_, _| Some(()),
+        );
         applied.await.unwrap();
     };
     // `start` begins the restore attempt with ID `run`. Every attempt uses the same backup, as
     // happens when another node resumes an interrupted restore.
     let start = async |run: u64| {
-        let keyspace = node.system_state().unwrap().keyspace(into[0]).unwrap().clone();
+        let keyspace = node.cluster().system_state().unwrap().keyspace(into[0]).unwrap().clone();
         let keyspaces = vec![RestoreTarget::new(keyspace, None, true)];
         let backup = "a".to_owned();
-        let run = Some(run);
         propose(BackupCommand::Restore { backup, keyspaces, run }).await;
     };
     let work = |run: u64| {
-        let endless = pending::<Result<(), String>>();
+        let endless = pending::<Result<(), BackupJobError>>();
         let work = fixture.backup_worker().run_unless_superseded(&into, run, endless);
         tokio::time::timeout(TIMEOUT, work)
     };
     start(1).await;
     let (ended, ()) = tokio::join!(work(1), start(2));
-    assert!(ended.unwrap().unwrap_err().contains("another restore"));
+    assert!(matches!(ended.unwrap(), Err(BackupJobError::Superseded)));
     let has_started = AtomicBool::new(false);
     let late = async {
         has_started.store(true, SeqCst);
-        Ok(())
+        Ok::<_, BackupJobError>(())
     };
     let late = fixture.backup_worker().run_unless_superseded(&into, 1, late).await;
     assert!(late.is_err() && !has_started.load(SeqCst), "work of a superseded run must not start");
-    let later = fixture.backup_worker().run_unless_superseded(&into, 2, ready(Ok(5)));
-    assert_eq!(later.await, Ok(5));
-    let finish = BackupCommand::Restored { keyspaces: into.into(), run: Some(2), backup: None };
+    let later =
+        fixture.backup_worker().run_unless_superseded(&into, 2, ready(Ok::<_, BackupJobError>(5)));
+    assert_eq!(later.await.unwrap(), 5);
+    let finish = BackupCommand::Restored { keyspaces: into.into(), run: 2 };
     let (ended, ()) = tokio::join!(work(2), propose(finish));
     assert!(ended.unwrap().is_err(), "work must stop once the restore is finished");
     node.stop().await;
@@ -363,7 +369,7 @@ async fn quorum_rows_are_restored_with_version_and_expiry() {
             .backup_worker()
             .restore_partition_backup(&source, "whole", &parts[0].1, counts)
             .await;
-        assert!(mismatch.unwrap_err().contains("does not match the mode or merge type"));
+        assert!(matches!(mismatch, Err(BackupJobError::IncompatibleRow { .. })));
     }
     for number in 1..=40 {
         let count = read_value(node, "recount", &number.to_string()).await;

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::node::context::env::SystemEnv;
+use crate::context::env::SystemEnv;
 
 /// The Unix time in milliseconds of 2026-05-04T10:11:12.034Z.
 const WALL_MS: u64 = 1_777_889_472_034;
@@ -201,6 +201,6 @@ async fn full_disk_is_reported_without_blocking() {
     let log = AuditLog::open(Path::new("/dev/full"), "n1", &env).expect("open");
     drop(AuditEvent::new(&log, "put", None));
     log.close().await;
-    let ActivityStatus { state, detail, .. } = log.activity_status();
+    let Activity { state, detail, .. } = log.activity_status();
     assert!(state == "failed" && detail.contains("No space left"), "{detail}");
 }

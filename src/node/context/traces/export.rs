@@ -10,19 +10,20 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::membership::MemberSet;
+use coterie_core::trace::TraceParent;
+use coterie_core::types::NodeId;
+use coterie_net::tls::public::external_tls_config;
+use coterie_proto::v1::Activity;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 use ureq::Agent;
 use ureq::tls::TlsConfig;
 
-use crate::node::context::env::{Env, run_blocking};
-use crate::node::context::status::ActivityStatus;
-use crate::protocol::membership::MemberSet;
-use crate::protocol::trace::TraceParent;
+use crate::context::env::{Env, run_blocking};
+use crate::context::start_error::StartError;
 use crate::telemetry::Metrics;
-use crate::tls::public::external_tls_config;
-use crate::types::NodeId;
 
 /// Maximum number of spans waiting to be exported (about 3 MiB).
 const MAX_QUEUED_SPANS: usize = 16 << 10;
@@ -83,6 +84,15 @@ pub(crate) struct SpanQueue {
     last_error: Mutex<Option<String>>,
 }
 
+/// The reason why a batch of spans was not exported.
+#[derive(Debug, thiserror::Error)]
+enum ExportError {
+    #[error(transparent)]
+    Request(#[from] ureq::Error),
+    #[error("the collector responded with http status: {0}")]
+    Status(ureq::http::StatusCode),
+}
+
 impl SpanQueue {
     /// Creates a queue for the collector at `endpoint`. Fails if the endpoint uses TLS and the
     /// system has no root certificates.
@@ -92,9 +102,12 @@ impl SpanQueue {
         name: &str,
         env: Arc<dyn Env>,
         metrics: Arc<Metrics>,
-    ) -> Result<SpanQueue, String> {
+    ) -> Result<SpanQueue, StartError> {
         let tls = match endpoint.starts_with("https:") {
-            true => external_tls_config(std::env::var("SSL_CERT_FILE").ok(), "SSL_CERT_FILE")?,
+            true => external_tls_config(std::env::var("SSL_CERT_FILE").ok(), "SSL_CERT_FILE")
+                .map_err(|error| {
+                    StartError::new("cannot export traces (--otlp-endpoint)", &error)
+                })?,
             false => TlsConfig::default(),
         };
         let config = Agent::config_builder().tls_config(tls).timeout_global(Some(EXPORT_TIMEOUT));
@@ -156,8 +169,8 @@ impl SpanQueue {
         }
         let queue = Arc::clone(self);
         let count = batch.len() as u64;
-        let last_error =
-            run_blocking(&*self.env, move || queue.post_to_collector(&batch, &members)).await.err();
+        let posted = run_blocking(&*self.env, move || queue.post_to_collector(&batch, &members));
+        let last_error = posted.await.err().map(|error| error.to_string());
         let Metrics { trace_spans_sent: sent, trace_spans_dropped: dropped, .. } = &*self.metrics;
         if last_error.is_none() { sent } else { dropped }.inc_by(count);
         let before = std::mem::replace(&mut *self.last_error.lock(), last_error.clone());
@@ -168,7 +181,7 @@ impl SpanQueue {
     }
 
     /// Returns the exporter's entry in `coterie status`.
-    pub(crate) fn activity_status(&self) -> ActivityStatus {
+    pub(crate) fn activity_status(&self) -> Activity {
         let url = &self.url;
         let queued = self.records.lock().len();
         let sent = self.metrics.trace_spans_sent.get();
@@ -178,10 +191,14 @@ impl SpanQueue {
             Some(error) => ("waiting", format!("cannot export to {url} ({error}); {counts}")),
             None => (if queued > 0 { "busy" } else { "idle" }, format!("to {url}: {counts}")),
         };
-        ActivityStatus { name: "traces", state, detail }
+        Activity::new("traces", state, detail)
     }
 
-    fn post_to_collector(&self, batch: &[SpanRecord], members: &MemberSet) -> Result<(), String> {
+    fn post_to_collector(
+        &self,
+        batch: &[SpanRecord],
+        members: &MemberSet,
+    ) -> Result<(), ExportError> {
         let spans: Vec<Value> = batch.iter().map(|record| record.to_json(members)).collect();
         let mut body = json!({ "resourceSpans": [{
             "resource": { "attributes": self.resource },
@@ -189,15 +206,11 @@ impl SpanQueue {
         }] });
         body["resourceSpans"][0]["scopeSpans"][0]["spans"] = spans.into();
         let request = self.agent.post(&self.url).content_type("application/json");
-        let mut response = request.send(body.to_string()).map_err(|error| error.to_string())?;
+        let mut response = request.send(body.to_string())?;
         // The connection is reused only if the response body has been read.
         let _unread = response.body_mut().read_to_vec();
         let status = response.status();
-        if status.is_success() {
-            Ok(())
-        } else {
-            Err(format!("the collector responded with http status: {status}"))
-        }
+        if status.is_success() { Ok(()) } else { Err(ExportError::Status(status)) }
     }
 }
 

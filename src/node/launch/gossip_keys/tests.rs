@@ -3,13 +3,14 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
 use std::process::Command;
 
+use coterie_core::access::ADMIN_ROLE;
+use coterie_net::tls::NODE_NAME;
+use coterie_net::tls::testing::TestCa;
+use coterie_test_support::ports::free_address;
+
 use super::*;
 use crate::config::Config;
-use crate::net::gossip::tests::free_address;
-use crate::node::launch::launch_node;
-use crate::protocol::access::ADMIN_ROLE;
-use crate::tls::NODE_NAME;
-use crate::tls::tests::TestCa;
+use crate::launch::launch_node;
 
 /// How long to wait for a condition before failing the test. A passing test never waits this long.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -59,14 +60,17 @@ async fn assert_ready_despite_invalid_gossip(bootstrap_node: &Node) {
     let plaintext_socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     while attached.members.gossip_health().problem.is_none() {
         plaintext_socket
-            .send_to(&[0x53, 0xb0, 0, 3], bootstrap_node.initial_gossip_metadata().peer_address)
+            .send_to(
+                &[0x53, 0xb0, 0, 3],
+                bootstrap_node.cluster().initial_gossip_metadata().peer_address,
+            )
             .unwrap();
         tokio::task::yield_now().await;
     }
     assert!(
-        !bootstrap_node.readiness().reason.contains("datagrams"),
+        !bootstrap_node.cluster().readiness().reason.contains("datagrams"),
         "{:?}",
-        bootstrap_node.readiness()
+        bootstrap_node.cluster().readiness()
     );
 }
 
@@ -85,12 +89,12 @@ async fn gossip_is_sealed_with_auth_and_node_with_expired_keys_rejoins() {
         grant: BTreeSet::from([ADMIN_ROLE.to_owned()]),
         revoke: BTreeSet::new(),
     };
-    bootstrap_node.apply_access_command(admin).await.unwrap();
-    bootstrap_node.enable_auth().await.unwrap();
+    bootstrap_node.access().apply_access_command(admin).await.unwrap();
+    bootstrap_node.access().enable_auth().await.unwrap();
     wait_until(&bootstrap_node, |_, state| state.access().gossip_keys().generation() == 3).await;
 
     assert_ready_despite_invalid_gossip(&bootstrap_node).await;
-    let seeds = [bootstrap_node.initial_gossip_metadata().peer_address.to_string()];
+    let seeds = [bootstrap_node.cluster().initial_gossip_metadata().peer_address.to_string()];
     let others = [start("b", &seeds).await, start("c", &seeds).await];
     let all_up = |attached: &ClusterComponents, state: &SystemState| {
         state.members().len() == 3 && attached.topology.load().up.len() == 3
@@ -109,7 +113,7 @@ async fn gossip_is_sealed_with_auth_and_node_with_expired_keys_rejoins() {
     for number in 4..8 {
         let key = GossipKey([number; 4]);
         let command = AccessCommand::AddGossipKey { number, key, created_ms: u64::MAX };
-        bootstrap_node.apply_access_command(command).await.unwrap();
+        bootstrap_node.access().apply_access_command(command).await.unwrap();
     }
     // The data directory stays locked until the process exits, so restart from a copy.
     let paths = ["c", "d"].map(|name| dir.path().join(name));
@@ -119,7 +123,7 @@ async fn gossip_is_sealed_with_auth_and_node_with_expired_keys_rejoins() {
         wait_until(node, |attached, state| {
             let known = state.members().get(&id).map(|known| known.member.peer_address);
             all_up(attached, state)
-                && known == Some(restarted.initial_gossip_metadata().peer_address)
+                && known == Some(restarted.cluster().initial_gossip_metadata().peer_address)
         })
         .await;
     }

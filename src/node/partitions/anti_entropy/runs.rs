@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::node::partitions::anti_entropy::{ExchangeError, ExchangeStats};
-use crate::protocol::exchange::schedule::ReplicaPair;
-use crate::types::{KeyspaceId, PartitionId};
+use coterie_core::exchange::schedule::ReplicaPair;
+use coterie_core::types::{KeyspaceId, PartitionId};
+
+use crate::partitions::anti_entropy::{ExchangeError, ExchangeStats};
 
 /// The number of recent on-demand repairs whose progress is kept.
 const MAX_RUNS: usize = 32;
@@ -154,9 +155,10 @@ impl RepairRunTracker {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::message::ReplicaRejection;
+    use coterie_core::types::NodeId;
+
     use super::*;
-    use crate::protocol::message::ReplicaRejection;
-    use crate::types::NodeId;
 
     fn replica_pair(partition: u16) -> ReplicaPair {
         let keyspace = KeyspaceId::DEFAULT;

@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
-use crate::config::live::Live;
-use crate::node::context::env::run_blocking;
-use crate::node::partitions::anti_entropy::AntiEntropy;
-use crate::node::replica::ownership_check::RejectReason;
-use crate::node::topology::AccessKind;
-use crate::protocol::message::{
+use coterie_core::message::{
     Message, ReplicaRejection, RequestId, TrafficClass, TreeQuery, TreeReply, TreeRequest,
     TreeResult,
 };
-use crate::storage::store::RefreshMode;
-use crate::types::{KeyspacePartition, Moment, NodeId, Timestamp};
+use coterie_core::types::{KeyspacePartition, Moment, NodeId, Timestamp};
+use coterie_storage::store::RefreshMode;
+use parking_lot::Mutex;
+
+use crate::config::live::Live;
+use crate::context::env::run_blocking;
+use crate::partitions::anti_entropy::AntiEntropy;
+use crate::replica::ownership_check::RejectReason;
+use crate::topology::AccessKind;
 
 /// The maximum number of peer queries that are served concurrently. Further ones are rejected and
 /// retried.
@@ -167,8 +167,9 @@ impl ScrubSchedule {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::types::{KeyspaceId, PartitionId};
+
     use super::*;
-    use crate::types::{KeyspaceId, PartitionId};
 
     const PARTITION_KEY: KeyspacePartition = (KeyspaceId::DEFAULT, PartitionId(1));
 

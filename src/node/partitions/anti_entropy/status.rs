@@ -3,11 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coterie_core::exchange::schedule::ReplicaPair;
+use coterie_core::types::{Moment, PartitionId};
+use coterie_proto::v1::Activity;
+
 use crate::config::units::human_duration;
-use crate::node::context::status::ActivityStatus;
-use crate::node::partitions::anti_entropy::AntiEntropy;
-use crate::protocol::exchange::schedule::ReplicaPair;
-use crate::types::{Moment, PartitionId};
+use crate::partitions::anti_entropy::AntiEntropy;
 
 /// The maximum number of partitions that a status line lists.
 const MAX_LISTED: usize = 8;
@@ -50,7 +51,7 @@ impl ComparisonResults {
 }
 
 impl AntiEntropy {
-    pub(crate) fn activity_status(&self) -> ActivityStatus {
+    pub(crate) fn activity_status(&self) -> Activity {
         let results = self.comparisons.lock();
         let schedule = self.schedule.lock();
         let ago = results
@@ -74,7 +75,7 @@ impl AntiEntropy {
             0 => "idle",
             _ => "busy",
         };
-        ActivityStatus { name: "anti-entropy", state, detail }
+        Activity::new("anti-entropy", state, detail)
     }
 }
 
@@ -90,8 +91,9 @@ fn describe_divergent_partitions(partitions: &BTreeSet<PartitionId>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::types::{KeyspaceId, NodeId};
+
     use super::*;
-    use crate::types::{KeyspaceId, NodeId};
 
     fn replica_pair(partition: u16, peer: u64) -> ReplicaPair {
         let keyspace = KeyspaceId::DEFAULT;

@@ -1,12 +1,13 @@
 //! Tests of which sources a node must copy before its refill is complete.
 
+use coterie_core::system::keyspace::{Mode, ReplicationOptions};
+use coterie_core::types::KeyspaceId;
+
 use super::*;
-use crate::node::partitions::copying::SourceCopyResult;
-use crate::node::topology::tests::{
+use crate::partitions::copying::SourceCopyResult;
+use crate::topology::tests::{
     build_test_topology, create_keyspace_command, new_replication_options, state_after_commands,
 };
-use crate::protocol::system::keyspace::{Mode, ReplicationOptions};
-use crate::types::KeyspaceId;
 
 const LOCAL_ID: NodeId = NodeId(1);
 

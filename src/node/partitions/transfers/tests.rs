@@ -1,7 +1,7 @@
 //! Tests of which sources a node must copy before a transfer is complete.
 
 use super::*;
-use crate::node::partitions::copying::SourceCopyResult;
+use crate::partitions::copying::SourceCopyResult;
 
 /// Returns whether a transfer is complete, given the copy result of each source node and the nodes
 /// that are connected. The partition has owners 1, 2 and 3. Node 3 is leaving, and any two owners

@@ -4,20 +4,20 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use coterie_core::group::apply_batch::ApplyBatch;
+use coterie_core::message::{ForwardRejection, GroupResponse, ListPage};
+use coterie_core::raft::entry::Entry;
+use coterie_core::types::{GroupId, LogIndex, Record, Revision, Row};
+use coterie_storage::store::Store;
 
-use crate::node::context::observer::AppliedEntry;
-use crate::node::raft::batch::AppliedChanges;
-use crate::node::raft::fetch::{FetchRequest, FetchedData, KeysToFetch, RowFetch, read_page};
-use crate::node::raft::group::{GroupReplica, StepEffects};
-use crate::node::raft::overlay::GroupRows;
-use crate::node::raft::pending::{GroupResult, PendingRead, ReadTarget, Requester};
-use crate::node::replica::group_rows::GroupError;
-use crate::node::replica::value_budget::ValueBudget;
-use crate::protocol::group::apply_batch::ApplyBatch;
-use crate::protocol::message::{ForwardRejection, GroupResponse, ListPage};
-use crate::protocol::raft::entry::Entry;
-use crate::storage::store::Store;
-use crate::types::{GroupId, LogIndex, Record, Revision, Row};
+use crate::context::observer::AppliedEntry;
+use crate::raft::batch::AppliedChanges;
+use crate::raft::fetch::{FetchRequest, FetchedData, KeysToFetch, RowFetch, read_page};
+use crate::raft::group::{GroupReplica, StepEffects};
+use crate::raft::overlay::GroupRows;
+use crate::raft::pending::{GroupResult, PendingRead, ReadTarget, Requester};
+use crate::replica::group_rows::GroupError;
+use crate::replica::value_budget::ValueBudget;
 
 /// Maximum number of unapplied entries whose rows are fetched together.
 const MAX_PREFETCH_ENTRIES: usize = 256;

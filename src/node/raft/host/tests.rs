@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use coterie_core::group::command::{Action, Command, Operation, TxnOp};
+use coterie_core::raft::entry::{Entry, LogPosition, Payload};
+use coterie_core::raft::membership::Membership;
+use coterie_core::raft::message::{Append, Body, Message};
+use coterie_core::types::{KeyspaceId, LogIndex, Term, Timestamp};
+use coterie_storage::memory::{MemoryDisk, MemoryEngine};
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::node::raft::open::initial_state_for_new_replica;
-use crate::protocol::group::command::{Action, Command, Operation, TxnOp};
-use crate::protocol::raft::entry::{Entry, LogPosition, Payload};
-use crate::protocol::raft::membership::Membership;
-use crate::protocol::raft::message::{Append, Body, Message};
-use crate::storage::memory::{MemoryDisk, MemoryEngine};
-use crate::types::{KeyspaceId, LogIndex, Term, Timestamp};
+use crate::raft::open::initial_state_for_new_replica;
 
 const LOCAL_REPLICA: ReplicaId = ReplicaId(1);
 const GROUPS: [GroupId; 2] = [GroupId(3), GroupId(4)];

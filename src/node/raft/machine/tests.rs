@@ -1,8 +1,9 @@
+use coterie_core::group::command::{Action, TxnOp};
+use coterie_core::system::SystemCommand;
+use coterie_core::system::fixtures::state_after_commands;
+use coterie_core::types::{LogIndex, Term, Timestamp};
+
 use super::*;
-use crate::protocol::group::command::{Action, TxnOp};
-use crate::protocol::system::SystemCommand;
-use crate::protocol::system::fixtures::state_after_commands;
-use crate::types::{LogIndex, Term, Timestamp};
 
 const MALFORMED_COMMANDS: [&[u8]; 4] = [
     b"",

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::types::Moment;
+use coterie_core::types::Moment;
 
 /// A WAL commit waits for more writes only if, at the current write rate, at least this many are
 /// expected to arrive within the group commit interval.
@@ -18,7 +18,7 @@ const RATE_WINDOW: Duration = Duration::from_millis(20);
 
 /// Tracks the write rate and the start of the last commit.
 #[derive(Debug, Default)]
-pub(crate) struct BatchTimer {
+pub(crate) struct GroupCommitPacer {
     last_commit: Moment,
     window_start: Moment,
     /// The number of writes recorded since `window_start`.
@@ -27,7 +27,7 @@ pub(crate) struct BatchTimer {
     per_second: u64,
 }
 
-impl BatchTimer {
+impl GroupCommitPacer {
     /// Records the start of a commit with `writes` writes.
     pub(crate) fn record_commit(&mut self, writes: usize, now: Moment) {
         self.last_commit = now;
@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn commit_waits_only_at_high_write_rate() {
-        let mut timer = BatchTimer::default();
+        let mut timer = GroupCommitPacer::default();
         timer.record_commit(20, Moment(20_000));
         assert_eq!(timer.next_commit_deadline(INTERVAL), None);
         timer.record_commit(200, Moment(40_000));
@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn commit_does_not_wait_after_an_idle_period() {
-        let mut timer = BatchTimer::default();
+        let mut timer = GroupCommitPacer::default();
         timer.record_commit(1_000, Moment(20_000));
         timer.record_commit(1, Moment(2_020_000));
         assert_eq!(timer.next_commit_deadline(INTERVAL), None);

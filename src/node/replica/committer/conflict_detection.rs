@@ -8,11 +8,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::node::replica::committer::queue::RowMeta;
-use crate::protocol::version::lww::find_conflicting_version;
-use crate::storage::store::Store;
-use crate::storage::wal::WalRecord;
-use crate::types::{Key, KeyspaceId, Version};
+use coterie_core::types::{Key, KeyspaceId, Version};
+use coterie_core::version::lww::find_conflicting_version;
+use coterie_storage::store::Store;
+use coterie_storage::wal::WalRecord;
+
+use crate::replica::committer::queue::RowMeta;
 
 /// Finds the conflicting writes in a commit. A write conflicts with an existing version of its key
 /// if the client had not seen that version. Returns that version for each such write, keyed by the
@@ -57,11 +58,11 @@ mod tests {
     use std::sync::Arc;
 
     use bytes::Bytes;
+    use coterie_core::types::{Incarnation, Lsn, Moment, PartitionId, Record, Row, Timestamp};
+    use coterie_storage::memory::{MemoryDisk, MemoryEngine};
 
     use super::*;
-    use crate::node::replica::committer::queue::RowOrigin;
-    use crate::storage::memory::{MemoryDisk, MemoryEngine};
-    use crate::types::{Incarnation, Lsn, Moment, PartitionId, Record, Row, Timestamp};
+    use crate::replica::committer::queue::RowOrigin;
 
     const PARTITION: PartitionId = PartitionId(0);
 

@@ -7,7 +7,7 @@
 //!
 //! Each write is identified by a dot, which consists of a timestamp and an incarnation. The
 //! incarnation is a random ID that identifies the writing node. Dotted version vectors
-//! ([`crate::protocol::version::dvv`]) assume that a node's stored row includes all of that node's
+//! ([`coterie_core::version::dvv`]) assume that a node's stored row includes all of that node's
 //! earlier writes to the key. If this node may have lost one of its own writes, the assumption no
 //! longer holds, so the [`DotGenerator`] switches to a new incarnation. The switch happens when
 //! rows are dropped or corrupt, and when an incoming row contains one of this node's writes that is
@@ -17,17 +17,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::node::context::clock::Clock;
-use crate::node::context::env::Env;
-use crate::node::replica::committer::queue::{ClientCrdtUpdate, RowMeta};
-use crate::protocol::message::ReplicaRejection;
-use crate::protocol::planted::{PlantedBug, planted};
-use crate::protocol::version::dvv::{Context, MAX_INCARNATIONS, Siblings};
-use crate::protocol::version::merging::{CrdtChange, is_valid_record, merge_records};
-use crate::protocol::version::{counter, set};
-use crate::storage::store::{Store, StoreError};
-use crate::storage::wal::WalRecord;
-use crate::types::{Incarnation, Key, KeyspacePartition, Record, Row, Timestamp, Version};
+use coterie_core::message::ReplicaRejection;
+use coterie_core::plant;
+use coterie_core::types::{Incarnation, Key, KeyspacePartition, Record, Row, Timestamp, Version};
+use coterie_core::version::dvv::{Context, MAX_INCARNATIONS, Siblings};
+use coterie_core::version::merging::{CrdtChange, is_valid_record, merge_records};
+use coterie_core::version::{counter, set};
+use coterie_storage::store::{Store, StoreError};
+use coterie_storage::wal::WalRecord;
+
+use crate::context::clock::Clock;
+use crate::context::env::Env;
+use crate::replica::committer::queue::{ClientCrdtUpdate, RowMeta};
 
 /// Assigns dots to the CRDT updates that this node applies. A dot is the unique ID of a write: a
 /// timestamp and the writer's incarnation.
@@ -64,9 +65,8 @@ impl DotGenerator {
     /// Switches to a new writer ID, so that later writes do not appear to supersede writes that
     /// this replica has lost.
     fn start_new_incarnation(&self) {
-        if !planted(PlantedBug::IncarnationReused) {
-            self.incarnation.store(self.env.random(), Ordering::Relaxed);
-        }
+        plant!(IncarnationReused, return);
+        self.incarnation.store(self.env.random(), Ordering::Relaxed);
     }
 }
 
@@ -233,11 +233,10 @@ impl BatchMerger<'_> {
             self.dot_generator.start_new_incarnation();
         }
         let incoming = row.record.clone();
+        plant!(RowsReplacedWithoutMerge, return incoming);
         match stored {
-            Some(stored) if !planted(PlantedBug::RowsReplacedWithoutMerge) => {
-                merge_records(row.keyspace.merge_strategy(), stored, incoming)
-            }
-            _ => incoming,
+            Some(stored) => merge_records(row.keyspace.merge_strategy(), stored, incoming),
+            None => incoming,
         }
     }
 }
@@ -253,7 +252,7 @@ fn apply_update(
         stored.map(Siblings::from_record).transpose().map_err(|_| ReplicaRejection::Corrupt)?;
     let row = row.unwrap_or_default();
     let ClientCrdtUpdate { change, context } = update;
-    let context = context.filter(|_| !planted(PlantedBug::CrdtUpdateIgnoresContext));
+    plant!(CrdtUpdateIgnoresContext, let context = None);
     let latest = context.as_ref().and_then(Context::latest_timestamp);
     // The new write's dot (unique write ID) must have a later timestamp than every write in the
     // stored row and in the client's causal context.

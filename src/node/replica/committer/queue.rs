@@ -3,14 +3,14 @@
 
 use std::collections::BTreeMap;
 
+use coterie_core::message::{ReplicaRejection, RequestId, VersionRank, WriteAck};
+use coterie_core::types::{Moment, NodeId, PartitionId, Record, Row, Version};
+use coterie_core::version::dvv::{Context, Siblings};
+use coterie_core::version::merging::CrdtChange;
+use coterie_storage::wal::WalRecord;
 use tokio::sync::oneshot;
 
-use crate::node::peers::pending::RequestKind;
-use crate::protocol::message::{ReplicaRejection, RequestId, VersionRank, WriteAck};
-use crate::protocol::version::dvv::{Context, Siblings};
-use crate::protocol::version::merging::CrdtChange;
-use crate::storage::wal::WalRecord;
-use crate::types::{Moment, NodeId, PartitionId, Record, Row, Version};
+use crate::peers::pending::RequestKind;
 
 /// The recipient of a queued write's outcome, once the write is committed or rejected.
 #[derive(Debug)]

@@ -17,11 +17,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::node::replica::committer::queue::{RowMeta, RowOrigin};
-use crate::protocol::message::VersionRank;
-use crate::protocol::planted::{PlantedBug, planted};
-use crate::storage::store::{Store, SupersededRow};
-use crate::types::{Key, KeyspaceId, PartitionId, Row, Version};
+use coterie_core::message::VersionRank;
+use coterie_core::plant;
+use coterie_core::types::{Key, KeyspaceId, PartitionId, Row, Version};
+use coterie_storage::store::{Store, SupersededRow};
+
+use crate::replica::committer::queue::{RowMeta, RowOrigin};
 
 /// How long a replica remembers a recently written version, in milliseconds. This is longer than
 /// clients wait for a write. Versions are forgotten in bulk, so a version may be kept for about
@@ -94,10 +95,13 @@ pub(super) fn rank_versions_using_memtable(
             Some(SupersededRow::By(newer)) => {
                 ranked.push((candidate, VersionRank::SupersededBy(*newer)))
             }
-            Some(SupersededRow::Possibly) if planted(PlantedBug::EngineLookupSkipped) => {
-                ranked.push((candidate, VersionRank::Newest));
+            Some(SupersededRow::Possibly) => {
+                plant!(EngineLookupSkipped, {
+                    ranked.push((candidate, VersionRank::Newest));
+                    continue;
+                });
+                unresolved.push(candidate);
             }
-            Some(SupersededRow::Possibly) => unresolved.push(candidate),
         }
     }
     (unresolved, ranked)
@@ -213,9 +217,10 @@ impl RecentVersions {
 mod tests {
     use std::sync::Arc;
 
+    use coterie_core::types::{Incarnation, Lsn, Moment, Record, Timestamp};
+    use coterie_storage::memory::{MemoryDisk, MemoryEngine};
+
     use super::*;
-    use crate::storage::memory::{MemoryDisk, MemoryEngine};
-    use crate::types::{Incarnation, Lsn, Moment, Record, Timestamp};
 
     const PARTITION: PartitionId = PartitionId(3);
     const NOW_MS: u64 = 1_000_000;

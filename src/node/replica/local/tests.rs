@@ -3,25 +3,25 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::message::{
+    ReadMode, ReplicaReadResult, ReplicaRejection, RequestId, Scan, ScanPage, TrafficClass,
+};
+use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogStart, Payload};
+use coterie_core::raft::membership::Membership;
+use coterie_core::types::{Epoch, GroupId, Key, LogIndex, Record, ReplicaId, Term, Version};
+use coterie_storage::encryption::testing::fixed_key_cipher;
+use coterie_storage::files::testing::MemoryFiles;
+use coterie_storage::group_log::StoredLog;
+use coterie_storage::memory::{MemoryDisk, MemoryEngine};
+use coterie_storage::wal::{GroupChange, GroupRecord};
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::node::context::env::SystemEnv;
-use crate::node::context::tasks::NodeTasks;
-use crate::node::replica::KeyLookup;
-use crate::node::replica::committer::CommittedWrite;
-use crate::node::replica::committer::{CommitListener, ReplyTo, RowSubmission};
-use crate::protocol::message::{
-    ReadMode, ReplicaReadResult, ReplicaRejection, RequestId, Scan, ScanPage, TrafficClass,
-};
-use crate::protocol::raft::entry::{Entry, HardState, LogPosition, LogStart, Payload};
-use crate::protocol::raft::membership::Membership;
-use crate::storage::encryption::tests::fixed_key_cipher;
-use crate::storage::files::testing::MemoryFiles;
-use crate::storage::group_log::StoredLog;
-use crate::storage::memory::{MemoryDisk, MemoryEngine};
-use crate::storage::wal::{GroupChange, GroupRecord};
-use crate::types::{Epoch, GroupId, Key, LogIndex, Record, ReplicaId, Term, Version};
+use crate::context::env::SystemEnv;
+use crate::context::tasks::NodeTasks;
+use crate::replica::KeyLookup;
+use crate::replica::committer::CommittedWrite;
+use crate::replica::committer::{CommitListener, ReplyTo, RowSubmission};
 
 const GROUP: GroupId = GroupId(3);
 const REPLICA: ReplicaId = ReplicaId(30);
@@ -277,7 +277,7 @@ impl LocalStorageFixture {
             keyspace: KeyspaceId(keyspace),
             partition: PARTITION,
             after: None,
-            epoch: crate::types::Epoch(0),
+            epoch: coterie_core::types::Epoch(0),
             compare: None,
             max_page_bytes: 1000,
         })

@@ -7,6 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::message::{Message, OpaqueMessage, TrafficClass};
+use coterie_core::system::partition_map::partition_ids;
+use coterie_core::types::MAX_ROW_BYTES;
+use coterie_core::types::{GroupId, KeyspaceId, KeyspacePartition, NodeId};
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
@@ -14,6 +18,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use crate::backup::catalog::add_note;
 use crate::backup::catalog::{
     BackupCatalog, MANIFEST_FILE, PartChain, backup_lineage, resolve_backup_name,
     resolve_part_chains,
@@ -21,13 +26,11 @@ use crate::backup::catalog::{
 use crate::backup::chunk::object_name;
 use crate::backup::manifest::{BackupKeyspace, BackupPart, Manifest};
 use crate::backup::{Backup, BackupProgress};
-use crate::config::MAX_ROW_BYTES;
-use crate::node::backups::{BackupFileJob, BackupJob, MAX_CONCURRENT_PARTS};
-use crate::node::service::{ClusterComponents, report};
-use crate::node::topology::AccessKind;
-use crate::protocol::message::{Message, OpaqueMessage, TrafficClass};
-use crate::protocol::system::partition_map::partition_ids;
-use crate::types::{GroupId, KeyspaceId, KeyspacePartition, NodeId};
+use crate::backups::{BackupFileJob, BackupJob, MAX_CONCURRENT_PARTS};
+use crate::dispatcher::ClusterComponents;
+use crate::service::backups::error::{BackupError, TaskError};
+use crate::service::cluster;
+use crate::topology::AccessKind;
 
 /// How many times each eligible node is tried for a task that backs up or restores one partition.
 const MAX_ATTEMPTS_PER_NODE: usize = 3;
@@ -66,11 +69,11 @@ pub(super) struct BackupCoordinator<'n> {
 impl BackupCoordinator<'_> {
     /// Returns the reachable members, including the local node.
     pub(super) fn reachable_members(&self) -> BTreeSet<NodeId> {
-        report::reachable_members(self.attached)
+        cluster::reachable_members(self.attached)
     }
 
     /// Returns all backups that are visible to at least one member.
-    pub(super) async fn list_backups(&self) -> Result<BackupCatalog, String> {
+    pub(super) async fn list_backups(&self) -> Result<BackupCatalog, BackupError> {
         let mut backups = BackupCatalog::new();
         let catalogs: BTreeMap<NodeId, BackupCatalog> =
             self.run_file_job_on_all_members(BackupFileJob::ListBackups).await?;
@@ -88,7 +91,7 @@ impl BackupCoordinator<'_> {
     }
 
     /// Lists the files of a backup on all members.
-    pub(super) async fn list_files(&self, backup: &str) -> Result<FileLocations, String> {
+    pub(super) async fn list_files(&self, backup: &str) -> Result<FileLocations, BackupError> {
         let mut files = FileLocations::new();
         let list = BackupFileJob::List { backup: backup.to_owned() };
         for (node, names) in self.run_file_job_on_all_members::<Vec<String>>(list).await? {
@@ -104,9 +107,11 @@ impl BackupCoordinator<'_> {
         &self,
         files: &FileLocations,
         name: String,
-    ) -> Result<T, String> {
-        let visible_to =
-            files.get(&name).ok_or_else(|| format!("{name} not found in {}", self.destination))?;
+    ) -> Result<T, BackupError> {
+        let visible_to = files.get(&name).ok_or_else(|| BackupError::DocumentNotFound {
+            destination: self.destination.to_owned(),
+            name: name.clone(),
+        })?;
         let candidates = CandidateNodes::Holders(visible_to.iter().copied().collect());
         self.run_task_on_any_candidate(&candidates, &BackupJob::Files(BackupFileJob::Read { name }))
             .await
@@ -114,7 +119,7 @@ impl BackupCoordinator<'_> {
 
     /// Checks that all members have the same backup encryption keys, so that each can read what the
     /// others write.
-    pub(super) async fn check_encryption_keys_match(&self) -> Result<(), String> {
+    pub(super) async fn check_encryption_keys_match(&self) -> Result<(), BackupError> {
         let keys = self.attached.backups.read_encryption_keys().await?.fingerprint();
         self.run_file_job_on_all_members::<()>(BackupFileJob::CheckKeyFingerprint { keys })
             .await
@@ -126,7 +131,7 @@ impl BackupCoordinator<'_> {
     pub(super) fn check_read_quorums_available(
         &self,
         keyspaces: &[BackupKeyspace],
-    ) -> Result<(), String> {
+    ) -> Result<(), BackupError> {
         let topology = self.attached.topology.load();
         let members = self.reachable_members();
         for BackupKeyspace { keyspace, .. } in keyspaces {
@@ -138,11 +143,12 @@ impl BackupCoordinator<'_> {
                 let required =
                     placement.quorum_size(AccessKind::Read, ring, None).unwrap_or_default();
                 if up < required as usize {
-                    return Err(format!(
-                        "cannot read partition {} of keyspace {:?}: {up} replicas are up, \
-                         {required} required",
-                        partition.0, keyspace.name
-                    ));
+                    return Err(BackupError::NoReadQuorum {
+                        keyspace: keyspace.name.clone(),
+                        partition,
+                        up,
+                        required: required as usize,
+                    });
                 }
             }
         }
@@ -154,7 +160,7 @@ impl BackupCoordinator<'_> {
         &self,
         name: String,
         document: impl Serialize,
-    ) -> Result<(), String> {
+    ) -> Result<(), BackupError> {
         self.check_encryption_keys_match().await?;
         let document = json!(document);
         self.run_file_job_on_all_members::<()>(BackupFileJob::Store { name, document })
@@ -167,7 +173,7 @@ impl BackupCoordinator<'_> {
     pub(super) async fn load_manifests(
         &self,
         name: &str,
-    ) -> Result<(Vec<Manifest>, FileLocations), String> {
+    ) -> Result<(Vec<Manifest>, FileLocations), BackupError> {
         let backups = self.list_backups().await?;
         let (name, note) = resolve_backup_name(&backups, name)?;
         *self.progress.lock() =
@@ -194,7 +200,7 @@ impl BackupCoordinator<'_> {
         files: &FileLocations,
         keyspaces: &[BackupKeyspace],
         into: Option<(&[KeyspaceId], u64)>,
-    ) -> Result<(), String> {
+    ) -> Result<(), BackupError> {
         self.note_incomplete_keyspaces(keyspaces);
         let mut jobs = Vec::new();
         for (index, copy) in keyspaces.iter().enumerate() {
@@ -216,7 +222,7 @@ impl BackupCoordinator<'_> {
         files: &FileLocations,
         chain: PartChain<'_>,
         into: Option<(KeyspaceId, u64)>,
-    ) -> Result<(), String> {
+    ) -> Result<(), BackupError> {
         for (backup, part) in chain {
             let candidates = CandidateNodes::Holders(nodes_with_part_files(
                 files,
@@ -237,10 +243,10 @@ impl BackupCoordinator<'_> {
     }
 
     /// Runs jobs with a concurrency proportional to the cluster size. The results are unordered.
-    pub(super) async fn run_concurrently<T, J: Future<Output = Result<T, String>>>(
+    pub(super) async fn run_concurrently<T, J: Future<Output = Result<T, BackupError>>>(
         &self,
         jobs: Vec<J>,
-    ) -> Result<Vec<T>, String> {
+    ) -> Result<Vec<T>, BackupError> {
         let concurrency = MAX_CONCURRENT_PARTS * self.reachable_members().len();
         stream::iter(jobs).buffer_unordered(concurrency).try_collect().await
     }
@@ -254,7 +260,7 @@ impl BackupCoordinator<'_> {
                      from {source}",
                     keyspace.name
                 );
-                self.progress.lock().add_note(&note);
+                add_note(&mut self.progress.lock(), &note);
             }
         }
     }
@@ -274,9 +280,9 @@ impl BackupCoordinator<'_> {
         &self,
         candidates: &CandidateNodes,
         task: &BackupJob,
-    ) -> Result<T, String> {
+    ) -> Result<T, BackupError> {
         let env = &self.attached.ownership.replica.env;
-        let mut last_error = "no node that can run this task is reachable".to_owned();
+        let mut last_error = BackupError::NoReachableNode;
         let rounds = if matches!(task, BackupJob::Files(_)) { 1 } else { MAX_ATTEMPTS_PER_NODE };
         for round in 0..rounds {
             if round > 0 {
@@ -336,7 +342,7 @@ impl BackupCoordinator<'_> {
     pub(super) async fn run_file_job_on_all_members<T: DeserializeOwned>(
         &self,
         task: BackupFileJob,
-    ) -> Result<BTreeMap<NodeId, T>, String> {
+    ) -> Result<BTreeMap<NodeId, T>, BackupError> {
         let is_read = matches!(task, BackupFileJob::ListBackups | BackupFileJob::List { .. });
         let nodes = self.reachable_members();
         let task = BackupJob::Files(task);
@@ -364,30 +370,26 @@ impl BackupCoordinator<'_> {
         &self,
         node: NodeId,
         task: &BackupJob,
-    ) -> Result<T, String> {
+    ) -> Result<T, BackupError> {
         let attached = self.attached;
         let payload = json!([self.destination, task]).to_string();
         let result = match node == attached.ownership.local_id {
             true => Ok(Bytes::from(attached.backups.run_encoded_task(payload.as_bytes()).await)),
             false => self.send_task(node, Bytes::from(payload)).await,
         };
-        let read = |result: Bytes| {
-            let result = serde_json::from_slice::<Result<T, String>>(&result);
-            result.unwrap_or_else(|error| Err(error.to_string()))
+        // A member reports a failure as the text of its error.
+        let read = |response: Bytes| {
+            serde_json::from_slice::<Result<T, _>>(&response)?.map_err(TaskError::Failed)
         };
-        result.and_then(read).map_err(|error| {
+        result.and_then(read).map_err(|cause| {
             let name = attached.members.member_set().get(node).map(|member| member.name.clone());
-            format!("{}: {error}", name.unwrap_or_else(|| node.to_string()))
+            BackupError::Task { node: name.unwrap_or_else(|| node.to_string()), cause }
         })
     }
 
-    async fn send_task(&self, node: NodeId, body: Bytes) -> Result<Bytes, String> {
+    async fn send_task(&self, node: NodeId, body: Bytes) -> Result<Bytes, TaskError> {
         if body.len() > MAX_ROW_BYTES {
-            return Err(format!(
-                "backup task of {} bytes exceeds the maximum message size of {MAX_ROW_BYTES} \
-                 bytes",
-                body.len()
-            ));
+            return Err(TaskError::TooLarge { bytes: body.len() });
         }
         let calls = &self.attached.calls;
         let message = |request| Message::BackupTask(OpaqueMessage { request, body });
@@ -397,9 +399,7 @@ impl BackupCoordinator<'_> {
         {
             return Ok(reply.body);
         }
-        Err("connection lost or timed out before this node responded to the backup task; check \
-             that the node is running and retry"
-            .to_owned())
+        Err(TaskError::NoResponse)
     }
 }
 
@@ -424,16 +424,16 @@ pub(super) fn nodes_with_part_files(
     members: &BTreeSet<NodeId>,
     backup: &str,
     part: &BackupPart,
-) -> Result<Vec<NodeId>, String> {
+) -> Result<Vec<NodeId>, BackupError> {
     let mut nodes = members.clone();
     for chunk in &part.chunks {
         let file = object_name(backup, &chunk.file);
-        let visible_to = files.get(&file).ok_or_else(|| format!("{file} is missing"))?;
+        let Some(visible_to) = files.get(&file) else {
+            return Err(BackupError::DataFileMissing(file));
+        };
         nodes.retain(|node| visible_to.contains(node));
         if nodes.is_empty() {
-            return Err(format!(
-                "no reachable node can access both {file} and the other files of its partition"
-            ));
+            return Err(BackupError::DataFilesScattered(file));
         }
     }
     Ok(nodes.into_iter().collect())
@@ -441,9 +441,10 @@ pub(super) fn nodes_with_part_files(
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::types::Sha256;
+
     use super::*;
     use crate::backup::manifest::BackupChunk;
-    use crate::types::Sha256;
 
     #[test]
     fn backup_task_goes_to_leader_or_least_busy_node() {
@@ -489,13 +490,15 @@ mod tests {
                 &part(numbers.iter().copied().map(chunk).collect()),
             )
         };
-        assert_eq!(found(&[]), Ok(vec![NodeId(1), NodeId(2)]));
-        assert_eq!(found(&[0, 1]), Ok(vec![NodeId(2)]));
-        assert!(
-            found(&[0, 2])
-                .unwrap_err()
-                .starts_with("no reachable node can access both a/rows/orders")
-        );
-        assert_eq!(found(&[3]), Err("a/rows/orders.3.1.3 is missing".to_owned()));
+        assert_eq!(found(&[]).unwrap(), [NodeId(1), NodeId(2)]);
+        assert_eq!(found(&[0, 1]).unwrap(), [NodeId(2)]);
+        assert!(matches!(
+            found(&[0, 2]),
+            Err(BackupError::DataFilesScattered(file)) if file == "a/rows/orders.3.1.2"
+        ));
+        assert!(matches!(
+            found(&[3]),
+            Err(BackupError::DataFileMissing(file)) if file == "a/rows/orders.3.1.3"
+        ));
     }
 }

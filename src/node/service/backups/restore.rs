@@ -1,32 +1,57 @@
 //! Restores a backup: recreates its keyspaces with their original settings, then loads the rows.
 //!
 //! While its rows are being loaded, a keyspace is marked as restoring in the system state
-//! ([`crate::protocol::system::backups`]).
+//! ([`coterie_core::system::backups`]).
 
 use std::sync::Arc;
 
+use coterie_core::access::Caller;
+use coterie_core::kv::{RequestError, RequestOptions};
+use coterie_core::system::backups::{BackupCommand, RestoreTarget};
+use coterie_core::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
+use coterie_core::system::{SystemCommand, SystemReply, SystemState};
+use coterie_core::types::KeyspaceId;
 use parking_lot::Mutex;
 
-use crate::backup::catalog::USERS_FILE;
+use crate::backup::catalog::{USERS_FILE, add_note};
 use crate::backup::chunk::object_name;
 use crate::backup::manifest::{BackupKeyspace, Manifest};
 use crate::backup::{BackupProgress, BackupRequest};
-use crate::node::service::Node;
-use crate::node::service::backups::coordinator::BackupCoordinator;
-use crate::node::service::backups::unfinished_backup_error;
-use crate::node::service::backups::users::UsersSnapshot;
-use crate::node::service::listing::ListRequest;
-use crate::protocol::access::Caller;
-use crate::protocol::kv::{RequestError, RequestOptions};
-use crate::protocol::system::backups::{BackupCommand, RestoreTarget};
-use crate::protocol::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
-use crate::protocol::system::{SystemCommand, SystemReply, SystemState};
-use crate::types::KeyspaceId;
+use crate::replica::LocalNode;
+use crate::service::SharedComponents;
+use crate::service::access::AccessService;
+use crate::service::backups::coordinator::BackupCoordinator;
+use crate::service::backups::error::BackupError;
+use crate::service::backups::error::unfinished_backup_error;
+use crate::service::backups::users::UsersSnapshot;
+use crate::service::cluster::ClusterService;
+use crate::service::listing::{ListRequest, ListingService};
 
 const NEWER_WRITES_WIN_NOTE: &str = "in quorum keyspaces, writes and deletes made after the backup take precedence over restored \
      rows; to recover older values, restore with --into NAME";
 
-impl Node {
+/// Restores keyspaces, users and roles from a backup.
+pub(super) struct BackupRestorer {
+    local: Arc<LocalNode>,
+    cluster: Arc<ClusterService>,
+    access: Arc<AccessService>,
+    listing: Arc<ListingService>,
+}
+
+impl BackupRestorer {
+    pub(super) fn new(
+        shared: &SharedComponents,
+        access: &Arc<AccessService>,
+        listing: &Arc<ListingService>,
+    ) -> Self {
+        BackupRestorer {
+            local: Arc::clone(&shared.local),
+            cluster: Arc::clone(&shared.cluster),
+            access: Arc::clone(access),
+            listing: Arc::clone(listing),
+        }
+    }
+
     /// Restores the keyspaces in a backup. If `request.users` is set, restores the users and roles
     /// instead.
     ///
@@ -52,7 +77,8 @@ impl Node {
         }
         let copies = select_keyspaces_to_restore(backup, request)?;
         let mut keyspaces = Vec::new();
-        let strong_factor = self.require_system_state()?.strong_keyspace_replication_factor();
+        let strong_factor =
+            self.cluster.require_system_state()?.strong_keyspace_replication_factor();
         for copy in &copies {
             let mut keyspace = copy.keyspace.clone();
             if !request.into.is_empty() {
@@ -70,19 +96,20 @@ impl Node {
         // Create the keyspaces and mark them as being restored, with a random ID for this restore.
         // A later restore into the same keyspaces replaces the ID, which cancels this restore.
         let run = self.local.env.random();
-        let restore = BackupCommand::Restore { backup, keyspaces, run: Some(run) };
+        let restore = BackupCommand::Restore { backup, keyspaces, run };
         let marked = |_: &SystemReply, state: &SystemState| -> Option<Vec<KeyspaceId>> {
             let id = |name: &String| Some(state.keyspace_named(name)?.id);
             let is_marked = |id: &KeyspaceId| state.backups().is_current_restore_attempt(*id, run);
             names.iter().map(|name| id(name).filter(is_marked)).collect()
         };
         let into = self
+            .cluster
             .propose_and_wait_until_applied(SystemCommand::Backup(restore), None, marked)
             .await?;
         let names = names.join(", ");
-        coordinator.progress.lock().add_note(&format!("restored keyspaces: {names}"));
+        add_note(&mut coordinator.progress.lock(), &format!("restored keyspaces: {names}"));
         if request.overwrite && copies.iter().any(|entry| entry.keyspace.mode == Mode::Quorum) {
-            coordinator.progress.lock().add_note(NEWER_WRITES_WIN_NOTE);
+            add_note(&mut coordinator.progress.lock(), NEWER_WRITES_WIN_NOTE);
         }
         // Load the backed-up rows into the target keyspaces.
         let target = (&*into, run);
@@ -91,11 +118,11 @@ impl Node {
         let restored =
             coordinator.attached.backups.run_unless_superseded(&into, run, restoring).await;
         restored.map_err(|error| {
-            let remedy = "fix the cause and run the same command again to resume";
-            unfinished_backup_error(format!("restore of {names} is incomplete: {error}; {remedy}"))
+            let cause = Box::new(error);
+            unfinished_backup_error(BackupError::RestoreIncomplete { keyspaces: names, cause })
         })?;
         let keyspaces = into.iter().copied().collect();
-        let finish = BackupCommand::Restored { keyspaces, run: Some(run), backup: None };
+        let finish = BackupCommand::Restored { keyspaces, run };
         // Clear the keyspaces' "being restored" mark, and wait until this node has applied that
         // change. Otherwise the node could still warn about an incomplete restore after the command
         // has returned.
@@ -104,7 +131,9 @@ impl Node {
                 |id: &KeyspaceId| !state.backups().is_current_restore_attempt(*id, run);
             into.iter().all(is_finished).then_some(())
         };
-        self.propose_and_wait_until_applied(SystemCommand::Backup(finish), None, unmarked).await
+        self.cluster
+            .propose_and_wait_until_applied(SystemCommand::Backup(finish), None, unmarked)
+            .await
     }
 
     async fn is_default_keyspace_empty(&self) -> Result<bool, RequestError> {
@@ -114,7 +143,7 @@ impl Node {
         // A page can be empty even though more rows follow, so keep listing until a row is found or
         // there are no more pages.
         loop {
-            let page = self.list_keys(request.clone(), options.clone()).await?;
+            let page = self.listing.list_keys(request.clone(), options.clone()).await?;
             if page.cursor.is_none() || !page.rows.is_empty() {
                 return Ok(page.rows.is_empty());
             }
@@ -129,11 +158,11 @@ impl Node {
         progress: &Mutex<BackupProgress>,
     ) -> Result<(), RequestError> {
         let (commands, existing) = users
-            .into_restore_commands(&*self.require_system_state()?)
+            .into_restore_commands(&*self.cluster.require_system_state()?)
             .map_err(unfinished_backup_error)?;
         progress.lock().parts = commands.len() as u64;
         for command in commands {
-            self.apply_access_command(command).await?;
+            self.access.apply_access_command(command).await?;
             progress.lock().parts_done += 1;
         }
         if !existing.is_empty() {

@@ -6,16 +6,20 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use coterie_core::kv::RequestError;
+use coterie_core::system::backups::{BackupCommand, BackupSchedule};
+use coterie_core::system::{SystemCommand, SystemState};
+use coterie_core::types::GroupId;
+use coterie_proto::v1::Activity;
+
 use crate::backup::BackupRequest;
 use crate::backup::catalog::{SCHEDULED_PREFIX, backup_name_for_time, backups_to_prune};
 use crate::config::units::{format_duration, human_millis};
-use crate::node::context::status::ActivityStatus;
-use crate::node::context::tasks::StopSignal;
-use crate::node::service::Node;
-use crate::protocol::kv::RequestError;
-use crate::protocol::system::backups::{BackupCommand, BackupSchedule};
-use crate::protocol::system::{SystemCommand, SystemState};
-use crate::types::GroupId;
+use crate::context::tasks::StopSignal;
+use crate::replica::LocalNode;
+use crate::service::SharedComponents;
+use crate::service::backups::BackupService;
+use crate::service::cluster::ClusterService;
 
 /// How often to check whether a backup is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -24,24 +28,40 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Runs scheduled backups until the node stops.
-pub(crate) async fn run_scheduler(node: Weak<Node>, mut stop: StopSignal) {
-    let scheduler = async {
-        while let Some(node) = node.upgrade() {
-            let delay = if node.run_due_backups().await { POLL_INTERVAL } else { RETRY_BACKOFF };
-            drop(node);
+pub(crate) async fn run_scheduler(scheduler: Weak<BackupScheduler>, mut stop: StopSignal) {
+    let run = async {
+        while let Some(scheduler) = scheduler.upgrade() {
+            let delay =
+                if scheduler.run_due_backups().await { POLL_INTERVAL } else { RETRY_BACKOFF };
+            drop(scheduler);
             tokio::time::sleep(delay).await;
         }
     };
-    stop.run_until_stopped(scheduler).await;
+    stop.run_until_stopped(run).await;
 }
 
-impl Node {
+/// Manages the backup schedules and runs the backups that are due.
+pub struct BackupScheduler {
+    local: Arc<LocalNode>,
+    cluster: Arc<ClusterService>,
+    backups: Arc<BackupService>,
+}
+
+impl BackupScheduler {
+    pub(in crate::service) fn new(shared: &SharedComponents, backups: &Arc<BackupService>) -> Self {
+        BackupScheduler {
+            local: Arc::clone(&shared.local),
+            cluster: Arc::clone(&shared.cluster),
+            backups: Arc::clone(backups),
+        }
+    }
+
     /// Sets or removes the backup schedule for a destination.
     ///
     /// # Errors
     /// [`RequestError::Unfinished`] if the members cannot access the destination. Otherwise the
-    /// same as [`Node::propose`].
-    pub(crate) async fn set_backup_schedule(
+    /// same as [`ClusterService::propose`].
+    pub async fn set_backup_schedule(
         &self,
         destination: String,
         schedule: Option<BackupSchedule>,
@@ -49,7 +69,7 @@ impl Node {
         if schedule.is_some() {
             // List the backups at the destination now, so that an unusable destination causes an
             // error in this request rather than in a later scheduled backup.
-            self.list_backups(&destination).await?;
+            self.backups.list_backups(&destination).await?;
         }
         let expected = schedule.is_some();
         let command = BackupCommand::BackupSchedule { destination: destination.clone(), schedule };
@@ -57,13 +77,15 @@ impl Node {
             let exists = state.backups().schedules.contains_key(&destination);
             (exists == expected).then_some(())
         };
-        self.propose_and_wait_until_applied(SystemCommand::Backup(command), None, is_applied).await
+        self.cluster
+            .propose_and_wait_until_applied(SystemCommand::Backup(command), None, is_applied)
+            .await
     }
 
     /// Runs the backups that are due, if this node leads the system group. Returns `false` if a
     /// backup failed or its result could not be recorded.
     async fn run_due_backups(&self) -> bool {
-        let Ok(attached) = self.require_cluster_components() else { return true };
+        let Ok(attached) = self.cluster.require_cluster_components() else { return true };
         let gateway = &attached.groups.gateway;
         let is_leader =
             || gateway.known_leader_of(GroupId::SYSTEM) == Some(attached.ownership.local_id);
@@ -103,7 +125,7 @@ impl Node {
                 };
                 // If the result cannot be stored in the cluster metadata, the backup remains due
                 // and is attempted again. That attempt stores its own result.
-                all_succeeded &= self.propose(SystemCommand::Backup(command)).await.is_ok();
+                all_succeeded &= self.cluster.propose(SystemCommand::Backup(command)).await.is_ok();
             }
         }
         all_succeeded
@@ -126,24 +148,24 @@ impl Node {
             is_retry: true,
             ..BackupRequest::default()
         };
-        self.run_backup_operation(&request, &Arc::default()).await?;
-        let state = self.require_system_state()?;
+        self.backups.run_backup_operation(&request, &Arc::default()).await?;
+        let state = self.cluster.require_system_state()?;
         if !state.backups().restoring.is_empty() {
             // Delete no old backups while a restore is unfinished. Any backup may be the source of
             // that restore, or the only copy of the rows that are still missing.
             return Ok(());
         }
         let cluster_id = state.settings().cluster_id.to_string();
-        let backups = self.list_backups(destination).await?;
+        let backups = self.backups.list_backups(destination).await?;
         for name in backups_to_prune(&backups, &cluster_id, schedule.keep as usize) {
-            self.delete_backup(destination, &name).await?;
+            self.backups.delete_backup(destination, &name).await?;
         }
         Ok(())
     }
 
     /// Returns the `backups` line of `coterie status`, if any schedule exists.
-    pub(in crate::node::service) fn backup_activity(&self) -> Option<ActivityStatus> {
-        let state = self.system_state()?;
+    pub(in crate::service) fn backup_activity(&self) -> Option<Activity> {
+        let state = self.cluster.system_state()?;
         let now_ms = self.local.clock.corrected_wall_ms();
         let schedules = &state.backups().schedules;
         let descriptions = schedules.iter().map(|(destination, schedule)| {
@@ -162,12 +184,12 @@ impl Node {
         let detail = descriptions.collect::<Vec<_>>().join("; ");
         let has_failed = schedules.values().any(|schedule| schedule.error.is_some());
         let state = if has_failed { "failed" } else { "idle" };
-        (!schedules.is_empty()).then_some(ActivityStatus { name: "backups", state, detail })
+        (!schedules.is_empty()).then_some(Activity::new("backups", state, detail))
     }
 
     /// Returns warnings about failed scheduled backups and incomplete restores.
-    pub(in crate::node::service) fn backup_warnings(&self) -> Vec<String> {
-        let Some(state) = self.system_state() else { return Vec::new() };
+    pub(in crate::service) fn backup_warnings(&self) -> Vec<String> {
+        let Some(state) = self.cluster.system_state() else { return Vec::new() };
         let failed = |(destination, schedule): (&String, &BackupSchedule)| {
             let error = schedule.error.as_ref()?;
             Some(format!("scheduled backup to {destination} failed: {error}"))

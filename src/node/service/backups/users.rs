@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coterie_core::access::{AccessCommand, BUILT_IN_ROLES, Grant, User};
+use coterie_core::system::SystemState;
+use coterie_core::types::KeyspaceId;
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::access::{AccessCommand, BUILT_IN_ROLES, Grant, User};
-use crate::protocol::system::SystemState;
-use crate::types::KeyspaceId;
+use crate::service::backups::error::BackupError;
 
 /// The backed-up users with their roles, and the custom roles with their grants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,7 +40,7 @@ impl UsersSnapshot {
     pub(super) fn into_restore_commands(
         self,
         state: &SystemState,
-    ) -> Result<(Vec<AccessCommand>, Vec<String>), String> {
+    ) -> Result<(Vec<AccessCommand>, Vec<String>), BackupError> {
         let mut commands = Vec::new();
         let mut existing = Vec::new();
         let create = true;
@@ -49,14 +50,12 @@ impl UsersSnapshot {
                 existing.push(name);
                 continue;
             }
-            let remap = |grant: Grant| -> Result<Grant, String> {
+            let remap = |grant: Grant| -> Result<Grant, BackupError> {
                 let Some(id) = grant.keyspace else { return Ok(grant) };
                 let keyspace_name = self.keyspaces.get(&id).map_or("", String::as_str);
-                let missing = || {
-                    format!(
-                        "role {name:?} refers to keyspace {keyspace_name:?}, which does not exist; restore \
-                         that keyspace first"
-                    )
+                let missing = || BackupError::RoleKeyspaceMissing {
+                    role: name.clone(),
+                    keyspace: keyspace_name.to_owned(),
                 };
                 let keyspace = Some(state.keyspace_named(keyspace_name).ok_or_else(missing)?.id);
                 Ok(Grant { keyspace, ..grant })
@@ -79,12 +78,13 @@ impl UsersSnapshot {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::access::Permission;
+    use coterie_core::system::SystemCommand;
+    use coterie_core::system::fixtures;
+    use coterie_core::system::keyspace::Mode;
+    use coterie_core::types::MergeStrategy;
+
     use super::*;
-    use crate::protocol::access::Permission;
-    use crate::protocol::system::SystemCommand;
-    use crate::protocol::system::fixtures;
-    use crate::protocol::system::keyspace::Mode;
-    use crate::types::MergeStrategy;
 
     fn create_keyspace_command(name: &str) -> SystemCommand {
         SystemCommand::CreateKeyspace {
@@ -122,7 +122,8 @@ mod tests {
 
         let empty = fixtures::state_after_commands([]);
         let error = copied.clone().into_restore_commands(&empty).unwrap_err();
-        assert!(error.contains("\"support\" refers to keyspace \"orders\""), "{error}");
+        let BackupError::RoleKeyspaceMissing { role, keyspace } = error else { panic!("{error}") };
+        assert_eq!([role, keyspace], ["support", "orders"]);
         let other = fixtures::state_after_commands([
             create_keyspace_command("other"),
             create_keyspace_command("orders"),
@@ -135,9 +136,8 @@ mod tests {
             [create_keyspace_command("other"), create_keyspace_command("orders")].into_iter();
         let after = fixtures::state_after_commands(keyspaces.chain(commands));
         let commands_for_original = |users: UsersSnapshot| {
-            users.into_restore_commands(&fixtures::state_after_commands([create_keyspace_command(
-                "orders",
-            )]))
+            let state = fixtures::state_after_commands([create_keyspace_command("orders")]);
+            users.into_restore_commands(&state).unwrap()
         };
         assert_eq!(
             commands_for_original(snapshot_users_and_roles(&after)),

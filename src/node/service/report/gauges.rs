@@ -4,90 +4,79 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
+use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::types::NodeId;
 use prometheus_client::metrics::counter::Counter;
 
-use crate::node::service::report::quorums::quorum_availability;
-use crate::node::service::{ClusterComponents, Node};
-use crate::protocol::compatibility::ProtocolVersion;
+use crate::dispatcher::ClusterComponents;
+use crate::service::report::ReportService;
+use crate::service::report::quorums::quorum_availability;
 use crate::telemetry::ByPeer;
-use crate::types::NodeId;
 
-impl Node {
-    /// Returns all metrics in the OpenMetrics text format.
-    pub fn metrics_text(&self) -> String {
-        // Allow only one scrape at a time, because each scrape clears and repopulates some metric
-        // families. A concurrent scrape could encode a partly populated family, and a counter would
-        // then appear to have decreased.
-        let _guard = self.local.metrics.scraping.lock();
-        self.refresh_gauges();
-        self.local.metrics.encode_open_metrics()
-    }
-
-    /// Refreshes all scrape-time metrics.
-    fn refresh_gauges(&self) {
-        let metrics = &self.local.metrics;
-        let local = &self.local;
-        let wal = local.committer.wal_stats();
-        metrics.wal_bytes.set(wal.bytes);
-        raise_counter_to(&metrics.wal_syncs, wal.syncs);
-        refresh_client_gauges(self);
-        refresh_keyspace_size_gauges(self);
-        metrics.wal_queue_rows.set(local.committer.queued_record_count() as u64);
-        let group_logs = local.committer.group_logs.lock();
-        metrics.group_log_entries.set(group_logs.entry_count() as u64);
-        metrics.group_log_bytes.set(group_logs.entry_bytes() as u64);
-        drop(group_logs);
-        let memtable_bytes =
-            local.store.active_memtable_bytes() + local.store.frozen_memtable_bytes();
-        metrics.memtable_bytes.set(memtable_bytes as u64);
-        metrics.memory_limit_bytes.set(self.config.memory.unwrap_or(0));
-        let engine = local.store.engine_stats();
-        metrics.engine_disk_bytes.set(engine.disk_bytes);
-        metrics.engine_reusable_bytes.set(engine.reusable_bytes);
-        raise_counter_to(&metrics.engine_stalls, engine.stalls);
-        raise_counter_to(&metrics.engine_compactions, engine.compactions);
-        raise_counter_to(&metrics.engine_cache_hits, engine.cache_hits);
-        raise_counter_to(&metrics.engine_cache_misses, engine.cache_misses);
-        metrics.engine_compaction_shortfall_bytes.set(engine.compaction_shortfall_bytes);
-        let hottest = local.hot_keys.hottest_key_request_rate(local.env.now());
-        metrics.hottest_key_requests_per_second.set(hottest);
-        metrics.watches_open.set(self.watches.open_count() as u64);
-        raise_counter_to(&metrics.corrupt_rows, local.store.corrupt_read_count());
-        let (lines, lost) = self
-            .audit
-            .as_ref()
-            .map(|audit| audit.queued_and_dropped_line_counts())
-            .unwrap_or_default();
-        raise_counter_to(&metrics.audit_lines, lines);
-        raise_counter_to(&metrics.audit_lines_lost, lost);
-        metrics.clock_error_seconds.set(local.clock.skew_ms().unsigned_abs() as f64 / 1000.0);
-        metrics.disk_full.set(u64::from(local.health.is_disk_full()));
-        metrics.storage_failed.set(u64::from(local.health.failure_cause().is_some()));
-        let version = ("version", env!("CARGO_PKG_VERSION").to_owned());
-        let build = [version, ("protocol", ProtocolVersion::NEWEST.to_string())];
-        metrics.build_info.get_or_create(&build).set(1);
-        if let Some(attached) = self.dispatcher.attached.get() {
-            refresh_cluster_gauges(self, attached);
-        }
+/// Refreshes all scrape-time metrics.
+pub(super) fn refresh_gauges(service: &ReportService) {
+    let metrics = &service.local.metrics;
+    let local = &service.local;
+    let wal = local.committer.wal_stats();
+    metrics.wal_bytes.set(wal.bytes);
+    raise_counter_to(&metrics.wal_syncs, wal.syncs);
+    refresh_client_gauges(service);
+    refresh_keyspace_size_gauges(service);
+    metrics.wal_queue_rows.set(local.committer.queued_record_count() as u64);
+    let group_logs = local.committer.group_logs.lock();
+    metrics.group_log_entries.set(group_logs.entry_count() as u64);
+    metrics.group_log_bytes.set(group_logs.entry_bytes() as u64);
+    drop(group_logs);
+    let memtable_bytes = local.store.active_memtable_bytes() + local.store.frozen_memtable_bytes();
+    metrics.memtable_bytes.set(memtable_bytes as u64);
+    metrics.memory_limit_bytes.set(service.config.memory.unwrap_or(0));
+    let engine = local.store.engine_stats();
+    metrics.engine_disk_bytes.set(engine.disk_bytes);
+    metrics.engine_reusable_bytes.set(engine.reusable_bytes);
+    raise_counter_to(&metrics.engine_stalls, engine.stalls);
+    raise_counter_to(&metrics.engine_compactions, engine.compactions);
+    raise_counter_to(&metrics.engine_cache_hits, engine.cache_hits);
+    raise_counter_to(&metrics.engine_cache_misses, engine.cache_misses);
+    metrics.engine_compaction_shortfall_bytes.set(engine.compaction_shortfall_bytes);
+    let hottest = local.hot_keys.hottest_key_request_rate(local.env.now());
+    metrics.hottest_key_requests_per_second.set(hottest);
+    metrics.watches_open.set(service.sources.watches.registry().open_count() as u64);
+    raise_counter_to(&metrics.corrupt_rows, local.store.corrupt_read_count());
+    let (lines, lost) = service
+        .sources
+        .audit
+        .log()
+        .map(|audit| audit.queued_and_dropped_line_counts())
+        .unwrap_or_default();
+    raise_counter_to(&metrics.audit_lines, lines);
+    raise_counter_to(&metrics.audit_lines_lost, lost);
+    metrics.clock_error_seconds.set(local.clock.skew_ms().unsigned_abs() as f64 / 1000.0);
+    metrics.disk_full.set(u64::from(local.health.is_disk_full()));
+    metrics.storage_failed.set(u64::from(local.health.failure_cause().is_some()));
+    let version = ("version", env!("CARGO_PKG_VERSION").to_owned());
+    let build = [version, ("protocol", ProtocolVersion::NEWEST.to_string())];
+    metrics.build_info.get_or_create(&build).set(1);
+    if let Some(attached) = service.cluster.attached() {
+        refresh_cluster_gauges(service, attached);
     }
 }
 
-fn refresh_keyspace_size_gauges(node: &Node) {
-    let keys = &node.local.metrics.keyspace_keys;
-    let bytes = &node.local.metrics.keyspace_bytes;
+fn refresh_keyspace_size_gauges(service: &ReportService) {
+    let keys = &service.local.metrics.keyspace_keys;
+    let bytes = &service.local.metrics.keyspace_bytes;
     keys.clear();
     bytes.clear();
-    for keyspace in node.keyspace_reports() {
+    for keyspace in service.keyspace_reports() {
         let labels = [("keyspace", keyspace.name)];
         keys.get_or_create(&labels).set(keyspace.keys);
         bytes.get_or_create(&labels).set(keyspace.data_bytes);
     }
 }
 
-fn refresh_client_gauges(node: &Node) {
-    let metrics = &node.local.metrics;
-    let clients = &node.clients;
-    let pending = &node.clients.pending;
+fn refresh_client_gauges(service: &ReportService) {
+    let metrics = &service.local.metrics;
+    let clients = &service.clients;
+    let pending = &service.clients.pending;
     metrics.client_connections.set(clients.open_and_idle_counts().0 as u64);
     raise_counter_to(&metrics.client_connections_closed, clients.closed_connection_count());
     metrics.client_connections_limit.set(clients.max as u64);
@@ -95,10 +84,10 @@ fn refresh_client_gauges(node: &Node) {
     raise_counter_to(&metrics.pending_bytes_rejections, pending.rejected_count());
 }
 
-fn refresh_cluster_gauges(node: &Node, attached: &ClusterComponents) {
-    let metrics = &node.local.metrics;
+fn refresh_cluster_gauges(service: &ReportService, attached: &ClusterComponents) {
+    let metrics = &service.local.metrics;
     let topology = attached.topology.load();
-    let waiting = node.local.admission.requests_in_flight();
+    let waiting = service.local.admission.requests_in_flight();
     metrics.requests_in_flight.set(waiting as u64);
     let active = attached.coordinator.operations_in_flight();
     metrics.requests_awaiting_replicas.set(active.saturating_sub(waiting) as u64);
@@ -106,30 +95,31 @@ fn refresh_cluster_gauges(node: &Node, attached: &ClusterComponents) {
     metrics.members_up.set(topology.up.len() as u64);
     metrics.ring_epoch.set(topology.epoch.0);
     metrics.drained.set(u64::from(topology.drained.contains(&attached.ownership.local_id)));
-    let quorums = quorum_availability(node, attached);
+    let quorums = quorum_availability(service, attached);
     let available = quorums.readable.min(quorums.writable);
     metrics.partitions_without_quorum.set(u64::from(quorums.partitions - available));
-    let moving = node
+    let moving = service
+        .cluster
         .system_state()
         .map_or(0, |state| state.partition_map().unfinished_move_count(state.partitions()));
     metrics.partitions_moving.set(moving as u64);
     raise_counter_to(
         &metrics.peer_protocol_violations,
-        node.local.health.protocol_violation_count(),
+        service.local.health.protocol_violation_count(),
     );
     let gossip = attached.members.gossip_health();
     raise_counter_to(&metrics.gossip_restarts, gossip.restarts);
     raise_counter_to(&metrics.gossip_datagrams_rejected, gossip.rejected);
-    refresh_backup_gauges(node);
-    refresh_hint_gauges(node, attached);
-    refresh_peer_gauges(node, attached);
+    refresh_backup_gauges(service);
+    refresh_hint_gauges(service, attached);
+    refresh_peer_gauges(service, attached);
 }
 
-fn refresh_backup_gauges(node: &Node) {
-    let ages = &node.local.metrics.backup_age_seconds;
-    let now_ms = node.local.clock.corrected_wall_ms();
+fn refresh_backup_gauges(service: &ReportService) {
+    let ages = &service.local.metrics.backup_age_seconds;
+    let now_ms = service.local.clock.corrected_wall_ms();
     ages.clear();
-    let state = node.system_state();
+    let state = service.cluster.system_state();
     for (destination, schedule) in state.iter().flat_map(|state| &state.backups().schedules) {
         let Some(last_success_ms) = schedule.last_success_ms else { continue };
         let age_ms = now_ms.saturating_sub(last_success_ms);
@@ -137,9 +127,9 @@ fn refresh_backup_gauges(node: &Node) {
     }
 }
 
-fn refresh_peer_gauges(node: &Node, attached: &ClusterComponents) {
-    let metrics = &node.local.metrics;
-    let now = node.local.env.now();
+fn refresh_peer_gauges(service: &ReportService, attached: &ClusterComponents) {
+    let metrics = &service.local.metrics;
+    let now = service.local.env.now();
     let traffic = attached.transport.peer_stats().into_iter();
     let peers: Vec<_> = traffic
         .map(|(id, stats)| {
@@ -174,13 +164,14 @@ fn refresh_peer_gauges(node: &Node, attached: &ClusterComponents) {
 
 /// Updates the gauge that reports how many bytes of hints this node stores for each other node.
 /// Members for which it stores no hints are reported as 0.
-fn refresh_hint_gauges(node: &Node, attached: &ClusterComponents) {
+fn refresh_hint_gauges(service: &ReportService, attached: &ClusterComponents) {
     let topology = attached.topology.load();
     let mut bytes: BTreeMap<NodeId, u64> =
         topology.members.iter().map(|member_id| (*member_id, 0)).collect();
     bytes.remove(&attached.ownership.local_id);
     bytes.extend(
-        node.local
+        service
+            .local
             .hint_log
             .stats_by_target()
             .into_iter()
@@ -188,7 +179,7 @@ fn refresh_hint_gauges(node: &Node, attached: &ClusterComponents) {
     );
     let peers: Vec<_> =
         bytes.into_iter().map(|(id, size)| (peer_labels(attached, id), size)).collect();
-    replace_peer_metrics(&node.local.metrics.hint_bytes, &peers, |metric, bytes| {
+    replace_peer_metrics(&service.local.metrics.hint_bytes, &peers, |metric, bytes| {
         metric.set(*bytes)
     });
 }

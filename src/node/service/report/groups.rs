@@ -1,31 +1,37 @@
 //! Status lines and warnings about Raft groups and watches.
 
-use crate::node::context::status::{ActivityStatus, RaftStatus};
-use crate::node::raft::report::{GroupStats, LEADERLESS_WARNING_DELAY};
-use crate::node::service::{ClusterComponents, Node};
-use crate::types::GroupId;
+use coterie_core::types::GroupId;
+use coterie_proto::v1::{Activity, RaftSummary};
+
+use crate::dispatcher::ClusterComponents;
+use crate::raft::report::{GroupStats, LEADERLESS_WARNING_DELAY};
+use crate::service::report::ReportService;
 
 /// Maximum number of Raft groups that the warning about leaderless groups lists by ID. Any further
 /// groups appear only as a count.
 const MAX_LISTED_GROUPS: usize = 8;
 
-pub(super) fn raft_status(node: &Node, attached: Option<&ClusterComponents>) -> RaftStatus {
-    let Some(attached) = attached else { return RaftStatus::default() };
+pub(super) fn raft_status(
+    service: &ReportService,
+    attached: Option<&ClusterComponents>,
+) -> RaftSummary {
+    let Some(attached) = attached else { return RaftSummary::default() };
     let gateway = &attached.groups.gateway;
-    let metrics = &node.local.metrics;
-    RaftStatus {
+    let metrics = &service.local.metrics;
+    let system_leader = gateway.known_leader_of(GroupId::SYSTEM);
+    RaftSummary {
         groups: metrics.groups.get(),
         led: metrics.groups_led.get(),
         leaderless: metrics.groups_leaderless.get(),
         waiting: metrics.group_requests_waiting.get(),
         installing: gateway.stats().installing,
-        system_leader: gateway.known_leader_of(GroupId::SYSTEM),
+        system_leader: system_leader.map(|id| id.to_string()).unwrap_or_default(),
         snapshots_sent: metrics.group_snapshots_sent.get(),
         snapshots_installed: metrics.group_snapshots_installed.get(),
     }
 }
 
-pub(super) fn raft_activity_status(status: &RaftStatus) -> ActivityStatus {
+pub(super) fn raft_activity_status(status: &RaftSummary) -> Activity {
     let state = if status.leaderless > 0 {
         "waiting"
     } else if status.waiting > 0 || status.installing > 0 {
@@ -43,12 +49,12 @@ pub(super) fn raft_activity_status(status: &RaftStatus) -> ActivityStatus {
         status.snapshots_sent,
         status.snapshots_installed
     );
-    ActivityStatus { name: "raft groups", state, detail }
+    Activity::new("raft groups", state, detail)
 }
 
-pub(super) fn watch_activity_status(node: &Node) -> ActivityStatus {
-    let metrics = &node.local.metrics;
-    let open = node.watches.open_count();
+pub(super) fn watch_activity_status(service: &ReportService) -> Activity {
+    let metrics = &service.local.metrics;
+    let open = service.sources.watches.registry().open_count();
     let waiting = metrics.watches_waiting.get();
     let state = if open > 0 || waiting > 0 { "busy" } else { "idle" };
     let detail = format!(
@@ -59,7 +65,7 @@ pub(super) fn watch_activity_status(node: &Node) -> ActivityStatus {
         metrics.watch_history_events.get(),
         metrics.watch_history_bytes.get()
     );
-    ActivityStatus { name: "watches", state, detail }
+    Activity::new("watches", state, detail)
 }
 
 /// Returns warnings about groups that have been without a leader for too long.
@@ -117,11 +123,11 @@ mod tests {
 
     #[test]
     fn raft_activity_status_reflects_pending_work() {
-        let state = |status: RaftStatus| raft_activity_status(&status).state;
-        let healthy = RaftStatus { groups: 5, led: 2, ..RaftStatus::default() };
+        let state = |status: RaftSummary| raft_activity_status(&status).state;
+        let healthy = RaftSummary { groups: 5, led: 2, ..RaftSummary::default() };
         assert_eq!(state(healthy.clone()), "idle");
-        assert_eq!(state(RaftStatus { waiting: 1, ..healthy.clone() }), "busy");
-        assert_eq!(state(RaftStatus { installing: 1, ..healthy.clone() }), "busy");
-        assert_eq!(state(RaftStatus { leaderless: 1, waiting: 1, ..healthy }), "waiting");
+        assert_eq!(state(RaftSummary { waiting: 1, ..healthy.clone() }), "busy");
+        assert_eq!(state(RaftSummary { installing: 1, ..healthy.clone() }), "busy");
+        assert_eq!(state(RaftSummary { leaderless: 1, waiting: 1, ..healthy }), "waiting");
     }
 }

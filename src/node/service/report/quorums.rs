@@ -6,30 +6,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::node::context::status::QuorumAvailability;
-use crate::node::service::report::reachable_members;
-use crate::node::service::{ClusterComponents, Node};
-use crate::node::topology::{AccessKind, Placement, Topology, WriteRings};
-use crate::overview::DegradedPartitions;
-use crate::protocol::kv;
-use crate::protocol::quorum::level::{Level, majority_size};
-use crate::protocol::ring::Ring;
-use crate::protocol::system::SystemState;
-use crate::protocol::system::partition_map::partition_ids;
-use crate::types::{GroupId, NodeId, PartitionId};
+use coterie_core::kv;
+use coterie_core::quorum::level::{Level, majority_size};
+use coterie_core::ring::Ring;
+use coterie_core::system::SystemState;
+use coterie_core::system::partition_map::partition_ids;
+use coterie_core::types::{GroupId, NodeId, PartitionId};
+use coterie_proto::v1::{DegradedPartitions, Quorums};
 
-impl Node {
-    /// Returns how many partitions have a quorum, or `None` until the node belongs to a cluster.
-    pub fn partition_availability(&self) -> Option<QuorumAvailability> {
-        self.require_cluster_components().ok().map(|attached| quorum_availability(self, attached))
-    }
-}
+use crate::dispatcher::ClusterComponents;
+use crate::service::cluster::reachable_members;
+use crate::service::report::ReportService;
+use crate::topology::{AccessKind, Placement, Topology, WriteRings};
 
 /// Counts the partitions that have a read quorum and a write quorum among the members that this
 /// node can currently reach.
-pub(super) fn quorum_availability(node: &Node, attached: &ClusterComponents) -> QuorumAvailability {
+pub(super) fn quorum_availability(
+    service: &ReportService,
+    attached: &ClusterComponents,
+) -> Quorums {
     let reachable = reachable_members(attached);
-    quorum_availability_among(node, attached, reachable.clone(), reachable).0
+    quorum_availability_among(service, attached, reachable.clone(), reachable).0
 }
 
 /// Counts the partitions that have a read quorum among the nodes in `responding`, and the
@@ -37,22 +34,22 @@ pub(super) fn quorum_availability(node: &Node, attached: &ClusterComponents) -> 
 ///
 /// Also returns the degraded partitions, which lack a replica or a quorum. Partitions without a
 /// quorum are listed first.
-pub(crate) fn quorum_availability_among(
-    node: &Node,
+pub(super) fn quorum_availability_among(
+    service: &ReportService,
     attached: &ClusterComponents,
     responding: BTreeSet<NodeId>,
     writers: BTreeSet<NodeId>,
-) -> (QuorumAvailability, Vec<DegradedPartitions>) {
+) -> (Quorums, Vec<DegradedPartitions>) {
     let topology = attached.topology.load();
     let is_refilling = |id: NodeId| match id == attached.ownership.local_id {
-        true => node.local.health.is_rebuilding(),
+        true => service.local.health.is_rebuilding(),
         false => {
             attached.members.discovered_node(id).is_some_and(|sighting| !sighting.metadata.complete)
         }
     };
     let readers = responding.into_iter().filter(|id| !is_refilling(*id)).collect();
     let leaderless = attached.groups.gateway.stats().leaderless_long.into_iter().collect();
-    let replicas = AvailableNodes { readers, writers, sloppy: node.config.sloppy, leaderless };
+    let replicas = AvailableNodes { readers, writers, sloppy: service.config.sloppy, leaderless };
     let state = attached.groups.gateway.durable_system_state();
     let (mut quorums, degraded) = replicas.count_available_partitions(&topology, state.as_deref());
     let set = attached.members.member_set();
@@ -99,7 +96,7 @@ impl AvailableNodes {
         &self,
         topology: &Topology,
         state: Option<&SystemState>,
-    ) -> (QuorumAvailability, BTreeMap<PartitionDegradation, Vec<u32>>) {
+    ) -> (Quorums, BTreeMap<PartitionDegradation, Vec<u32>>) {
         // Keyspaces with the same N, R and W have the same availability, so check only one keyspace
         // for each combination of N, R and W.
         let mut seen = BTreeSet::new();
@@ -115,10 +112,8 @@ impl AvailableNodes {
             .collect();
         // Raft groups matter only if a strong keyspace exists.
         let state = state.filter(|state| state.strong_keyspace_replication_factor().is_some());
-        let mut quorums = QuorumAvailability {
-            partitions: topology.ring.partition_count(),
-            ..QuorumAvailability::default()
-        };
+        let mut quorums =
+            Quorums { partitions: topology.ring.partition_count(), ..Quorums::default() };
         let mut degraded = BTreeMap::<PartitionDegradation, Vec<u32>>::new();
         for partition in partition_ids(quorums.partitions) {
             let mut missing = BTreeSet::new();
@@ -202,12 +197,13 @@ fn required_replica_count<E>(
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::system::fixtures;
+    use coterie_core::system::keyspace::Mode;
+
     use super::*;
-    use crate::node::topology::tests::{
+    use crate::topology::tests::{
         build_test_topology, create_keyspace_command, new_replication_options, state_after_commands,
     };
-    use crate::protocol::system::fixtures;
-    use crate::protocol::system::keyspace::Mode;
 
     /// Returns how many of the 16 partitions are readable and how many are writable, in a cluster
     /// of `nodes` nodes of which only those listed in `up` are running.

@@ -8,8 +8,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::storage::files::testing::{MemoryFiles, run_with_seeds};
-use crate::storage::wal::{Wal, WalError, WalRecord};
+use crate::files::testing::{MemoryFiles, run_with_seeds};
+use crate::wal::{Wal, WalError, WalRecord};
 
 const GROUPS: u16 = 3;
 

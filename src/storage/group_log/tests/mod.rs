@@ -6,12 +6,12 @@ mod crashes;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use coterie_core::raft::entry::{LogPosition, Payload};
+use coterie_core::raft::membership::Membership;
+use coterie_core::types::{NodeId, Term};
 use proptest::prelude::*;
 
 use super::*;
-use crate::protocol::raft::entry::{LogPosition, Payload};
-use crate::protocol::raft::membership::Membership;
-use crate::types::{NodeId, Term};
 
 /// Size limit for the WAL records that rewrite a Raft log. It is small enough that even a few
 /// entries are split across several records.

@@ -1,7 +1,7 @@
 //! Tests of the hint log without faults.
 
 use super::*;
-use crate::storage::encryption::tests::fixed_key_cipher;
+use crate::encryption::testing::fixed_key_cipher;
 
 #[test]
 fn flushed_and_buffered_hints_are_read_in_order() {

@@ -3,8 +3,8 @@
 use std::io::ErrorKind;
 
 use super::*;
-use crate::storage::files::testing::DiskOperation;
-use crate::storage::wal::encoding::SEGMENT_HEADER_BYTES;
+use crate::files::testing::DiskOperation;
+use crate::wal::encoding::SEGMENT_HEADER_BYTES;
 
 /// Opens a hint log whose files are corrupt, and returns the number of hints that were lost.
 /// Asserts that the remaining hints are in order and that any loss is reported.

@@ -1,10 +1,10 @@
 //! Shared helpers for the hint log tests.
 
 use bytes::Bytes;
+use coterie_core::types::{Incarnation, Key, KeyspaceId, Record, Timestamp, Version};
 
 use super::*;
-use crate::storage::files::testing::MemoryFiles;
-use crate::types::{Incarnation, Key, KeyspaceId, Record, Timestamp, Version};
+use crate::files::testing::MemoryFiles;
 
 mod basic;
 mod faults;

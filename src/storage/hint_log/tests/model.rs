@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::storage::files::testing::run_with_seeds;
+use crate::files::testing::run_with_seeds;
 
 /// A hint log paired with in-memory reference queues, for randomized comparison.
 struct HintLogModel {

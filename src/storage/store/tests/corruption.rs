@@ -9,10 +9,11 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::config::{EngineKind, StorageOptions};
-use crate::storage::engine::QuarantinedEngineDir;
-use crate::storage::engine::conformance::{copy_dir, random_value, test_seed, try_scan_all};
-use crate::storage::engine_dir::EngineDir;
+use crate::EngineKind;
+use crate::StorageOptions;
+use crate::engine::QuarantinedEngineDir;
+use crate::engine::conformance::{copy_dir, random_value, test_seed, try_scan_all};
+use crate::engine_dir::EngineDir;
 
 const ROWS: u64 = 3000;
 const CACHE_BYTES: u64 = 4 * 1024 * 1024;

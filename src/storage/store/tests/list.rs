@@ -1,7 +1,8 @@
 //! Tests of paginated list requests.
 
+use coterie_core::message::Page;
+
 use super::*;
-use crate::protocol::message::Page;
 
 const PARTITION: PartitionId = PartitionId(1);
 

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
+use coterie_core::message::Page;
+use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 
-use crate::protocol::message::Page;
-use crate::storage::engine::{Engine, EngineError, EngineStats, RowChange};
-use crate::storage::memory::MemoryEngine;
-use crate::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
+use crate::engine::{Engine, EngineError, EngineStats, RowChange};
+use crate::memory::MemoryEngine;
 
 /// An in-memory engine that counts reads. Tests can configure it to fail writes or to corrupt rows.
 pub(super) struct InstrumentedEngine {

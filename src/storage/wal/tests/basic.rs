@@ -1,10 +1,12 @@
 //! Tests of the WAL without faults.
 
+use coterie_core::sealing::SecretKey;
+use coterie_core::types::{GroupId, ReplicaId};
+
 use super::*;
-use crate::storage::disk::DiskFiles;
-use crate::storage::encryption::Cipher;
-use crate::storage::encryption::tests::{counting_random_source, fixed_key_cipher};
-use crate::types::{GroupId, ReplicaId};
+use crate::disk::DiskFiles;
+use crate::encryption::Cipher;
+use crate::encryption::testing::{counting_random_source, fixed_key_cipher};
 
 #[test]
 fn new_wal_is_empty() {
@@ -253,7 +255,7 @@ fn plaintext_wal_is_replayed_and_continues_encrypted() {
 
 #[test]
 fn encrypted_wal_fails_to_open_without_its_key_and_is_not_modified() {
-    let other = Cipher::new(&[[9; 32]], &counting_random_source());
+    let other = Cipher::new(&[SecretKey::new(&[9; 32])], &counting_random_source());
     for cipher in [None, Some(Arc::new(other))] {
         let files = MemoryFiles::new(true);
         open_wal(&files).wal.commit(&row_records(1..2)).unwrap();

@@ -5,7 +5,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::storage::files::testing::run_with_seeds;
+use crate::files::testing::run_with_seeds;
 
 /// A model of the WAL's contents. It tracks which records recovery must return, and which ones it
 /// may return.

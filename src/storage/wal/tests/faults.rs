@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 
 use super::*;
-use crate::storage::files::testing::DiskOperation;
+use crate::files::testing::DiskOperation;
 
 fn assert_poisoned(wal: &mut Wal) {
     assert!(wal.is_poisoned());

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coterie_core::types::{Incarnation, Key, KeyspaceId, Record, Row, Timestamp, Version};
 
 use super::*;
-use crate::storage::files::testing::MemoryFiles;
-use crate::types::{Incarnation, Key, KeyspaceId, Record, Row, Timestamp, Version};
+use crate::files::testing::MemoryFiles;
 
 mod basic;
 mod corruption;

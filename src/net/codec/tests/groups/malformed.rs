@@ -19,8 +19,11 @@ fn decode_error_for_body(body: Option<wire::group_message::Body>) -> String {
 #[test]
 fn raft_entry_without_index_term_or_payload_is_rejected() {
     assert_eq!(decode_error_for_entry(|entry| entry.payload = None), "Entry.payload is missing");
-    assert_eq!(decode_error_for_entry(|entry| entry.index_ahead = u64::MAX), "Entry.index is 0");
-    assert_eq!(decode_error_for_entry(|entry| entry.term_ahead = 0), "Entry.term is 0");
+    assert_eq!(
+        decode_error_for_entry(|entry| entry.index_ahead = u64::MAX),
+        "Entry.index must not be 0"
+    );
+    assert_eq!(decode_error_for_entry(|entry| entry.term_ahead = 0), "Entry.term must not be 0");
 }
 
 #[test]

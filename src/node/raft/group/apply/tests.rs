@@ -7,20 +7,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coterie_core::group::command::{Action, Command, Operation, Precondition, TxnOp};
+use coterie_core::group::expiry::ExpiryScanEvent;
+use coterie_core::message::ListRange;
+use coterie_core::raft::RaftOptions;
+use coterie_core::raft::membership::Membership;
+use coterie_core::types::{
+    Expiry, GroupId, Key, KeyspaceId, Lsn, Moment, NodeId, ReplicaId, Timestamp,
+};
+use coterie_net::budget::ByteBudget;
+use coterie_storage::memory::{MemoryDisk, MemoryEngine};
+use coterie_storage::wal::WalRecord;
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::net::budget::ByteBudget;
-use crate::node::raft::fetch::{FetchResult, MAX_FETCHED_BYTES};
-use crate::node::raft::open::initial_state_for_new_replica;
-use crate::protocol::group::command::{Action, Command, Operation, Precondition, TxnOp};
-use crate::protocol::group::expiry::ExpiryScanEvent;
-use crate::protocol::message::ListRange;
-use crate::protocol::raft::RaftOptions;
-use crate::protocol::raft::membership::Membership;
-use crate::storage::memory::{MemoryDisk, MemoryEngine};
-use crate::storage::wal::WalRecord;
-use crate::types::{Expiry, GroupId, Key, KeyspaceId, Lsn, Moment, NodeId, ReplicaId, Timestamp};
+use crate::raft::fetch::{FetchResult, MAX_FETCHED_BYTES};
+use crate::raft::open::initial_state_for_new_replica;
 
 const KEYSPACE: KeyspaceId = KeyspaceId(4);
 
@@ -184,8 +186,8 @@ fn append_action(tail: &'static str) -> Action {
     Action::Append(Bytes::from_static(tail.as_bytes()))
 }
 
-fn record_value(record: &crate::types::Record) -> Option<Bytes> {
-    crate::protocol::group::stored::StoredValue::from_record(record).unwrap().value
+fn record_value(record: &coterie_core::types::Record) -> Option<Bytes> {
+    coterie_core::group::stored::StoredValue::from_record(record).unwrap().value
 }
 
 fn response_key_values(response: GroupResult) -> Vec<(String, Bytes)> {

@@ -2,13 +2,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::planted::PlantedBug;
+use coterie_core::types::{KeyspaceId, Lsn, MergeStrategy, Moment, PartitionId};
+use coterie_storage::engine::{self, Engine};
+use coterie_storage::memory::{MemoryDisk, MemoryEngine};
 
 use super::*;
-use crate::node::context::env::SystemEnv;
-use crate::node::replica::committer::queue::RowOrigin;
-use crate::storage::engine::{self, Engine};
-use crate::storage::memory::{MemoryDisk, MemoryEngine};
-use crate::types::{KeyspaceId, Lsn, MergeStrategy, Moment, PartitionId};
+use crate::context::env::SystemEnv;
+use crate::replica::committer::queue::RowOrigin;
 
 const MAX_ROW_BYTES: usize = 64 << 10;
 const PARTITION: PartitionId = PartitionId(3);
@@ -225,7 +226,7 @@ fn invalid_row_is_rejected() {
 #[test]
 fn write_over_sibling_limit_is_rejected() {
     let mut replica = CrdtTestReplica::new();
-    for _ in 0..crate::protocol::version::dvv::MAX_SIBLINGS {
+    for _ in 0..coterie_core::version::dvv::MAX_SIBLINGS {
         replica.commit_one(put_input("v", None)).expect("taken");
     }
     let (written, outcomes) = replica.commit(vec![put_input("one too many", None)]);

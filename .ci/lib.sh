@@ -1,0 +1,45 @@
+# Sourced by the scripts in this directory, which `cargo xtask ci` runs. It changes to the root of
+# the repository, and provides a temporary directory `$dir` that is removed on exit.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+
+dir=$(mktemp -d)
+# The process ID of the script's server, if it has one. The server logs to `$dir/log`.
+server=''
+stop_signal=TERM
+
+clean_up() {
+    local code=$?
+    set +e
+    if [ -n "$server" ]; then
+        { kill -s "$stop_signal" "$server"; wait "$server"; } 2>/dev/null
+        [ "$code" = 0 ] || tail -n 50 "$dir/log"
+    fi
+    rm -rf "$dir"
+}
+trap clean_up EXIT
+
+# eventually COMMAND...: retries the command until it succeeds, for at least a minute.
+eventually() {
+    for _ in {1..300}; do "$@" && return; sleep 0.2; done
+    return 1
+}
+
+# use_conda_tools TOOL...: unless all the tools are installed, installs them in `$dir`.
+use_conda_tools() {
+    hash "$@" 2>/dev/null && return
+    micromamba create -q -y -p "$dir/env" -c conda-forge "$@"
+    PATH="$dir/env/bin:$PATH"
+}
+
+# The binary from the test build. `cargo run` would rebuild it with different features.
+coterie="${CARGO_TARGET_DIR:-target}/debug/coterie"
+# Fixed ports must be outside the range that tests/support/ports.rs allocates from.
+port=17400
+
+# start_cluster SERVE_ARG...: starts three nodes, the first on `$port`, and waits until they are up.
+start_cluster() {
+    "$coterie" dev --nodes 3 --ephemeral --base-port "$port" -- "$@" >"$dir/log" 2>&1 &
+    server=$!
+    eventually grep -q 'Ctrl-C to stop' "$dir/log"
+}

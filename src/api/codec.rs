@@ -1,0 +1,391 @@
+//! Conversions between the public protobuf messages and the types in [`coterie_core::kv`].
+//!
+//! An invalid field produces [`RequestError::Invalid`] with the field name, the value received and
+//! the expected form. Checks that depend on the keyspace mode or on the node's limits happen later,
+//! in the node.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_core::access::Caller;
+use coterie_core::consistency::Consistency;
+use coterie_core::group::command::{Action, Precondition, SessionTag, SetUpdate};
+use coterie_core::group::reply::TxnOpResult;
+use coterie_core::group::stored::StoredValue;
+use coterie_core::kv::{
+    CausalToken, Guarantee, Operation, QuorumSize, Receipt, Request, RequestError, RequestOptions,
+};
+use coterie_core::quorum::level::Level;
+use coterie_core::raft::Role;
+use coterie_core::types::{
+    ClientId, Epoch, Expiry, GroupId, Key, LogIndex, NodeId, PartitionId, ReplicaId, Revision,
+    Term, Token, Version,
+};
+use coterie_core::version::dvv::Context;
+use coterie_proto::v1;
+use coterie_proto::v1::condition::Expect as ProtoExpect;
+use coterie_proto::v1::operation::Action as ProtoAction;
+
+/// Maximum size of a key's current value that can be included in the details of a failed-condition
+/// error.
+///
+/// The details are sent base64-encoded in a trailer, and gRPC recommends that clients limit
+/// trailers to 8 KiB.
+const MAX_DETAIL_VALUE_BYTES: usize = 4096;
+
+/// Result of parsing or validating part of a request.
+pub(crate) type Result<T, E = RequestError> = std::result::Result<T, E>;
+
+/// Returns a [`RequestError::Invalid`], which is displayed as `{field}: {problem}`.
+pub(crate) fn invalid(field: &'static str, problem: impl Into<String>) -> RequestError {
+    RequestError::Invalid { field, problem: problem.into() }
+}
+
+/// Conversion of a field to its protobuf representation.
+pub(crate) trait ToProto<T> {
+    fn to_proto(self) -> T;
+}
+
+/// Implements [`ToProto`] from a list of `Source => Target: conversion;` entries.
+macro_rules! impl_to_proto {
+    ($($($from:ty),+ => $into:ty: $convert:expr;)*) => {$($(
+        impl $crate::codec::ToProto<$into> for $from {
+            fn to_proto(self) -> $into {
+                let convert: fn($from) -> $into = $convert;
+                convert(self)
+            }
+        }
+    )+)*};
+}
+pub(crate) use impl_to_proto;
+
+impl_to_proto! {
+    bool => bool: |value| value;
+    u32 => u32: |value| value;
+    u64 => u64: |value| value;
+    i64 => i64: |value| value;
+    Bytes => Bytes: |value| value;
+    usize => u32: |count| count as u32;
+    usize => u64: |count| count as u64;
+    GroupId => u32: |group| u32::from(group.0);
+    PartitionId => u32: |partition| u32::from(partition.0);
+    Epoch => u64: |epoch| epoch.0;
+    Expiry => u64: |expiry| expiry.0;
+    LogIndex => u64: |index| index.0;
+    ReplicaId => u64: |replica| replica.0;
+    Term => u64: |term| term.0;
+    Token => u64: |token| token.0;
+    String, &str, NodeId, Key, Role, SocketAddr, Version => String:
+        |value| value.to_string();
+}
+
+impl<A: ToProto<B>, B> ToProto<Vec<B>> for Vec<A> {
+    fn to_proto(self) -> Vec<B> {
+        self.into_iter().map(A::to_proto).collect()
+    }
+}
+
+impl<A: ToProto<B>, B> ToProto<Option<B>> for Option<A> {
+    fn to_proto(self) -> Option<B> {
+        self.map(A::to_proto)
+    }
+}
+
+/// `None` becomes the empty string, which is the protobuf default.
+impl<A: ToProto<String>> ToProto<String> for Option<A> {
+    fn to_proto(self) -> String {
+        self.map(A::to_proto).unwrap_or_default()
+    }
+}
+
+/// Builds a struct from another struct that has fields with the same names.
+///
+/// Each field listed by name after `=>` is taken from the source struct and converted with
+/// [`ToProto`]. Any other fields of the new struct are given after those, as `field: value` pairs.
+macro_rules! same_fields {
+    ($($into:ident)::+, $from:ident => $($same:ident)* $(, $field:ident: $value:expr)* $(,)?) => {
+        $($into)::+ { $($same: $crate::codec::ToProto::to_proto($from.$same),)* $($field: $value,)* }
+    };
+}
+pub(crate) use same_fields;
+
+/// Validates a key and converts it without copying.
+pub(crate) fn parse_key(text: String) -> Result<Key> {
+    if text.is_empty() {
+        return Err(invalid("key", "must not be empty"));
+    }
+    Ok(Key::from(text))
+}
+
+/// Returns the value in a request's `data` field, which is required.
+pub(crate) fn parse_value(data: Option<impl Into<Bytes>>) -> Result<Bytes> {
+    let missing = || invalid("data", "missing; set value (text) or value_bytes (base64 in JSON)");
+    data.map(Into::into).ok_or_else(missing)
+}
+
+/// The authenticated caller of a request and the timeout that the client specified, if any.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RequestOrigin {
+    pub(crate) caller: Option<Arc<Caller>>,
+    pub(crate) timeout: Option<Duration>,
+}
+
+/// Builds the options of a request.
+///
+/// An empty `keyspace` selects the default keyspace, and an empty `context` means no context.
+pub(crate) fn request_options(
+    keyspace: String,
+    guarantee: Guarantee,
+    context: &str,
+    RequestOrigin { caller, timeout }: RequestOrigin,
+) -> Result<RequestOptions> {
+    let keyspace = (!keyspace.is_empty()).then(|| Arc::from(keyspace));
+    let causal_token = if context.is_empty() { None } else { Some(parse_context(context)?) };
+    Ok(RequestOptions { keyspace, guarantee, causal_token, timeout, caller })
+}
+
+/// Parses a causal context that a client copied from an earlier receipt.
+///
+/// The text is either a plain version or, in a keyspace that merges concurrent writes, the encoded
+/// context of a dotted version vector. The node later checks that the form that was given is the
+/// one that the keyspace uses.
+pub(crate) fn parse_context(text: &str) -> Result<CausalToken> {
+    match text.parse() {
+        Ok(version) => Ok(CausalToken::Version(version)),
+        Err(_) if Context::is_well_formed(text) => Ok(CausalToken::Context(text.into())),
+        Err(error) => Err(invalid(
+            "context",
+            format!("{error}; use the version or context from an earlier receipt"),
+        )),
+    }
+}
+
+/// Converts the protobuf fields of a request to a quorum keyspace into consistency options
+/// ([`Guarantee`]).
+///
+/// A nonzero `replica_count` (the read quorum R or the write quorum W) overrides `level`. A count
+/// of 0 means that the client did not set one.
+pub(crate) fn quorum_guarantee(
+    level: i32,
+    replica_count: u32,
+    sloppy: Option<bool>,
+) -> Result<Guarantee> {
+    let level = match v1::Level::try_from(level) {
+        Ok(v1::Level::Unspecified) => None,
+        Ok(v1::Level::One) => Some(Level::One),
+        Ok(v1::Level::Quorum) => Some(Level::Quorum),
+        Ok(v1::Level::All) => Some(Level::All),
+        Err(_) => {
+            let hint = "LEVEL_ONE (1), LEVEL_QUORUM (2) or LEVEL_ALL (3)";
+            return Err(invalid("level", format!("unknown level {level}; use {hint}")));
+        }
+    };
+    let count = (replica_count > 0).then_some(QuorumSize::Count(replica_count));
+    Ok(Guarantee::for_quorum(count.or(level.map(QuorumSize::Level)), sloppy))
+}
+
+/// Converts the protobuf fields of a read from a strong keyspace into consistency options
+/// ([`Guarantee`]). A `max_staleness_ms` of 0 means that the client did not set it.
+pub(crate) fn read_guarantee(consistency: i32, max_staleness_ms: u64) -> Result<Guarantee> {
+    let requested = v1::Consistency::try_from(consistency).map_err(|_| {
+        let hint = "CONSISTENCY_LINEARIZABLE (1), CONSISTENCY_LEASE (2) or CONSISTENCY_STALE (3)";
+        invalid("consistency", format!("unknown consistency {consistency}; use {hint}"))
+    })?;
+    let staleness = (max_staleness_ms > 0).then(|| Duration::from_millis(max_staleness_ms));
+    Ok(self::parse_consistency(requested, staleness)?
+        .map_or(Guarantee::Default, Guarantee::StrongRead))
+}
+
+/// Validates the requested read consistency. Returns `None` if it is unspecified.
+pub(crate) fn parse_consistency(
+    requested: v1::Consistency,
+    max_staleness: Option<Duration>,
+) -> Result<Option<Consistency>> {
+    let consistency = match (requested, max_staleness) {
+        (v1::Consistency::Stale, Some(max_staleness)) => Consistency::Stale { max_staleness },
+        (v1::Consistency::Stale, None) => {
+            let problem =
+                "required for stale reads; set the maximum age of the result, such as 500 ms";
+            return Err(invalid("max_staleness", problem));
+        }
+        (_, Some(_)) => {
+            return Err(invalid(
+                "max_staleness",
+                "only applies to stale reads; remove it, or set the consistency to stale",
+            ));
+        }
+        (v1::Consistency::Unspecified, None) => return Ok(None),
+        (v1::Consistency::Linearizable, None) => Consistency::Linearizable,
+        (v1::Consistency::Lease, None) => Consistency::Lease,
+    };
+    Ok(Some(consistency))
+}
+
+/// Builds the options ([`Guarantee`]) of a write to a strong keyspace: the session that
+/// deduplicates retries, and the condition that must hold.
+pub(crate) fn write_guarantee(
+    session: Option<v1::Session>,
+    condition: Option<v1::Condition>,
+) -> Result<Guarantee> {
+    let session = session.map(|proto| parse_session(&proto)).transpose()?;
+    Ok(Guarantee::for_strong_write(condition.map(parse_condition).transpose()?, session))
+}
+
+/// Parses the client ID and sequence numbers that deduplicate retries of a write.
+pub(crate) fn parse_session(session: &v1::Session) -> Result<SessionTag> {
+    let is_id =
+        session.client.len() == 16 && session.client.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let client: Option<ClientId> = if is_id { session.client.parse().ok() } else { None };
+    let client = client.ok_or_else(|| {
+        let hint = "use 16 hexadecimal digits, chosen at random for each session";
+        invalid("session", format!("invalid client ID {:?}; {hint}", session.client))
+    })?;
+    let v1::Session { sequence, acknowledged, .. } = *session;
+    if sequence == 0 {
+        return Err(invalid("session", "invalid sequence number 0; sequence numbers start at 1"));
+    }
+    Ok(SessionTag { client, sequence, acknowledged, request: None })
+}
+
+impl ToProto<v1::Session> for SessionTag {
+    fn to_proto(self) -> v1::Session {
+        let SessionTag { client, sequence, acknowledged, .. } = self;
+        v1::Session { client: client.to_string(), sequence, acknowledged }
+    }
+}
+
+/// Parses the condition of a conditional write.
+pub(crate) fn parse_condition(condition: v1::Condition) -> Result<Precondition> {
+    match condition.expect {
+        Some(ProtoExpect::Absent(true)) => Ok(Precondition::Absent),
+        Some(ProtoExpect::Present(true)) => Ok(Precondition::Present),
+        Some(ProtoExpect::Version(text)) => {
+            let hint = |error| format!("{error}; use the version from an earlier receipt");
+            let version = text.parse().map_err(|error| invalid("condition", hint(error)))?;
+            Ok(version_precondition(version))
+        }
+        Some(ProtoExpect::Value(text)) => Ok(Precondition::Value(Bytes::from(text))),
+        Some(ProtoExpect::ValueBytes(bytes)) => Ok(Precondition::Value(bytes)),
+        Some(ProtoExpect::Absent(false) | ProtoExpect::Present(false)) => {
+            Err(invalid("condition", "absent and present cannot be false; set one of them to true"))
+        }
+        None => {
+            let hint = "set one of absent, present, version, value or value_bytes";
+            Err(invalid("condition", format!("must not be empty; {hint}")))
+        }
+    }
+}
+
+/// Returns the precondition that a key was last modified at `version`.
+///
+/// Preconditions compare revisions, which are the versions that a Raft group assigns. A version
+/// that came from a quorum keyspace cannot be converted to a revision, so it yields a precondition
+/// that always fails.
+pub(crate) fn version_precondition(version: Version) -> Precondition {
+    Revision::from_version(version).map_or(ALWAYS_FAILS, Precondition::Revision)
+}
+
+/// A precondition that always fails. It expects the key to be at revision 0, which is impossible
+/// because every revision that a Raft group assigns to a write is greater than 0.
+pub(crate) const ALWAYS_FAILS: Precondition = Precondition::Revision(Revision(0));
+
+/// Builds a transaction request, which is routed by the key of its first operation.
+pub(crate) fn parse_transaction(
+    operations: Vec<v1::Operation>,
+    options: RequestOptions,
+) -> Result<Request> {
+    let operations: Vec<(Key, Action)> =
+        operations.into_iter().map(parse_operation).collect::<Result<_, _>>()?;
+    let Some((key, _)) = operations.first() else {
+        return Err(invalid("operations", "a transaction must have at least one operation"));
+    };
+    Ok(Request { key: key.clone(), operation: Operation::Transact(operations), options })
+}
+
+/// Parses one operation of a transaction into its key and action.
+fn parse_operation(operation: v1::Operation) -> Result<(Key, Action)> {
+    let key = parse_key(operation.key)?;
+    // In protobuf, an action without an argument (such as delete) is a boolean field. Setting it to
+    // `false` has no meaning, so such an operation is rejected.
+    let require_true = |flag: bool, name: &str, action| {
+        let problem = || {
+            let hint = "set it to true or remove the operation";
+            invalid("operations", format!("{name} is false for key \"{key}\"; {hint}"))
+        };
+        if flag { Ok(action) } else { Err(problem()) }
+    };
+    let action = match operation.action {
+        Some(ProtoAction::Put(value)) => Action::Put(value),
+        Some(ProtoAction::Append(suffix)) => Action::Append(suffix),
+        Some(ProtoAction::Delete(flag)) => require_true(flag, "delete", Action::Delete)?,
+        Some(ProtoAction::Check(condition)) => Action::Check(parse_condition(condition)?),
+        Some(ProtoAction::Read(flag)) => require_true(flag, "read", Action::Read)?,
+        Some(ProtoAction::GetAndDelete(flag)) => {
+            require_true(flag, "get_and_delete", Action::GetAndDelete)?
+        }
+        Some(ProtoAction::Replace(value)) => Action::Replace(value),
+        Some(ProtoAction::Add(by)) => Action::Add(by),
+        Some(ProtoAction::ChangeSet(v1::SetChange { add, remove })) => {
+            Action::UpdateSet(build_set_update(add, remove))
+        }
+        Some(ProtoAction::ExpiresAtMs(expiry)) => {
+            Action::SetExpiry((expiry > 0).then_some(Expiry(expiry)))
+        }
+        None => {
+            return Err(invalid(
+                "operations",
+                format!(
+                    "the operation on key \"{key}\" has no action; set one, such as put, delete \
+                     or read"
+                ),
+            ));
+        }
+    };
+    Ok((key, action))
+}
+
+pub(crate) fn build_set_update(add: Vec<String>, remove: Vec<String>) -> SetUpdate {
+    let [add, remove] =
+        [add, remove].map(|elements| elements.into_iter().map(Bytes::from).collect());
+    SetUpdate { add, remove }
+}
+
+impl ToProto<v1::OperationResult> for TxnOpResult {
+    fn to_proto(self) -> v1::OperationResult {
+        let result = self;
+        same_fields!(v1::OperationResult, result => existed value_bytes previous is_set count elements,
+            expires_at_ms: result.expires_at.to_proto(),
+        )
+    }
+}
+
+/// Builds the error details for a failed condition. A value larger than `MAX_DETAIL_VALUE_BYTES` is
+/// omitted.
+pub(crate) fn condition_failed_details(
+    operation_index: usize,
+    current: Option<&StoredValue>,
+) -> v1::ConditionFailed {
+    let value = current.and_then(|current| current.value.clone());
+    v1::ConditionFailed {
+        operation_index: u32::try_from(operation_index).unwrap_or(u32::MAX),
+        found: current.is_some(),
+        value: value.filter(|value| value.len() <= MAX_DETAIL_VALUE_BYTES).unwrap_or_default(),
+        version: current.map(|current| current.modified.to_string()).unwrap_or_default(),
+    }
+}
+
+impl ToProto<v1::Receipt> for Receipt {
+    fn to_proto(self) -> v1::Receipt {
+        let receipt = self;
+        same_fields!(v1::Receipt, receipt =>
+            version required replicas acknowledged hinted fallbacks repaired under_replicated
+            consistency leader unseen siblings context,
+            expires_at_ms: receipt.expires_at.to_proto(),
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests;

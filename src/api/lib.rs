@@ -1,0 +1,38 @@
+//! The client port of a Coterie node: the gRPC and HTTP APIs, and the web console.
+//!
+//! [`server::serve`] is the only entry point. It serves all protocols on one listener, and passes
+//! the connections of Redis clients to [`coterie_redis`].
+//!
+//! This crate only translates. The server identifies the caller, and checks the permission and the
+//! limits for the request's path before it reads the body. A handler then parses the body into a
+//! [`Request`], passes it to [`coterie_node`], and encodes the [`Reply`] or the [`RequestError`].
+//! The rules that apply to every protocol, including the execution of batches, are in
+//! [`coterie_node::frontend`].
+//!
+//! # Modules
+//!
+//! * [`server`] routes each request and chooses its memory budget. `auth` lists the permission that
+//!   each path requires, and `audit` logs admin calls.
+//! * `kv`, `admin` and `health` implement the gRPC services. `deadline` extracts the caller and the
+//!   timeout of a call, and `pipeline` multiplexes `Kv` calls over one stream.
+//! * `http` serves the HTTP API, the monitoring endpoints and the web console.
+//! * `codec`, `batch` and `inspect` convert between protobuf messages and the node's types.
+//! * `error` maps errors to gRPC and HTTP statuses.
+//!
+//! [`Request`]: coterie_core::kv::Request
+//! [`Reply`]: coterie_core::kv::Reply
+//! [`RequestError`]: coterie_core::kv::RequestError
+
+mod admin;
+mod audit;
+mod auth;
+mod batch;
+mod codec;
+mod deadline;
+mod error;
+mod health;
+mod http;
+mod inspect;
+mod kv;
+mod pipeline;
+pub mod server;

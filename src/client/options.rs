@@ -1,0 +1,105 @@
+//! The keyspace modes and consistency options that requests can specify.
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+/// The consistency model of a keyspace. It is fixed when the keyspace is created.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Mode {
+    /// Leaderless replication with tunable N, R and W.
+    Quorum,
+    /// Linearizable: each partition's replicas run Raft.
+    Strong,
+}
+
+impl Mode {
+    /// Returns the name used in the API and the CLI.
+    pub fn name(self) -> &'static str {
+        match self {
+            Mode::Quorum => "quorum",
+            Mode::Strong => "strong",
+        }
+    }
+
+    /// Returns the mode with this name, if this version of the client knows it.
+    pub fn named(name: &str) -> Option<Mode> {
+        [Mode::Quorum, Mode::Strong].into_iter().find(|mode| mode.name() == name)
+    }
+}
+
+impl fmt::Display for Mode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+/// How many replicas must respond to a request in a quorum keyspace.
+///
+/// A level can be parsed from its name, ignoring case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Level {
+    /// One replica.
+    One,
+    /// A majority of the key's replicas. A key has N replicas, or fewer while the cluster has fewer
+    /// than N members.
+    Quorum,
+    /// All of the key's replicas.
+    All,
+}
+
+impl Level {
+    /// Returns the name used in the API and the CLI.
+    pub fn name(self) -> &'static str {
+        match self {
+            Level::One => "one",
+            Level::Quorum => "quorum",
+            Level::All => "all",
+        }
+    }
+}
+
+impl fmt::Display for Level {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+impl FromStr for Level {
+    type Err = ParseLevelError;
+
+    fn from_str(text: &str) -> Result<Level, ParseLevelError> {
+        [Level::One, Level::Quorum, Level::All]
+            .into_iter()
+            .find(|level| level.name().eq_ignore_ascii_case(text))
+            .ok_or_else(|| ParseLevelError { text: text.to_owned() })
+    }
+}
+
+/// The error for a string that is not the name of a [`Level`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid level {text:?}; use one, quorum or all")]
+pub struct ParseLevelError {
+    text: String,
+}
+
+/// The consistency of a read from a strong keyspace.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Consistency {
+    /// The read sees every write that was acknowledged before it started. The leader confirms its
+    /// leadership with a quorum.
+    #[default]
+    Linearizable,
+    /// Linearizable as long as clock drift is bounded. The leader relies on its lease instead of
+    /// contacting a quorum.
+    Lease,
+    /// The read sees every write that was committed at least `max_staleness` ago. Any replica can
+    /// serve the read if its state is known to be no older than that.
+    Stale {
+        /// The maximum age of the state that is read.
+        max_staleness: Duration,
+    },
+}

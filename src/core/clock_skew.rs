@@ -1,0 +1,382 @@
+//! Clock skew detection.
+//!
+//! A node uses its own wall clock as long as it agrees with the clocks of its peers. Otherwise the
+//! node uses the time that it estimates from the peers' clocks.
+//!
+//! Peers exchange wall clock readings. A reading is stored as the offset between the peer's wall
+//! clock and the local monotonic clock. A jump of the local wall clock therefore does not affect
+//! the stored readings, and is detected immediately.
+//!
+//! In a cluster of 2f + 1 nodes, up to f clocks may be wrong. The local clock is compared with the
+//! range from the f-th earliest to the f-th latest peer clock (see `MedianClocks`). It counts as
+//! wrong only if it is outside that range by more than the allowed offset.
+//!
+//! Network delay makes a peer's clock appear to be behind, so the least delayed of the recent
+//! readings is used. For the same reason, the local clock counts as ahead only if its lead exceeds
+//! the allowed offset plus the round-trip time.
+//!
+//! In a two-node cluster, the nodes cannot determine which clock is wrong, so each keeps its own
+//! time.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::types::{Moment, NodeId};
+
+/// The length of a window in which a peer's clock readings are sampled. The peer's clock offset is
+/// estimated from the least delayed reading in the current and the previous window.
+const WINDOW: Duration = Duration::from_secs(3);
+
+/// Maximum age of a peer's clock readings. Older readings are discarded as inaccurate, because they
+/// are stored relative to the local monotonic clock, which drifts over time.
+const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
+
+/// The clock readings that a node sends to a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClockReading {
+    /// The sender's wall clock, in Unix milliseconds.
+    pub wall_ms: u64,
+    /// The sender's monotonic clock.
+    pub sent_at: Moment,
+    /// A timestamp that lets the receiver of this reading measure the round-trip time.
+    ///
+    /// Suppose that node A sends this reading to node B. `echo` is the `sent_at` of the last
+    /// reading that A received from B, plus the time that has passed on A since that reading
+    /// arrived. B subtracts `echo` from its own monotonic clock. The difference is the time that
+    /// the two readings spent in transit.
+    pub echo: Option<Moment>,
+}
+
+/// Estimates of the peers' wall clocks.
+#[derive(Clone, Debug)]
+pub struct PeerClocks {
+    max_offset_ms: i64,
+    peers: BTreeMap<NodeId, PeerClockBounds>,
+    median: Option<MedianClocks>,
+}
+
+/// The two peer wall clocks that the local clock is compared with: the f-th earliest and the f-th
+/// latest, where f is half the number of peers, rounded down. With an even number of peers, they
+/// are the two medians.
+///
+/// Each clock is stored as an offset from the local monotonic clock, in milliseconds. Network delay
+/// makes the exact offsets unknown, so the fields hold lower and upper bounds on them.
+#[derive(Clone, Copy, Debug)]
+struct MedianClocks {
+    /// Lower bound on the offset of the earlier of the two peer clocks.
+    low: i64,
+    /// Lower bound on the offset of the later of the two peer clocks.
+    high: i64,
+    /// Upper bound on the offset of the later of the two peer clocks.
+    max_high: i64,
+}
+
+/// Bounds on the offset of a peer's wall clock from the local monotonic clock, in milliseconds.
+#[derive(Clone, Copy, Debug)]
+struct PeerClockBounds {
+    /// Lower bounds on the peer's clock offset, for the current and the previous sampling window.
+    /// Each comes from the least delayed message in its window.
+    lower_ms: [i64; 2],
+    /// Upper bounds on the peer's clock offset, for the current and the previous sampling window.
+    /// Each comes from the shortest round trip in its window.
+    upper_ms: [i64; 2],
+    window_start: Moment,
+    /// When the peer's last reading was sent, on the peer's monotonic clock, and when it arrived,
+    /// on the local one. Used to compute the `echo` in the next reading for this peer.
+    last: Option<(Moment, Moment)>,
+}
+
+impl PeerClockBounds {
+    /// Returns the tightest lower bound on the peer's clock offset from the last two sampling
+    /// windows.
+    fn lower_bound_ms(&self) -> i64 {
+        self.lower_ms[0].max(self.lower_ms[1])
+    }
+
+    /// Returns the tightest upper bound on the peer's clock offset from the last two sampling
+    /// windows.
+    fn upper_bound_ms(&self) -> i64 {
+        self.upper_ms[0].min(self.upper_ms[1])
+    }
+}
+
+impl PeerClocks {
+    /// Creates an instance with no peer readings yet. The local clock counts as correct as long as
+    /// it is within `max_offset` of the peers' clocks.
+    pub fn new(max_offset: Duration) -> Self {
+        let max_offset_ms = i64::try_from(max_offset.as_millis()).unwrap_or(i64::MAX);
+        PeerClocks { max_offset_ms, peers: BTreeMap::new(), median: None }
+    }
+
+    /// Returns the reading to send to a peer.
+    pub fn reading_for(&self, peer: NodeId, wall_ms: u64, now: Moment) -> ClockReading {
+        let last = self.peers.get(&peer).and_then(|peer| peer.last);
+        let echo = last.map(|(sent_at, received_at)| sent_at + now.since(received_at));
+        ClockReading { wall_ms, sent_at: now, echo }
+    }
+
+    /// Forgets the timing of the peer's last reading when a new connection is established. The peer
+    /// may have restarted with a different monotonic clock. If this node echoed the old timestamp,
+    /// the peer would compute a wrong round-trip time.
+    pub fn on_connected(&mut self, peer: NodeId) {
+        if let Some(peer) = self.peers.get_mut(&peer) {
+            peer.last = None;
+        }
+    }
+
+    /// Records a reading received from a peer.
+    pub fn on_reading(&mut self, peer: NodeId, reading: ClockReading, now: Moment) {
+        // The peer read its clock between zero and one round-trip time ago. The lower bound on its
+        // clock offset assumes that the message had no delay. The upper bound assumes a delay of
+        // the whole round-trip time.
+        let lower_ms = offset_from_monotonic_ms(reading.wall_ms, now);
+        let rtt = reading.echo.filter(|echo| *echo <= now).map(|value| now.since(value));
+        let rtt_ms =
+            rtt.map_or(i64::MAX, |value| i64::try_from(value.as_millis()).unwrap_or(i64::MAX));
+        let upper_ms = lower_ms.saturating_add(rtt_ms);
+        let lower_ms = [lower_ms; 2];
+        let upper_ms = [upper_ms; 2];
+        let new = PeerClockBounds { lower_ms, upper_ms, window_start: now, last: None };
+        let clock = self.peers.entry(peer).or_insert(new);
+        // If the current sampling window has ended, keep its bounds as the previous window, and
+        // start a new window with this reading.
+        if now.since(clock.window_start) > WINDOW {
+            clock.lower_ms = [lower_ms[0], clock.lower_ms[0]];
+            clock.upper_ms = [upper_ms[0], clock.upper_ms[0]];
+            clock.window_start = now;
+        }
+        clock.lower_ms[0] = clock.lower_ms[0].max(lower_ms[0]);
+        clock.upper_ms[0] = clock.upper_ms[0].min(upper_ms[0]);
+        clock.last = Some((reading.sent_at, now));
+        self.peers.retain(|_, clock| now.since(clock.window_start) < MAX_AGE);
+        self.median = self.median_peer_clocks();
+    }
+
+    /// Returns the median peer clocks, or `None` if there are fewer than two peers.
+    fn median_peer_clocks(&self) -> Option<MedianClocks> {
+        let sorted = |ms: fn(&PeerClockBounds) -> i64| {
+            let mut all: Vec<i64> = self.peers.values().map(ms).collect();
+            all.sort_unstable();
+            all
+        };
+        let lower_bounds = sorted(PeerClockBounds::lower_bound_ms);
+        let upper_bounds = sorted(PeerClockBounds::upper_bound_ms);
+        let max_wrong = lower_bounds.len() / 2;
+        let high = lower_bounds.len() - max_wrong;
+        (max_wrong > 0).then(|| MedianClocks {
+            low: lower_bounds[max_wrong - 1],
+            high: lower_bounds[high],
+            max_high: upper_bounds[high],
+        })
+    }
+
+    /// Returns how far the local wall clock is ahead of the peers' clocks, in milliseconds. The
+    /// result is negative if the local clock is behind. It is 0 if the difference is within the
+    /// allowed offset, or if there are fewer than two peers.
+    pub fn local_skew_ms(&self, wall_ms: u64, now: Moment) -> i64 {
+        self.median.map_or(0, |median| self.excess_skew_ms(median, wall_ms, now))
+    }
+
+    /// Returns the clock skew in a two-node cluster: how far the local wall clock is ahead of the
+    /// only peer's clock, in milliseconds. Either clock may be the wrong one.
+    ///
+    /// Returns 0 if the difference is within the allowed offset, or if there is not exactly one
+    /// peer.
+    pub fn skew_from_only_peer_ms(&self, wall_ms: u64, now: Moment) -> i64 {
+        let mut peers = self.peers.values();
+        let (Some(peer), None) = (peers.next(), peers.next()) else { return 0 };
+        let low = peer.lower_bound_ms();
+        let max_high = peer.upper_bound_ms();
+        self.excess_skew_ms(MedianClocks { low, high: low, max_high }, wall_ms, now)
+    }
+
+    /// Returns how far the local wall clock is ahead of (positive) or behind (negative) the median
+    /// peer clocks, in milliseconds. Returns 0 if the difference is within the allowed offset, and
+    /// otherwise the whole difference.
+    fn excess_skew_ms(
+        &self,
+        MedianClocks { low, high, max_high }: MedianClocks,
+        wall_ms: u64,
+        now: Moment,
+    ) -> i64 {
+        let local = offset_from_monotonic_ms(wall_ms, now);
+        match local {
+            _ if local < low.saturating_sub(self.max_offset_ms) => local - low,
+            _ if local > max_high.saturating_add(self.max_offset_ms) => local - high,
+            _ => 0,
+        }
+    }
+
+    /// Returns the wall clock time, corrected by the peers' clocks if necessary, in Unix
+    /// milliseconds.
+    pub fn corrected_time_ms(&self, wall_ms: u64, now: Moment) -> u64 {
+        wall_ms.saturating_add_signed(self.local_skew_ms(wall_ms, now).saturating_neg())
+    }
+}
+
+/// Returns the wall clock time minus the local monotonic time, in milliseconds.
+fn offset_from_monotonic_ms(wall_ms: u64, now: Moment) -> i64 {
+    let monotonic_ms = now.0 / 1000;
+    i64::try_from(wall_ms).unwrap_or(i64::MAX).saturating_sub_unsigned(monotonic_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const START_MS: u64 = 1_000_000;
+
+    fn moment_at_ms(ms: u64) -> Moment {
+        Moment(ms * 1000)
+    }
+
+    /// Returns a peer's clock reading with the given wall clock time. Its `echo` field, from which
+    /// the round-trip time is computed, is `echo_ms` on the local monotonic clock.
+    fn new_reading(wall_ms: u64, echo_ms: u64) -> ClockReading {
+        ClockReading { wall_ms, sent_at: moment_at_ms(0), echo: Some(moment_at_ms(echo_ms)) }
+    }
+
+    /// Returns estimates for peers whose clocks have the given errors, in milliseconds.
+    fn peer_clocks_with_errors(errors_ms: &[i64]) -> PeerClocks {
+        let mut clocks = PeerClocks::new(Duration::from_millis(500));
+        for (peer, errors_ms) in errors_ms.iter().enumerate() {
+            clocks.on_reading(
+                NodeId(peer as u64),
+                new_reading(START_MS.saturating_add_signed(*errors_ms), 0),
+                moment_at_ms(0),
+            );
+        }
+        clocks
+    }
+
+    #[test]
+    fn local_skew_is_measured_against_median_peer_clock() {
+        // Each case lists the errors of the peers' clocks, the true error of the local clock, and
+        // the local error that should be detected, all in milliseconds.
+        let cases: [(&[i64], i64, i64); 10] = [
+            (&[], 30_000, 0),
+            (&[0], 30_000, 0),
+            (&[0, 1], 30_000, 29_999),
+            (&[0, 1], -700, -700),
+            (&[0, 1], 400, 0),
+            (&[0, 30_000], 2, 0),
+            (&[0, -30_000], 2, 0),
+            (&[0, 1, 2], -30_000, -30_000),
+            (&[0, 1, -90_000, 2], 90_000, 89_999),
+            (&[0, 1, 90_000, -90_000], 3, 0),
+        ];
+        for (errors_ms, local, expected) in cases {
+            let wall_ms = START_MS.saturating_add_signed(local);
+            let clocks = peer_clocks_with_errors(errors_ms);
+            assert_eq!(
+                clocks.local_skew_ms(wall_ms, moment_at_ms(0)),
+                expected,
+                "{errors_ms:?}, {local}"
+            );
+            let time_ms = START_MS.saturating_add_signed(local - expected);
+            assert_eq!(
+                clocks.corrected_time_ms(wall_ms, moment_at_ms(0)),
+                time_ms,
+                "{errors_ms:?}, {local}"
+            );
+        }
+    }
+
+    #[test]
+    fn two_node_cluster_reports_large_skew_from_only_peer() {
+        let cases = [(&[0i64][..], 400, 0), (&[0], 700, 700), (&[0], -700, -700)];
+        for (errors_ms, local, expected) in cases.into_iter().chain([(&[][..], 700, 0)]) {
+            let wall_ms = START_MS.saturating_add_signed(local);
+            assert_eq!(
+                peer_clocks_with_errors(errors_ms).skew_from_only_peer_ms(wall_ms, moment_at_ms(0)),
+                expected,
+                "{errors_ms:?}, {local}"
+            );
+        }
+        assert_eq!(
+            peer_clocks_with_errors(&[0, 0])
+                .skew_from_only_peer_ms(START_MS + 700, moment_at_ms(0)),
+            0,
+            "two peers form a majority"
+        );
+    }
+
+    #[test]
+    fn clock_jump_is_detected_immediately() {
+        let clocks = peer_clocks_with_errors(&[0, 0]);
+        assert_eq!(clocks.local_skew_ms(START_MS + 3_600_000 + 50, moment_at_ms(50)), 3_600_000);
+        assert_eq!(clocks.local_skew_ms(START_MS + 50, moment_at_ms(50)), 0);
+    }
+
+    #[test]
+    fn delayed_messages_do_not_lower_estimate_of_peer_clock() {
+        let mut clocks = peer_clocks_with_errors(&[0, 0]);
+        for peer in [0, 1] {
+            clocks.on_reading(NodeId(peer), new_reading(START_MS, 0), moment_at_ms(9_000));
+            clocks.on_reading(NodeId(peer), new_reading(START_MS, 0), moment_at_ms(9_001));
+        }
+        assert_eq!(clocks.local_skew_ms(START_MS + 9_001, moment_at_ms(9_001)), 0);
+    }
+
+    #[test]
+    fn network_delay_is_not_mistaken_for_skew() {
+        for (echo, expected) in
+            [(None, 0), (Some(moment_at_ms(100)), 0), (Some(moment_at_ms(1_500)), 900)]
+        {
+            let mut clocks = PeerClocks::new(Duration::from_millis(500));
+            for peer in [0, 1] {
+                // The peer sends this reading at 600 ms and it arrives at 1,500 ms, so the network
+                // delay makes the peer's clock appear 900 ms behind.
+                let reading =
+                    ClockReading { wall_ms: START_MS + 600, sent_at: moment_at_ms(0), echo };
+                clocks.on_reading(NodeId(peer), reading, moment_at_ms(1_500));
+            }
+            assert_eq!(
+                clocks.local_skew_ms(START_MS + 1_500, moment_at_ms(1_500)),
+                expected,
+                "{echo:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn round_trip_time_gives_upper_bound_on_message_delay() {
+        let clocks = || PeerClocks::new(Duration::from_millis(500));
+        let local_id = NodeId(0);
+        let peer_id = NodeId(1);
+        let [mut local, mut other] = [clocks(), clocks()];
+        // The peer's monotonic clock is 7 s ahead, and each message takes 10 ms.
+        other.on_reading(
+            local_id,
+            local.reading_for(peer_id, START_MS, moment_at_ms(0)),
+            moment_at_ms(7_010),
+        );
+        local.on_reading(
+            peer_id,
+            other.reading_for(local_id, START_MS + 400, moment_at_ms(7_400)),
+            moment_at_ms(410),
+        );
+        assert_eq!(local.skew_from_only_peer_ms(START_MS + 410 + 510, moment_at_ms(410)), 0);
+        assert_eq!(local.skew_from_only_peer_ms(START_MS + 410 + 530, moment_at_ms(410)), 540);
+        // A new connection must clear the echo, because the node at the other end may have
+        // restarted with a different monotonic clock.
+        other.on_connected(local_id);
+        assert_eq!(other.reading_for(local_id, START_MS, moment_at_ms(7_500)).echo, None);
+    }
+
+    #[test]
+    fn peer_clock_reset_is_accepted_after_two_sampling_windows() {
+        let mut clocks = peer_clocks_with_errors(&[30_000, 30_000]);
+        for second in 1..=8 {
+            for peer in [0, 1] {
+                clocks.on_reading(
+                    NodeId(peer),
+                    new_reading(START_MS + second * 1000, second * 1000),
+                    moment_at_ms(second * 1000),
+                );
+            }
+        }
+        assert_eq!(clocks.local_skew_ms(START_MS + 8_000, moment_at_ms(8_000)), 0);
+        assert_eq!(clocks.local_skew_ms(START_MS + 38_000, moment_at_ms(8_000)), 30_000);
+    }
+}

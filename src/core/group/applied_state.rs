@@ -1,0 +1,229 @@
+//! The row that records how far a Raft group has applied its log.
+//!
+//! The [`AppliedState`] row holds the position of the last applied log entry. It is written in the
+//! same WAL record as the rows that the applied entries changed. After a restart, a replica's data
+//! therefore reflects exactly the entries up to the recorded position.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::{BufMut, Bytes};
+
+use crate::group::codec::{DecodeError, Reader, RowError, put_list};
+use crate::group::stored::StoredValue;
+use crate::raft::entry::LogPosition;
+use crate::raft::membership::Membership;
+use crate::types::{Key, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Row, Term, Timestamp};
+
+/// Maximum number of dropped keyspace IDs that a Raft group remembers. The lowest IDs are forgotten
+/// first.
+///
+/// The group remembers dropped keyspaces so that it can reject writes to them. A leader may propose
+/// such a write if it has not yet learned that the keyspace was dropped.
+pub(crate) const MAX_DROPPED_KEYSPACES: usize = 256;
+
+/// The state machine's persistent state, other than user rows and sessions.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AppliedState {
+    /// The position of the last applied entry.
+    pub position: LogPosition,
+    /// The revision of the last applied log entry. An entry's revision becomes the version of every
+    /// key that the entry modifies.
+    pub revision: Revision,
+    /// The Raft group's membership as of the last applied log entry.
+    pub membership: Membership,
+    /// The index of the entry that set `membership`, or 0 for the group's initial membership.
+    pub membership_index: LogIndex,
+    /// Dropped keyspaces. Any rows that they still have in this partition are ignored.
+    pub dropped: BTreeSet<KeyspaceId>,
+}
+
+const DESCRIPTION: &str = "the state of a Raft group";
+
+const VERSION: u8 = 1;
+
+impl AppliedState {
+    /// Returns the state of a newly created group.
+    pub fn initial(membership: Membership) -> AppliedState {
+        AppliedState { membership, ..AppliedState::default() }
+    }
+
+    /// Returns the state from which a Raft group restarts after a forced recovery from the loss of
+    /// replicas. `voters` becomes the group's membership, and the log position moves to a new
+    /// generation, which is a new Raft history of the group.
+    ///
+    /// The returned state's revision is at least `now`. It is therefore higher than any revision on
+    /// the lost replicas, unless their clocks were ahead of `now`.
+    pub fn after_forced_recovery(
+        &self,
+        voters: BTreeMap<ReplicaId, NodeId>,
+        now: Timestamp,
+    ) -> AppliedState {
+        let position = self.position.after_forced_recovery();
+        AppliedState {
+            position,
+            revision: self.revision.next(now),
+            membership: Membership::initial(voters),
+            membership_index: position.index,
+            dropped: self.dropped.clone(),
+        }
+    }
+
+    /// Returns the key of the applied state row.
+    pub fn row_key() -> Key {
+        Key(Bytes::from_static(b"applied"))
+    }
+
+    /// Encodes the state as a row.
+    pub fn to_row(&self) -> Row {
+        let mut value = vec![VERSION];
+        value.put_u64_le(self.position.index.0);
+        value.put_u64_le(self.position.term.0);
+        put_membership(&self.membership, &mut value);
+        value.put_u64_le(self.membership_index.0);
+        put_list(self.dropped.iter(), &mut value, |keyspace, out| out.put_u32_le(keyspace.0));
+        let revision = self.revision;
+        let value = Some(value.into());
+        let stored =
+            StoredValue { created: revision, modified: revision, value, ..StoredValue::default() };
+        Row {
+            keyspace: KeyspaceId::GROUP,
+            key: AppliedState::row_key(),
+            record: stored.to_record(),
+        }
+    }
+
+    /// Decodes the applied state from its row. Returns `None` if the row is a tombstone, which
+    /// means that the group was removed.
+    ///
+    /// # Errors
+    /// Fails if the row is not a valid applied state row.
+    pub fn from_row(row: &Row) -> Result<Option<AppliedState>, RowError> {
+        if row.keyspace != KeyspaceId::GROUP || row.key != AppliedState::row_key() {
+            let keyspace = row.keyspace;
+            let key = row.key.clone();
+            return Err(RowError::UnexpectedKey { what: DESCRIPTION, keyspace, key });
+        }
+        let stored = StoredValue::from_record(&row.record)
+            .map_err(|source| RowError::Record { what: DESCRIPTION, source })?;
+        let Some(value) = &stored.value else { return Ok(None) };
+        let state = decode_state(value, stored.modified);
+        state.map(Some).map_err(|source| RowError::Value { what: DESCRIPTION, source })
+    }
+
+    /// Records that a keyspace was dropped.
+    pub(super) fn record_dropped_keyspace(&mut self, keyspace: KeyspaceId) {
+        self.dropped.insert(keyspace);
+        while self.dropped.len() > MAX_DROPPED_KEYSPACES {
+            self.dropped.pop_first();
+        }
+    }
+}
+
+fn decode_state(value: &[u8], revision: Revision) -> Result<AppliedState, DecodeError> {
+    let mut reader = Reader::with_version_check(DESCRIPTION, VERSION, value)?;
+    let index = LogIndex(reader.read_u64()?);
+    let term = Term(reader.read_u64()?);
+    let state = AppliedState {
+        position: LogPosition { index, term },
+        revision,
+        membership: read_membership(&mut reader)?,
+        membership_index: LogIndex(reader.read_u64()?),
+        dropped: reader.read_list(|reader| reader.read_u32().map(KeyspaceId))?,
+    };
+    reader.finish(state)
+}
+
+fn put_membership(membership: &Membership, out: &mut Vec<u8>) {
+    for set in [&membership.voters, &membership.outgoing, &membership.learners] {
+        put_list(set.iter(), out, |replica, out| out.put_u64_le(replica.0));
+    }
+    put_list(membership.nodes.iter(), out, |(replica, node), out| {
+        out.put_u64_le(replica.0);
+        out.put_u64_le(node.0);
+    });
+}
+
+fn read_membership(reader: &mut Reader<'_>) -> Result<Membership, DecodeError> {
+    let replica = |reader: &mut Reader<'_>| reader.read_u64().map(ReplicaId);
+    Ok(Membership {
+        voters: reader.read_list(replica)?,
+        outgoing: reader.read_list(replica)?,
+        learners: reader.read_list(replica)?,
+        nodes: reader.read_list(|reader| Ok((replica(reader)?, NodeId(reader.read_u64()?))))?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::{btree_map, btree_set};
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::types::{Incarnation, Version};
+
+    fn any_state() -> impl Strategy<Value = AppliedState> {
+        let replicas = || {
+            btree_set(any::<u64>(), 0..4)
+                .prop_map(|set| set.into_iter().map(ReplicaId).collect::<BTreeSet<_>>())
+        };
+        let nodes =
+            btree_map(any::<u64>().prop_map(ReplicaId), any::<u64>().prop_map(NodeId), 0..4);
+        let membership = (replicas(), replicas(), replicas(), nodes).prop_map(
+            |(voters, outgoing, learners, nodes)| Membership { voters, outgoing, learners, nodes },
+        );
+        let dropped = btree_set(any::<u32>().prop_map(KeyspaceId), 0..4);
+        (any::<[u64; 4]>(), membership, dropped).prop_map(
+            |([index, term, revision, membership_index], membership, dropped)| AppliedState {
+                position: LogPosition { index: LogIndex(index), term: Term(term) },
+                revision: Revision(revision),
+                membership,
+                membership_index: LogIndex(membership_index),
+                dropped,
+            },
+        )
+    }
+
+    proptest! {
+        #[test]
+        fn applied_state_round_trips(state in any_state()) {
+            prop_assert_eq!(AppliedState::from_row(&state.to_row()), Ok(Some(state)));
+        }
+
+        #[test]
+        fn truncated_row_is_rejected(state in any_state(), cut in any::<prop::sample::Index>()) {
+            let mut row = state.to_row();
+            let value = row.record.value.take().unwrap();
+            // Keep the eight-byte header that every stored value has.
+            row.record.value = Some(value.slice(..8 + cut.index(value.len() - 8)));
+            let source = DecodeError::UnexpectedEnd;
+            let expected = Err(RowError::Value { what: DESCRIPTION, source });
+            prop_assert_eq!(AppliedState::from_row(&row), expected);
+        }
+
+        #[test]
+        fn decoding_arbitrary_row_value_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
+            let version = Version { timestamp: Timestamp(u64::MAX), incarnation: Incarnation(0) };
+            let mut row = AppliedState::default().to_row();
+            row.record = crate::types::Record::new(version, Some(bytes.into()));
+            let _ = AppliedState::from_row(&row);
+        }
+    }
+
+    #[test]
+    fn row_with_wrong_key_is_rejected() {
+        let row = Row { key: Key::from("other"), ..AppliedState::default().to_row() };
+        let error = AppliedState::from_row(&row).unwrap_err().to_string();
+        assert!(error.contains("\"other\"") && error.contains(DESCRIPTION), "{error}");
+        let row = Row { keyspace: KeyspaceId::DEFAULT, ..AppliedState::default().to_row() };
+        assert!(matches!(AppliedState::from_row(&row), Err(RowError::UnexpectedKey { .. })));
+    }
+
+    #[test]
+    fn list_of_dropped_keyspaces_has_bounded_length() {
+        let mut state = AppliedState::default();
+        let count = u32::try_from(MAX_DROPPED_KEYSPACES).unwrap();
+        (0..count + 2).for_each(|number| state.record_dropped_keyspace(KeyspaceId(number)));
+        assert_eq!(state.dropped.len(), MAX_DROPPED_KEYSPACES);
+        assert_eq!(state.dropped.first(), Some(&KeyspaceId(2)));
+    }
+}

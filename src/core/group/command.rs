@@ -1,0 +1,509 @@
+//! The commands in the Raft log of a strong keyspace's partition, and their encoding.
+//!
+//! A command's outcome depends not only on the stored data, but also on the current time and the
+//! maximum value size. These two can differ between replicas, so the leader includes its own values
+//! in the command.
+//!
+//! A command is encoded once, by the node that received the request. The same bytes are forwarded
+//! to the leader, replicated and written to the WAL. See decision 0041 in `docs/decisions`.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use bytes::{BufMut, Bytes};
+pub use coterie_primitives::SESSION_WINDOW;
+
+use crate::compatibility::ProtocolVersion;
+use crate::group::codec::{DecodeError, Reader, put_bytes, put_list, put_option, put_tagged_bytes};
+use crate::types::{ClientId, Expiry, Key, KeyspaceId, Revision, Sha256, Timestamp};
+
+/// A state machine command, stored in one Raft log entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Command {
+    /// The leader's hybrid logical clock when it proposed the command. The command's revision is
+    /// derived from it, so that revisions can be compared with the timestamps of other rows.
+    pub timestamp: Timestamp,
+    /// The leader's maximum value size, which all replicas use for this command. If each replica
+    /// used its own setting, the replicas could diverge.
+    pub max_value_bytes: u32,
+    /// The session and sequence number used for deduplication. Without them, a retry is executed
+    /// again.
+    pub session: Option<SessionTag>,
+    /// The operation to execute.
+    pub operation: Operation,
+}
+
+/// Identifies a command within a client session, so that retries can be detected (Ongaro 2014,
+/// section 6.3).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SessionTag {
+    /// The client's session ID.
+    pub client: ClientId,
+    /// The command's sequence number in the session, starting at 1.
+    pub sequence: u64,
+    /// The highest sequence number whose reply the client no longer needs. The group may discard
+    /// its cached replies up to and including this number.
+    pub acknowledged: u64,
+    /// Hashes of the user and the operation, which distinguish a retry from a different request
+    /// that reuses the sequence number. `None` until [`Command::set_fingerprint`] is called.
+    pub request: Option<RequestFingerprint>,
+}
+
+/// Hashes that identify a request and its sender.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestFingerprint {
+    /// The hash of the user name, or 0 without a user.
+    pub(crate) user: u64,
+    /// The hash of the operation.
+    pub(crate) operation: u64,
+}
+
+/// Identifies a client session within a Raft group. Two users that send the same client ID have
+/// separate sessions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SessionId {
+    /// The random ID chosen by the client.
+    pub(crate) client: ClientId,
+    /// The hash of the user name, or 0 if authentication is disabled.
+    pub(crate) user: u64,
+}
+
+impl SessionTag {
+    /// Returns the ID of the session.
+    pub(crate) fn id(&self) -> SessionId {
+        SessionId { client: self.client, user: self.request.map_or(0, |request| request.user) }
+    }
+}
+
+/// The operation that a command performs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// Executes the operations in order and atomically. An empty list only opens or refreshes the
+    /// session.
+    Write(Vec<TxnOp>),
+    /// Expires a bounded number of idle sessions, least recently used first.
+    ExpireSessions {
+        /// Sessions whose last command has a timestamp before this time are expired.
+        idle_since: Timestamp,
+    },
+    /// Marks a keyspace as dropped, so that its rows in this partition can be removed.
+    DropKeyspace {
+        /// The dropped keyspace.
+        keyspace: KeyspaceId,
+    },
+}
+
+/// One operation of a transaction: an action on a single key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TxnOp {
+    /// The keyspace of the key.
+    pub keyspace: KeyspaceId,
+    /// The key.
+    pub key: Key,
+    /// The action to perform.
+    pub action: Action,
+}
+
+/// An action on a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Sets the value and clears any expiry.
+    Put(Bytes),
+    /// Deletes the value.
+    Delete,
+    /// Appends to the value. A missing value is treated as empty.
+    Append(Bytes),
+    /// Sets or deletes the value if a condition holds, and rejects the transaction otherwise.
+    CompareAndSet {
+        /// The condition that the key must meet.
+        expect: Precondition,
+        /// The new value, or `None` to delete the key.
+        new_value: Option<Bytes>,
+    },
+    /// Rejects the transaction unless the condition holds.
+    Check(Precondition),
+    /// Sets the value and returns the previous one.
+    GetAndSet(Bytes),
+    /// Returns the value.
+    Read,
+    /// Deletes the value and returns it.
+    GetAndDelete,
+    /// Sets the value and keeps its expiry.
+    Replace(Bytes),
+    /// Adds to a decimal integer. A missing value is treated as 0.
+    Add(i64),
+    /// Adds and removes set elements. A missing value is treated as an empty set, and a set that
+    /// becomes empty is deleted.
+    UpdateSet(SetUpdate),
+    /// Sets or clears the expiry. Has no effect on a missing key.
+    SetExpiry(Option<Expiry>),
+}
+
+/// Elements to add to and remove from a set.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SetUpdate {
+    /// The elements to add.
+    pub add: BTreeSet<Bytes>,
+    /// The elements to remove. An element that is also in `add` stays in the set.
+    ///
+    /// In a quorum keyspace, where a set is a CRDT, a removal cancels only the additions that the
+    /// writer has observed. If the request has no causal context, the observed additions come from
+    /// a quorum read just before the update.
+    pub remove: BTreeSet<Bytes>,
+}
+
+impl SetUpdate {
+    /// Returns the total size of the added and removed elements.
+    pub(crate) fn value_bytes(&self) -> usize {
+        self.add.iter().chain(&self.remove).map(Bytes::len).sum()
+    }
+}
+
+/// The maximum length of an `i64` in decimal, including the sign.
+const MAX_NUMBER_BYTES: usize = 20;
+
+impl Action {
+    /// Returns the first protocol version that supports this action. It must not be proposed until
+    /// that version is active.
+    pub fn min_protocol_version(&self) -> ProtocolVersion {
+        match self {
+            #[cfg(any(test, feature = "testing"))]
+            Action::Put(value) if value == crate::compatibility::NEXT_VERSION_VALUE => {
+                ProtocolVersion::NEWEST
+            }
+            // There is no wildcard, so that the author of a new action must choose its version.
+            Action::Put(_)
+            | Action::Delete
+            | Action::Append(_)
+            | Action::CompareAndSet { .. }
+            | Action::Check(_)
+            | Action::GetAndSet(_)
+            | Action::Read
+            | Action::GetAndDelete
+            | Action::Replace(_)
+            | Action::Add(_)
+            | Action::UpdateSet(_)
+            | Action::SetExpiry(_) => ProtocolVersion::FIRST,
+        }
+    }
+
+    /// Returns the size of the value or elements carried by the action.
+    pub fn value_bytes(&self) -> usize {
+        match self {
+            Action::Put(value)
+            | Action::Append(value)
+            | Action::GetAndSet(value)
+            | Action::Replace(value) => value.len(),
+            Action::CompareAndSet { new_value, .. } => new_value.as_ref().map_or(0, Bytes::len),
+            Action::UpdateSet(update) => update.value_bytes(),
+            _ => 0,
+        }
+    }
+
+    /// Returns the name of the API call for this action, such as "append", if only strong keyspaces
+    /// support that call. The name is used in error messages.
+    pub(crate) fn strong_only_call_name(&self) -> Option<&'static str> {
+        match self {
+            Action::Append(_) => Some("append"),
+            Action::CompareAndSet { .. } => Some("compare-and-set"),
+            Action::GetAndSet(_) => Some("get-and-set"),
+            _ => None,
+        }
+    }
+
+    /// Returns an upper bound on the size of the value that the action writes, given the maximum
+    /// value size.
+    pub fn max_result_bytes(&self, max_value_bytes: usize) -> usize {
+        match self {
+            Action::Append(_) | Action::UpdateSet(_) | Action::SetExpiry(_) => max_value_bytes,
+            Action::Add(_) => MAX_NUMBER_BYTES,
+            _ => self.value_bytes(),
+        }
+    }
+
+    /// Returns whether the action never modifies the key.
+    pub fn is_read_only(&self) -> bool {
+        matches!(self, Action::Check(_) | Action::Read)
+    }
+
+    /// Returns whether the result includes the key's previous value.
+    pub(crate) fn returns_value(&self) -> bool {
+        matches!(self, Action::Read | Action::GetAndDelete | Action::GetAndSet(_))
+    }
+
+    /// Returns whether the action is accepted on a full disk, which is the case for deletes and
+    /// read-only actions.
+    pub fn is_allowed_on_full_disk(&self) -> bool {
+        let deletes = matches!(
+            self,
+            Action::Delete | Action::GetAndDelete | Action::CompareAndSet { new_value: None, .. }
+        );
+        deletes || self.is_read_only()
+    }
+}
+
+/// A condition on the current state of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Precondition {
+    /// The key has no value.
+    Absent,
+    /// The key has a value.
+    Present,
+    /// The key has a value that was last modified at this revision.
+    Revision(Revision),
+    /// The key has exactly this value.
+    Value(Bytes),
+    /// The key has no value, and it was deleted at this revision. Revision 0 means that the key
+    /// must never have been written. Unlike `Absent`, this condition fails if a value was written
+    /// and deleted again after that revision.
+    ///
+    /// This condition is one reason why strong keyspaces keep their tombstones: without a
+    /// tombstone, a deleted key would look like a key that never existed.
+    AbsentSince(Revision),
+}
+
+const DESCRIPTION: &str = "a command";
+/// The format version of an encoded command.
+const VERSION: u8 = 1;
+
+const OPERATION_WRITE: u8 = 1;
+const OPERATION_EXPIRE_SESSIONS: u8 = 2;
+const OPERATION_DROP_KEYSPACE: u8 = 3;
+
+const ACTION_PUT: u8 = 1;
+const ACTION_DELETE: u8 = 2;
+const ACTION_APPEND: u8 = 3;
+const ACTION_COMPARE_AND_SET: u8 = 4;
+const ACTION_CHECK: u8 = 5;
+const ACTION_GET_AND_SET: u8 = 6;
+const ACTION_READ: u8 = 7;
+const ACTION_GET_AND_DELETE: u8 = 8;
+const ACTION_REPLACE: u8 = 9;
+const ACTION_ADD: u8 = 10;
+const ACTION_UPDATE_SET: u8 = 11;
+const ACTION_SET_EXPIRY: u8 = 12;
+
+const EXPECT_ABSENT: u8 = 1;
+const EXPECT_PRESENT: u8 = 2;
+const EXPECT_REVISION: u8 = 3;
+const EXPECT_VALUE: u8 = 4;
+const EXPECT_ABSENT_SINCE: u8 = 5;
+
+impl Command {
+    /// Returns the keys that applying the command may read, including the key of its session row.
+    pub fn keys_to_read(&self) -> impl Iterator<Item = (KeyspaceId, Key)> + '_ {
+        let ops = match &self.operation {
+            Operation::Write(ops) => ops.as_slice(),
+            Operation::ExpireSessions { .. } | Operation::DropKeyspace { .. } => &[],
+        };
+        let ops = ops.iter().map(|op| (op.keyspace, op.key.clone()));
+        let session = self.session.map(|tag| (KeyspaceId::SESSIONS, session_key(tag.id())));
+        ops.chain(session)
+    }
+
+    /// Stores hashes of `user` (empty if there is none) and of the operation in the command's
+    /// session tag. Does nothing if the command has no session.
+    ///
+    /// If a different request later reuses the sequence number, its hashes do not match, and it is
+    /// rejected instead of receiving this command's cached reply.
+    pub fn set_fingerprint(&mut self, user: &str) {
+        let Some(session) = &mut self.session else { return };
+        // Normalize the fields that can differ between retries of the same request.
+        let mut normalized = self.operation.clone();
+        if let Operation::Write(ops) = &mut normalized {
+            for op in ops {
+                // Ignore the expiry time, because a retry computes a later one from the same TTL.
+                if let Action::SetExpiry(Some(expiry)) = &mut op.action {
+                    *expiry = Expiry(0);
+                }
+            }
+        }
+        let mut operation = Vec::new();
+        put_operation(&normalized, &mut operation);
+        let user = if user.is_empty() { 0 } else { short_hash(user.as_bytes()) };
+        let operation = short_hash(&operation);
+        session.request = Some(RequestFingerprint { user, operation });
+    }
+
+    /// Encodes the command as the payload of a log entry.
+    pub fn encode(&self) -> Bytes {
+        let mut out = Vec::with_capacity(64);
+        out.put_u8(VERSION);
+        out.put_u64_le(self.timestamp.0);
+        out.put_u32_le(self.max_value_bytes);
+        put_option(self.session.as_ref(), &mut out, |session, out| {
+            out.put_u64_le(session.client.0);
+            out.put_u64_le(session.sequence);
+            out.put_u64_le(session.acknowledged);
+            put_option(session.request.as_ref(), out, |request, out| {
+                out.put_u64_le(request.user);
+                out.put_u64_le(request.operation);
+            });
+        });
+        put_operation(&self.operation, &mut out);
+        // The Raft log retains this buffer, so release its spare capacity.
+        out.into_boxed_slice().into()
+    }
+
+    /// Decodes the payload of a log entry.
+    ///
+    /// # Errors
+    /// Fails if the bytes are malformed or use a format that this binary does not support.
+    pub fn decode(bytes: &[u8]) -> Result<Command, DecodeError> {
+        let mut reader = Reader::with_version_check(DESCRIPTION, VERSION, bytes)?;
+        let command = Command {
+            timestamp: Timestamp(reader.read_u64()?),
+            max_value_bytes: reader.read_u32()?,
+            session: reader.read_option("a command's session", |reader| {
+                let client = ClientId(reader.read_u64()?);
+                let sequence = reader.read_u64()?;
+                let acknowledged = reader.read_u64()?;
+                let request = reader.read_option("a command's fingerprint", |reader| {
+                    let user = reader.read_u64()?;
+                    Ok(RequestFingerprint { user, operation: reader.read_u64()? })
+                })?;
+                Ok(SessionTag { client, sequence, acknowledged, request })
+            })?,
+            operation: read_operation(&mut reader)?,
+        };
+        reader.finish(command)
+    }
+}
+
+/// Returns the first eight bytes of the SHA-256 digest.
+fn short_hash(bytes: &[u8]) -> u64 {
+    let hash = Sha256::digest(bytes).0.into_iter().take(8);
+    hash.fold(0, |sum, byte| (sum << 8) | u64::from(byte))
+}
+
+fn put_operation(operation: &Operation, out: &mut Vec<u8>) {
+    match operation {
+        Operation::Write(ops) => {
+            out.put_u8(OPERATION_WRITE);
+            put_list(ops.iter(), out, put_txn_op);
+        }
+        Operation::ExpireSessions { idle_since } => {
+            out.put_u8(OPERATION_EXPIRE_SESSIONS);
+            out.put_u64_le(idle_since.0);
+        }
+        Operation::DropKeyspace { keyspace } => {
+            out.put_u8(OPERATION_DROP_KEYSPACE);
+            out.put_u32_le(keyspace.0);
+        }
+    }
+}
+
+fn read_operation(reader: &mut Reader<'_>) -> Result<Operation, DecodeError> {
+    match reader.read_u8()? {
+        OPERATION_WRITE => reader.read_list(read_txn_op).map(Operation::Write),
+        OPERATION_EXPIRE_SESSIONS => {
+            Ok(Operation::ExpireSessions { idle_since: Timestamp(reader.read_u64()?) })
+        }
+        OPERATION_DROP_KEYSPACE => {
+            Ok(Operation::DropKeyspace { keyspace: KeyspaceId(reader.read_u32()?) })
+        }
+        kind => Err(DecodeError::UnknownKind { what: "a command's operation", kind }),
+    }
+}
+
+fn put_txn_op(op: &TxnOp, out: &mut Vec<u8>) {
+    out.put_u32_le(op.keyspace.0);
+    put_bytes(op.key.as_bytes(), out);
+    match &op.action {
+        Action::Put(value) => put_tagged_bytes(ACTION_PUT, value, out),
+        Action::Delete => out.put_u8(ACTION_DELETE),
+        Action::Append(suffix) => put_tagged_bytes(ACTION_APPEND, suffix, out),
+        Action::CompareAndSet { expect, new_value } => {
+            out.put_u8(ACTION_COMPARE_AND_SET);
+            put_precondition(expect, out);
+            put_option(new_value.as_ref(), out, |value, out| put_bytes(value, out));
+        }
+        Action::Check(expect) => {
+            out.put_u8(ACTION_CHECK);
+            put_precondition(expect, out);
+        }
+        Action::GetAndSet(value) => put_tagged_bytes(ACTION_GET_AND_SET, value, out),
+        Action::Read => out.put_u8(ACTION_READ),
+        Action::GetAndDelete => out.put_u8(ACTION_GET_AND_DELETE),
+        Action::Replace(value) => put_tagged_bytes(ACTION_REPLACE, value, out),
+        Action::Add(delta) => {
+            out.put_u8(ACTION_ADD);
+            out.put_i64_le(*delta);
+        }
+        Action::UpdateSet(SetUpdate { add, remove }) => {
+            out.put_u8(ACTION_UPDATE_SET);
+            put_list(add.iter(), out, |element, out| put_bytes(element, out));
+            put_list(remove.iter(), out, |element, out| put_bytes(element, out));
+        }
+        Action::SetExpiry(expiry) => {
+            out.put_u8(ACTION_SET_EXPIRY);
+            put_option(expiry.as_ref(), out, |expiry, out| out.put_u64_le(expiry.0));
+        }
+    }
+}
+
+fn read_txn_op(reader: &mut Reader<'_>) -> Result<TxnOp, DecodeError> {
+    let keyspace = KeyspaceId(reader.read_u32()?);
+    let key = Key(reader.read_bytes()?);
+    let action = match reader.read_u8()? {
+        ACTION_PUT => Action::Put(reader.read_bytes()?),
+        ACTION_DELETE => Action::Delete,
+        ACTION_APPEND => Action::Append(reader.read_bytes()?),
+        ACTION_COMPARE_AND_SET => Action::CompareAndSet {
+            expect: read_precondition(reader)?,
+            new_value: reader.read_option("an operation's new value", Reader::read_bytes)?,
+        },
+        ACTION_CHECK => Action::Check(read_precondition(reader)?),
+        ACTION_GET_AND_SET => Action::GetAndSet(reader.read_bytes()?),
+        ACTION_READ => Action::Read,
+        ACTION_GET_AND_DELETE => Action::GetAndDelete,
+        ACTION_REPLACE => Action::Replace(reader.read_bytes()?),
+        ACTION_ADD => Action::Add(reader.read_i64()?),
+        ACTION_UPDATE_SET => {
+            let add = reader.read_list(Reader::read_set_element)?;
+            let remove = reader.read_list(Reader::read_set_element)?;
+            Action::UpdateSet(SetUpdate { add, remove })
+        }
+        ACTION_SET_EXPIRY => {
+            Action::SetExpiry(reader.read_option("a value's expiry", Reader::read_expiry)?)
+        }
+        kind => return Err(DecodeError::UnknownKind { what: "a transaction operation", kind }),
+    };
+    Ok(TxnOp { keyspace, key, action })
+}
+
+fn put_precondition(expect: &Precondition, out: &mut Vec<u8>) {
+    match expect {
+        Precondition::Absent => out.put_u8(EXPECT_ABSENT),
+        Precondition::Present => out.put_u8(EXPECT_PRESENT),
+        Precondition::Revision(revision) => {
+            out.put_u8(EXPECT_REVISION);
+            out.put_u64_le(revision.0);
+        }
+        Precondition::Value(value) => put_tagged_bytes(EXPECT_VALUE, value, out),
+        Precondition::AbsentSince(revision) => {
+            out.put_u8(EXPECT_ABSENT_SINCE);
+            out.put_u64_le(revision.0);
+        }
+    }
+}
+
+fn read_precondition(reader: &mut Reader<'_>) -> Result<Precondition, DecodeError> {
+    match reader.read_u8()? {
+        EXPECT_ABSENT => Ok(Precondition::Absent),
+        EXPECT_PRESENT => Ok(Precondition::Present),
+        EXPECT_REVISION => Ok(Precondition::Revision(Revision(reader.read_u64()?))),
+        EXPECT_VALUE => reader.read_bytes().map(Precondition::Value),
+        EXPECT_ABSENT_SINCE => Ok(Precondition::AbsentSince(Revision(reader.read_u64()?))),
+        kind => Err(DecodeError::UnknownKind { what: "a condition", kind }),
+    }
+}
+
+/// Returns the key of a session's row: the client ID, followed by the user hash unless it is 0.
+pub(crate) fn session_key(SessionId { client, user }: SessionId) -> Key {
+    let bytes = ((u128::from(client.0) << 64) | u128::from(user)).to_be_bytes();
+    let length = if user == 0 { 8 } else { 16 };
+    Key(Bytes::copy_from_slice(&bytes[..length]))
+}

@@ -1,0 +1,451 @@
+//! The state machine that applies a Raft group's log entries to rows in external storage.
+//!
+//! All replicas start from the same state and apply the same entries, so they have the same state
+//! after each entry (State Machine Safety, Ongaro 2014, section 3.2). The effect of an entry
+//! depends only on the entry and the preceding state, never on a node's settings or clock.
+//!
+//! # Output rows
+//!
+//! Applying an entry produces output rows: one for each key that it changed, and one for its client
+//! session. All of them are versioned with the entry's revision, a number that strictly increases
+//! from one entry to the next. Merging rows by version (last write wins) therefore yields the state
+//! after the latest entry, regardless of order or duplicates. As a result, writing the output rows
+//! again after a crash is idempotent, and the entry's conditions need not be evaluated a second
+//! time.
+//!
+//! Applying an entry is not idempotent. An entry must never be applied to a state that includes its
+//! own output or that of later entries, because its conditions would see future values. The applied
+//! state is a row that records, among other things, which entry was applied last. The driver (the
+//! code that performs I/O for the state machine) must pass [`StateMachine::new`] an applied state
+//! that is at least as new as every other row. [`StateMachine::apply`] then accepts only the next
+//! entry.
+//!
+//! # Snapshots
+//!
+//! Merging by version also allows a snapshot to be taken while entries are being applied. The
+//! sender starts to read the rows one by one after entry A has been applied. By the time it is
+//! done, some later entry B has been applied. The sender then adds to the snapshot every row with a
+//! revision above that of A, and the applied state as of B. Merged by version, these rows are the
+//! state after B, provided that none of them is newer than B.
+//!
+//! # Driver responsibilities
+//!
+//! 1. Apply committed entries in order, against rows that reflect all earlier entries. Output that
+//!    is not stored yet must be overlaid on the stored rows.
+//! 2. Write the rows of a batch and [`AppliedState::to_row`] as one WAL record, before any later
+//!    batch. [`ApplyBatch`](crate::group::apply_batch::ApplyBatch) collects them. Rows of
+//!    the keyspaces in [`AppliedState::dropped`] may be removed at any time after that.
+//! 3. After an error, retry the same entry. An error leaves the state machine unchanged.
+
+#[cfg(test)]
+mod model;
+#[cfg(test)]
+mod properties;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use crate::group::applied_state::AppliedState;
+use crate::group::command::{Action, Command, Operation, Precondition, TxnOp, session_key};
+use crate::group::rejection::{SessionError, WriteRejection};
+use crate::group::reply::{CommandReply, TxnOpResult};
+use crate::group::row_source::RowSource;
+use crate::group::sessions::{Session, SessionDecision, SessionLimits, SessionTable};
+use crate::group::stored::StoredValue;
+use crate::group::value::ActionOutcome;
+use crate::plant;
+use crate::raft::entry::{Entry, Payload};
+use crate::types::{Key, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Row, Timestamp};
+
+/// The result of applying one Raft log entry: the reply to the client and the rows to store.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ApplyOutcome {
+    /// The reply to the client, or `None` if the entry is not a command.
+    pub reply: Option<CommandReply>,
+    /// The changed rows, one per key, versioned with the entry's revision.
+    pub rows: Vec<Row>,
+}
+
+/// An error from applying an entry. The state machine is unchanged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ApplyError<E> {
+    /// Reading rows from storage failed. The same log entry can be applied again.
+    #[error("cannot apply Raft log entry {index}: reading from storage failed: {source}")]
+    ReadFailed {
+        /// The Raft log index of the entry that was not applied.
+        index: LogIndex,
+        /// The error that storage returned.
+        source: E,
+    },
+    /// The entry does not directly follow the last applied entry.
+    #[error("cannot apply Raft log entry {index}: entry {expected} must be applied next")]
+    OutOfOrder {
+        /// The Raft log index of the entry that was passed in.
+        index: LogIndex,
+        /// The index that directly follows the last applied entry.
+        expected: LogIndex,
+    },
+}
+
+/// The key-value state machine of one replica.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StateMachine {
+    applied: AppliedState,
+    sessions: SessionTable,
+}
+
+impl StateMachine {
+    /// Restores a state machine from its persisted applied state and sessions.
+    pub fn new(
+        applied: AppliedState,
+        sessions: impl Iterator<Item = Session>,
+        limits: SessionLimits,
+    ) -> StateMachine {
+        StateMachine { applied, sessions: SessionTable::new(sessions, limits) }
+    }
+
+    /// Returns the group's metadata as of the last applied entry, such as its log position,
+    /// revision and membership.
+    pub fn applied_state(&self) -> &AppliedState {
+        &self.applied
+    }
+
+    /// Starts a new generation of the Raft group, with `voters` as its only members. A group gets a
+    /// new generation when an operator forcibly recovers it after it has lost its majority.
+    pub fn start_next_generation(&mut self, voters: BTreeMap<ReplicaId, NodeId>, now: Timestamp) {
+        self.applied = self.applied.after_forced_recovery(voters, now);
+    }
+
+    /// Returns the revision at which the least recently used client session was last used, or
+    /// `None` if there are no sessions. The leader uses this to schedule
+    /// [`Operation::ExpireSessions`].
+    pub fn oldest_session_last_used_revision(&self) -> Option<Revision> {
+        self.sessions.lru_session_revision()
+    }
+
+    /// Applies the next entry.
+    ///
+    /// # Errors
+    /// Fails if the entry is out of order or its rows cannot be read. The state machine is then
+    /// unchanged.
+    pub fn apply<R: RowSource>(
+        &mut self,
+        entry: &Entry,
+        rows: &R,
+    ) -> Result<ApplyOutcome, ApplyError<R::Error>> {
+        let index = entry.index;
+        let expected = self.applied.position.index.next();
+        if index != expected {
+            return Err(ApplyError::OutOfOrder { index, expected });
+        }
+        // Advance the revision (the sequence number that orders this group's changes) even for
+        // entries that carry no timestamp. The row that stores the applied state is versioned with
+        // the revision, so its version must increase with every entry.
+        let mut revision = self.applied.revision.next(Timestamp(0));
+        let mut outcome = ApplyOutcome::default();
+        plant!(TimeJumpsOnElection if matches!(entry.payload, Payload::Empty), {
+            const LEAP_MS: u64 = 10_000;
+            revision = revision.next(Timestamp::from_wall_ms(revision.wall_ms() + LEAP_MS));
+        });
+        match &entry.payload {
+            Payload::Empty => {}
+            Payload::Membership(membership) => {
+                self.applied.membership = membership.clone();
+                self.applied.membership_index = index;
+            }
+            Payload::Command(bytes) => match Command::decode(bytes) {
+                Ok(command) => {
+                    // Use the leader's timestamp as the revision. If the leader's clock is behind,
+                    // use the previous revision plus one, so that revisions strictly increase.
+                    revision = self.applied.revision.next(command.timestamp);
+                    let executed = self.execute_command(&command, revision, rows);
+                    outcome =
+                        executed.map_err(|source| ApplyError::ReadFailed { index, source })?;
+                }
+                // An undecodable command is a no-op. To keep replicas identical, a leader must not
+                // propose a new command format until every replica supports it.
+                Err(error) => outcome.reply = Some(malformed_command_reply(error.to_string())),
+            },
+        }
+        debug_assert!(
+            revision > self.applied.revision || revision.0 == u64::MAX,
+            "invariant: every entry increases the revision"
+        );
+        self.applied.position = entry.position();
+        self.applied.revision = revision;
+        Ok(outcome)
+    }
+
+    /// Executes or rejects a command.
+    fn execute_command<R: RowSource>(
+        &mut self,
+        command: &Command,
+        revision: Revision,
+        rows: &R,
+    ) -> Result<ApplyOutcome, R::Error> {
+        if let Some(reply) = self.reply_without_executing(command, rows)? {
+            return Ok(ApplyOutcome { reply: Some(reply), rows: Vec::new() });
+        }
+        // Do all fallible reads before mutating any state, so that the entry can be retried after
+        // an error.
+        let (reply, mut changed) = match &command.operation {
+            Operation::Write(ops) => {
+                let applied = &self.applied;
+                let changed = BTreeMap::new();
+                let max_value_bytes = u64::from(command.max_value_bytes);
+                TxnExecution { rows, applied, revision, max_value_bytes, changed }.run(ops)?
+            }
+            Operation::ExpireSessions { .. } | Operation::DropKeyspace { .. } => {
+                (CommandReply::Written { revision, results: Vec::new() }, Vec::new())
+            }
+        };
+        // Cache the reply in the client's session, even if it is a rejection, so that a retry of
+        // the command gets the same result.
+        if let Some(tag) = command.session {
+            changed.extend(self.sessions.cache_reply(tag, &reply, revision));
+        }
+        // Expire idle sessions only after caching the reply above. Caching marks the command's own
+        // session as used, so a command never expires its own session.
+        match command.operation {
+            Operation::Write(_) => {}
+            Operation::ExpireSessions { idle_since } => {
+                changed.extend(self.sessions.expire_idle_sessions(idle_since, revision));
+            }
+            Operation::DropKeyspace { keyspace } => self.applied.record_dropped_keyspace(keyspace),
+        }
+        Ok(ApplyOutcome { reply: Some(reply), rows: changed })
+    }
+
+    /// Returns the reply if the command must not be executed, or `None` if it should be executed. A
+    /// command is not executed if it accesses an internal keyspace, is a retry of an executed
+    /// command, or fails the session table's checks, for example because its session has expired.
+    fn reply_without_executing<R: RowSource>(
+        &self,
+        command: &Command,
+        rows: &R,
+    ) -> Result<Option<CommandReply>, R::Error> {
+        if let Some(keyspace) = find_internal_keyspace(&command.operation) {
+            let detail = format!("keyspace {} is reserved for internal use", keyspace.0);
+            return Ok(Some(malformed_command_reply(detail)));
+        }
+        plant!(DedupeOnlyBeforePropose, return Ok(None));
+        let Some(tag) = command.session else { return Ok(None) };
+        match self.sessions.check_command(tag) {
+            Ok(SessionDecision::Execute) => Ok(None),
+            Ok(SessionDecision::Duplicate(reply)) => Ok(Some(reply)),
+            Ok(SessionDecision::Open) => {
+                // The session is not in the session table. If a row is stored for it, that row is
+                // the tombstone left when the session expired. The command may then be a retry
+                // whose cached reply was discarded, so executing it is not safe.
+                let tombstone = rows.stored_value(KeyspaceId::SESSIONS, &session_key(tag.id()))?;
+                let sequence = tag.sequence;
+                Ok(tombstone
+                    .map(|_| CommandReply::Rejected(SessionError::Unknown { sequence }.into())))
+            }
+            Err(error) => Ok(Some(CommandReply::Rejected(error.into()))),
+        }
+    }
+}
+
+fn malformed_command_reply(detail: String) -> CommandReply {
+    CommandReply::Rejected(WriteRejection::Malformed { detail })
+}
+
+/// Returns the first internal keyspace that the operation accesses, if any.
+fn find_internal_keyspace(operation: &Operation) -> Option<KeyspaceId> {
+    let is_internal = |keyspace: KeyspaceId| keyspace >= KeyspaceId::SESSIONS;
+    match operation {
+        Operation::Write(ops) => {
+            ops.iter().map(|op| op.keyspace).find(|keyspace| is_internal(*keyspace))
+        }
+        Operation::DropKeyspace { keyspace } => Some(*keyspace).filter(|id| is_internal(*id)),
+        Operation::ExpireSessions { .. } => None,
+    }
+}
+
+/// The size limit for one transaction. It applies to the combined size of the returned values and
+/// the updated sets.
+///
+/// Returned values are limited because the reply must fit in one message between nodes. Sets are
+/// limited because updating a large set is slow and delays all Raft groups on the node. The limit
+/// affects which commands succeed, so it must be the same on all replicas and may only change
+/// together with the command format version.
+pub const MAX_TXN_RESULT_BYTES: u64 = 28 << 20;
+
+/// Executes a transaction against `rows` exactly as a replica would, but without a Raft group.
+/// Returns the reply and the rows that the transaction would write, and stores nothing.
+pub fn dry_run_transaction<R: RowSource>(
+    ops: &[TxnOp],
+    rows: &R,
+    revision: Revision,
+    max_value_bytes: u64,
+) -> Result<(CommandReply, Vec<Row>), R::Error> {
+    let applied = &AppliedState::default();
+    let changed = BTreeMap::new();
+    TxnExecution { rows, applied, revision, max_value_bytes, changed }.run(ops)
+}
+
+/// A transaction being executed. Each operation sees the effects of earlier ones, and either all or
+/// none take effect.
+struct TxnExecution<'a, R> {
+    rows: &'a R,
+    applied: &'a AppliedState,
+    revision: Revision,
+    max_value_bytes: u64,
+    /// The writes that the transaction has buffered so far, by key. A set that an update left
+    /// unchanged is also listed here, but with its old revision.
+    changed: BTreeMap<(KeyspaceId, &'a Key), StoredValue>,
+}
+
+impl<'a, R: RowSource> TxnExecution<'a, R> {
+    /// Executes the operations in order, and returns the reply and the changed rows.
+    ///
+    /// If any operation is rejected, the reply is that rejection and there are no rows.
+    fn run(mut self, ops: &'a [TxnOp]) -> Result<(CommandReply, Vec<Row>), R::Error> {
+        let mut results = Vec::with_capacity(ops.len());
+        let mut result_bytes = 0;
+        for (op_index, op) in ops.iter().enumerate() {
+            let result = self.execute_op(op_index, op)?.and_then(|result| {
+                result_bytes += match op.action {
+                    Action::UpdateSet(_) => result.value_bytes,
+                    _ => result.previous.as_ref().map_or(0, |value| value.len() as u64),
+                };
+                let bytes = result_bytes;
+                let max_bytes = MAX_TXN_RESULT_BYTES;
+                let too_large = WriteRejection::ValueTooLarge { op_index, bytes, max_bytes };
+                if bytes > max_bytes { Err(too_large) } else { Ok(result) }
+            });
+            match result {
+                Ok(result) => results.push(result),
+                Err(rejection) => return Ok((CommandReply::Rejected(rejection), Vec::new())),
+            }
+        }
+        // Determine the revision to report in the reply. It is normally this entry's revision.
+        // However, a set update that adds and removes nothing leaves the set at its old revision
+        // and writes no row. If the transaction made only such updates, report the latest revision
+        // among those sets.
+        let revision =
+            self.changed.values().map(|stored| stored.modified).max().unwrap_or(self.revision);
+        self.changed.retain(|_, stored| stored.modified == self.revision);
+        let changed = self.changed.into_iter();
+        let rows = changed.map(|((keyspace, key), stored)| Row {
+            keyspace,
+            key: key.clone(),
+            record: stored.to_record(),
+        });
+        Ok((CommandReply::Written { revision, results }, rows.collect()))
+    }
+
+    /// Reads the current state of the operation's key and executes the operation. The outer `Err`
+    /// means that storage could not be read. The inner `Err` means that the operation was rejected.
+    fn execute_op(
+        &mut self,
+        op_index: usize,
+        op: &'a TxnOp,
+    ) -> Result<Result<TxnOpResult, WriteRejection>, R::Error> {
+        let keyspace = op.keyspace;
+        let key = &op.key;
+        if self.applied.dropped.contains(&keyspace) {
+            return Ok(Err(WriteRejection::KeyspaceDropped { op_index, keyspace }));
+        }
+        // Earlier writes in this transaction take precedence over stored rows.
+        let buffered = self.changed.get(&(keyspace, key));
+        plant!(EarlierOperationsInvisible, let buffered = None);
+        let before = match buffered {
+            Some(stored) => Some(stored.clone()),
+            None => self.rows.stored_value(keyspace, key)?,
+        };
+        Ok(self.apply_op(op_index, op, before))
+    }
+
+    /// Executes one operation against the key's stored state, and buffers the write.
+    fn apply_op(
+        &mut self,
+        op_index: usize,
+        TxnOp { keyspace, key, action }: &'a TxnOp,
+        stored: Option<StoredValue>,
+    ) -> Result<TxnOpResult, WriteRejection> {
+        let had_value = stored.as_ref().is_some_and(|stored| stored.value.is_some());
+        let last_modified = stored.as_ref().map(|stored| stored.modified).unwrap_or_default();
+        // Decide whether the value has expired using the time in the entry's revision, not the
+        // local clock, so that all replicas agree.
+        let before = stored.filter(|stored| stored.is_live_at(self.revision));
+        if let Action::CompareAndSet { expect, .. } | Action::Check(expect) = action
+            && !condition_holds(expect, before.as_ref(), last_modified)
+        {
+            return Err(WriteRejection::ConditionFailed { op_index, current: before });
+        }
+        let outcome = ActionOutcome::for_action(action, before.as_ref());
+        let ActionOutcome { value, is_set, expires_at, count, elements } =
+            outcome.map_err(|error| WriteRejection::WrongValue { op_index, problem: error })?;
+        let created = before.as_ref().map_or(self.revision, |before| before.created);
+        // A set update that adds and removes nothing keeps the set's revision.
+        let is_unchanged = matches!(action, Action::UpdateSet(_)) && count == 0;
+        let modified = if is_unchanged { last_modified } else { self.revision };
+        let after = StoredValue { created, modified, value, is_set, expires_at };
+        // Setting an expiry in the past deletes the value.
+        let after = Some(after).filter(|after| after.is_live_at(self.revision));
+        let result =
+            TxnOpResult { count, elements, ..build_op_result(action, before, after.as_ref()) };
+        let bytes = result.value_bytes;
+        let max_bytes = self.max_value_bytes;
+        // Skip the size limit for actions that do not change the value's bytes (reads, checks and
+        // expiry changes). The value may have been written when the limit was higher.
+        let keeps_value = action.is_read_only() || matches!(action, Action::SetExpiry(_));
+        if bytes > max_bytes && !keeps_value {
+            return Err(WriteRejection::ValueTooLarge { op_index, bytes, max_bytes });
+        }
+        // Decide whether to write a row. Deleting a key that has no value writes nothing. If the
+        // stored value has expired, even a read writes a tombstone, so that all replicas drop the
+        // value at the same log entry.
+        let has_expired = had_value && !result.existed;
+        let changes = !action.is_read_only() && (result.existed || after.is_some());
+        if changes || has_expired {
+            let revision = self.revision;
+            let tombstone =
+                StoredValue { created: revision, modified: revision, ..StoredValue::default() };
+            self.changed.insert((*keyspace, key), after.unwrap_or(tombstone));
+        }
+        Ok(result)
+    }
+}
+
+/// Builds the result of an action from the key's value before and after it.
+pub fn build_op_result(
+    action: &Action,
+    before: Option<StoredValue>,
+    after: Option<&StoredValue>,
+) -> TxnOpResult {
+    let reported = if action.returns_value() { before.as_ref() } else { after };
+    let value = after.and_then(|after| after.value.as_ref());
+    TxnOpResult {
+        existed: before.is_some(),
+        created: after.map(|after| after.created),
+        value_bytes: value.map_or(0, |value| value.len() as u64),
+        is_set: reported.is_some_and(|reported| reported.is_set),
+        expires_at: after.and_then(|after| after.expires_at),
+        previous: before.and_then(|stored| stored.value).filter(|_| action.returns_value()),
+        ..TxnOpResult::default()
+    }
+}
+
+/// Returns whether the condition `expect` holds for a key. `before` is the key's current value, or
+/// `None` if it has no value or the value has expired. `last_modified` is the revision of the key's
+/// last change, which may have been a deletion.
+fn condition_holds(
+    expect: &Precondition,
+    before: Option<&StoredValue>,
+    last_modified: Revision,
+) -> bool {
+    match (expect, before) {
+        (Precondition::Absent, before) => before.is_none(),
+        (Precondition::AbsentSince(revision), before) => {
+            before.is_none() && last_modified == *revision
+        }
+        (_, None) => false,
+        (Precondition::Present, Some(_)) => true,
+        (Precondition::Revision(revision), Some(before)) => before.modified == *revision,
+        (Precondition::Value(value), Some(before)) => before.value.as_ref() == Some(value),
+    }
+}

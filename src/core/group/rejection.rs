@@ -1,0 +1,274 @@
+//! The reasons why a command is rejected, and their encoding in a reply.
+
+use bytes::BufMut;
+
+use crate::group::codec::{DecodeError, Reader, put_bytes, put_option, put_tagged_bytes};
+use crate::group::command::SESSION_WINDOW;
+use crate::group::stored::StoredValue;
+use crate::types::{KeyspaceId, Revision};
+
+/// The reason why a command was rejected without changing anything.
+///
+/// Rejections are deterministic across replicas. `op_index` is the zero-based index of the
+/// operation in its transaction.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum WriteRejection {
+    /// The condition of a compare-and-set or check operation did not hold.
+    #[error("the condition of operation {op_index} failed")]
+    ConditionFailed {
+        /// The zero-based index of the rejected operation in its transaction.
+        op_index: usize,
+        /// The key's value when the condition was evaluated, including earlier writes of the same
+        /// transaction. `None` if the key had no value.
+        ///
+        /// If the reply was too large to cache in full, a retry gets the value's revisions but not
+        /// its bytes. The client must then read the key to get the bytes.
+        current: Option<StoredValue>,
+    },
+    /// An operation would exceed the value size limit, or the transaction's results would exceed
+    /// `MAX_TXN_RESULT_BYTES` in total.
+    #[error(
+        "operation {op_index} would produce a value of {bytes} bytes; the limit is {max_bytes}"
+    )]
+    ValueTooLarge {
+        /// The zero-based index of the rejected operation in its transaction.
+        op_index: usize,
+        /// The size in bytes of the new value, or of the results up to and including this
+        /// operation.
+        bytes: u64,
+        /// The limit that was exceeded, in bytes.
+        max_bytes: u64,
+    },
+    /// The operation cannot be applied to the key's current value, for example because the value
+    /// has the wrong type.
+    #[error("operation {op_index} cannot be applied: {problem}")]
+    WrongValue {
+        /// The zero-based index of the rejected operation in its transaction.
+        op_index: usize,
+        /// Why the operation cannot be applied to the value.
+        problem: ValueError,
+    },
+    /// An operation refers to a keyspace that the Raft group has already dropped.
+    #[error("keyspace {} was dropped", keyspace.0)]
+    KeyspaceDropped {
+        /// The zero-based index of the rejected operation in its transaction.
+        op_index: usize,
+        /// The ID of the dropped keyspace.
+        keyspace: KeyspaceId,
+    },
+    /// The command failed the deduplication check of its client session.
+    #[error(transparent)]
+    Session(#[from] SessionError),
+    /// The command cannot be decoded or is not allowed, for example because it refers to a keyspace
+    /// that is reserved for internal use.
+    #[error("invalid command: {detail}")]
+    Malformed {
+        /// A human-readable description of the problem.
+        detail: String,
+    },
+}
+
+/// The reason why an action cannot be applied to a key's current value. The discriminants are part
+/// of the reply encoding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ValueError {
+    /// A string or integer operation, such as an append or increment, was applied to a set.
+    #[error("the value is a set, but the operation requires a string or an integer")]
+    IsSet = 1,
+    /// A set update was applied to a value that is not a set.
+    #[error("the value is not a set, but the operation requires one")]
+    NotASet = 2,
+    /// An increment was applied to a value that is not a signed 64-bit integer in canonical decimal
+    /// form. For example, `+1` and `01` are rejected.
+    #[error("the value is not a signed 64-bit decimal integer")]
+    NotAnInteger = 3,
+    /// The result of an increment or decrement would not fit in an `i64`.
+    #[error("the result would overflow a signed 64-bit integer")]
+    Overflow = 4,
+}
+
+impl ValueError {
+    pub(super) const ALL: [ValueError; 4] =
+        [ValueError::IsSet, ValueError::NotASet, ValueError::NotAnInteger, ValueError::Overflow];
+}
+
+/// The reason why the state machine's deduplication check rejected a command. The check compares
+/// the command's sequence number with the state that the group keeps for the client's session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SessionError {
+    /// The session has expired, and its cached replies were discarded. This attempt was not
+    /// executed, but an earlier attempt may have been.
+    #[error(
+        "the session is unknown or has expired, so this attempt (sequence number {sequence}) was \
+         not executed; check whether an earlier attempt was applied, then open a new session"
+    )]
+    Unknown {
+        /// The sequence number of the rejected command within its session.
+        sequence: u64,
+    },
+    /// The client has already acknowledged this command, so its reply was discarded.
+    #[error(
+        "the result for sequence number {sequence} is no longer stored, because the client has \
+         acknowledged all results up to {acknowledged}; use a higher sequence number for a new \
+         write"
+    )]
+    Acknowledged {
+        /// The sequence number of the rejected command within its session.
+        sequence: u64,
+        /// The sequence number up to which the client has acknowledged all results. It is at least
+        /// `sequence`.
+        acknowledged: u64,
+    },
+    /// The command's sequence number is more than `SESSION_WINDOW` ahead of the last acknowledged
+    /// one. The window limits the number of replies that a session caches.
+    #[error(
+        "sequence number {sequence} is more than {SESSION_WINDOW} ahead of the last acknowledged \
+         one ({acknowledged}); acknowledge the results of earlier writes first"
+    )]
+    WindowExceeded {
+        /// The sequence number of the rejected command within its session.
+        sequence: u64,
+        /// The sequence number up to which the client has acknowledged all results.
+        acknowledged: u64,
+    },
+    /// The client already used this sequence number for a different request in the same session.
+    #[error(
+        "this request was not executed, because sequence number {sequence} was already used for a \
+         different request; use a new sequence number"
+    )]
+    Reused {
+        /// The sequence number of the rejected command within its session.
+        sequence: u64,
+    },
+}
+
+// The byte that identifies each kind of rejection in an encoded reply. Kind 1 is a successful
+// reply; see `reply.rs`.
+const KIND_CONDITION_FAILED: u8 = 2;
+const KIND_VALUE_TOO_LARGE: u8 = 3;
+const KIND_KEYSPACE_DROPPED: u8 = 4;
+const KIND_SESSION_UNKNOWN: u8 = 5;
+const KIND_SESSION_ACKNOWLEDGED: u8 = 6;
+const KIND_SESSION_WINDOW_EXCEEDED: u8 = 7;
+const KIND_MALFORMED: u8 = 8;
+const KIND_SESSION_REUSED: u8 = 9;
+const KIND_WRONG_VALUE: u8 = 10;
+
+impl WriteRejection {
+    /// Writes the rejection's kind and fields.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            WriteRejection::ConditionFailed { op_index, current } => {
+                put_kind_and_numbers(KIND_CONDITION_FAILED, &[*op_index as u64], out);
+                put_option(current.as_ref(), out, |current, out| {
+                    out.put_u64_le(current.created.0);
+                    out.put_u64_le(current.modified.0);
+                    put_option(current.value.as_ref(), out, |value, out| put_bytes(value, out));
+                    out.put_u8(u8::from(current.is_set));
+                    put_option(current.expires_at.as_ref(), out, |at, out| out.put_u64_le(at.0));
+                });
+            }
+            WriteRejection::WrongValue { op_index, problem } => {
+                put_kind_and_numbers(KIND_WRONG_VALUE, &[*op_index as u64], out);
+                out.put_u8(*problem as u8);
+            }
+            WriteRejection::ValueTooLarge { op_index, bytes, max_bytes } => {
+                put_kind_and_numbers(
+                    KIND_VALUE_TOO_LARGE,
+                    &[*op_index as u64, *bytes, *max_bytes],
+                    out,
+                );
+            }
+            WriteRejection::KeyspaceDropped { op_index, keyspace } => {
+                put_kind_and_numbers(KIND_KEYSPACE_DROPPED, &[*op_index as u64], out);
+                out.put_u32_le(keyspace.0);
+            }
+            WriteRejection::Session(SessionError::Unknown { sequence }) => {
+                put_kind_and_numbers(KIND_SESSION_UNKNOWN, &[*sequence], out);
+            }
+            WriteRejection::Session(SessionError::Acknowledged { sequence, acknowledged }) => {
+                put_kind_and_numbers(KIND_SESSION_ACKNOWLEDGED, &[*sequence, *acknowledged], out);
+            }
+            WriteRejection::Session(SessionError::WindowExceeded { sequence, acknowledged }) => {
+                put_kind_and_numbers(
+                    KIND_SESSION_WINDOW_EXCEEDED,
+                    &[*sequence, *acknowledged],
+                    out,
+                );
+            }
+            WriteRejection::Session(SessionError::Reused { sequence }) => {
+                put_kind_and_numbers(KIND_SESSION_REUSED, &[*sequence], out);
+            }
+            WriteRejection::Malformed { detail } => {
+                put_tagged_bytes(KIND_MALFORMED, detail.as_bytes(), out)
+            }
+        }
+    }
+
+    /// Decodes a rejection from `reader`. `kind` is the byte, already read, that identifies the
+    /// type of rejection.
+    pub(super) fn decode(kind: u8, reader: &mut Reader<'_>) -> Result<WriteRejection, DecodeError> {
+        Ok(match kind {
+            KIND_CONDITION_FAILED => {
+                let op_index = read_op_index(reader)?;
+                let current = reader.read_option("a key's current value", read_current_value)?;
+                WriteRejection::ConditionFailed { op_index, current }
+            }
+            KIND_WRONG_VALUE => {
+                let op_index = read_op_index(reader)?;
+                let number = reader.read_u8()?;
+                let problem = ValueError::ALL.into_iter().find(|error| *error as u8 == number);
+                let unknown = DecodeError::UnknownKind { what: "a value error", kind: number };
+                WriteRejection::WrongValue { op_index, problem: problem.ok_or(unknown)? }
+            }
+            KIND_VALUE_TOO_LARGE => WriteRejection::ValueTooLarge {
+                op_index: read_op_index(reader)?,
+                bytes: reader.read_u64()?,
+                max_bytes: reader.read_u64()?,
+            },
+            KIND_KEYSPACE_DROPPED => WriteRejection::KeyspaceDropped {
+                op_index: read_op_index(reader)?,
+                keyspace: KeyspaceId(reader.read_u32()?),
+            },
+            KIND_SESSION_UNKNOWN => SessionError::Unknown { sequence: reader.read_u64()? }.into(),
+            KIND_SESSION_ACKNOWLEDGED => {
+                let sequence = reader.read_u64()?;
+                let acknowledged = reader.read_u64()?;
+                SessionError::Acknowledged { sequence, acknowledged }.into()
+            }
+            KIND_SESSION_WINDOW_EXCEEDED => {
+                let sequence = reader.read_u64()?;
+                let acknowledged = reader.read_u64()?;
+                SessionError::WindowExceeded { sequence, acknowledged }.into()
+            }
+            KIND_SESSION_REUSED => SessionError::Reused { sequence: reader.read_u64()? }.into(),
+            KIND_MALFORMED => {
+                let detail = String::from_utf8(reader.read_bytes()?.into());
+                let reason = "a rejection message is not valid UTF-8";
+                let detail = detail.map_err(|_| DecodeError::Malformed { reason })?;
+                WriteRejection::Malformed { detail }
+            }
+            kind => return Err(DecodeError::UnknownKind { what: "a reply", kind }),
+        })
+    }
+}
+
+fn put_kind_and_numbers(kind: u8, numbers: &[u64], out: &mut Vec<u8>) {
+    out.put_u8(kind);
+    numbers.iter().for_each(|number| out.put_u64_le(*number));
+}
+
+/// Reads the value that a failed condition reports.
+fn read_current_value(reader: &mut Reader<'_>) -> Result<StoredValue, DecodeError> {
+    let created = Revision(reader.read_u64()?);
+    let modified = Revision(reader.read_u64()?);
+    let value = reader.read_option("a failed condition's value", Reader::read_bytes)?;
+    let is_set = reader.read_flag("a stored value's type (string or set)")?;
+    let expires_at = reader.read_option("a value's expiry", Reader::read_expiry)?;
+    Ok(StoredValue { created, modified, value, is_set, expires_at })
+}
+
+fn read_op_index(reader: &mut Reader<'_>) -> Result<usize, DecodeError> {
+    usize::try_from(reader.read_u64()?)
+        .map_err(|_| DecodeError::Malformed { reason: "an operation index is out of range" })
+}

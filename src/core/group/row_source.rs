@@ -1,0 +1,22 @@
+//! The trait through which a group's state machine reads stored rows.
+
+use crate::group::stored::StoredValue;
+use crate::types::{Key, KeyspaceId};
+
+/// Read access to a partition's rows, reflecting all previously applied entries.
+pub trait RowSource {
+    /// The error returned when a read fails.
+    type Error;
+
+    /// Returns the value or tombstone of a key, or `None` if it was never written.
+    ///
+    /// The state machine also reads session rows, from [`KeyspaceId::SESSIONS`].
+    ///
+    /// # Errors
+    /// Fails if storage cannot be read.
+    fn stored_value(
+        &self,
+        keyspace: KeyspaceId,
+        key: &Key,
+    ) -> Result<Option<StoredValue>, Self::Error>;
+}

@@ -1,0 +1,154 @@
+//! The row format of values in strong keyspaces.
+//!
+//! A [`StoredValue`] is stored as an ordinary record. The record's version is the revision of the
+//! last change, with incarnation 0. The record's value is the creation revision (eight bytes,
+//! little-endian) followed by the user's bytes. If the top bit of the creation revision is 1, the
+//! value is a set. A deleted key has a tombstone, as in a quorum keyspace.
+//!
+//! A value expires when the wall-clock part of the Raft group's revision reaches the value's expiry
+//! time. Revisions never decrease, so once a value has expired, it stays expired for every later
+//! log entry on every replica (see decision 0025 in `docs/decisions`).
+
+use bytes::{Buf, BufMut, Bytes};
+
+use crate::group::codec::StoredValueError;
+use crate::types::{Expiry, Record, Revision};
+
+/// A value or tombstone in a strong keyspace, with the revisions at which it was created and last
+/// modified. A revision is a timestamp that increases with every entry that the Raft group applies.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoredValue {
+    /// The revision at which the value was created. For a tombstone, the revision of the delete.
+    pub created: Revision,
+    /// The revision of the last change.
+    pub modified: Revision,
+    /// The value's bytes. `None` for a tombstone. Also `None` in a cached reply that was too large
+    /// to cache with the value.
+    pub value: Option<Bytes>,
+    /// Whether the value is a set of strings. A set is stored as a JSON array whose elements are
+    /// sorted by their bytes.
+    pub is_set: bool,
+    /// The time at which the value expires, if any.
+    pub expires_at: Option<Expiry>,
+}
+
+const CREATED_REVISION_BYTES: usize = 8;
+
+/// This bit is set in the stored creation revision if the value is a set of strings.
+const SET_FLAG: u64 = 1 << 63;
+
+impl StoredValue {
+    /// Returns whether there is a value that has not expired by the wall-clock time contained in
+    /// `revision`.
+    pub fn is_live_at(&self, revision: Revision) -> bool {
+        self.value.is_some() && self.expires_at.is_none_or(|expiry| revision.wall_ms() < expiry.0)
+    }
+
+    /// Encodes the value as a record.
+    pub fn to_record(&self) -> Record {
+        let value = self.value.as_ref().map(|value| {
+            let mut bytes = Vec::with_capacity(CREATED_REVISION_BYTES + value.len());
+            bytes.put_u64_le(if self.is_set { self.created.0 | SET_FLAG } else { self.created.0 });
+            bytes.put_slice(value);
+            Bytes::from(bytes)
+        });
+        Record::new(self.modified.into(), value).with_expiry(self.expires_at)
+    }
+
+    /// Decodes a record without copying its value.
+    ///
+    /// # Errors
+    /// Fails if the record was not written by the state machine.
+    pub fn from_record(record: &Record) -> Result<StoredValue, StoredValueError> {
+        let modified = Revision::from_version(record.version)
+            .ok_or(StoredValueError::NotARevision { version: record.version })?;
+        let expires_at = record.expires_at;
+        let Some(encoded) = &record.value else {
+            return Ok(StoredValue {
+                created: modified,
+                modified,
+                expires_at,
+                ..StoredValue::default()
+            });
+        };
+        let mut value = encoded.clone();
+        let header = value.try_get_u64_le();
+        let header = header.map_err(|_| StoredValueError::TooShort { bytes: encoded.len() })?;
+        let created = Revision(header & !SET_FLAG);
+        let is_set = header & SET_FLAG != 0;
+        if created > modified {
+            return Err(StoredValueError::CreatedAfterModified { created, modified });
+        }
+        Ok(StoredValue { created, modified, value: Some(value), is_set, expires_at })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::types::{Incarnation, Timestamp, Version};
+
+    proptest! {
+        #[test]
+        fn stored_value_round_trips(
+            created in 0..SET_FLAG,
+            later in any::<u64>(),
+            value in proptest::option::of(proptest::collection::vec(any::<u8>(), 0..50)),
+            is_set in any::<bool>(),
+            expiry in proptest::option::of(any::<u64>().prop_map(Expiry)),
+        ) {
+            let modified = Revision(created.saturating_add(later));
+            let created = if value.is_some() { Revision(created) } else { modified };
+            let is_set = is_set && value.is_some();
+            let value = value.map(Bytes::from);
+            let stored = StoredValue { created, modified, value, is_set, expires_at: expiry };
+            prop_assert_eq!(StoredValue::from_record(&stored.to_record()), Ok(stored));
+        }
+    }
+
+    #[test]
+    fn encoding_of_plain_value_is_stable() {
+        let created = Revision(3);
+        let modified = Revision(5);
+        let value = Some(Bytes::from_static(b"v"));
+        let stored = StoredValue { created, modified, value, ..StoredValue::default() };
+        let bytes = Bytes::from_static(&[3, 0, 0, 0, 0, 0, 0, 0, b'v']);
+        assert_eq!(stored.to_record(), Record::new(modified.into(), Some(bytes)));
+    }
+
+    #[test]
+    fn value_expires_at_exact_millisecond() {
+        let stored = |expiry| StoredValue {
+            value: Some(Bytes::new()),
+            expires_at: Some(Expiry(expiry)),
+            ..StoredValue::default()
+        };
+        let revision = |ms, counter| Revision(Timestamp::from_wall_ms(ms).0 + counter);
+        assert!(stored(7).is_live_at(revision(6, 0xffff)));
+        assert!(!stored(7).is_live_at(revision(7, 0)) && !stored(7).is_live_at(revision(8, 0)));
+        assert!(!StoredValue::default().is_live_at(revision(0, 0)), "a tombstone is not live");
+    }
+
+    #[test]
+    fn invalid_record_is_rejected_with_reason() {
+        let version = Version { timestamp: Timestamp(5), incarnation: Incarnation(0) };
+        let with_value = |bytes: Vec<u8>| Record::new(version, Some(bytes.into()));
+        let foreign = Record::new(Version { incarnation: Incarnation(3), ..version }, None);
+        let cases = [
+            (foreign.clone(), StoredValueError::NotARevision { version: foreign.version }),
+            (with_value(vec![1, 2, 3]), StoredValueError::TooShort { bytes: 3 }),
+            (
+                with_value(vec![6, 0, 0, 0, 0, 0, 0, 0]),
+                StoredValueError::CreatedAfterModified {
+                    created: Revision(6),
+                    modified: Revision(5),
+                },
+            ),
+        ];
+        for (record, error) in cases {
+            assert_eq!(StoredValue::from_record(&record), Err(error));
+        }
+    }
+}

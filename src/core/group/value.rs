@@ -1,0 +1,173 @@
+//! The effect of each action on a value.
+//!
+//! A value is either a byte string or a set. Integers are stored as decimal strings. A set is
+//! stored as a JSON array whose elements are sorted by their bytes. Quorum keyspaces return sets in
+//! the same form.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::group::command::{Action, SetUpdate};
+use crate::group::rejection::ValueError;
+use crate::group::stored::StoredValue;
+use crate::plant;
+use crate::types::Expiry;
+
+/// A key's content after an action, and the counts to report in the action's result.
+#[derive(Debug, Default)]
+pub struct ActionOutcome {
+    /// The key's value after the action, or `None` if the key is deleted or remains absent.
+    pub value: Option<Bytes>,
+    /// Whether `value` holds a set, encoded as a sorted JSON array, instead of a byte string.
+    pub is_set: bool,
+    /// The value's expiry time in Unix milliseconds, or `None` if it has no TTL.
+    pub expires_at: Option<Expiry>,
+    /// For an increment, the resulting value. For a set update, the number of elements that were
+    /// added or removed.
+    pub count: i64,
+    /// The number of elements in the set after a set update.
+    pub elements: u32,
+}
+
+impl ActionOutcome {
+    /// Computes the effect of an action on a key. `current` is the key's value, or `None` if it has
+    /// no value or the value has expired. The caller must have checked the action's condition.
+    pub fn for_action(
+        action: &Action,
+        current: Option<&StoredValue>,
+    ) -> Result<ActionOutcome, ValueError> {
+        let expiry = current.and_then(|current| current.expires_at);
+        let new = |value: &Bytes| ActionOutcome {
+            value: Some(value.clone()),
+            ..ActionOutcome::default()
+        };
+        let unchanged = |expires_at| {
+            let current = current.cloned().unwrap_or_default();
+            ActionOutcome {
+                value: current.value,
+                is_set: current.is_set,
+                expires_at,
+                ..ActionOutcome::default()
+            }
+        };
+        Ok(match action {
+            Action::Put(value) => new(value),
+            Action::GetAndSet(value) => {
+                string_value(current)?;
+                new(value)
+            }
+            Action::Replace(value) => ActionOutcome { expires_at: expiry, ..new(value) },
+            Action::Append(suffix) => {
+                let appended = Bytes::from([string_value(current)?, suffix].concat());
+                ActionOutcome { expires_at: expiry, ..new(&appended) }
+            }
+            Action::CompareAndSet { new_value, .. } => {
+                ActionOutcome { value: new_value.clone(), ..ActionOutcome::default() }
+            }
+            Action::Delete | Action::GetAndDelete => ActionOutcome::default(),
+            Action::Add(delta) => {
+                let count = parse_integer_value(current)?
+                    .checked_add(*delta)
+                    .ok_or(ValueError::Overflow)?;
+                ActionOutcome { count, expires_at: expiry, ..new(&count.to_string().into()) }
+            }
+            Action::UpdateSet(update) => {
+                ActionOutcome { expires_at: expiry, ..update_set(update, current)? }
+            }
+            Action::Check(_) | Action::Read => unchanged(expiry),
+            Action::SetExpiry(new_expiry) => {
+                plant!(RenewalIgnored if expiry.is_some(), let new_expiry = &expiry);
+                unchanged(*new_expiry)
+            }
+        })
+    }
+}
+
+impl StoredValue {
+    /// Returns the actions that recreate this value, regardless of the key's current state.
+    pub fn into_recreating_actions(self) -> Vec<Action> {
+        let expiry = self.expires_at.map(|expiry| Action::SetExpiry(Some(expiry)));
+        let mut actions = match self.value {
+            Some(array) if self.is_set => {
+                let add = decode_set_elements(&array)
+                    .map(|element| Bytes::from(element.into_owned()))
+                    .collect();
+                vec![Action::Delete, Action::UpdateSet(SetUpdate { add, ..SetUpdate::default() })]
+            }
+            value => vec![value.map_or(Action::Delete, Action::Put)],
+        };
+        actions.extend(expiry);
+        actions
+    }
+}
+
+/// Returns the value's bytes, or an error if it is a set. A missing value is empty.
+fn string_value(current: Option<&StoredValue>) -> Result<&[u8], ValueError> {
+    match current {
+        Some(current) if current.is_set => Err(ValueError::IsSet),
+        current => Ok(current.and_then(|current| current.value.as_deref()).unwrap_or_default()),
+    }
+}
+
+/// Parses the value as an integer. A missing value counts as 0. Only the canonical form is
+/// accepted, so "+1" and "01" are not integers.
+fn parse_integer_value(current: Option<&StoredValue>) -> Result<i64, ValueError> {
+    if current.is_none() {
+        return Ok(0);
+    }
+    let digits = string_value(current)?;
+    let number = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse::<i64>().ok());
+    let number = number.filter(|number| number.to_string().as_bytes() == digits);
+    number.ok_or(ValueError::NotAnInteger)
+}
+
+/// One element of a set. It borrows from the stored JSON array where possible. Avoiding copies
+/// matters because a slow set update delays all Raft groups on the node.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+struct SetElement<'a>(#[serde(borrow)] Cow<'a, str>);
+
+/// Returns the elements of a stored set, sorted by bytes.
+pub fn decode_set_elements(array: &[u8]) -> impl ExactSizeIterator<Item = Cow<'_, str>> {
+    // Ignore parse errors: only nodes write the JSON arrays of stored sets, so the arrays are
+    // always valid.
+    let elements: Vec<SetElement<'_>> = serde_json::from_slice(array).unwrap_or_default();
+    elements.into_iter().map(|SetElement(element)| element)
+}
+
+/// Applies a set update. The result has no value if the set becomes empty.
+fn update_set(
+    SetUpdate { add, remove }: &SetUpdate,
+    current: Option<&StoredValue>,
+) -> Result<ActionOutcome, ValueError> {
+    let mut elements: Vec<SetElement<'_>> = match current {
+        None => Vec::new(),
+        Some(current) => {
+            let array = current.value.as_deref().filter(|_| current.is_set);
+            let elements = array.and_then(|array| serde_json::from_slice(array).ok());
+            elements.ok_or(ValueError::NotASet)?
+        }
+    };
+    let before = elements.len();
+    let is_removed = |element: &[u8]| remove.contains(element) && !add.contains(element);
+    elements.retain(|SetElement(element)| !is_removed(element.as_bytes()));
+    let removed_count = before - elements.len();
+    // Decoding a command validates its elements as UTF-8, so this conversion is lossless.
+    let new = add.iter().map(|element| SetElement(String::from_utf8_lossy(element)));
+    let new: Vec<_> = new.filter(|element| elements.binary_search(element).is_err()).collect();
+    let count = (removed_count + new.len()) as i64;
+    elements.extend(new);
+    // The remaining elements and the new ones are each already sorted, so the stable sort merges
+    // the two runs in linear time.
+    elements.sort();
+    let array =
+        serde_json::to_string(&elements).expect("invariant: strings always serialize to JSON");
+    Ok(ActionOutcome {
+        value: (!elements.is_empty()).then(|| array.into()),
+        is_set: true,
+        count,
+        elements: elements.len() as u32,
+        ..ActionOutcome::default()
+    })
+}

@@ -1,0 +1,348 @@
+//! Key-value requests: an operation on a key, and the options that control how it is served.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::access::Caller;
+use crate::consistency::Consistency;
+use crate::group::command::{Action, Precondition, SessionTag, SetUpdate};
+use crate::kv::error::{CONDITIONAL_WRITE, KeyspaceFeature, RequestError};
+use crate::quorum::level::Level;
+use crate::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
+use crate::types::{Key, KeyspaceId, MergeStrategy, Version};
+use crate::version::dvv::Context;
+
+/// A request for one key, or a transaction on several keys of a strong keyspace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Request {
+    /// The key. For a transaction, the key of its first operation.
+    pub key: Key,
+    /// The operation to perform.
+    pub operation: Operation,
+    /// The options that control how the request is served.
+    pub options: RequestOptions,
+}
+
+/// An operation on a key, with its operation-specific arguments.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// Reads the value.
+    Get {
+        /// If true, the read fails when the key has more than one sibling.
+        one: bool,
+    },
+    /// Checks whether the key has a value. The internal reply still contains the value, because
+    /// replicas send it anyway, but the gRPC, HTTP and Redis interfaces do not return it.
+    Exists,
+    /// Writes a value.
+    Put {
+        /// The value to write.
+        value: Bytes,
+        /// The time to live. If absent, the value never expires.
+        ttl: Option<Duration>,
+    },
+    /// Deletes the key. Deleting a missing key succeeds.
+    Delete,
+    /// Adds to a counter, or to an integer value in a strong keyspace.
+    Increment {
+        /// The amount to add. A negative amount decrements.
+        by: i64,
+    },
+    /// Adds elements to a set or removes elements from it.
+    UpdateSet(SetUpdate),
+    /// Applies the operations atomically and in order. Strong keyspaces only. All keys must be in
+    /// the same partition, which a `{tag}` in the keys ensures.
+    Transact(Vec<(Key, Action)>),
+}
+
+/// Per-request options. Options that are absent use the keyspace's defaults.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RequestOptions {
+    /// The name of the keyspace. If absent, the default keyspace is used.
+    pub keyspace: Option<Arc<str>>,
+    /// The consistency guarantee that the request requires.
+    pub guarantee: Guarantee,
+    /// The version or causal context of this key that the client last saw. A write is assigned a
+    /// higher version than this one. A read from a quorum keyspace either returns this version or a
+    /// newer one, or fails.
+    pub causal_token: Option<CausalToken>,
+    /// The request timeout. If absent, the node's default is used.
+    pub timeout: Option<Duration>,
+    /// The credentials of the caller. If absent, the request is unauthenticated.
+    pub caller: Option<Arc<Caller>>,
+}
+
+/// The consistency options of a request. Quorum keyspaces and strong keyspaces offer different
+/// guarantees, so a request can use the options of only one kind.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Guarantee {
+    /// The keyspace's default.
+    #[default]
+    Default,
+    /// Options for a quorum keyspace.
+    Quorum {
+        /// How many replicas must respond.
+        replicas: Option<QuorumSize>,
+        /// Whether fallback replicas may count toward a write quorum.
+        sloppy: Option<bool>,
+    },
+    /// The consistency of a read from a strong keyspace.
+    StrongRead(Consistency),
+    /// Options for a write to a strong keyspace.
+    StrongWrite {
+        /// The condition that must hold for the write to be applied.
+        expect: Option<Precondition>,
+        /// The session and sequence number that deduplicate retries of the write.
+        session: Option<SessionTag>,
+    },
+}
+
+/// How many replicas must respond to a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QuorumSize {
+    /// A named consistency level.
+    Level(Level),
+    /// An explicit number: R for a read, W for a write.
+    Count(u32),
+}
+
+/// The version or causal context of a key that a client received in an earlier reply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CausalToken {
+    /// A version, in a last-write-wins or strong keyspace.
+    Version(Version),
+    /// A causal context, in a sibling, counter or set keyspace. A write replaces the values that
+    /// the context covers.
+    Context(Arc<str>),
+}
+
+impl Request {
+    /// Calls `visit` with each key of the request and the size, in bytes, of the value sent for it.
+    ///
+    /// # Errors
+    /// Returns the first error that `visit` returns.
+    pub fn try_for_each_key<E>(
+        &self,
+        mut visit: impl FnMut(&Key, usize) -> Result<(), E>,
+    ) -> Result<(), E> {
+        match &self.operation {
+            Operation::Transact(operations) => {
+                operations.iter().try_for_each(|(key, action)| visit(key, action.value_bytes()))
+            }
+            operation => visit(&self.key, operation.value_bytes()),
+        }
+    }
+
+    /// Returns all keys that the request accesses.
+    pub fn keys(&self) -> Vec<Key> {
+        match &self.operation {
+            Operation::Transact(operations) => {
+                operations.iter().map(|(key, _)| key.clone()).collect()
+            }
+            _ => vec![self.key.clone()],
+        }
+    }
+
+    /// Returns `(reads, writes)`: whether the request needs read permission, and whether it needs
+    /// write permission.
+    ///
+    /// A write also needs read permission if its result reveals stored state. This applies to
+    /// conditional writes, increments, set updates and transactions. It also applies to a write
+    /// with a causal context, because the receipt of such a write lists the versions that the
+    /// writer had not seen.
+    pub fn required_read_write_access(&self) -> (bool, bool) {
+        let is_conditional =
+            matches!(self.options.guarantee, Guarantee::StrongWrite { expect: Some(_), .. });
+        match &self.operation {
+            Operation::Get { .. } | Operation::Exists => (true, false),
+            Operation::Put { .. } | Operation::Delete => {
+                (is_conditional || self.options.causal_token.is_some(), true)
+            }
+            Operation::Increment { .. } | Operation::UpdateSet(_) => (true, true),
+            Operation::Transact(operations) => {
+                (true, !operations.iter().all(|(_, action)| action.is_read_only()))
+            }
+        }
+    }
+
+    /// Checks that keyspaces of the given mode support the request.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::NotAvailable`], which names the unsupported operation or option.
+    pub fn check_supported_by_keyspace(
+        &self,
+        mode: Mode,
+        merge: MergeStrategy,
+    ) -> Result<(), RequestError> {
+        let guarantee = &self.options.guarantee;
+        let unsupported = match (mode, &self.operation) {
+            (Mode::Quorum, Operation::Transact(operations)) => {
+                let name = match operations.as_slice() {
+                    [(_, action)] => action.strong_only_call_name(),
+                    _ => None,
+                };
+                Some(KeyspaceFeature::StrongOnly(name.unwrap_or("a transaction")))
+            }
+            (Mode::Strong, Operation::Get { .. } | Operation::Exists) => match guarantee {
+                Guarantee::StrongWrite { expect: Some(_), .. } => {
+                    Some(KeyspaceFeature::WriteOption("a condition"))
+                }
+                Guarantee::StrongWrite { .. } => Some(KeyspaceFeature::WriteOption("a session")),
+                _ => None,
+            },
+            _ => None,
+        };
+        let unsupported = unsupported.or_else(|| guarantee.find_unsupported_option(mode));
+        let Some(feature) = unsupported else { return Ok(()) };
+        Err(RequestError::feature_not_available(feature, self.options.keyspace_name(), merge))
+    }
+}
+
+impl Operation {
+    /// Returns the size of the operation's values, in bytes. Returns 0 for a transaction, because
+    /// the caller counts each of its operations separately.
+    fn value_bytes(&self) -> usize {
+        match self {
+            Operation::Put { value, .. } => value.len(),
+            Operation::UpdateSet(update) => update.value_bytes(),
+            Operation::Get { .. }
+            | Operation::Exists
+            | Operation::Delete
+            | Operation::Increment { .. }
+            | Operation::Transact(_) => 0,
+        }
+    }
+}
+
+impl Guarantee {
+    /// Builds the options for a quorum keyspace. Returns [`Guarantee::Default`] if both arguments
+    /// are `None`.
+    pub fn for_quorum(replicas: Option<QuorumSize>, sloppy: Option<bool>) -> Guarantee {
+        match (replicas, sloppy) {
+            (None, None) => Guarantee::Default,
+            _ => Guarantee::Quorum { replicas, sloppy },
+        }
+    }
+
+    /// Builds the options for a write to a strong keyspace. Returns [`Guarantee::Default`] if both
+    /// arguments are `None`.
+    pub fn for_strong_write(
+        expect: Option<Precondition>,
+        session: Option<SessionTag>,
+    ) -> Guarantee {
+        match (&expect, &session) {
+            (None, None) => Guarantee::Default,
+            _ => Guarantee::StrongWrite { expect, session },
+        }
+    }
+
+    /// Combines the quorum-keyspace options and the strong-keyspace options of a request, which are
+    /// parsed separately.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RequestError::Invalid`] if both differ from the default, because a request may use
+    /// the options of only one kind of keyspace.
+    pub fn combine(self, other: Guarantee) -> Result<Guarantee, RequestError> {
+        match (self, other) {
+            (Guarantee::Default, one) | (one, Guarantee::Default) => Ok(one),
+            _ => {
+                let problem = "level, r, w and sloppy do not apply to strong keyspaces; omit \
+                               them, or for a quorum keyspace omit consistency, condition and \
+                               session instead"
+                    .to_owned();
+                Err(RequestError::Invalid { field: "options", problem })
+            }
+        }
+    }
+
+    /// Returns the requested quorum size, if any.
+    pub fn quorum_size(&self) -> Option<QuorumSize> {
+        if let Guarantee::Quorum { replicas, .. } = self { *replicas } else { None }
+    }
+
+    /// Returns whether fallback replicas may count toward the quorum, if the request specifies it.
+    pub fn sloppy_override(&self) -> Option<bool> {
+        if let Guarantee::Quorum { sloppy, .. } = self { *sloppy } else { None }
+    }
+
+    /// Returns the consistency for a read from a strong keyspace.
+    pub fn consistency(&self) -> Consistency {
+        if let Guarantee::StrongRead(consistency) = self {
+            *consistency
+        } else {
+            Consistency::default()
+        }
+    }
+
+    /// Returns an option of this request that keyspaces of the given mode do not support, if there
+    /// is one.
+    ///
+    /// A quorum keyspace has no leader, so it cannot enforce a write condition. A strong keyspace
+    /// always uses a Raft majority, so it accepts no quorum size.
+    pub fn find_unsupported_option(&self, mode: Mode) -> Option<KeyspaceFeature> {
+        match (mode, self) {
+            (Mode::Quorum, Guarantee::StrongRead(_)) => Some(KeyspaceFeature::Consistency),
+            (Mode::Quorum, Guarantee::StrongWrite { expect: Some(_), .. }) => {
+                Some(KeyspaceFeature::StrongOnly(CONDITIONAL_WRITE))
+            }
+            (Mode::Quorum, Guarantee::StrongWrite { .. }) => {
+                Some(KeyspaceFeature::StrongOnly("a session"))
+            }
+            (Mode::Strong, Guarantee::Quorum { replicas, sloppy }) => match (replicas, sloppy) {
+                (Some(QuorumSize::Level(_)), _) => Some(KeyspaceFeature::QuorumOption("level")),
+                (Some(QuorumSize::Count(_)), _) => Some(KeyspaceFeature::QuorumOption("r or w")),
+                (None, Some(true)) => Some(KeyspaceFeature::QuorumOption("sloppy")),
+                (None, None | Some(false)) => None,
+            },
+            _ => None,
+        }
+    }
+}
+
+impl RequestOptions {
+    /// Returns the name of the keyspace that the request targets.
+    pub fn keyspace_name(&self) -> &str {
+        self.keyspace.as_deref().unwrap_or(DEFAULT_KEYSPACE_NAME)
+    }
+
+    /// Returns the version that the client last saw. Used for last-write-wins and strong keyspaces,
+    /// where the causal token is a version.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RequestError::Invalid`] if the client sent a causal context instead of a version.
+    pub fn last_seen_version(&self) -> Result<Option<Version>, RequestError> {
+        match &self.causal_token {
+            None => Ok(None),
+            Some(CausalToken::Version(version)) => Ok(Some(*version)),
+            Some(CausalToken::Context(_)) => Err(RequestError::invalid_context(
+                "expected a version, but got a context from a siblings, counter or set keyspace; \
+                 send the version from an earlier response for this key",
+            )),
+        }
+    }
+
+    /// Parses the causal context that the client last saw, for a sibling, counter or set keyspace.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::Invalid`] if the client sent a version, or the context of another
+    /// key.
+    pub fn causal_context(
+        &self,
+        keyspace: KeyspaceId,
+        key: &Key,
+    ) -> Result<Option<Context>, RequestError> {
+        match &self.causal_token {
+            None => Ok(None),
+            Some(CausalToken::Version(_)) => Err(RequestError::invalid_context(
+                "expected a causal context, got a version; send the context from an earlier reply",
+            )),
+            Some(CausalToken::Context(text)) => Context::from_text(text, keyspace, key)
+                .map(Some)
+                .map_err(|error| RequestError::invalid_context(&error.to_string())),
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Messages between nodes, independent of their transport and encoding.
+//!
+//! Each request has a [`RequestId`] that only the sender interprets, and the reply echoes it. Any
+//! message may be lost or reordered. All messages are idempotent, with two exceptions:
+//!
+//! * A duplicate of a forwarded proposal is appended to the Raft log a second time. Client sessions
+//!   in the state machine ensure that the proposal is applied only once.
+//! * A duplicate CRDT update would be stored as a second, concurrent write, so the value would
+//!   appear twice. Such duplicates never occur, because streams do not duplicate messages and nodes
+//!   never resend a CRDT update.
+
+mod group;
+mod replica;
+
+use bytes::Bytes;
+
+use crate::clock_skew::ClockReading;
+use crate::trace::TraceParent;
+pub use group::{
+    ChunkRoute, ForwardRejection, ForwardReply, GroupMessage, GroupResponse, SnapshotChunk,
+    SnapshotRejection, SnapshotReply,
+};
+pub use group::{Forward, GroupRequest};
+pub use replica::{
+    CrdtUpdate, CrdtUpdateReply, List, ListPage, ListRange, ListReply, RangeDigest, Read,
+    ReplicaRejection, Scan, ScanPage, ScanReply, TreeQuery, TreeReply, TreeRequest, TreeResult,
+    VersionPage,
+};
+pub use replica::{
+    Page, ReadMode, ReadReply, RecordOrVersion, ReplicaReadResult, RequestId, TrafficClass,
+    VersionRank, Write, WriteAck, WriteReply,
+};
+
+/// A message between two nodes.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Message {
+    /// The sender's clock readings.
+    ClockReading(ClockReading),
+    /// Asks a replica to store a record, or a fallback node to store it as a hint for an
+    /// unavailable primary.
+    Write(Write),
+    /// Acknowledges or rejects a write.
+    WriteReply(WriteReply),
+    /// Asks a replica to apply an update to a key in a siblings, counter or set keyspace, and to
+    /// assign the update its unique ID (dot).
+    CrdtUpdate(CrdtUpdate),
+    /// The durable record after a CRDT update, or the reason why it was rejected.
+    CrdtUpdateReply(CrdtUpdateReply),
+    /// Reads the record of a key.
+    Read(Read),
+    /// The replica's record for the key.
+    ReadReply(ReadReply),
+    /// Requests a page of a partition's rows, in key order.
+    Scan(Scan),
+    /// A page of a partition's rows.
+    ScanReply(ScanReply),
+    /// Queries a partition's Merkle tree.
+    TreeRequest(TreeRequest),
+    /// The requested hashes or row versions.
+    TreeReply(TreeReply),
+    /// Lists rows of a partition on behalf of a client.
+    List(List),
+    /// A page of listed rows.
+    ListReply(ListReply),
+    /// A Raft message between two replicas of a group.
+    Group(GroupMessage),
+    /// A client request forwarded to a Raft group.
+    Forward(Forward),
+    /// The response to a forwarded request, or the reason why it was rejected.
+    ForwardReply(ForwardReply),
+    /// A snapshot chunk for a replica that cannot catch up from the Raft log.
+    Snapshot(SnapshotChunk),
+    /// Acknowledges or rejects a snapshot chunk, and names the next one to send.
+    SnapshotReply(SnapshotReply),
+    /// Runs one task of a backup, which may take minutes.
+    BackupTask(OpaqueMessage),
+    /// The result of a backup task.
+    BackupTaskReply(OpaqueMessage),
+    /// Requests the receiver's status report.
+    Report(OpaqueMessage),
+    /// A node's status report, for the cluster overview.
+    ReportReply(OpaqueMessage),
+    /// Carries the distributed tracing context for the request with this ID, and is sent just
+    /// before that request. The receiver records its span as a child of the given span.
+    Trace(RequestId, TraceParent),
+}
+
+/// A request or reply whose body is encoded by a higher layer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OpaqueMessage {
+    /// The ID of the request. The reply contains the same ID.
+    pub request: RequestId,
+    /// The encoded body. Its format depends on the [`Message`] variant.
+    pub body: Bytes,
+}
+
+impl Message {
+    /// Returns the ID of the request that this message replies to, or `None` if the message is not
+    /// a reply that carries a request ID.
+    pub fn replied_request_id(&self) -> Option<RequestId> {
+        match self {
+            Message::WriteReply(WriteReply { request, .. })
+            | Message::CrdtUpdateReply(CrdtUpdateReply { request, .. })
+            | Message::ReadReply(ReadReply { request, .. })
+            | Message::ScanReply(ScanReply { request, .. })
+            | Message::TreeReply(TreeReply { request, .. })
+            | Message::ListReply(ListReply { request, .. })
+            | Message::ForwardReply(ForwardReply { request, .. })
+            | Message::BackupTaskReply(OpaqueMessage { request, .. })
+            | Message::ReportReply(OpaqueMessage { request, .. }) => Some(*request),
+            _ => None,
+        }
+    }
+}

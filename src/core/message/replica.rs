@@ -1,0 +1,496 @@
+//! Messages to the replicas of a partition: reads, writes, scans and Merkle tree queries.
+//!
+//! Requests share these fields:
+//!
+//! * `request`: an ID that is echoed in the reply.
+//! * `epoch`: the version of the ring that the sender used to choose the receiver.
+//! * `time_left`: the sender's remaining timeout, measured from receipt. The receiver may drop the
+//!   request after that.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::types::{
+    Epoch, Key, KeyspaceId, NodeId, PartitionId, Record, Row, Timestamp, Version, cost_bytes,
+};
+use crate::version::dvv::Context;
+use crate::version::merging::CrdtChange;
+
+/// Identifies a request. It is unique only within one run of the sending process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RequestId(pub u64);
+
+/// The priority of a message. Earlier variants are served first. The order matches
+/// `proto/coterie/cluster/v1/rows.proto`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum TrafficClass {
+    /// Client requests and Raft messages.
+    Client,
+    /// Read repair, which runs after the client has its response.
+    Repair,
+    /// Hinted handoff.
+    Hint,
+    /// Partition transfers and Raft snapshots.
+    Transfer,
+    /// Anti-entropy between replicas.
+    AntiEntropy,
+}
+
+names!(TrafficClass:
+    Client = "client", Repair = "repair", Hint = "hint", Transfer = "transfer",
+    AntiEntropy = "anti_entropy");
+
+/// A request to store one row durably.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Write {
+    /// The ID of the request. The reply contains the same ID.
+    pub request: RequestId,
+    /// The row to store.
+    pub row: Row,
+    /// The version of the ring that the sender used to choose the receiver.
+    pub epoch: Epoch,
+    /// If the receiver is a fallback node, the unavailable primary for which it must store the row
+    /// as a hint.
+    pub hint_for: Option<NodeId>,
+    /// The version of the key that the client last read, if the client sent one. The receiver
+    /// reports a conflict if it finds a different version.
+    pub seen: Option<Version>,
+    /// The priority of the write. An overloaded receiver rejects lower priorities first.
+    pub class: TrafficClass,
+    /// The time left until the sender's request times out, counted from when the receiver gets this
+    /// message.
+    pub time_left: Duration,
+}
+
+/// The reply to a request from a peer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerReply<T, R = ReplicaRejection> {
+    /// The ID of the request.
+    pub request: RequestId,
+    /// The result, or the reason why the request was rejected.
+    pub outcome: Result<T, R>,
+}
+
+/// The reply to a [`Write`]. `Ok` means that the row will survive a power loss on the replica.
+pub type WriteReply = PeerReply<WriteAck>;
+
+/// A replica's acknowledgment of a durable write.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WriteAck {
+    /// An existing version of the key that the writer had not seen (see [`crate::version::lww`]).
+    pub conflict: Option<Version>,
+    /// Whether the write is the newest version on the replica.
+    pub rank: VersionRank,
+}
+
+/// How a write compares with other versions of its key on one replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum VersionRank {
+    /// The replica had no newer version when it stored the write.
+    #[default]
+    Newest,
+    /// The write is superseded by this newer version.
+    SupersededBy(Version),
+    /// The replica does not know whether the write is the newest version. Either the replica is
+    /// still copying lost data from other replicas, or its copy of the row is corrupt.
+    Unknown,
+}
+
+/// A request that one of a key's owners apply a CRDT update and assign the update a dot (a unique
+/// write ID).
+///
+/// The sender is responsible for replicating the resulting row to the other owners.
+#[derive(Clone, Debug, PartialEq)]
+pub struct CrdtUpdate {
+    /// The ID of the request. The reply contains the same ID.
+    pub request: RequestId,
+    /// The keyspace of the key. Its merge strategy determines which changes are valid.
+    pub keyspace: KeyspaceId,
+    /// The key to update. It must be non-empty UTF-8.
+    pub key: Key,
+    /// The operation to apply to the receiver's current record for the key.
+    pub change: CrdtChange,
+    /// The writer's causal context, if it sent one.
+    pub context: Option<Context>,
+    /// The version of the ring that the sender used to choose the receiver.
+    pub epoch: Epoch,
+    /// The time left until the sender's request times out, counted from when the receiver gets this
+    /// message.
+    pub time_left: Duration,
+}
+
+/// The reply to a [`CrdtUpdate`]: the updated record, which is durable on the receiver.
+pub type CrdtUpdateReply = PeerReply<Record>;
+
+/// The parts of a record that a read returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadMode {
+    /// The version and the value.
+    Value,
+    /// Only the version.
+    Version,
+}
+
+/// A request to read one key from a replica.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Read {
+    /// The ID of the request. The reply contains the same ID.
+    pub request: RequestId,
+    /// The keyspace of the key.
+    pub keyspace: KeyspaceId,
+    /// The key to read. Its hash determines the partition.
+    pub key: Key,
+    /// Whether to return the whole record or only its version.
+    pub mode: ReadMode,
+    /// The version of the ring that the sender used to choose the receiver.
+    pub epoch: Epoch,
+    /// The time left until the sender's request times out, counted from when the receiver gets this
+    /// message.
+    pub time_left: Duration,
+}
+
+/// The reply to a `Read`.
+pub type ReadReply = PeerReply<ReplicaReadResult>;
+
+/// The result of reading a key from one replica.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicaReadResult {
+    /// The record, or `None` if the replica has none for the key.
+    pub record: Option<RecordOrVersion>,
+    /// Whether the replica holds all of its data. It is false while the replica is still copying
+    /// lost data from other replicas. In that case the result must not count toward a quorum.
+    pub complete: bool,
+}
+
+/// A replica's record, or only its version.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RecordOrVersion {
+    /// The complete record.
+    Record(Record),
+    /// Only the version.
+    Version(Version),
+}
+
+impl RecordOrVersion {
+    /// Returns the record's version.
+    pub fn version(&self) -> Version {
+        match self {
+            RecordOrVersion::Record(record) => record.version,
+            RecordOrVersion::Version(version) => *version,
+        }
+    }
+}
+
+/// A request for a page of rows from one partition of a keyspace.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Scan {
+    /// The ID of the request. The reply contains the same ID.
+    pub request: RequestId,
+    /// The keyspace whose rows are scanned.
+    pub keyspace: KeyspaceId,
+    /// The partition to scan. A page never spans partitions.
+    pub partition: PartitionId,
+    /// The page starts after this key, or at the beginning of the partition if this is `None`.
+    pub after: Option<Key>,
+    /// The ring epoch (version of the ring) that the receiver must have reached before it serves
+    /// the scan. Once it has, the receiver rejects writes that were routed with an older ring, so
+    /// no such write can be stored after the scan and be missed by it.
+    pub epoch: Epoch,
+    /// A digest of the rows that the sender already has in this page's key range. If the receiver's
+    /// rows have the same digest, it reports a match instead of returning them.
+    pub compare: Option<RangeDigest>,
+    /// The page ends once its rows reach this size.
+    pub max_page_bytes: u32,
+}
+
+/// The reply to a [`Scan`].
+#[derive(Clone, Debug, PartialEq)]
+pub struct ScanReply {
+    /// The ID of the request that this message replies to.
+    pub request: RequestId,
+    /// The page of rows, or the reason why the scan was rejected.
+    pub outcome: Result<ScanPage, ReplicaRejection>,
+    /// Whether the replica holds all of its data. It is false while the replica is still copying
+    /// lost data from other replicas, in which case the page may be missing rows.
+    pub complete: bool,
+}
+
+/// A page of rows from one partition, in key order.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ScanPage {
+    /// The rows, including tombstones.
+    pub rows: Vec<(Key, Record)>,
+    /// Whether this is the last page.
+    pub done: bool,
+    /// Whether the replica's rows match the digest in the scan request. If so, `rows` is empty.
+    pub same: bool,
+    /// Keys in the page's range whose rows are corrupt on this replica. Those rows are neither
+    /// returned nor compared, and must come from a healthy replica.
+    pub corrupt_keys: Vec<Key>,
+}
+
+impl ScanPage {
+    /// Returns the size of the rows, as counted toward byte limits.
+    pub fn cost_bytes(&self) -> u64 {
+        self.rows.iter().map(|(key, record)| cost_bytes(key, record) as u64).sum()
+    }
+
+    /// Returns the first key in `corrupt_keys` for which the page has no row.
+    ///
+    /// A key can be in both `corrupt_keys` and `rows` if it was written again after the corrupt row
+    /// was stored. Such a key is not missing: versions only increase, so the intact row supersedes
+    /// the corrupt one.
+    pub fn first_corrupt_key_without_row(&self) -> Option<&Key> {
+        let is_listed = |key: &&Key| self.rows.iter().any(|(listed, _)| listed == *key);
+        self.corrupt_keys.iter().find(|key| !is_listed(key))
+    }
+}
+
+/// A digest of the rows that the sender of a [`Scan`] already has.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RangeDigest {
+    /// The last key that the digest covers, or `None` if it extends to the end of the partition.
+    pub up_to: Option<Key>,
+    /// The digest, as computed by [`crate::digest`].
+    pub digest: u64,
+}
+
+/// The reason why a replica rejected a request.
+///
+/// The request had no effect unless [`ReplicaRejection::is_in_doubt`] is true. The discriminants
+/// match `proto/coterie/cluster/v1/rows.proto`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReplicaRejection {
+    /// A queue, memory or other resource limit was reached. It is safe to retry after a backoff.
+    #[error("the replica is overloaded")]
+    Overloaded = 1,
+    /// Free disk space is below the reserve.
+    #[error("the replica's disk is full")]
+    DiskFull = 2,
+    /// An earlier WAL write or sync failed, so the replica can no longer guarantee durability.
+    #[error("the replica no longer accepts writes after a WAL failure")]
+    LogFailed = 3,
+    /// The WAL write or sync of this row failed. The row may still be recovered at the next
+    /// startup.
+    #[error("the replica's WAL failed during the write, which may or may not be stored")]
+    InDoubt = 11,
+    /// The write's timestamp is older than the replica accepts, or implausibly far in the future.
+    #[error("the write's timestamp is too far from the replica's clock; check the nodes' clocks")]
+    ClockOffset = 4,
+    /// The replica's stored data is corrupt, or the request contains an invalid key or record.
+    #[error("the replica's copy of the key is corrupt")]
+    Corrupt = 5,
+    /// The request's deadline passed before the replica processed it.
+    ///
+    /// A sender also uses this variant locally when it times out waiting for a reply. In that case
+    /// the request may have taken effect.
+    #[error("the deadline expired before the request was processed")]
+    Expired = 6,
+    /// The fallback node cannot store the hint. The replica that the hint is meant for is unknown,
+    /// has been down for longer than the hint window, or already has as many bytes of hints as the
+    /// limit allows.
+    #[error(
+        "the fallback node cannot store a hint: the unavailable replica is not a known member, \
+         has been down too long, or has too many hints waiting for it"
+    )]
+    HintNotAdmitted = 7,
+    /// A storage error. The replica's server log has the details.
+    #[error("storage error on the replica")]
+    Storage = 8,
+    /// The node is shutting down, has not joined the cluster, or does not know the keyspace yet.
+    #[error("the replica is not serving requests")]
+    NotServing = 9,
+    /// The keyspace was dropped, with all its rows.
+    #[error("the keyspace was dropped")]
+    KeyspaceDropped = 10,
+    /// The replica has a newer ring, under which the request is unsafe or belongs to another node.
+    #[error("the request was routed with an outdated ring")]
+    StaleRing = 20,
+    /// The write would exceed the limit on the number or total size of siblings.
+    #[error("the key has too many siblings")]
+    TooManySiblings = 21,
+    /// The update removes set elements, but its causal context includes writes that this replica
+    /// has not received yet.
+    #[error("the replica has not received all writes in the causal context")]
+    ContextNotReached = 23,
+    /// The increment would move the counter outside the range of a signed 64-bit integer.
+    #[error("increment would overflow a signed 64-bit integer")]
+    OutOfRange = 22,
+}
+
+impl ReplicaRejection {
+    /// Every variant, in declaration order, which differs from the order of the discriminants.
+    pub const ALL: [ReplicaRejection; 15] = [
+        ReplicaRejection::Overloaded,
+        ReplicaRejection::DiskFull,
+        ReplicaRejection::LogFailed,
+        ReplicaRejection::InDoubt,
+        ReplicaRejection::ClockOffset,
+        ReplicaRejection::Corrupt,
+        ReplicaRejection::Expired,
+        ReplicaRejection::HintNotAdmitted,
+        ReplicaRejection::Storage,
+        ReplicaRejection::NotServing,
+        ReplicaRejection::KeyspaceDropped,
+        ReplicaRejection::StaleRing,
+        ReplicaRejection::TooManySiblings,
+        ReplicaRejection::ContextNotReached,
+        ReplicaRejection::OutOfRange,
+    ];
+
+    /// Returns whether the row may be stored despite the rejection, now or after a restart.
+    pub fn is_in_doubt(self) -> bool {
+        self == ReplicaRejection::InDoubt
+    }
+}
+
+/// The key range and page limits of a list request.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ListRange {
+    /// The required key prefix. Empty for all keys.
+    pub prefix: Bytes,
+    /// The page starts after this key, or at the beginning of the range if this is `None`.
+    pub after: Option<Key>,
+    /// The maximum number of rows in the page, including tombstones.
+    pub max_rows: u32,
+    /// The page ends once its rows reach this size.
+    pub max_bytes: u32,
+    /// Whether to replace each value with an empty one.
+    pub keys_only: bool,
+}
+
+impl ListRange {
+    /// Returns whether the key is in the range.
+    pub fn contains(&self, key: &Key) -> bool {
+        key.0.starts_with(&self.prefix) && self.after.as_ref().is_none_or(|after| key > after)
+    }
+
+    /// Returns the record as it appears in a page: with an empty value if `keys_only` is set.
+    pub fn strip_value_if_keys_only(&self, record: Record) -> Record {
+        match record.value {
+            Some(_) if self.keys_only => Record { value: Some(Bytes::new()), ..record },
+            _ => record,
+        }
+    }
+}
+
+/// A request to one replica for a page of a client's key list.
+#[derive(Clone, Debug, PartialEq)]
+pub struct List {
+    /// The ID of the request. The reply contains the same ID.
+    pub request: RequestId,
+    /// The keyspace whose keys are listed.
+    pub keyspace: KeyspaceId,
+    /// The partition to list. A page never spans partitions.
+    pub partition: PartitionId,
+    /// The key prefix, start position and size limits of the page.
+    pub range: ListRange,
+    /// The version of the ring that the sender used to choose the receiver.
+    pub epoch: Epoch,
+    /// The time left until the sender's request times out, counted from when the receiver gets this
+    /// message.
+    pub time_left: Duration,
+}
+
+/// A page of rows or row metadata from one partition, in key order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Page<T> {
+    /// The rows with their keys.
+    pub rows: Vec<(Key, T)>,
+    /// The last key that the page covers: no row up to this key is omitted. `None` if the page
+    /// extends to the end of the partition.
+    pub reached: Option<Key>,
+}
+
+impl<T: Clone> Page<T> {
+    /// Returns the first `max_rows` rows after `after`.
+    pub fn from_map(rows: &BTreeMap<Key, T>, after: Option<&Key>, max_rows: usize) -> Page<T> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let mut remaining = rows.range::<Key, _>((from, Bound::Unbounded));
+        let first = remaining.by_ref().take(max_rows);
+        let rows: Vec<_> = first.map(|(key, row)| (key.clone(), row.clone())).collect();
+        let last = rows.last().map(|(key, _)| key.clone());
+        Page { rows, reached: last.filter(|_| remaining.next().is_some()) }
+    }
+}
+
+impl<T> Default for Page<T> {
+    fn default() -> Self {
+        Page { rows: Vec::new(), reached: None }
+    }
+}
+
+/// The reply to a [`List`]. A replica that may be missing rows rejects the request.
+pub type ListReply = PeerReply<ListPage>;
+
+/// A page of listed records. For a quorum keyspace, it includes tombstones.
+pub type ListPage = Page<Record>;
+
+/// An anti-entropy request for part of a partition's Merkle tree. The reply is a [`TreeReply`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TreeRequest {
+    /// The ID of the request. The reply contains the same ID.
+    pub request: RequestId,
+    /// The keyspace of the tree. Each keyspace has a separate tree for each partition.
+    pub keyspace: KeyspaceId,
+    /// The partition whose rows the tree covers.
+    pub partition: PartitionId,
+    /// The version of the ring that the sender used to choose the receiver.
+    pub epoch: Epoch,
+    /// The tree hashes or row versions to return.
+    pub query: TreeQuery,
+}
+
+/// A query on a partition's Merkle tree. A replica runs each query both locally and on its peer,
+/// and compares the results.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TreeQuery {
+    /// The root hash. Every exchange starts with this query, which makes the replica refresh its
+    /// tree. Later hash queries reuse the refreshed tree.
+    Root,
+    /// The hashes of all branches (the children of the root), in branch order.
+    Branches,
+    /// The hashes of the buckets in these branches, in branch order.
+    Buckets(Vec<u8>),
+    /// Requests the keys and versions of the rows in these buckets, starting after the key `after`.
+    Rows {
+        /// The buckets (leaves) to list, numbered across the whole tree, in the range `0..1024`.
+        buckets: Vec<u16>,
+        /// The page starts after this key, or at the first key in the buckets if this is `None`.
+        after: Option<Key>,
+    },
+}
+
+/// The result of a [`TreeQuery`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TreeResult {
+    /// The requested Merkle tree hashes, in the order of the query.
+    Hashes(Vec<u64>),
+    /// A page of the keys and versions in the buckets requested by `TreeQuery::Rows`.
+    Rows(VersionPage),
+}
+
+/// A page of keys and versions, including tombstones.
+pub type VersionPage = Page<Version>;
+
+/// The reply to a [`TreeRequest`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TreeReply {
+    /// The ID of the request that this message replies to.
+    pub request: RequestId,
+    /// The result of the query, or the reason why it was rejected.
+    pub outcome: Result<TreeResult, ReplicaRejection>,
+    /// Whether the replica holds all of its data. It is false while the replica is still copying
+    /// lost data from other replicas, and its Merkle tree must then not be compared.
+    pub complete: bool,
+    /// For a query of the root hash, the replica's reap fence: the timestamp at or below which the
+    /// replica accepts no new writes. Zero for other queries.
+    ///
+    /// The Merkle tree includes every write at or below the fence that the replica has accepted.
+    /// Tombstone garbage collection relies on this guarantee to determine the timestamp up to which
+    /// the replicas agree.
+    pub fence: Timestamp,
+}

@@ -1,0 +1,211 @@
+//! Adaptive throttling of background work.
+//!
+//! Copying rows costs CPU time, which delays client requests. A node that copies rows therefore
+//! samples its scheduler lag: it sets a short timer and measures how late the timer fires. The
+//! samples control the [`ThrottleFactor`], the fraction of its configured rate that background work
+//! may use. A late sample halves the factor, and each on-time sample raises it slightly (additive
+//! increase, multiplicative decrease: Chiu and Jain, "Analysis of the Increase and Decrease
+//! Algorithms for Congestion Avoidance", 1989). The factor settles where about one sample in a
+//! hundred is late, so only about 1% of client requests see such a delay.
+//!
+//! The node cannot identify the cause of the lag. If something other than background work causes
+//! permanent lag, the factor drops to its lower bound of 1/16. That bound ensures that background
+//! work is never starved.
+
+use std::time::Duration;
+
+/// The fixed-point representation of a throttle factor of 1.
+const FULL_FACTOR: u32 = 1 << 16;
+
+/// The lower bound of the throttle factor (1/16), so that background work is never starved.
+const MIN_FACTOR: u32 = FULL_FACTOR / 16;
+
+/// The amount added to the throttle factor for each timer that fires on time. Going from the
+/// minimum to the full rate takes about four seconds, given [`LAG_SAMPLE_INTERVAL`] and the timer
+/// granularity.
+const INCREASE_STEP: u32 = FULL_FACTOR / 700;
+
+/// The interval at which scheduler lag is sampled.
+pub const LAG_SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Scheduler lag above which a sample counts as late and lowers the throttle factor. Normal lag
+/// stays below this threshold: timers have a granularity of 1 ms, and a machine that is half loaded
+/// by client traffic alone has less than 2 ms of lag.
+pub(crate) const LAG_THRESHOLD: Duration = Duration::from_micros(2_000);
+
+/// The fraction of its configured rate that background work may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ThrottleFactor(u32);
+
+impl Default for ThrottleFactor {
+    /// Returns the conservative initial factor (1/8). It is used when background work starts or
+    /// resumes after a pause, because the node's spare capacity is not known yet.
+    fn default() -> Self {
+        ThrottleFactor(FULL_FACTOR / 8)
+    }
+}
+
+impl ThrottleFactor {
+    pub(crate) const UNTHROTTLED: ThrottleFactor = ThrottleFactor(FULL_FACTOR);
+
+    /// Adjusts the factor for one scheduler lag sample. Returns whether the sample was late.
+    pub fn on_lag_sample(&mut self, lag: Duration) -> bool {
+        let is_late = lag > LAG_THRESHOLD;
+        let fraction = if is_late { self.0 / 2 } else { self.0 + INCREASE_STEP };
+        self.0 = fraction.clamp(MIN_FACTOR, FULL_FACTOR);
+        is_late
+    }
+
+    /// Returns the throttle factor for low-priority background work: the square of this factor, but
+    /// at least 1/16.
+    ///
+    /// Work that runs at the unsquared factor about doubles the 99th percentile latency of client
+    /// requests. At the squared factor, it has almost no effect on that latency.
+    pub fn for_low_priority_work(self) -> ThrottleFactor {
+        ThrottleFactor(self.scale_size(self.0).max(MIN_FACTOR))
+    }
+
+    /// Returns how many bytes to charge to the rate limiter for copying `bytes`. This is `bytes`
+    /// divided by the throttle factor, so a lower factor exhausts the configured rate sooner.
+    pub fn rate_limit_cost(self, bytes: u64) -> u64 {
+        let cost = u128::from(bytes) * u128::from(FULL_FACTOR) / u128::from(self.0.max(1));
+        u64::try_from(cost).unwrap_or(u64::MAX)
+    }
+
+    /// Returns the factor `used / max`, capped at 1.
+    pub fn from_ratio(used: usize, max: usize) -> ThrottleFactor {
+        let fraction = (used as u128 * u128::from(FULL_FACTOR)).checked_div(max as u128);
+        ThrottleFactor(
+            fraction
+                .and_then(|fraction| u32::try_from(fraction).ok())
+                .map_or(FULL_FACTOR, |fraction| fraction.min(FULL_FACTOR)),
+        )
+    }
+
+    /// Returns how long to sleep after a period of work of length `work`, so that the fraction of
+    /// time spent working equals this factor.
+    pub fn sleep_time_after_work(self, work: Duration) -> Duration {
+        let fraction = self.0.clamp(1, FULL_FACTOR);
+        work.saturating_mul(FULL_FACTOR - fraction) / fraction
+    }
+
+    /// Multiplies a size by this factor.
+    pub fn scale_size(self, bytes: u32) -> u32 {
+        let fraction = u64::from(bytes) * u64::from(self.0) / u64::from(FULL_FACTOR);
+        u32::try_from(fraction).unwrap_or(bytes)
+    }
+
+    /// Returns the factor in percent, rounded up.
+    pub fn percent(self) -> u32 {
+        (self.0 * 100).div_ceil(FULL_FACTOR)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const ON_TIME: Duration = Duration::from_micros(1_900);
+    const TOO_LATE: Duration = Duration::from_millis(3);
+
+    fn factor_after_lag_samples(samples: impl IntoIterator<Item = Duration>) -> ThrottleFactor {
+        let mut factor = ThrottleFactor::default();
+        for lag in samples {
+            factor.on_lag_sample(lag);
+        }
+        factor
+    }
+
+    #[test]
+    fn throttle_factor_reaches_maximum_without_lag_and_minimum_with_lag() {
+        assert_eq!(factor_after_lag_samples([]).percent(), 13);
+        assert_eq!(factor_after_lag_samples([ON_TIME; 700]), ThrottleFactor::UNTHROTTLED);
+        assert_eq!(factor_after_lag_samples([TOO_LATE; 2]).percent(), 7);
+        assert_eq!(factor_after_lag_samples([TOO_LATE; 100]).percent(), 7);
+        assert_eq!(
+            factor_after_lag_samples([LAG_THRESHOLD; 700]),
+            ThrottleFactor::UNTHROTTLED,
+            "a lag equal to the threshold is on time"
+        );
+    }
+
+    #[test]
+    fn occasional_scheduler_lag_throttles_partially() {
+        let hundred = || [ON_TIME; 99].into_iter().chain([TOO_LATE]);
+        let settled =
+            factor_after_lag_samples(std::iter::repeat_with(hundred).take(50).flatten()).percent();
+        assert!((10..=20).contains(&settled), "the factor is {settled}% after a late sample");
+        let rising = factor_after_lag_samples(
+            std::iter::repeat_with(hundred).take(50).flatten().chain([ON_TIME; 99]),
+        );
+        assert!((20..=40).contains(&rising.percent()), "{rising:?}");
+    }
+
+    #[test]
+    fn low_priority_work_is_throttled_by_square_of_the_factor() {
+        let factors = [FULL_FACTOR, FULL_FACTOR / 2, FULL_FACTOR / 4, MIN_FACTOR]
+            .map(|fraction| ThrottleFactor(fraction).for_low_priority_work());
+        assert_eq!(
+            factors,
+            [FULL_FACTOR, FULL_FACTOR / 4, MIN_FACTOR, MIN_FACTOR].map(ThrottleFactor)
+        );
+    }
+
+    #[test]
+    fn throttling_to_half_doubles_rate_limit_cost() {
+        let half = ThrottleFactor(FULL_FACTOR / 2);
+        assert_eq!(
+            (half.rate_limit_cost(1_000), half.scale_size(1_000), half.percent()),
+            (2_000, 500, 50)
+        );
+        assert_eq!(
+            (
+                ThrottleFactor::UNTHROTTLED.rate_limit_cost(1_000),
+                ThrottleFactor::UNTHROTTLED.scale_size(1_000)
+            ),
+            (1_000, 1_000)
+        );
+        assert_eq!(ThrottleFactor(MIN_FACTOR).rate_limit_cost(u64::MAX), u64::MAX);
+    }
+
+    #[test]
+    fn throttling_to_a_quarter_sleeps_three_times_the_work_time() {
+        let ms = Duration::from_millis;
+        assert_eq!(ThrottleFactor::from_ratio(1, 4).sleep_time_after_work(ms(2)), ms(6));
+        assert_eq!(ThrottleFactor::from_ratio(4, 4).sleep_time_after_work(ms(2)), ms(0));
+        assert_eq!(
+            (ThrottleFactor::from_ratio(9, 4), ThrottleFactor::from_ratio(1, 0)),
+            (ThrottleFactor::UNTHROTTLED, ThrottleFactor::UNTHROTTLED)
+        );
+        assert_eq!(ThrottleFactor::from_ratio(usize::MAX, 1), ThrottleFactor::UNTHROTTLED);
+        assert!(ThrottleFactor::from_ratio(0, 4) < ThrottleFactor::from_ratio(1, 1 << 10));
+    }
+
+    proptest! {
+        #[test]
+        fn throttle_factor_stays_within_bounds(
+            samples in prop::collection::vec(0_u64..10_000, 0..2_000),
+            bytes in 0_u64..1 << 40,
+        ) {
+            let factor = factor_after_lag_samples(samples.into_iter().map(Duration::from_micros));
+            prop_assert!((ThrottleFactor(MIN_FACTOR)..=ThrottleFactor::UNTHROTTLED).contains(&factor));
+            prop_assert!((bytes..=bytes * 16).contains(&factor.rate_limit_cost(bytes)));
+        }
+
+        /// A late sample never raises the factor, and an on-time sample never lowers it.
+        #[test]
+        fn only_high_scheduler_lag_lowers_throttle_factor(
+            samples in prop::collection::vec(0_u64..5_000, 0..200),
+            next in 0_u64..5_000,
+        ) {
+            let mut factor = factor_after_lag_samples(samples.into_iter().map(Duration::from_micros));
+            let before = factor;
+            let is_late = factor.on_lag_sample(Duration::from_micros(next));
+            let slower = factor <= before;
+            let faster = factor >= before;
+            prop_assert_eq!((is_late && slower) || (!is_late && faster), true);
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Planted bugs: deliberate faults that are used to verify that the tests, invariants and checkers
+//! actually detect errors.
+//!
+//! Each planted bug makes the code take one wrong decision. It is injected by a
+//! [`plant!`](crate::plant) statement next to the code that makes the correct decision. This module
+//! is compiled only for tests and with the `testing` feature.
+
+/// A deliberate bug that a test can enable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PlantedBug {
+    /// Bug: the new owners of a partition serve reads before they have its rows.
+    ReadsFlippedBeforeSync,
+    /// Bug: after the replication factor is raised, the added owners serve reads before they have
+    /// the rows.
+    AddedOwnersServeImmediately,
+    /// Bug: during a partition move, writes go only to the old owners.
+    WritesToOldOwnersOnly,
+    /// Bug: during a partition move, acknowledgments from old and new owners count toward a single
+    /// quorum.
+    MoveQuorumsCombined,
+    /// Bug: replicas accept writes that were routed with a ring from before the partition started
+    /// moving.
+    WriteFenceIgnored,
+    /// Bug: old owners serve reads that were routed with a ring from before the new owners started
+    /// serving.
+    ReadFenceIgnored,
+    /// Bug: a partition move completes before the old owners know that the new owners are serving
+    /// reads.
+    MoveCompletedUnfenced,
+    /// Bug: a node that is receiving a partition reports it as copied after reading from only one
+    /// of its owners.
+    SyncedAfterOneSource,
+    /// Bug: a node that receives a partition counts a source replica with corrupt rows as if it
+    /// were healthy.
+    CorruptSourceCounted,
+    /// Bug: a Raft replica keeps running after it has found that its rows are corrupt.
+    CorruptReplicaKept,
+    /// Bug: an old owner sends a partition's rows to a new owner before the old owner has learned
+    /// that the partition is moving.
+    UnfencedSource,
+    /// Bug: a hint is discarded if the node that it was stored for no longer owns the key.
+    HintForPreviousOwnerDropped,
+    /// Bug: a node deletes the rows of a partition that is moving to it.
+    DroppedWhileMoving,
+    /// Bug: a node leaves the cluster before it has delivered its hints.
+    LeavesWithHints,
+    /// Bug: a delete does not mark the Merkle tree as stale.
+    TreeMissesDeletes,
+    /// Bug: a Merkle tree refresh keeps the old hashes of stale buckets.
+    StaleBucketsKept,
+    /// Bug: anti-entropy copies the older row over the newer one.
+    RepairsBackwards,
+    /// Bug: anti-entropy ignores rows that are missing entirely from one replica.
+    MissingRowsIgnored,
+    /// Bug: old hints are delivered even if the tombstones superseding them may already have been
+    /// purged.
+    HintsIgnoreReapFloor,
+    /// Bug: tombstones are purged (reaped) before all owners have confirmed storing them.
+    ReapedBeforeSync,
+    /// Bug: when a node regains a partition, it keeps the rows left over from its previous
+    /// ownership.
+    LeftoversKept,
+    /// Bug: a node whose disk was rolled back keeps using its rows.
+    OutdatedRowsKept,
+    /// Bug: a read ignores the version in the client's context.
+    ContextIgnored,
+    /// Bug: when replicas' pages end at different keys, a listing continues after the highest of
+    /// these keys instead of the lowest, and can skip rows.
+    ListedBeyondComplete,
+    /// Bug: in a siblings keyspace, a replica overwrites its row with the incoming row instead of
+    /// merging the two.
+    RowsReplacedWithoutMerge,
+    /// Bug: a write to a siblings keyspace ignores its causal context, and so replaces no existing
+    /// siblings.
+    CrdtUpdateIgnoresContext,
+    /// Bug: a counter increment keeps the node's previous subtotal next to the new one, instead of
+    /// replacing it.
+    OldTallyKept,
+    /// Bug: a coordinator drops the context when it forwards a CRDT update to a replica.
+    ContextLostInForwarding,
+    /// Bug: a node keeps its incarnation after losing its rows. The incarnation identifies the
+    /// node's data directory and is part of each version that the node assigns.
+    IncarnationReused,
+    /// Bug: a leaving node exits as soon as it holds no data, although it is still a voter in the
+    /// system Raft group.
+    LeavesAsVoter,
+    /// Bug: a leaving node waits for in-flight requests for at most the default request timeout,
+    /// which cuts off requests with longer timeouts.
+    LeaveAbandonsLongRequests,
+    /// Bug: a write counts replicas that have a newer version toward its quorum.
+    SupersededWriteCounts,
+    /// Bug: a replica assumes that an incoming row is the newest for its key without checking the
+    /// storage engine.
+    EngineLookupSkipped,
+    /// Bug: members are promoted to system group voters before they have caught up as learners.
+    VotersPromotedEarly,
+    /// Bug: a node skips permission checks on reads.
+    ReadsUnchecked,
+    /// Bug: the WAL writes plaintext records although an encryption key is configured.
+    PlaintextWal,
+
+    // The remaining bugs affect Raft and the state machine of strong keyspaces.
+    /// Bug: a leader commits entries that are durable only on itself.
+    CommitBeforeMajority,
+    /// Bug: votes and pre-votes compare log lengths and ignore the last term.
+    VoteByIndexOnly,
+    /// Bug: a leader commits entries of earlier terms by counting replicas.
+    CommitEarlierTerm,
+    /// Bug: a leader serves reads before it has committed an entry of its own term.
+    ReadIndexWithoutOwnTerm,
+    /// Bug: a leader serves reads without confirming its leadership with a quorum.
+    ReadIndexWithoutQuorum,
+    /// Bug: a vote is sent before it is durable.
+    VoteBeforeSync,
+    /// Bug: entries are acknowledged before they are durable.
+    AckBeforeSync,
+    /// Bug: a leader keeps its lease during a leadership transfer.
+    LeaseAfterTransfer,
+    /// Bug: a membership change is accepted although it was based on an earlier membership.
+    StaleMembershipChange,
+    /// Bug: a membership change is accepted while the previous one is uncommitted.
+    ChangeWhileUncommitted,
+    /// Bug: in a joint configuration, a majority of the new voters is sufficient.
+    SingleQuorumInJoint,
+    /// Bug: a follower truncates its log at the first entry it receives, even if it already has
+    /// that entry.
+    TruncateOnOverlap,
+    /// Bug: a replica grants its vote to every candidate in a term.
+    TwoVotesPerTerm,
+    /// Bug: a replica ignores a higher term in a message.
+    IgnoreHigherTerm,
+    /// Bug: a replica accepts messages from a leader of an earlier term.
+    ObeyEarlierTerm,
+    /// Bug: heartbeats send the leader's commit index to a follower even if the two logs are not
+    /// known to match up to that index.
+    CommitBeyondMatched,
+    /// Bug: learners count toward quorums.
+    LearnerCounts,
+    /// Bug: a replica forgets its vote when it restarts. Planted in the code that drives the Raft
+    /// state machine.
+    ForgetVoteOnRestart,
+    /// Bug: sessions deduplicate a command when it is proposed, but not when it is applied. If a
+    /// command is proposed twice, it is therefore executed twice. Planted in the state machine.
+    DedupeOnlyBeforePropose,
+    /// Bug: Raft replica IDs are reused. A new replica gets the ID of a removed one, and a replica
+    /// that has lost its state keeps its ID. Planted in the code that assigns replicas to nodes.
+    ReusedReplicaId,
+    /// Bug: a replica serves a watch even though it lacks some of the entries after the watch's
+    /// position. Planted in the watch history.
+    WatchGapIgnored,
+    /// Bug: a node treats a value as expired according to its own clock, without first advancing
+    /// the Raft group's logical time.
+    ExpiryByReaderClock,
+    /// Bug: a new leader's first entry advances the Raft group's logical time so far that values
+    /// expire early. Planted in the state machine.
+    TimeJumpsOnElection,
+    /// Bug: a value keeps its old expiry when its TTL is extended.
+    RenewalIgnored,
+    /// Bug: an operation does not see the effects of earlier operations in the same command, so
+    /// commands that a client pipelines can be reordered.
+    EarlierOperationsInvisible,
+}
+
+thread_local! {
+    static PLANTED: std::cell::Cell<Option<PlantedBug>> = const { std::cell::Cell::new(None) };
+}
+
+impl PlantedBug {
+    /// Enables a bug, or disables all bugs, on the calling thread. Has no effect in release builds.
+    pub fn set(bug: Option<PlantedBug>) {
+        PLANTED.set(bug);
+    }
+}
+
+/// Returns whether the bug is enabled on this thread.
+///
+/// Always false in release builds. Cargo enables the `testing` feature for benchmarks too, and they
+/// must not pay for the check.
+pub fn planted(bug: PlantedBug) -> bool {
+    cfg!(debug_assertions) && PLANTED.get() == Some(bug)
+}
+
+/// Injects a [`PlantedBug`] if the current thread has enabled it.
+///
+/// The macro is always a statement of its own, and expands to nothing without the `testing`
+/// feature. The surrounding code must therefore be complete and correct without it.
+///
+/// * `plant!(Bug, let name = value)` shadows the variable `name` with a wrong value.
+/// * `plant!(Bug, action)` evaluates an expression, such as an early `return`.
+/// * `plant!(Bug if condition, ...)` does either only if the condition also holds.
+///
+/// # Examples
+/// ```
+/// use coterie_core::plant;
+/// use coterie_core::planted::PlantedBug;
+///
+/// fn may_commit(entry_term: u64, current_term: u64) -> bool {
+///     plant!(CommitEarlierTerm, return true);
+///     entry_term == current_term
+/// }
+///
+/// assert!(!may_commit(1, 2));
+/// PlantedBug::set(Some(PlantedBug::CommitEarlierTerm));
+/// assert_eq!(may_commit(1, 2), cfg!(debug_assertions));
+/// ```
+#[macro_export]
+macro_rules! plant {
+    ($bug:ident $(if $condition:expr)?, let $name:ident = $value:expr) => {
+        let $name =
+            if $crate::planted::planted($crate::planted::PlantedBug::$bug) $(&& $condition)? {
+                $value
+            } else {
+                $name
+            };
+    };
+    ($bug:ident $(if $condition:expr)?, $action:expr) => {
+        if $crate::planted::planted($crate::planted::PlantedBug::$bug) $(&& $condition)? {
+            $action;
+        }
+    };
+}

@@ -1,0 +1,149 @@
+//! Consistency levels, and the types that read and write quorums share.
+
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::NodeId;
+
+/// A named quorum size.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Level {
+    /// One replica.
+    One,
+    /// A majority of the key's replicas. A key has N replicas, or fewer while the cluster has fewer
+    /// than N members.
+    Quorum,
+    /// All of the key's replicas: N, or fewer while the cluster has fewer than N members.
+    All,
+}
+
+names!(Level: One = "one", Quorum = "quorum", All = "all");
+
+impl Level {
+    /// Returns the number of responses that this level requires for a key that has `replicas`
+    /// replicas.
+    pub fn required_responses(self, replicas: u32) -> u32 {
+        match self {
+            Level::One => 1,
+            Level::Quorum => majority_size(replicas),
+            Level::All => replicas,
+        }
+    }
+}
+
+/// Returns the size of a majority of `replicas` nodes: the smallest size at which any two subsets
+/// of those nodes overlap.
+pub fn majority_size(replicas: u32) -> u32 {
+    replicas / 2 + 1
+}
+
+/// The error for text that is not the name of a [`Level`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid level {text:?}; use one, quorum or all")]
+pub struct ParseLevelError {
+    text: String,
+}
+
+impl FromStr for Level {
+    type Err = ParseLevelError;
+
+    fn from_str(text: &str) -> Result<Self, ParseLevelError> {
+        Level::named(&text.to_ascii_lowercase())
+            .ok_or_else(|| ParseLevelError { text: text.to_owned() })
+    }
+}
+
+/// Returns the quorum size for a request that specifies none.
+///
+/// This is normally `default`, the keyspace's configured quorum size. If the cluster is so small
+/// that a key has fewer `replicas` than the replication `factor`, it is a majority of those
+/// replicas instead.
+pub fn default_quorum_size(default: u32, factor: u32, replicas: u32) -> u32 {
+    if replicas < factor { majority_size(replicas) } else { default }
+}
+
+/// One of the first N nodes of a partition's preference list, as the coordinator sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PrimaryReplica {
+    /// The node's ID.
+    pub node: NodeId,
+    /// Whether the coordinator considers the node up and connected. Requests go only to reachable
+    /// nodes.
+    pub reachable: bool,
+}
+
+/// The second of the two owner sets of a partition that is being transferred.
+///
+/// During a transfer, the partition has an old and a new set of owners, and a request must reach a
+/// quorum in both.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TransferOwnerSet {
+    /// The number of nodes in the first owner set. They are the first entries in the request's list
+    /// of primaries.
+    pub first_set_len: usize,
+    /// The second owner set. All of its nodes are in the request's list of primaries, and it may
+    /// overlap the first set.
+    pub owners: Vec<NodeId>,
+    /// The number of nodes in the second set that must store the written or returned record. At
+    /// least 1.
+    pub required: u32,
+}
+
+/// The effect of a failed request, as far as it is known.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Outcome {
+    /// Nothing was sent to any replica: safe to retry.
+    NotAttempted,
+    /// Every contacted replica rejected the request, so it had no effect.
+    Failed,
+    /// The request may have been applied, or may still be applied later.
+    Unknown,
+}
+
+names!(Outcome: NotAttempted = "not-attempted", Failed = "failed", Unknown = "unknown");
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn level_maps_to_required_replica_count() {
+        for (replicas, quorum) in [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3), (6, 4), (7, 4)] {
+            assert_eq!(Level::One.required_responses(replicas), 1);
+            assert_eq!(Level::Quorum.required_responses(replicas), quorum);
+            assert_eq!(Level::All.required_responses(replicas), replicas);
+        }
+    }
+
+    #[test]
+    fn majority_is_smallest_overlapping_size() {
+        for replicas in 1..=32 {
+            assert!(2 * majority_size(replicas) > replicas);
+            assert!(2 * (majority_size(replicas) - 1) <= replicas);
+        }
+    }
+
+    #[test]
+    fn level_parses_case_insensitively() {
+        for level in [Level::One, Level::Quorum, Level::All] {
+            assert_eq!(level.to_string().parse(), Ok(level));
+            assert_eq!(level.to_string().to_uppercase().parse(), Ok(level));
+        }
+    }
+
+    #[test]
+    fn parse_error_names_unknown_level() {
+        let error = "two".parse::<Level>().err();
+        assert!(error.is_some_and(|error| error.to_string().contains("\"two\"")));
+    }
+
+    #[test]
+    fn default_quorum_is_majority_if_replicas_are_fewer_than_replication_factor() {
+        let effective = |replicas| default_quorum_size(2, 3, replicas);
+        assert_eq!([1, 2, 3].map(effective), [1, 2, 2]);
+        assert_eq!([4, 5].map(|replicas| default_quorum_size(1, 5, replicas)), [3, 1]);
+    }
+}

@@ -1,0 +1,31 @@
+//! State machines for quorum reads, writes and listings.
+//!
+//! [`write::WriteQuorum`] and [`read::ReadQuorum`] each handle one request (DeCandia et al.,
+//! "Dynamo", 2007, sections 4.5 and 4.6). They do no I/O. The coordinator passes events in, polls
+//! for effects and performs them: it sends the messages, stores the hints and responds to the
+//! client. The local replica is treated like any other [`PrimaryReplica`]. The errors that the
+//! state machines produce are meant to be returned to the client.
+
+pub mod level;
+pub mod listing;
+pub mod read;
+#[cfg(test)]
+mod script;
+pub mod write;
+
+use crate::kv::RequestError;
+use crate::message::ReplicaRejection;
+pub use level::{Outcome, PrimaryReplica};
+
+/// Creates a timeout error with the required and received number of responses. The coordinator
+/// fills in the elapsed time.
+pub fn timeout_error(required: u32, received: u32, outcome: Outcome) -> RequestError {
+    RequestError::Timeout { required, received, waited_ms: 0, outcome }
+}
+
+/// Returns true if `error` is a quorum failure in which a replica rejected the request with
+/// `reason`.
+pub fn has_rejection(error: &RequestError, reason: ReplicaRejection) -> bool {
+    let RequestError::QuorumFailed { rejections, .. } = error else { return false };
+    rejections.iter().any(|(_, rejection)| *rejection == reason)
+}

@@ -1,0 +1,131 @@
+//! Queries on the state of a read: what is known about the replicas, and what is still missing.
+
+use super::ReadQuorum;
+use super::replica::{ReadReplicaState, ReadRole, RepairState, ResponseState};
+use crate::kv::RequestError;
+use crate::message::{ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection};
+use crate::types::{NodeId, Record, Version};
+use crate::version::dvv::{Context, Siblings};
+use crate::version::merging::{is_valid_record, merge_records};
+
+impl ReadQuorum {
+    /// Returns whether a replica's response is usable. It is unusable only if it contains a record
+    /// that is invalid for the keyspace's merge strategy.
+    pub fn is_valid_response(&self, found: &ReplicaReadResult) -> bool {
+        !matches!(&found.record, Some(RecordOrVersion::Record(record)) if !is_valid_record(self.setup.merge, record))
+    }
+
+    /// Counts the replicas that have `role` and match `predicate`.
+    pub(super) fn count_replicas(
+        &self,
+        role: ReadRole,
+        predicate: impl Fn(&ReadReplicaState) -> bool,
+    ) -> usize {
+        self.replicas.iter().filter(|replica| replica.has_role(role) && predicate(replica)).count()
+    }
+
+    /// Returns true if the replicas that have `role` and match `predicate` form a quorum.
+    pub(super) fn has_quorum(
+        &self,
+        role: ReadRole,
+        predicate: impl Fn(&ReadReplicaState) -> bool,
+    ) -> bool {
+        self.count_replicas(role, predicate) >= self.required[role as usize]
+    }
+
+    /// Returns the number of responses that count toward the read quorum (R).
+    pub(super) fn quorum_response_count(&self) -> usize {
+        self.count_replicas(ReadRole::Responder, ReadReplicaState::counts_toward_quorum)
+    }
+
+    /// Returns true if enough replicas have responded to meet the read quorum (R).
+    pub(super) fn has_read_quorum(&self) -> bool {
+        self.has_quorum(ReadRole::Responder, ReadReplicaState::counts_toward_quorum)
+    }
+
+    /// Returns true if `replica` is known to store the newest version that this read has seen so
+    /// far.
+    pub(super) fn has_newest_version(&self, replica: &ReadReplicaState) -> bool {
+        replica.is_version_known() && replica.version == self.newest
+    }
+
+    /// Returns true if `replica` is known to store an older version than the newest one seen.
+    pub(super) fn is_stale(&self, replica: &ReadReplicaState) -> bool {
+        replica.is_version_known() && replica.version < self.newest
+    }
+
+    /// Returns true if `replica` either stores the newest version seen by this read, or has an
+    /// older version that read repair may still update.
+    pub(super) fn has_or_may_receive_newest_version(&self, replica: &ReadReplicaState) -> bool {
+        self.has_newest_version(replica)
+            || (self.is_stale(replica) && replica.repair != RepairState::Failed)
+    }
+
+    /// Returns the record with the newest version seen so far. Returns `None` if no replica has
+    /// sent that record in full yet.
+    pub(super) fn newest_record(&self) -> Option<&Record> {
+        self.record.as_ref().filter(|record| Some(record.version) >= self.newest)
+    }
+
+    /// Returns true if the read still needs a full record from a replica. That is the case if only
+    /// the version of the newest record is known, without its value, or if the records received so
+    /// far do not cover the client's causal context.
+    pub(super) fn needs_full_record(&self) -> bool {
+        (self.newest.is_some() && self.newest_record().is_none()) || self.setup.seen.is_some()
+    }
+
+    /// Returns true if a pending request for the full value may still return the newest record.
+    /// Slow requests, which have been pending for longer than the hedging delay, are ignored.
+    pub(super) fn may_still_receive_value(&self) -> bool {
+        self.replicas.iter().any(|replica| {
+            replica.pending_read_mode_unless_slow() == Some(ReadMode::Value)
+                && (replica.response == ResponseState::None || replica.version >= self.newest)
+        })
+    }
+
+    /// Returns a `ContextNotReached` error if the client required a minimum version or a causal
+    /// context, and the replicas' responses do not meet that requirement.
+    pub(super) fn context_not_reached_error(&self) -> Option<RequestError> {
+        let latest = |seen: &Context| seen.latest_timestamp();
+        let seen = self.setup.seen.as_ref().and_then(latest);
+        let seen = seen.map(|timestamp| Version { timestamp, ..Version::NONE });
+        let required_version = self.setup.at_least.or(seen)?;
+        // If a replica rejected the read because it has a newer ring, report that rejection instead
+        // of `ContextNotReached`, so that the coordinator retries with the newer ring.
+        if self.rejections.iter().any(|(_, rejection)| *rejection == ReplicaRejection::StaleRing) {
+            return None;
+        }
+        let newest = self.replicas.iter().filter_map(|replica| replica.version).max();
+        let responded =
+            self.replicas.iter().filter(|replica| replica.is_version_known()).count() as u32;
+        let error = RequestError::ContextNotReached { required_version, newest, responded };
+        (newest < Some(required_version) || seen.is_some()).then_some(error)
+    }
+
+    /// Returns the IDs of the replicas that match `predicate`.
+    pub(super) fn nodes_matching(
+        &self,
+        predicate: impl Fn(&ReadReplicaState) -> bool,
+    ) -> Vec<NodeId> {
+        self.replicas.iter().filter(|replica| predicate(replica)).map(|r| r.node).collect()
+    }
+
+    /// Merges the version or full record that a replica returned into the newest version and record
+    /// known to this read.
+    pub(super) fn merge_response(&mut self, response: RecordOrVersion) {
+        self.newest = self.newest.max(Some(response.version()));
+        let RecordOrVersion::Record(record) = response else { return };
+        let merged = match self.record.take() {
+            Some(current) => merge_records(self.setup.merge, current, record),
+            None => record,
+        };
+        // The merge of two CRDT records can have a higher version than either input, so update the
+        // newest version again.
+        self.newest = self.newest.max(Some(merged.version));
+        let reached = |seen: &Context| {
+            Siblings::from_record(&merged).is_ok_and(|row| seen.is_seen_by_allowing_pruned(&row))
+        };
+        self.setup.seen.take_if(|seen| reached(seen));
+        self.record = Some(merged);
+    }
+}

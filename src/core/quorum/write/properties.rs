@@ -1,0 +1,305 @@
+//! Property tests that check the invariants of a write under random event orders.
+
+use std::collections::BTreeSet;
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::quorum::script::DEADLINE;
+
+/// A random test event. The first number selects the kind of event, and the second selects the
+/// in-flight message that it affects.
+type WriteModelEvent = (u8, usize);
+
+/// A model of the nodes, the network and the client of one write.
+struct WriteModel {
+    setup: WriteParams,
+    write: WriteQuorum,
+    now: Moment,
+    in_flight: Vec<(NodeId, Option<NodeId>)>,
+    /// Nodes that were sent the write.
+    sent: BTreeSet<NodeId>,
+    /// Nodes that actually applied the write.
+    applied: BTreeSet<NodeId>,
+    /// The acknowledgments delivered to the state machine. Each holds the acknowledging node and,
+    /// if that node is a fallback, the primary that it substitutes for.
+    acked: BTreeSet<(NodeId, Option<NodeId>)>,
+    /// Nodes that acknowledged the write but reported that they have a newer version, or that they
+    /// might have one.
+    superseded: BTreeSet<NodeId>,
+    /// Primaries that rejected the write and must not get a hint, for example because they are
+    /// overloaded.
+    overloaded: BTreeSet<NodeId>,
+    /// Whether the state machine has received an event that shows that some node may have applied
+    /// the write, such as an acknowledgment or a lost connection.
+    may_exist: bool,
+    hints: BTreeSet<NodeId>,
+    response: Option<Result<WriteSuccess, WriteError>>,
+}
+
+impl WriteModel {
+    fn new(setup: WriteParams) -> Self {
+        let mut model = WriteModel {
+            write: WriteQuorum::new(setup.clone(), Moment(0)),
+            setup,
+            now: Moment(0),
+            in_flight: Vec::new(),
+            sent: BTreeSet::new(),
+            applied: BTreeSet::new(),
+            acked: BTreeSet::new(),
+            superseded: BTreeSet::new(),
+            overloaded: BTreeSet::new(),
+            may_exist: false,
+            hints: BTreeSet::new(),
+            response: None,
+        };
+        model.drain_effects();
+        model
+    }
+
+    fn drain_effects(&mut self) {
+        let was_done = self.write.is_done();
+        while let Some(effect) = self.write.poll() {
+            assert!(!was_done, "{effect:?} was emitted after the write was done");
+            match effect {
+                WriteEffect::Send { to, hint_for } => self.check_send_effect(to, hint_for),
+                WriteEffect::Hint { target } => self.check_hint_effect(target),
+                WriteEffect::Respond(response) => self.check_response(response),
+            }
+        }
+    }
+
+    fn find_primary(&self, node: NodeId) -> Option<&PrimaryReplica> {
+        self.setup.primaries.iter().find(|primary| primary.node == node)
+    }
+
+    fn check_send_effect(&mut self, to: NodeId, hint_for: Option<NodeId>) {
+        assert!(self.response.is_none(), "nothing may be sent after the response");
+        assert!(self.sent.insert(to), "the write was sent to {to} twice");
+        match hint_for {
+            None => assert!(self.find_primary(to).is_some_and(|primary| primary.reachable)),
+            Some(target) => {
+                assert!(self.setup.sloppy && self.setup.fallbacks.contains(&to));
+                assert!(self.find_primary(target).is_some());
+            }
+        }
+        self.in_flight.push((to, hint_for));
+    }
+
+    fn check_hint_effect(&mut self, target: NodeId) {
+        assert!(self.may_exist, "hint for a write that no node can have applied");
+        assert!(self.find_primary(target).is_some());
+        assert!(!self.acked.contains(&(target, None)), "hint for {target}, which has the write");
+        assert!(!self.overloaded.contains(&target), "hint for overloaded node {target}");
+        assert!(self.hints.insert(target), "second hint for {target}");
+    }
+
+    fn check_response(&mut self, response: Result<WriteSuccess, WriteError>) {
+        assert!(self.response.is_none(), "the write responded twice");
+        match &response {
+            Ok(success) => self.check_success(success),
+            Err((RequestError::QuorumUnavailable { .. }, _)) => assert!(self.sent.is_empty()),
+            Err((error, _)) if error.outcome() == Outcome::Failed => {
+                assert!(
+                    !self.may_exist && self.in_flight.is_empty(),
+                    "{error:?} reports a definite failure, but the write may exist"
+                );
+            }
+            Err(_) => {}
+        }
+        self.response = Some(response);
+    }
+
+    fn check_success(&self, success: &WriteSuccess) {
+        let distinct: BTreeSet<NodeId> = success.acknowledged.iter().copied().collect();
+        assert_eq!(distinct.len(), success.acknowledged.len());
+        assert!(distinct.len() >= self.setup.required as usize);
+        // The write must have been the newest version on min(W, majority) replicas.
+        let required = self.setup.required as usize;
+        let required_newest = |replicas: usize| required.min(replicas / 2 + 1);
+        if self.setup.next_owners.is_none() {
+            let newest = distinct.difference(&self.superseded).count();
+            assert!(
+                newest >= required_newest(self.setup.primaries.len()),
+                "the write was the newest on too few replicas"
+            );
+        }
+        if let Some(next_owners) = &self.setup.next_owners {
+            let primary_of = |node: &NodeId| {
+                let hint =
+                    self.acked.iter().find(|(acked, target)| acked == node && target.is_some());
+                hint.and_then(|(_, target)| *target).unwrap_or(*node)
+            };
+            let slots: BTreeSet<NodeId> = distinct.iter().map(primary_of).collect();
+            let current = self.setup.primaries.iter().take(next_owners.first_set_len);
+            let current = current.filter(|primary| slots.contains(&primary.node));
+            let newest =
+                current.clone().filter(|primary| !self.superseded.contains(&primary.node)).count();
+            assert!(
+                newest >= required_newest(next_owners.first_set_len),
+                "the write was the newest on too few current owners"
+            );
+            let current = current.count();
+            let next_count = next_owners.owners.iter().filter(|node| slots.contains(node)).count();
+            assert!(current >= required, "too few current owners acknowledged");
+            assert!(
+                next_count >= next_owners.required as usize,
+                "too few next owners acknowledged"
+            );
+        }
+        for node in &distinct {
+            assert!(self.acked.iter().any(|(acked, _)| acked == node), "{node} never acked");
+            assert_eq!(success.fallbacks.contains(node), self.find_primary(*node).is_none());
+        }
+        for target in &success.hinted {
+            let hint = self.acked.iter().any(|(_, hint_target)| *hint_target == Some(*target));
+            assert!(hint || self.hints.contains(target), "no hint is stored for {target}");
+        }
+    }
+
+    fn apply_event(&mut self, event: WriteModelEvent) {
+        let (kind, index) = event;
+        self.now = Moment(self.now.0 + 1);
+        if kind == 0 {
+            self.write.on_ack(NodeId(999), VersionRank::Newest, self.now);
+        } else if kind == 1 {
+            self.write.on_tick(self.now);
+        } else if !self.in_flight.is_empty() {
+            let (node, hint_for) = self.in_flight.swap_remove(index % self.in_flight.len());
+            self.complete_request(kind, index, node, hint_for);
+        }
+        self.drain_effects();
+    }
+
+    /// Completes the request to `node` with an acknowledgment, a rejection or a transport failure.
+    fn complete_request(&mut self, kind: u8, index: usize, node: NodeId, hint_for: Option<NodeId>) {
+        match kind {
+            2..=4 => {
+                self.may_exist = true;
+                self.applied.insert(node);
+                self.acked.insert((node, hint_for));
+                // A fallback stores the write as a hint without comparing versions, so it always
+                // reports `Newest`.
+                let rank = match index % 7 {
+                    0 if hint_for.is_none() => VersionRank::SupersededBy(Version::NONE),
+                    1 if hint_for.is_none() => VersionRank::Unknown,
+                    _ => VersionRank::Newest,
+                };
+                if rank != VersionRank::Newest {
+                    self.superseded.insert(node);
+                }
+                (2..=kind).for_each(|_| self.write.on_ack(node, rank, self.now));
+            }
+            5 | 6 => {
+                let rejection = ReplicaRejection::ALL[index % ReplicaRejection::ALL.len()];
+                if hint_for.is_none() && rejection_prevents_hint(rejection) {
+                    self.overloaded.insert(node);
+                }
+                self.may_exist |= rejection.is_in_doubt();
+                self.write.on_rejection(node, rejection, self.now);
+            }
+            7 => self.write.on_send_failed(node, self.now),
+            _ => {
+                self.may_exist = true;
+                if kind == 8 {
+                    self.applied.insert(node);
+                }
+                self.write.on_connection_lost(node, self.now);
+            }
+        }
+    }
+
+    /// Advances time to the write's deadline, and then delivers late acknowledgments for the
+    /// requests that are still in flight.
+    fn advance_to_deadline_and_deliver_late_acks(&mut self) {
+        self.may_exist |= !self.in_flight.is_empty();
+        self.applied.extend(self.in_flight.iter().map(|(node, _)| *node).filter(|n| n.0 % 2 == 0));
+        self.write.on_tick(DEADLINE);
+        self.drain_effects();
+        assert!(self.write.is_done() && self.write.next_deadline().is_none());
+        for (node, _) in std::mem::take(&mut self.in_flight) {
+            self.write.on_ack(node, VersionRank::Newest, DEADLINE);
+        }
+        self.drain_effects();
+    }
+
+    fn check_final_state(&self) {
+        let response = self.response.as_ref().expect("every write must respond by its deadline");
+        let outcome = response.as_ref().err().map(|(error, _)| error.outcome());
+        if matches!(outcome, Some(Outcome::NotAttempted | Outcome::Failed)) {
+            assert!(self.applied.is_empty() && self.hints.is_empty(), "{response:?}");
+            return;
+        }
+        for PrimaryReplica { node, .. } in self.setup.primaries.iter().filter(|_| self.may_exist) {
+            let covered = self.acked.iter().any(|(_, hint_target)| *hint_target == Some(*node))
+                || self.acked.contains(&(*node, None))
+                || self.hints.contains(node)
+                || self.overloaded.contains(node);
+            assert!(
+                covered,
+                "{node} has neither the write nor a hint, although the write may exist"
+            );
+        }
+    }
+}
+
+prop_compose! {
+    fn any_write_params()(
+        reachable in prop::collection::vec(prop::bool::weighted(0.7), 1..6),
+        fallbacks in 0u64..4,
+        required in 1u32..5,
+        sloppy: bool,
+        moves in prop::option::of((1usize..4, 0usize..4, 1u32..4)),
+    ) -> WriteParams {
+        let primary = |(at, reachable): (usize, &bool)| {
+            PrimaryReplica { node: NodeId(at as u64 + 1), reachable: *reachable }
+        };
+        let primaries: Vec<PrimaryReplica> = reachable.iter().enumerate().map(primary).collect();
+        let next_owners = moves.map(|(current, shared, required)| {
+            let first_set_len = current.min(primaries.len());
+            let owners = primaries.iter().skip(first_set_len.saturating_sub(shared)).map(|p| p.node);
+            TransferOwnerSet { first_set_len, owners: owners.collect(), required }
+        });
+        WriteParams {
+            primaries,
+            next_owners,
+            fallbacks: (0..fallbacks).map(|at| NodeId(100 + at)).collect(),
+            required,
+            sloppy,
+            deadline: DEADLINE,
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(2_000))]
+
+    #[test]
+    fn invariants_hold_for_any_event_order(
+        setup in any_write_params(),
+        steps in prop::collection::vec((0u8..10, any::<usize>()), 0..40),
+    ) {
+        let mut model = WriteModel::new(setup);
+        steps.into_iter().for_each(|step| model.apply_event(step));
+        model.advance_to_deadline_and_deliver_late_acks();
+        model.check_final_state();
+    }
+
+    #[test]
+    fn fault_free_write_succeeds(
+        setup in any_write_params(),
+        order in prop::collection::vec(any::<usize>(), 20),
+    ) {
+        let setup = WriteParams { next_owners: None, ..setup };
+        let up = setup.primaries.iter().filter(|primary| primary.reachable).count();
+        let substitutes = (setup.primaries.len() - up).min(setup.fallbacks.len());
+        let counting = up + if setup.sloppy { substitutes } else { 0 };
+        let mut model = WriteModel::new(setup.clone());
+        order.into_iter().for_each(|index| model.apply_event((2, index - index % 7 + 2)));
+        prop_assert_eq!(
+            matches!(model.response, Some(Ok(_))),
+            counting >= setup.required as usize
+        );
+        prop_assert!(model.write.is_done(), "all contacted nodes have replied");
+    }
+}

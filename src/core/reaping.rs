@@ -1,0 +1,236 @@
+//! Garbage collection (reaping) of tombstones and expired values.
+//!
+//! A tombstone must be kept as long as an older write may still arrive. A partition's *reap floor*
+//! is a timestamp up to which all owners have the same rows, and at or below which no new write is
+//! accepted. Tombstones at or below the floor, and values that had expired by then, are treated as
+//! absent on every owner, and their space is reclaimed in the background.
+//! `docs/internals/consistency.md` has the proof.
+//!
+//! A floor is established in three steps:
+//!
+//! 1. Each owner durably promises to accept no new write or hint at or below a timestamp called its
+//!    *reap fence* ([`write_cutoff_timestamp_at`]). The fence trails the clock by `--reap-after`,
+//!    so it is older than any in-flight request and any stored hint.
+//! 2. Each pair of owners runs anti-entropy. A successful exchange that started after both owners
+//!    made their promises proves that the pair is in sync up to the lower of their two fences
+//!    ([`SyncMark`]).
+//! 3. Once all owners have reported such a result for all of their pairs, the system group raises
+//!    the floor in a new ring epoch.
+//!
+//! From then on, a row at or below the floor is accepted only from a node that read the row in that
+//! epoch or later ([`ReapFloor::may_resurrect_key`]).
+//!
+//! Invariants of the system group's [`ReapState`]:
+//!
+//! * A floor never decreases. It rises only when every owner, in its current incarnation, has
+//!   reported exchanges that started after the partition's last move completed.
+//! * Any change of a partition's owners, and any loss of an owner's rows, invalidates earlier
+//!   reports.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::exchange::schedule::ReplicaPair;
+use crate::types::{
+    Epoch, Incarnation, MergeStrategy, NodeId, PartitionId, Record, Timestamp, Version,
+};
+use crate::version::dvv::Siblings;
+
+/// The reap fence (the timestamp at or below which a node rejects new writes) advances in this many
+/// steps per `--reap-after` period. It moves in steps because each new value has to be persisted.
+pub const FENCE_STEPS: u32 = 16;
+
+/// A partition's reap floor: the timestamp up to which tombstones may be purged. All owners of the
+/// partition are known to have the same rows up to that timestamp.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReapFloor {
+    /// The highest timestamp at which tombstones may be reaped. Zero if nothing may be reaped yet.
+    pub at: Timestamp,
+    /// The ring epoch in which this floor was set.
+    pub epoch: Epoch,
+}
+
+impl ReapFloor {
+    /// Returns whether a key's stored value or tombstone can be purged.
+    ///
+    /// The record's timestamp must be at or below the reap floor. If the record is a value, it must
+    /// also have expired by the floor's timestamp, so that no node's clock can still consider it
+    /// live.
+    pub fn can_purge_record(&self, record: &Record) -> bool {
+        let had_expired = record.is_expired(self.at.wall_ms());
+        self.is_at_or_above_record(record) && (record.value.is_none() || had_expired)
+    }
+
+    /// Returns whether the record's timestamp is at or below this reap floor.
+    pub fn is_at_or_above_record(&self, record: &Record) -> bool {
+        record.version.timestamp <= self.at
+    }
+
+    /// Returns whether storing `record` could resurrect a deleted key.
+    ///
+    /// `epoch` is the ring epoch in which the sender read or wrote the record. If that was before
+    /// this reap floor was set, and the record is at or below the floor, then the tombstone that
+    /// superseded the record may already have been purged.
+    pub fn may_resurrect_key(&self, record: &Record, epoch: Epoch) -> bool {
+        self.is_at_or_above_record(record) && epoch < self.epoch
+    }
+}
+
+/// Returns the node's reap fence for the wall-clock time `wall_ms`: the timestamp at or below which
+/// the node accepts no new writes.
+///
+/// The fence is `wall_ms` minus `reap_after`, rounded down to a multiple of one sixteenth of
+/// `reap_after`. If reaping is disabled, the fence is zero, which is below the timestamp of every
+/// write.
+pub fn write_cutoff_timestamp_at(wall_ms: u64, reap_after: Duration) -> Timestamp {
+    let after_ms = u64::try_from(reap_after.as_millis()).unwrap_or(u64::MAX);
+    let step_ms = after_ms / u64::from(FENCE_STEPS);
+    match wall_ms.saturating_sub(after_ms).checked_div(step_ms) {
+        Some(steps) => Timestamp::from_wall_ms(steps * step_ms),
+        None => Timestamp::default(),
+    }
+}
+
+/// Returns a tombstone that hides the stale row `record`, which is left over from an earlier period
+/// in which this node owned the partition.
+///
+/// The tombstone has the row's timestamp and the highest possible incarnation, so it supersedes the
+/// row. In a CRDT keyspace, the result is instead the row without its values. Like the stale row,
+/// the result is at or below the reap floor. It can therefore be purged everywhere, and has no
+/// effect on other replicas.
+pub fn masking_tombstone(merge: MergeStrategy, record: &Record) -> Record {
+    let siblings = merge.is_crdt().then(|| Siblings::from_record(record).ok()).flatten();
+    let Version { timestamp, .. } = record.version;
+    let tombstone = Record::new(Version { timestamp, incarnation: Incarnation(u64::MAX) }, None);
+    siblings.and_then(|row| row.without_values().to_record()).unwrap_or(tombstone)
+}
+
+/// The result of an anti-entropy exchange: the timestamp up to which the replicas are known to have
+/// the same rows, and the ring epoch in which the exchange started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SyncMark {
+    /// Rows with timestamps up to and including this one are in sync.
+    pub at: Timestamp,
+    /// The ring epoch in which the anti-entropy exchange started.
+    pub epoch: Epoch,
+}
+
+impl SyncMark {
+    /// Returns the lower timestamp and the lower epoch of the two marks.
+    fn fieldwise_min(self, other: SyncMark) -> SyncMark {
+        SyncMark { at: self.at.min(other.at), epoch: self.epoch.min(other.epoch) }
+    }
+}
+
+/// Returns, for each of `partitions`, the timestamp up to which this node can report being in sync
+/// with the other replicas.
+///
+/// `compared` lists the replica pairs that this node is responsible for comparing, and `marks`
+/// holds the result of each pair's last exchange. `local` is this node's own mark, which no result
+/// may exceed: a partition's mark is the minimum of `local` and the marks of the partition's pairs.
+/// A partition is omitted if any of its pairs has no entry in `marks` yet.
+pub fn partition_sync_marks(
+    marks: &BTreeMap<ReplicaPair, SyncMark>,
+    partitions: impl IntoIterator<Item = PartitionId>,
+    compared: impl IntoIterator<Item = ReplicaPair>,
+    local: SyncMark,
+) -> BTreeMap<PartitionId, SyncMark> {
+    let mut result: BTreeMap<PartitionId, SyncMark> =
+        partitions.into_iter().map(|item| (item, local)).collect();
+    for pair in compared {
+        match (result.get_mut(&pair.partition), marks.get(&pair)) {
+            (Some(entry), Some(with_peer)) => *entry = entry.fieldwise_min(*with_peer),
+            _ => drop(result.remove(&pair.partition)),
+        }
+    }
+    result
+}
+
+/// The cluster-wide state of tombstone reaping. For each partition, it holds the timestamp up to
+/// which tombstones may be purged (the reap floor), and how far each owner has reported being in
+/// sync with the others.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReapState {
+    partitions: BTreeMap<PartitionId, PartitionReapState>,
+    /// An owner's sync report is ignored if its anti-entropy exchange started before this ring
+    /// epoch. Applies to all partitions.
+    pub(super) since: Epoch,
+}
+
+/// The state of tombstone reaping for one partition: the timestamp up to which tombstones may be
+/// purged (the reap floor), and how far each owner has reported being in sync with the others.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct PartitionReapState {
+    floor: ReapFloor,
+    /// An owner's sync report is ignored if its anti-entropy exchange started before this ring
+    /// epoch. Applies to this partition only.
+    since: Epoch,
+    /// The highest timestamp that each owner has reported as in sync.
+    reported: BTreeMap<NodeId, Timestamp>,
+}
+
+impl ReapState {
+    /// Returns each partition's reap floor, the timestamp up to which its tombstones may be purged.
+    /// Partitions whose floor is still zero are omitted.
+    pub fn floors(&self) -> impl Iterator<Item = (PartitionId, ReapFloor)> + '_ {
+        let floors = self.partitions.iter().map(|(partition, entry)| (*partition, entry.floor));
+        floors.filter(|(_, floor)| floor.at > Timestamp::default())
+    }
+
+    /// Records the timestamp up to which the owner `node` is in sync with the partition's other
+    /// owners.
+    ///
+    /// The partition's reap floor is the timestamp up to which tombstones may be purged. Once all
+    /// owners have reported a timestamp above the floor, the floor rises to the lowest reported
+    /// timestamp. The new floor takes effect in ring epoch `next_epoch`. Returns whether the floor
+    /// rose.
+    pub(crate) fn record_sync_mark(
+        &mut self,
+        partition: PartitionId,
+        owners: &BTreeSet<NodeId>,
+        node: NodeId,
+        mark: SyncMark,
+        next_epoch: Epoch,
+    ) -> bool {
+        let entry = self.partitions.entry(partition).or_default();
+        if mark.epoch < entry.since.max(self.since) || !owners.contains(&node) {
+            return false;
+        }
+        let reported = entry.reported.entry(node).or_default();
+        *reported = mark.at.max(*reported);
+        // `None` is less than any `Some`, so the minimum is `None` until every owner has reported.
+        let min_reported =
+            owners.iter().map(|owner| entry.reported.get(owner).copied()).min().flatten();
+        match min_reported.filter(|at| *at > entry.floor.at) {
+            Some(at) => entry.floor = ReapFloor { at, epoch: next_epoch },
+            None => return false,
+        }
+        true
+    }
+
+    /// Discards the sync reports that the owners of `partitions` have made so far. Later reports
+    /// are ignored too if their anti-entropy exchange started before ring epoch `epoch`.
+    pub(crate) fn discard_sync_reports(
+        &mut self,
+        partitions: &BTreeSet<PartitionId>,
+        epoch: Epoch,
+    ) {
+        for partition in partitions {
+            let entry = self.partitions.entry(*partition).or_default();
+            entry.reported.clear();
+            entry.since = epoch;
+        }
+    }
+
+    /// Discards the sync reports of every partition. Later reports are ignored
+    /// too if their anti-entropy exchange started before ring epoch `epoch`.
+    pub(crate) fn discard_all_sync_reports(&mut self, epoch: Epoch) {
+        self.since = epoch;
+        self.partitions.values_mut().for_each(|entry| entry.reported.clear());
+    }
+}

@@ -1,0 +1,94 @@
+//! Applies commands that change backup schedules and track restores.
+
+use crate::system::apply::keyspaces::KeyspaceOptions;
+use crate::system::backups::{BackupCommand, RestoreTarget};
+use crate::system::command::{ApplyResult, SystemReply};
+use crate::system::rejection::{SystemRejection, ensure};
+use crate::system::state::SystemState;
+use crate::types::{KeyspaceId, LogIndex};
+
+impl SystemState {
+    /// Applies a backup or restore command from the system group's log to the cluster metadata.
+    pub(super) fn apply_backup_command(
+        &mut self,
+        index: LogIndex,
+        request_id: u64,
+        command: &BackupCommand,
+    ) -> ApplyResult {
+        match command {
+            BackupCommand::Restore { backup, keyspaces, run } => {
+                // Give each keyspace its own request ID. Keyspace creations are deduplicated by
+                // request ID, so with a shared ID only the first keyspace would be created.
+                for (keyspace, number) in keyspaces.iter().zip(0..) {
+                    let creation_id = request_id.wrapping_add(number);
+                    let id = self.prepare_restore_target(index, creation_id, keyspace, backup)?;
+                    self.backups.restoring.insert(id, backup.clone());
+                    self.backups.runs.insert(id, *run);
+                }
+            }
+            BackupCommand::Restored { keyspaces, run } => {
+                for id in keyspaces {
+                    // If a later restore has taken over this keyspace, the keyspace stays marked as
+                    // being restored until that later restore completes.
+                    if self.backups.is_current_restore_attempt(*id, *run) {
+                        self.backups.finish_restore(*id);
+                    }
+                }
+                let is_live = |id: &&KeyspaceId| {
+                    self.keyspaces.get(*id).is_some_and(|keyspace| keyspace.is_live())
+                };
+                let live = keyspaces.iter().filter(is_live);
+                self.backups.restored.extend(live.map(|id| (*id, index)));
+            }
+            BackupCommand::RecordResult { destination, scheduled_ms, error } => {
+                self.backups.record_scheduled_backup_result(
+                    destination,
+                    *scheduled_ms,
+                    error.as_ref(),
+                );
+            }
+            BackupCommand::BackupSchedule { destination, schedule } => {
+                self.backups.set_schedule(destination, schedule.as_ref())?;
+            }
+        }
+        Ok(SystemReply::BackupsChanged {})
+    }
+
+    /// Returns the keyspace to restore into, and creates it if needed.
+    ///
+    /// Restoring into an existing keyspace normally requires `--overwrite`. Resuming an unfinished
+    /// restore from the same backup does not, because the existing keys came from that backup.
+    fn prepare_restore_target(
+        &mut self,
+        index: LogIndex,
+        request_id: u64,
+        target: &RestoreTarget,
+        backup: &String,
+    ) -> Result<KeyspaceId, SystemRejection> {
+        let RestoreTarget { name, mode, merge, replication, limits, overwrite } = target;
+        let Some(existing) = self.keyspace_named(name) else {
+            let options = KeyspaceOptions {
+                mode: *mode,
+                merge: *merge,
+                replication: *replication,
+                limits: *limits,
+            };
+            self.create_keyspace(index, request_id, name, options)?;
+            return self.keyspace_id_by_name(name);
+        };
+        let id = existing.id;
+        let is_compatible = existing.mode == *mode && id.merge_strategy() == *merge;
+        let reason = format!(
+            "the existing keyspace does not match the backup, which has mode {} and merge type \
+             {}; restore into another keyspace (--into NAME)",
+            mode.name(),
+            merge.name()
+        );
+        ensure(is_compatible, "name", name, reason)?;
+        let is_resuming = self.backups.restoring.get(&id) == Some(backup);
+        let reason = "the keyspace already exists; restore into another keyspace (--into NAME), or \
+             overwrite its keys (--overwrite)";
+        ensure(is_resuming || *overwrite, "name", name, reason)?;
+        Ok(id)
+    }
+}

@@ -1,0 +1,149 @@
+//! Tests of how anti-entropy sync reports from a partition's owners raise its reap floor, the
+//! timestamp up to which tombstones can be removed.
+
+use std::collections::BTreeMap;
+
+use crate::reaping::{ReapFloor, SyncMark};
+use crate::system::SystemCommand;
+use crate::system::fixtures::{ClusterFixture, register_node_command, replication_options};
+use crate::system::limits::LimitOptions;
+use crate::types::{Epoch, Incarnation, NodeId, PartitionId, Timestamp};
+
+const PARTITION: PartitionId = PartitionId(3);
+
+/// Applies a report that `node` completed anti-entropy for the test partition at timestamp `at`.
+fn apply_sync_report(cluster: &mut ClusterFixture, node: u64, at: u64, epoch: Epoch) {
+    let node = NodeId(node);
+    let incarnation = cluster.state.members()[&node].member.incarnation;
+    let mark = SyncMark { at: Timestamp(at), epoch };
+    let partitions = BTreeMap::from([(PARTITION, mark)]);
+    cluster.apply(SystemCommand::ReportSyncMarks { node, incarnation, partitions }).unwrap();
+}
+
+fn cluster_without_pending_moves(nodes: usize) -> ClusterFixture {
+    let mut cluster = ClusterFixture::with_nodes(nodes);
+    cluster.complete_all_moves();
+    cluster
+}
+
+#[test]
+fn tombstone_reap_floor_rises_to_oldest_sync_time_once_all_owners_report() {
+    let mut cluster = cluster_without_pending_moves(3);
+    let initial_epoch = cluster.state.epoch();
+    apply_sync_report(&mut cluster, 1, 50, initial_epoch);
+    apply_sync_report(&mut cluster, 2, 40, initial_epoch);
+    assert_eq!(cluster.state.reap_state().partition_reap_floor(PARTITION), ReapFloor::default());
+    assert_eq!(cluster.state.epoch(), initial_epoch);
+    apply_sync_report(&mut cluster, 3, 60, initial_epoch);
+    let epoch = Epoch(initial_epoch.0 + 1);
+    assert_eq!(
+        cluster.state.reap_state().partition_reap_floor(PARTITION),
+        ReapFloor { at: Timestamp(40), epoch }
+    );
+    assert_eq!(cluster.state.epoch(), epoch);
+    assert_eq!(cluster.state.reap_state().floors().count(), 1);
+
+    apply_sync_report(&mut cluster, 2, 55, initial_epoch);
+    let epoch = Epoch(initial_epoch.0 + 2);
+    assert_eq!(
+        cluster.state.reap_state().partition_reap_floor(PARTITION),
+        ReapFloor { at: Timestamp(50), epoch }
+    );
+    apply_sync_report(&mut cluster, 2, 45, initial_epoch);
+    assert_eq!(cluster.state.epoch(), epoch, "an outdated report changes nothing");
+}
+
+#[test]
+fn sync_reports_from_other_incarnations_and_non_members_are_ignored() {
+    let mut cluster = cluster_without_pending_moves(3);
+    let initial_epoch = cluster.state.epoch();
+    apply_sync_report(&mut cluster, 1, 50, initial_epoch);
+    apply_sync_report(&mut cluster, 2, 50, initial_epoch);
+    let node = NodeId(3);
+    let incarnation = Incarnation(99);
+    let partitions =
+        BTreeMap::from([(PARTITION, SyncMark { at: Timestamp(50), epoch: initial_epoch })]);
+    cluster.apply(SystemCommand::ReportSyncMarks { node, incarnation, partitions }).unwrap();
+    assert_eq!(cluster.state.reap_state().partition_reap_floor(PARTITION), ReapFloor::default());
+    let unknown = SystemCommand::ReportSyncMarks {
+        node: NodeId(9),
+        incarnation,
+        partitions: BTreeMap::from([(
+            PartitionId(999),
+            SyncMark { at: Timestamp(1), epoch: initial_epoch },
+        )]),
+    };
+    assert!(cluster.expect_rejected(unknown).contains("is not a member"));
+}
+
+#[test]
+fn data_loss_invalidates_earlier_sync_reports() {
+    let mut cluster = cluster_without_pending_moves(3);
+    let initial_epoch = cluster.state.epoch();
+    apply_sync_report(&mut cluster, 1, 50, initial_epoch);
+    apply_sync_report(&mut cluster, 3, 50, initial_epoch);
+    cluster
+        .apply(register_node_command(2, 9, |member| member.incarnation = Incarnation(99)))
+        .unwrap();
+    for node in 1..=3 {
+        apply_sync_report(&mut cluster, node, 50, initial_epoch);
+    }
+    assert_eq!(
+        cluster.state.reap_state().partition_reap_floor(PARTITION),
+        ReapFloor::default(),
+        "reports from before the data loss are ignored"
+    );
+    let now = cluster.state.epoch();
+    for node in 1..=3 {
+        apply_sync_report(&mut cluster, node, 50, now);
+    }
+    assert_eq!(cluster.state.reap_state().partition_reap_floor(PARTITION).at, Timestamp(50));
+}
+
+#[test]
+fn moved_partition_keeps_reap_floor_and_needs_new_sync_reports() {
+    let mut cluster = cluster_without_pending_moves(3);
+    let initial_epoch = cluster.state.epoch();
+    for node in 1..=3 {
+        apply_sync_report(&mut cluster, node, 50, initial_epoch);
+    }
+    let floor = cluster.state.reap_state().partition_reap_floor(PARTITION);
+    assert_eq!(floor.at, Timestamp(50));
+    let epoch = cluster.state.epoch();
+    apply_sync_report(&mut cluster, 1, 60, epoch);
+    for node in 4..=9 {
+        cluster.apply(register_node_command(node, 1, |_| {})).unwrap();
+    }
+    cluster.complete_all_moves();
+    let owners: Vec<u64> =
+        cluster.state.build_target_ring(3).primaries(PARTITION).iter().map(|node| node.0).collect();
+    assert_ne!(owners, [1, 2, 3], "the partition has moved");
+    for node in &owners {
+        apply_sync_report(&mut cluster, *node, 60, initial_epoch);
+    }
+    assert_eq!(cluster.state.reap_state().partition_reap_floor(PARTITION), floor);
+    let now = cluster.state.epoch();
+    for node in &owners {
+        apply_sync_report(&mut cluster, *node, 60, now);
+    }
+    assert_eq!(cluster.state.reap_state().partition_reap_floor(PARTITION).at, Timestamp(60));
+}
+
+#[test]
+fn raising_replication_factor_invalidates_sync_reports() {
+    let mut cluster = cluster_without_pending_moves(4);
+    let initial_epoch = cluster.state.epoch();
+    let replication = replication_options(Some(4), None, None);
+    let name = "default".to_owned();
+    let limits = LimitOptions::default();
+    cluster.apply(SystemCommand::AlterKeyspace { name, replication, limits }).unwrap();
+    for node in 1..=4 {
+        apply_sync_report(&mut cluster, node, 50, initial_epoch);
+    }
+    assert_eq!(cluster.state.reap_state().partition_reap_floor(PARTITION), ReapFloor::default());
+    let now = cluster.state.epoch();
+    for node in 1..=4 {
+        apply_sync_report(&mut cluster, node, 50, now);
+    }
+    assert_eq!(cluster.state.reap_state().partition_reap_floor(PARTITION).at, Timestamp(50));
+}

@@ -1,0 +1,180 @@
+//! Keyspace metadata (name, mode and replication settings) and its validation.
+
+pub use coterie_primitives::DEFAULT_KEYSPACE_NAME;
+use serde::{Deserialize, Serialize};
+
+use crate::system::limits::KeyspaceLimits;
+use crate::system::rejection::{SystemRejection, ensure};
+use crate::system::replication::{PreviousReplication, Replication, ReplicationByLayout};
+use crate::types::{KeyspaceId, LogIndex};
+
+/// The maximum number of keyspaces, not counting dropped ones. The number is limited because each
+/// keyspace needs a Merkle tree per partition.
+pub(crate) const MAX_KEYSPACES: usize = 1024;
+
+/// The maximum number of dropped keyspaces to keep metadata for. The metadata is needed to
+/// recognize a retried create or drop request. The oldest keyspaces are pruned first.
+pub(crate) const MAX_DROPPED_KEYSPACES: usize = 1024;
+
+/// Keyspace names reserved for internal use.
+pub(crate) const RESERVED_KEYSPACE_NAMES: [&str; 3] = ["admin", "cluster", "system"];
+
+/// The consistency model of a keyspace. It is fixed when the keyspace is created.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Mode {
+    /// Leaderless replication with tunable N, R and W.
+    Quorum,
+    /// Linearizable: each partition's replicas run Raft.
+    Strong,
+}
+
+names!(Mode: Quorum = "quorum", Strong = "strong");
+
+/// Identifies the entry in the system group's Raft log that created or dropped a keyspace, and the
+/// request that the entry contains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SystemLogEntryRef {
+    /// The index of the entry, or 0 for a keyspace that was created at bootstrap.
+    pub index: LogIndex,
+    /// The ID of the request.
+    pub request_id: u64,
+}
+
+impl SystemLogEntryRef {
+    /// Returns whether this log entry came from the request with ID `request_id`.
+    pub(super) fn is_from_request(&self, request_id: u64) -> bool {
+        self.index > LogIndex(0) && self.request_id == request_id
+    }
+}
+
+/// A named set of keys with its own replication and consistency.
+///
+/// The JSON encoding is part of the backup format, which is why one key differs from its field.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Keyspace {
+    /// The ID, which is never reused.
+    pub id: KeyspaceId,
+    /// The name, which is unique among live keyspaces.
+    pub name: String,
+    /// The consistency model.
+    pub mode: Mode,
+    /// N, R and W. In a strong keyspace, R and W are a majority of N.
+    pub replication: Replication,
+    /// The replication settings from before the replication factor was last changed. They are kept
+    /// until all partitions have moved to the owners for the new factor.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "before")]
+    pub previous: Option<PreviousReplication>,
+    /// The system log entry that created the keyspace.
+    pub created: SystemLogEntryRef,
+    /// The system log entry that dropped the keyspace, if any.
+    pub dropped: Option<SystemLogEntryRef>,
+    /// The IDs of the most recent requests that altered the keyspace. A retry of one of them is
+    /// ignored, so that it cannot undo a later change.
+    pub altered_by: Vec<u64>,
+    /// The rate limits, per node.
+    #[serde(default, skip_serializing_if = "KeyspaceLimits::is_none")]
+    pub limits: KeyspaceLimits,
+}
+
+impl Keyspace {
+    /// Creates the metadata of a new keyspace without rate limits.
+    pub(super) fn new(
+        id: KeyspaceId,
+        name: String,
+        mode: Mode,
+        replication: Replication,
+        created: SystemLogEntryRef,
+    ) -> Keyspace {
+        let previous = None;
+        let dropped = None;
+        let altered_by = Vec::new();
+        let limits = KeyspaceLimits::default();
+        Keyspace { id, name, mode, replication, previous, created, dropped, altered_by, limits }
+    }
+
+    /// Returns whether the keyspace has not been dropped.
+    pub(crate) fn is_live(&self) -> bool {
+        self.dropped.is_none()
+    }
+
+    /// Returns the keyspace's N, R and W for each ring layout (the member list from which a ring is
+    /// built). The values differ between layouts only while a change of N is being rolled out.
+    pub fn replication_by_layout(&self) -> ReplicationByLayout {
+        let previous = self.previous.map(|previous| (previous.layout, previous.replication));
+        ReplicationByLayout { current: self.replication, previous }
+    }
+
+    /// Returns whether a read may miss the latest acknowledged write. Always false for a strong
+    /// keyspace.
+    pub fn allows_stale_reads(&self) -> bool {
+        self.mode == Mode::Quorum && self.replication.allows_stale_reads()
+    }
+}
+
+/// The replication settings in a request. Each of them is optional.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReplicationOptions {
+    /// The replication factor (N).
+    pub factor: Option<u32>,
+    /// The read quorum (R).
+    pub read_quorum: Option<u32>,
+    /// The write quorum (W).
+    pub write_quorum: Option<u32>,
+}
+
+impl ReplicationOptions {
+    /// Returns the replication settings for a new keyspace. An unspecified N is taken from
+    /// `default`. An unspecified R or W is also taken from `default` if the new keyspace has the
+    /// same N as `default`. Otherwise it is a majority of N.
+    pub(super) fn for_new_keyspace(self, default: Replication) -> Replication {
+        let factor = self.factor.unwrap_or(default.factor);
+        let same_factor = factor == default.factor;
+        self.apply_to(if same_factor {
+            default
+        } else {
+            Replication::with_majority_quorums(factor)
+        })
+    }
+
+    /// Returns `current` with the requested values applied. Absent values are left unchanged.
+    pub(super) fn apply_to(self, current: Replication) -> Replication {
+        Replication {
+            factor: self.factor.unwrap_or(current.factor),
+            read_quorum: self.read_quorum.unwrap_or(current.read_quorum),
+            write_quorum: self.write_quorum.unwrap_or(current.write_quorum),
+        }
+    }
+
+    /// Rejects an R or W other than a majority, because a strong keyspace always uses a majority.
+    pub(super) fn check_quorums_are_majorities(self, factor: u32) -> Result<(), SystemRejection> {
+        let majority = Replication::with_majority_quorums(factor).read_quorum;
+        let reason = format!("a strong keyspace with n = {factor} always uses a majority");
+        for (field, requested) in [("r", self.read_quorum), ("w", self.write_quorum)] {
+            let requested = requested.unwrap_or(majority);
+            ensure(
+                requested == majority,
+                field,
+                requested,
+                format!("{reason} of {majority}; omit it"),
+            )?;
+        }
+        Ok(())
+    }
+}
+
+/// Validates the replication factor (N) and the read and write quorums (R and W).
+pub fn check_replication(replication: Replication) -> Result<(), SystemRejection> {
+    let Replication { factor, read_quorum, write_quorum } = replication;
+    check_replication_factor(factor)?;
+    let reason = format!("must be between 1 and n ({factor})");
+    ensure((1..=factor).contains(&read_quorum), "r", read_quorum, &reason)?;
+    ensure((1..=factor).contains(&write_quorum), "w", write_quorum, &reason)
+}
+
+pub(super) fn check_replication_factor(factor: u32) -> Result<(), SystemRejection> {
+    let reason = format!("must be between 1 and {}", Replication::MAX_FACTOR);
+    ensure((1..=Replication::MAX_FACTOR).contains(&factor), "n", factor, reason)
+}

@@ -1,0 +1,223 @@
+//! Previews the partition moves and the risk of data loss that a ring change would cause.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::quorum::level::{default_quorum_size, majority_size};
+use crate::ring::OwnerChange;
+use crate::system::command::{SystemCommand, SystemRequest};
+use crate::system::keyspace::{Keyspace, Mode};
+use crate::system::partition_map::{RingsByFactor, partition_ids};
+use crate::system::placement::GroupPlacement;
+use crate::system::rejection::SystemRejection;
+use crate::system::replication::Replication;
+use crate::system::state::SystemState;
+use crate::types::{GroupId, LogIndex, NodeId};
+
+/// The moves that a ring change would cause, and the keyspaces that it puts at risk.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RingChangePlan {
+    /// The partitions whose owners change, with the nodes that gain and lose them.
+    pub moves: Vec<OwnerChange>,
+    /// The number of Raft groups whose replicas change.
+    pub groups: usize,
+    /// The keyspaces that may lose acknowledged writes.
+    pub at_risk: Vec<DataLossRisk>,
+}
+
+/// The possible data loss in one keyspace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DataLossRisk {
+    /// The name of the keyspace that the ring change puts at risk.
+    pub keyspace: String,
+    /// The number of partitions that still have owners, but so few that an acknowledged write may
+    /// be on none of them.
+    pub degraded: usize,
+    /// The number of partitions with no remaining owner.
+    pub lost: usize,
+    /// The number of partitions of a strong keyspace that lose their majority. They are unavailable
+    /// until they are recovered.
+    pub leaderless: usize,
+}
+
+/// Computes the effect of applying the commands now, assuming that only the nodes in `available`
+/// can transfer their data.
+///
+/// # Errors
+/// Returns the [`SystemRejection`] of the first command that would be rejected.
+pub fn plan_ring_change(
+    state: &SystemState,
+    commands: &[SystemCommand],
+    available: &BTreeSet<NodeId>,
+) -> Result<RingChangePlan, SystemRejection> {
+    let mut next = state.clone();
+    for command in commands {
+        let request = SystemRequest { request_id: 0, command: command.clone() };
+        (next, _) = next.apply(LogIndex(0), &request)?;
+    }
+    let rings = state.build_rings();
+    let next_rings = RingsByFactor::new(
+        next.partition_map(),
+        next.partitions(),
+        &state.quorum_replication_factors(),
+    );
+    let moves = partition_ids(state.partitions()).map(|partition| {
+        let layout = state.partition_map().locate_partition(partition).layout_for_reads();
+        rings.owner_change(layout, &next_rings, next.partition_map().target_layout_id(), partition)
+    });
+    let moves = moves.filter(|entry| !entry.gained.is_empty() || !entry.lost.is_empty()).collect();
+    let target_ring =
+        next.strong_keyspace_replication_factor().map(|factor| next.build_target_ring(factor));
+    let needs_move = |(group, placement): &(&GroupId, &GroupPlacement)| {
+        target_ring.as_ref().is_some_and(|ring| ring.owners(group.partition()) != placement.nodes())
+    };
+    let groups = state.groups().iter().filter(needs_move).count();
+    // Only nodes that are still members after the commands can transfer their data. This includes a
+    // node that leaves gracefully, because it remains a member until its data has moved.
+    let stays_member = |node: &&NodeId| next.members().contains_key(node);
+    let remaining: BTreeSet<NodeId> = available.iter().filter(stays_member).copied().collect();
+    let risk = |keyspace: &Keyspace| match keyspace.mode {
+        Mode::Quorum => quorum_keyspace_risk(state, &rings, keyspace, &remaining),
+        Mode::Strong => strong_keyspace_risk(state, keyspace, &remaining),
+    };
+    let at_risk = state.keyspaces().filter_map(risk).collect();
+    Ok(RingChangePlan { moves, groups, at_risk })
+}
+
+/// Returns the possible data loss in a quorum keyspace if only the nodes in `remaining` can
+/// transfer their data.
+fn quorum_keyspace_risk(
+    state: &SystemState,
+    rings: &RingsByFactor,
+    keyspace: &Keyspace,
+    remaining: &BTreeSet<NodeId>,
+) -> Option<DataLossRisk> {
+    let replication = keyspace.replication_by_layout();
+    let mut degraded = 0;
+    let mut lost = 0;
+    for partition in partition_ids(state.partitions()) {
+        let layout = state.partition_map().locate_partition(partition).layout_for_reads();
+        let owners = rings.owners_for_factor(replication.factors(), layout, partition);
+        let Replication { factor, write_quorum, .. } = replication.for_layout(layout);
+        let quorum = default_quorum_size(write_quorum, factor, owners.len() as u32);
+        // A write was acknowledged by W of the N owners, so it is certain to survive only if at
+        // least N - W + 1 owners remain.
+        let needed = (owners.len() + 1).saturating_sub(quorum as usize);
+        match owners.iter().filter(|node| remaining.contains(node)).count() {
+            0 => lost += 1,
+            remaining if remaining < needed => degraded += 1,
+            _ => {}
+        }
+    }
+    let keyspace = keyspace.name.clone();
+    (degraded + lost > 0).then_some(DataLossRisk { keyspace, degraded, lost, leaderless: 0 })
+}
+
+/// Counts the Raft groups that lose their majority if only the given nodes remain.
+fn strong_keyspace_risk(
+    state: &SystemState,
+    keyspace: &Keyspace,
+    remaining: &BTreeSet<NodeId>,
+) -> Option<DataLossRisk> {
+    let has_majority = |placement: &&GroupPlacement| {
+        let voters = placement.nodes();
+        voters.intersection(remaining).count() >= majority_size(voters.len() as u32) as usize
+    };
+    let leaderless = state.groups().values().filter(|entry| !has_majority(entry)).count();
+    let keyspace = keyspace.name.clone();
+    (leaderless > 0).then_some(DataLossRisk { keyspace, degraded: 0, lost: 0, leaderless })
+}
+
+/// Returns how many partitions each node gains and loses.
+pub fn partitions_gained_and_lost_per_node(
+    moves: &[OwnerChange],
+) -> BTreeMap<NodeId, (usize, usize)> {
+    let mut counts: BTreeMap<NodeId, (usize, usize)> = BTreeMap::new();
+    for OwnerChange { gained, lost, .. } in moves {
+        gained.iter().for_each(|node| counts.entry(*node).or_default().0 += 1);
+        lost.iter().for_each(|node| counts.entry(*node).or_default().1 += 1);
+    }
+    counts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::system::fixtures::{
+        ClusterFixture, create_strong_keyspace_command, register_node_command, remove_node_command,
+    };
+
+    fn leave_ring_command(node: u64) -> SystemCommand {
+        SystemCommand::ChangeRing {
+            join: BTreeSet::new(),
+            leave: BTreeSet::from([NodeId(node)]),
+            replace: BTreeMap::new(),
+            expected_epoch: None,
+        }
+    }
+
+    fn nodes_up_to(nodes: u64) -> BTreeSet<NodeId> {
+        (1..=nodes).map(NodeId).collect()
+    }
+
+    #[test]
+    fn ring_change_plan_matches_actual_partition_moves() {
+        let mut cluster = ClusterFixture::with_nodes(4);
+        cluster.complete_all_moves();
+        let planned =
+            plan_ring_change(&cluster.state, &[leave_ring_command(4)], &nodes_up_to(4)).unwrap();
+        let (gained, lost) = partitions_gained_and_lost_per_node(&planned.moves)[&NodeId(4)];
+        assert!(gained == 0 && lost > 0 && planned.at_risk.is_empty());
+        let before = cluster.state.clone();
+        cluster.apply(leave_ring_command(4)).unwrap();
+        assert_eq!(
+            cluster.state.partition_map().partitions_awaiting_move(8).count(),
+            planned.moves.len()
+        );
+        let owned = |state: &SystemState, entry: &OwnerChange| {
+            let layout = state.partition_map().locate_partition(entry.partition).layout_for_reads();
+            state.build_rings().all_owners(layout, entry.partition)
+        };
+        cluster.complete_all_moves();
+        for entry in &planned.moves {
+            let mut expected = owned(&before, entry);
+            expected.retain(|node| !entry.lost.contains(node));
+            expected.extend(&entry.gained);
+            assert_eq!(owned(&cluster.state, entry), expected);
+        }
+        assert_eq!(
+            plan_ring_change(&cluster.state, &[leave_ring_command(4)], &nodes_up_to(4)).unwrap(),
+            RingChangePlan::default()
+        );
+    }
+
+    #[test]
+    fn plan_reports_data_loss_from_removing_dead_nodes() {
+        let mut cluster = ClusterFixture::with_nodes(3);
+        cluster.complete_all_moves();
+        let one =
+            plan_ring_change(&cluster.state, &[remove_node_command(3)], &nodes_up_to(2)).unwrap();
+        assert!(
+            one.at_risk.is_empty(),
+            "any two of three replicas intersect every write quorum: {one:?}"
+        );
+        let two =
+            plan_ring_change(&cluster.state, &[remove_node_command(3)], &nodes_up_to(1)).unwrap();
+        assert_eq!(two.at_risk.len(), 1);
+        assert_eq!((two.at_risk[0].degraded, two.at_risk[0].lost), (8, 0));
+        let none =
+            plan_ring_change(&cluster.state, &[remove_node_command(3)], &BTreeSet::new()).unwrap();
+        assert_eq!((none.at_risk[0].degraded, none.at_risk[0].lost), (0, 8));
+        assert!(
+            plan_ring_change(&cluster.state, &[remove_node_command(9)], &nodes_up_to(3)).is_err()
+        );
+        cluster.apply(create_strong_keyspace_command("locks", 3)).unwrap();
+        cluster.complete_all_moves();
+        let strong_at_risk = |up: &BTreeSet<NodeId>| {
+            let planned = plan_ring_change(&cluster.state, &[remove_node_command(3)], up).unwrap();
+            planned.at_risk.iter().map(|entry| entry.leaderless).sum::<usize>()
+        };
+        assert_eq!((strong_at_risk(&nodes_up_to(2)), strong_at_risk(&nodes_up_to(1))), (0, 8));
+        cluster.apply(register_node_command(4, 1, |_| {})).unwrap();
+        assert!(!plan_ring_change(&cluster.state, &[], &nodes_up_to(4)).unwrap().moves.is_empty());
+    }
+}

@@ -1,0 +1,421 @@
+//! The replicated state of the system group, and the rings that are derived from it.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::access::AccessControl;
+use crate::compatibility::ProtocolVersion;
+use crate::membership::Member;
+use crate::raft::membership::TargetMembership;
+use crate::reaping::ReapState;
+use crate::ring::{MAX_PARTITIONS, Ring, RingMember};
+use crate::system::backups::BackupState;
+use crate::system::keyspace::{
+    DEFAULT_KEYSPACE_NAME, Keyspace, Mode, SystemLogEntryRef, check_replication,
+};
+use crate::system::member_validation::validate_member_metadata;
+use crate::system::partition_map::{Layout, PartitionMap, RingsByFactor};
+use crate::system::placement::{GroupPlacement, allocate_replica_id};
+use crate::system::rejection::{SystemRejection, ensure};
+use crate::system::replication::{FactorByLayout, Replication, ReplicationByLayout};
+use crate::system::settings::ClusterSettings;
+use crate::types::{
+    ClusterId, Epoch, GroupId, Incarnation, KeyspaceId, LogIndex, NodeId, ReplicaId,
+};
+
+/// The version of the state encoding that this binary reads and writes.
+pub(crate) const STATE_FORMAT: u32 = 1;
+
+/// A member as recorded in the system state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SystemMember {
+    /// The metadata that the node registered, such as its name, zone and addresses.
+    pub member: Member,
+    /// The ID of the member's replica of the system group. The member gets a new one whenever it
+    /// returns with a new incarnation, that is, after losing its data.
+    pub system_replica: ReplicaId,
+    /// Whether the member should be on the ring.
+    pub ring_state: RingState,
+    /// If this member replaced another node, the node ID from which its ring positions (tokens) are
+    /// derived. `None` if they are derived from its own ID.
+    pub(crate) token_seed: Option<NodeId>,
+}
+
+/// Whether a member should be on the ring.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RingState {
+    /// The member is not on the ring, and waits for an operator to add it.
+    Waiting,
+    /// The member is on the ring, or partitions are moving to it.
+    Active,
+    /// The member is leaving the ring.
+    Leaving,
+}
+
+names!(RingState: Waiting = "waiting", Active = "active", Leaving = "leaving");
+
+impl SystemMember {
+    /// Returns the member's attributes that determine the ring.
+    pub(super) fn to_ring_member(&self, node: NodeId) -> RingMember {
+        let Member { zone, vnodes, .. } = &self.member;
+        let token_seed = self.token_seed.unwrap_or(node);
+        RingMember { node, token_seed, zone: zone.clone(), vnodes: *vnodes }
+    }
+}
+
+/// The cluster metadata. It is identical on all nodes that have applied the same entries.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SystemState {
+    format: u32,
+    cluster_id: ClusterId,
+    partitions: u32,
+    pub(super) members: BTreeMap<NodeId, SystemMember>,
+    pub(super) removed: BTreeSet<NodeId>,
+    pub(super) epoch: Epoch,
+    pub(super) keyspaces: BTreeMap<KeyspaceId, Keyspace>,
+    pub(super) next_keyspace: KeyspaceId,
+    /// N of all strong keyspaces. Set when the first one is created.
+    pub(super) strong_factor: Option<u32>,
+    pub(super) groups: BTreeMap<GroupId, GroupPlacement>,
+    /// The next replica ID to allocate.
+    pub(super) next_replica: ReplicaId,
+    pub(super) partition_map: PartitionMap,
+    pub(super) reaping: ReapState,
+    /// The active protocol version.
+    pub(super) version: ProtocolVersion,
+    pub(super) access: AccessControl,
+    pub(super) backups: BackupState,
+}
+
+/// An error from decoding a stored [`SystemState`].
+#[derive(Debug, thiserror::Error)]
+pub enum SystemStateDecodeError {
+    /// The state was encoded in a format version that this binary does not support.
+    #[error(
+        "system state has format {got}, but this binary supports format {STATE_FORMAT}; \
+         run the version that wrote it, or a newer one"
+    )]
+    UnknownFormat {
+        /// The format version found in the stored state.
+        got: u64,
+    },
+    /// The data is not a valid encoding of the state.
+    #[error("cannot decode the system state: {source}")]
+    Malformed {
+        /// The error from the JSON decoder.
+        #[from]
+        source: serde_json::Error,
+    },
+}
+
+/// The format number of an encoded state. It is decoded first, because the other fields may differ
+/// between formats.
+#[derive(Deserialize)]
+struct FormatHeader {
+    format: u64,
+}
+
+impl SystemState {
+    /// Returns the state of a new cluster, with the bootstrap node and the default keyspace.
+    ///
+    /// # Errors
+    /// Returns [`SystemRejection::InvalidArgument`] if the settings or the node's metadata are
+    /// invalid.
+    pub fn bootstrap(
+        settings: &ClusterSettings,
+        bootstrap_node: NodeId,
+        member: Member,
+        version: ProtocolVersion,
+    ) -> Result<SystemState, SystemRejection> {
+        let partitions = settings.partitions;
+        let is_valid = partitions.is_power_of_two() && partitions <= MAX_PARTITIONS;
+        let reason = format!("must be a power of two between 1 and {MAX_PARTITIONS}");
+        ensure(is_valid, "partitions", partitions, reason)?;
+        check_replication(settings.replication)?;
+        validate_member_metadata(&member)?;
+        let mut state = SystemState::empty(settings);
+        let ring_state = RingState::Active;
+        let system_replica = allocate_replica_id(&mut state.next_replica);
+        let entry = SystemMember { member, system_replica, ring_state, token_seed: None };
+        state.partition_map = PartitionMap::new(vec![entry.to_ring_member(bootstrap_node)]);
+        state.members.insert(bootstrap_node, entry);
+        state.epoch = Epoch(1);
+        state.version = version;
+        Ok(state)
+    }
+
+    /// Returns the placeholder state, without members, that a node uses until it receives the real
+    /// one.
+    pub fn empty(settings: &ClusterSettings) -> SystemState {
+        let id = KeyspaceId::DEFAULT;
+        let name = DEFAULT_KEYSPACE_NAME.to_owned();
+        let created = SystemLogEntryRef { index: LogIndex(0), request_id: 0 };
+        let default = Keyspace::new(id, name, Mode::Quorum, settings.replication, created);
+        SystemState {
+            format: STATE_FORMAT,
+            cluster_id: settings.cluster_id,
+            partitions: settings.partitions,
+            members: BTreeMap::new(),
+            removed: BTreeSet::new(),
+            epoch: Epoch(0),
+            keyspaces: BTreeMap::from([(id, default)]),
+            next_keyspace: KeyspaceId(id.0 + 1),
+            strong_factor: None,
+            groups: BTreeMap::new(),
+            // Replica IDs start at 1.
+            next_replica: ReplicaId(1),
+            partition_map: PartitionMap::default(),
+            reaping: ReapState::default(),
+            version: ProtocolVersion::FIRST,
+            access: AccessControl::default(),
+            backups: BackupState::default(),
+        }
+    }
+
+    /// Sets the initial access control state, for a cluster that is bootstrapped with security
+    /// enabled.
+    pub fn with_access(self, access: AccessControl) -> SystemState {
+        SystemState { access, ..self }
+    }
+
+    /// Encodes the state as JSON, for the storage engine and for snapshots.
+    pub fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("invariant: all map keys in the state serialize as strings")
+    }
+
+    /// Decodes a state that [`SystemState::encode`] produced.
+    pub fn decode(bytes: &[u8]) -> Result<SystemState, SystemStateDecodeError> {
+        let FormatHeader { format: got } = serde_json::from_slice(bytes)?;
+        if got != u64::from(STATE_FORMAT) {
+            return Err(SystemStateDecodeError::UnknownFormat { got });
+        }
+        Ok(serde_json::from_slice(bytes)?)
+    }
+
+    /// Returns the settings that joining nodes adopt, with the default keyspace's current
+    /// replication settings.
+    pub fn settings(&self) -> ClusterSettings {
+        ClusterSettings {
+            cluster_id: self.cluster_id,
+            partitions: self.partitions,
+            replication: self.default_replication(),
+        }
+    }
+
+    /// Returns the active protocol version, which all members support.
+    ///
+    /// If all nodes were upgraded while the cluster was stopped, the stored version may be too old
+    /// for this binary. In that case, this method returns the oldest version that the binary
+    /// supports.
+    pub fn version(&self) -> ProtocolVersion {
+        self.version.max(ProtocolVersion::OLDEST)
+    }
+
+    /// Returns the access control state.
+    pub fn access(&self) -> &AccessControl {
+        &self.access
+    }
+
+    /// Returns the backup schedules and the restores in progress.
+    pub fn backups(&self) -> &BackupState {
+        &self.backups
+    }
+
+    /// Returns whether this state includes all access changes of `other`: changes to users, roles
+    /// and tokens, and member removals.
+    pub fn includes_access_changes_of(&self, other: &SystemState) -> bool {
+        self.access.revision() >= other.access.revision()
+            && self.removed.is_superset(&other.removed)
+    }
+
+    /// Returns the number of partitions (Q).
+    pub fn partitions(&self) -> u32 {
+        self.partitions
+    }
+
+    /// Returns the members by node ID.
+    pub fn members(&self) -> &BTreeMap<NodeId, SystemMember> {
+        &self.members
+    }
+
+    /// Returns the name of a member for use in messages, or the ID of an unknown node.
+    pub fn node_name(&self, node: NodeId) -> String {
+        self.members()
+            .get(&node)
+            .map_or_else(|| node.to_string(), |entry| entry.member.name.clone())
+    }
+
+    /// Replaces each "node ID" in a message with "node NAME". This is for messages from layers that
+    /// know only node IDs. An ID that does not follow the word "node", such as one in a suggested
+    /// command, is kept.
+    pub fn replace_node_ids_with_names(&self, message: &str) -> String {
+        self.members().iter().fold(message.to_owned(), |message, (node, entry)| {
+            message.replace(&format!("node {node}"), &format!("node {}", entry.member.name))
+        })
+    }
+
+    /// Returns the permanently removed nodes. The set is never pruned, and costs 8 bytes per node.
+    pub fn removed_nodes(&self) -> &BTreeSet<NodeId> {
+        &self.removed
+    }
+
+    /// Returns the current and target placement of the partitions.
+    pub fn partition_map(&self) -> &PartitionMap {
+        &self.partition_map
+    }
+
+    /// Returns the state that determines when tombstones can be purged (reaped). For each
+    /// partition, the state holds the timestamp up to which tombstones can be purged. It also holds
+    /// the anti-entropy reports that determine this timestamp.
+    pub fn reap_state(&self) -> &ReapState {
+        &self.reaping
+    }
+
+    /// Returns the ring epoch, which is the version of the ring.
+    pub fn epoch(&self) -> Epoch {
+        self.epoch
+    }
+
+    /// Returns the live keyspaces.
+    pub fn keyspaces(&self) -> impl Iterator<Item = &Keyspace> {
+        self.keyspaces.values().filter(|keyspace| keyspace.is_live())
+    }
+
+    /// Returns the live keyspace with the given ID.
+    pub fn keyspace(&self, id: KeyspaceId) -> Option<&Keyspace> {
+        self.keyspaces.get(&id).filter(|keyspace| keyspace.is_live())
+    }
+
+    /// Returns the live keyspace with the given name.
+    pub fn keyspace_named(&self, name: &str) -> Option<&Keyspace> {
+        self.keyspaces().find(|keyspace| keyspace.name == name)
+    }
+
+    /// Returns the ID number that the next created keyspace will get. All lower numbers have been
+    /// used.
+    pub fn next_keyspace_number(&self) -> KeyspaceId {
+        self.next_keyspace
+    }
+
+    /// Returns whether the keyspace has been dropped, so that its rows can be deleted. Returns
+    /// false for an ID that this state has not allocated yet, because this node may be lagging and
+    /// the keyspace may have just been created.
+    pub fn is_keyspace_dropped(&self, id: KeyspaceId) -> bool {
+        id.number() < self.next_keyspace.number() && self.keyspace(id).is_none()
+    }
+
+    /// Returns the dropped strong keyspaces whose metadata is still retained.
+    pub fn dropped_strong_keyspaces(&self) -> impl Iterator<Item = KeyspaceId> + '_ {
+        let dropped = self.keyspaces.values().filter(|keyspace| !keyspace.is_live());
+        dropped.filter(|keyspace| keyspace.mode == Mode::Strong).map(|keyspace| keyspace.id)
+    }
+
+    /// Returns whether the keyspace is strong, was strong until it was dropped, or is too new for
+    /// this node to know.
+    pub fn may_be_strong_keyspace(&self, id: KeyspaceId) -> bool {
+        let is_unknown = id.number() >= self.next_keyspace.number();
+        self.keyspaces.get(&id).map_or(is_unknown, |entry| entry.mode == Mode::Strong)
+    }
+
+    /// Returns N of all current and future strong keyspaces, or `None` if none has ever been
+    /// created.
+    pub fn strong_keyspace_replication_factor(&self) -> Option<u32> {
+        self.strong_factor
+    }
+
+    /// Returns the partition Raft groups. They are created with the first strong keyspace and never
+    /// deleted.
+    pub fn groups(&self) -> &BTreeMap<GroupId, GroupPlacement> {
+        &self.groups
+    }
+
+    /// Returns the ID of a node's replica in a Raft group, for the given incarnation of the node.
+    /// The group may be the system group.
+    ///
+    /// Returns `None` if the state still records a different incarnation of the node. The recorded
+    /// replica IDs then belong to a lost data directory, and their Raft votes were lost with it.
+    /// The node must therefore not start replicas with those IDs.
+    pub fn local_replica(
+        &self,
+        group: GroupId,
+        node: NodeId,
+        incarnation: Incarnation,
+    ) -> Option<ReplicaId> {
+        let entry = self.members.get(&node)?;
+        self.replica_on(node, group).filter(|_| entry.member.incarnation == incarnation)
+    }
+
+    /// Returns the replica of a group that is assigned to the node, regardless of its incarnation.
+    fn replica_on(&self, node: NodeId, group: GroupId) -> Option<ReplicaId> {
+        match group {
+            GroupId::SYSTEM => self.members.get(&node).map(|entry| entry.system_replica),
+            group => self.groups.get(&group)?.replica_on(node),
+        }
+    }
+
+    /// Returns whether `node` may still be running the given replica of a Raft group.
+    ///
+    /// Returns false if the node has been assigned a different replica ID in that group, because
+    /// the node then discards the old replica. Returns true if the node is assigned no replica in
+    /// that group, because a node keeps running its old replica until the group removes that
+    /// replica from its Raft membership.
+    pub fn may_have_replica(&self, group: GroupId, node: NodeId, replica: ReplicaId) -> bool {
+        self.replica_on(node, group).is_none_or(|current| current == replica)
+    }
+
+    /// Returns the initial membership of the system group, with the bootstrap node as its only
+    /// voter. Returns `None` if the cluster has more than one member.
+    pub fn bootstrap_membership(&self) -> Option<TargetMembership> {
+        let mut members = self.members.iter();
+        let (bootstrap_node, entry) = members.next()?;
+        let voters = BTreeMap::from([(entry.system_replica, *bootstrap_node)]);
+        members.next().is_none().then(|| TargetMembership { voters, learners: BTreeMap::new() })
+    }
+
+    pub(super) fn default_replication(&self) -> Replication {
+        let default = self.keyspaces.get(&KeyspaceId::DEFAULT);
+        default.expect("invariant: the default keyspace cannot be dropped").replication
+    }
+
+    /// Builds the ring that applies once all partition moves are complete, for the given
+    /// replication factor.
+    pub(crate) fn build_target_ring(&self, factor: u32) -> Ring {
+        Ring::new(self.epoch, self.partitions(), factor, self.partition_map.target_layout())
+            .expect("invariant: members and factor were validated when they were added")
+    }
+
+    /// Returns all members whose ring state is active. The target ring is built from this list.
+    pub(super) fn active_layout(&self) -> Layout {
+        let members = self.members.iter();
+        let active = members.filter(|(_, entry)| entry.ring_state == RingState::Active);
+        active.map(|(node, entry)| entry.to_ring_member(*node)).collect()
+    }
+
+    /// Returns the distinct replication settings of the quorum keyspaces.
+    pub(super) fn quorum_keyspace_replication_settings(&self) -> BTreeSet<ReplicationByLayout> {
+        let quorum = self.keyspaces().filter(|keyspace| keyspace.mode == Mode::Quorum);
+        quorum.map(Keyspace::replication_by_layout).collect()
+    }
+
+    /// Returns the distinct replication factors of the quorum keyspaces.
+    pub(super) fn quorum_replication_factors(&self) -> BTreeSet<FactorByLayout> {
+        self.quorum_keyspace_replication_settings()
+            .iter()
+            .map(ReplicationByLayout::factors)
+            .collect()
+    }
+
+    /// Builds a ring for each ring layout (member list) and replication factor in use.
+    pub fn build_rings(&self) -> RingsByFactor {
+        RingsByFactor::new(
+            &self.partition_map,
+            self.partitions(),
+            &self.quorum_replication_factors(),
+        )
+    }
+}

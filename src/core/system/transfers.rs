@@ -1,0 +1,132 @@
+//! Scheduling of partition moves.
+//!
+//! The leader of the system group uses the nodes' reports to find the partitions that are ready for
+//! the next phase of their move.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::plant;
+use crate::quorum::level::default_quorum_size;
+use crate::ring::OwnerChange;
+use crate::system::command::SystemCommand;
+use crate::system::member_report::MemberReport;
+use crate::system::partition_map::{ActiveMove, MovePhase, RingsByFactor};
+use crate::system::replication::{LayoutId, Replication};
+use crate::system::state::SystemState;
+use crate::types::{Epoch, NodeId, PartitionId};
+
+/// The maximum number of partitions that one node copies concurrently.
+///
+/// This is a trade-off. Each write to a moving partition must also go to its new owner, so a higher
+/// limit adds write load. A lower limit needs more system group commands to move all partitions.
+pub(crate) const MAX_COPIES_PER_NODE: usize = 32;
+
+/// Returns the moves in progress, with the nodes that gain and lose each partition across all
+/// quorum keyspaces.
+pub fn moves_in_progress(state: &SystemState) -> Vec<(OwnerChange, &ActiveMove)> {
+    let rings = state.build_rings();
+    let moving = state.partition_map().active_moves();
+    moving
+        .map(|(partition, layout, entry)| {
+            (rings.owner_change(layout, &rings, entry.to, partition), entry)
+        })
+        .collect()
+}
+
+/// Returns a command that advances every partition move that is ready for its next phase, or `None`
+/// if no move is ready. A node without an entry in `reports` counts as down.
+pub fn next_advance_moves_command(
+    state: &SystemState,
+    reports: &BTreeMap<NodeId, MemberReport>,
+) -> Option<SystemCommand> {
+    if state.partition_map().is_settled() {
+        return None;
+    }
+    let rings = state.build_rings();
+    let prepare = moves_ready_to_start(state, &rings);
+    let settle = moves_ready_to_complete(state, &rings, reports);
+    let any = !prepare.is_empty() || !settle.is_empty();
+    let expected_epoch = state.epoch();
+    any.then_some(SystemCommand::AdvanceMoves { prepare, settle, expected_epoch })
+}
+
+/// Returns the partitions that can start moving, in partition order, without exceeding
+/// [`MAX_COPIES_PER_NODE`] on any receiving node.
+fn moves_ready_to_start(state: &SystemState, rings: &RingsByFactor) -> BTreeSet<PartitionId> {
+    let partition_map = state.partition_map();
+    let mut copies: BTreeMap<NodeId, usize> = BTreeMap::new();
+    for (_, _, moving) in partition_map.active_moves() {
+        if let MovePhase::Copying { waiting } = &moving.phase {
+            waiting.iter().for_each(|node| *copies.entry(*node).or_default() += 1);
+        }
+    }
+    let mut ready = BTreeSet::new();
+    for partition in partition_map.partitions_awaiting_move(state.partitions()) {
+        let layout = partition_map.locate_partition(partition).layout;
+        let receivers =
+            rings.nodes_needing_partition_copy(layout, partition_map.target_layout_id(), partition);
+        let has_capacity =
+            |node: &NodeId| copies.get(node).is_none_or(|n| *n < MAX_COPIES_PER_NODE);
+        if receivers.iter().all(has_capacity) {
+            receivers.into_iter().for_each(|node| *copies.entry(node).or_default() += 1);
+            ready.insert(partition);
+        }
+    }
+    ready
+}
+
+/// Returns the partitions whose moves can complete.
+///
+/// Reads must already have switched to the new owners. In addition, a coordinator with an outdated
+/// ring must no longer be able to read from the old owners. An old owner rejects such reads once it
+/// knows about the switch. A move therefore waits until the old owners that do not know about the
+/// switch are all down and are too few to form a read quorum.
+fn moves_ready_to_complete(
+    state: &SystemState,
+    rings: &RingsByFactor,
+    reports: &BTreeMap<NodeId, MemberReport>,
+) -> BTreeSet<PartitionId> {
+    let replications = state.quorum_keyspace_replication_settings();
+    let is_fenced = |partition, layout, since| {
+        replications.iter().all(|replication| {
+            let owners = rings.owners_for_factor(replication.factors(), layout, partition);
+            let Replication { factor, read_quorum, .. } = replication.for_layout(layout);
+            let read_quorum = default_quorum_size(read_quorum, factor, owners.len() as u32);
+            old_owners_are_fenced(state, reports, owners, read_quorum as usize, since)
+        })
+    };
+    let settles =
+        |(partition, layout, moving): (PartitionId, LayoutId, &ActiveMove)| match moving.phase {
+            MovePhase::Copying { .. } => None,
+            MovePhase::Serving { since } => {
+                plant!(MoveCompletedUnfenced, return Some(partition));
+                is_fenced(partition, layout, since).then_some(partition)
+            }
+        };
+    state.partition_map().active_moves().filter_map(settles).collect()
+}
+
+/// Returns whether a coordinator with an outdated ring can no longer read from a partition's old
+/// owners.
+///
+/// Reads switched to the new owners in ring epoch `since`. An old owner that has not reached that
+/// epoch would still accept reads. This returns `true` if all such owners are down and there are
+/// fewer of them than `read_quorum`.
+fn old_owners_are_fenced(
+    state: &SystemState,
+    reports: &BTreeMap<NodeId, MemberReport>,
+    owners: &[NodeId],
+    read_quorum: usize,
+    since: Epoch,
+) -> bool {
+    let is_stale = |node: &&NodeId| {
+        let report = reports.get(node).copied().unwrap_or_default();
+        state.members().contains_key(node) && report.epoch < since
+    };
+    let is_up = |node: &&NodeId| reports.get(node).is_some_and(|report| report.up);
+    let stale: Vec<&NodeId> = owners.iter().filter(is_stale).collect();
+    stale.len() < read_quorum && !stale.iter().any(is_up)
+}

@@ -1,0 +1,122 @@
+//! Errors from loading, renewing and fetching certificates.
+
+use std::io;
+use std::path::PathBuf;
+
+use coterie_core::types::NodeId;
+use rustls::pki_types::pem;
+
+/// An error from loading, renewing or fetching TLS certificates and keys.
+///
+/// Each message includes its cause, so it can be shown to an operator as it is.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum TlsError {
+    /// A certificate or key file cannot be read.
+    #[error("cannot read {path}: {cause}")]
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// The I/O error.
+        cause: io::Error,
+    },
+    /// A certificate file is malformed.
+    #[error("{path} is not valid PEM: {cause}")]
+    InvalidPem {
+        /// The file.
+        path: PathBuf,
+        /// The parser's error.
+        cause: pem::Error,
+    },
+    /// A certificate file has no certificate.
+    #[error("{path} contains no PEM certificate")]
+    NoCertificate {
+        /// The file.
+        path: PathBuf,
+    },
+    /// A key file has no valid private key.
+    #[error("{path} contains no private key: {cause}")]
+    NoPrivateKey {
+        /// The file.
+        path: PathBuf,
+        /// The parser's error.
+        cause: pem::Error,
+    },
+    /// A certificate in a CA file cannot be used as a trust anchor.
+    #[error("{path} contains an invalid CA certificate: {cause}")]
+    InvalidCa {
+        /// The CA file.
+        path: PathBuf,
+        /// Why the certificate was rejected.
+        cause: rustls::Error,
+    },
+    /// The node's own certificate fails verification.
+    #[error("other nodes would reject {cert} when verifying it against {ca}: {cause}")]
+    Untrusted {
+        /// The certificate file.
+        cert: PathBuf,
+        /// The CA file.
+        ca: PathBuf,
+        /// The verification error.
+        cause: Box<rustls::Error>,
+    },
+    /// The node's certificate does not match its private key.
+    #[error("{cert} cannot be used with the key in {key}: {cause}")]
+    KeyMismatch {
+        /// The certificate file.
+        cert: PathBuf,
+        /// The key file.
+        key: PathBuf,
+        /// Why the pair was rejected.
+        cause: Box<rustls::Error>,
+    },
+    /// A client's certificate does not match its private key.
+    #[error("the client certificate does not match its private key: {0}")]
+    ClientKeyMismatch(rustls::Error),
+    /// The private key of the built-in CA is unreadable or malformed.
+    #[error("cannot load the CA key {path}: {cause}")]
+    CaKey {
+        /// The CA key file.
+        path: PathBuf,
+        /// The I/O or parser error.
+        cause: Box<dyn std::error::Error + Send + Sync>,
+    },
+    /// An expired node certificate cannot be reissued.
+    #[error("{path} has expired and cannot be renewed: {cause}")]
+    Renewal {
+        /// The certificate file.
+        path: PathBuf,
+        /// The I/O or signing error.
+        cause: Box<dyn std::error::Error + Send + Sync>,
+    },
+    /// The node's certificate has expired, and the node cannot sign a new one.
+    #[error(
+        "{path} has expired, and this node has no CA key to renew it; start a node that has \
+         ca.key, run `coterie cluster remove {node}` there, and rejoin this node with an empty \
+         data directory and --join-token"
+    )]
+    ExpiredWithoutCaKey {
+        /// The certificate file.
+        path: PathBuf,
+        /// The node that the certificate identifies.
+        node: NodeId,
+    },
+    /// No CA file was given for an external server, and the system has no CA bundle.
+    #[error(
+        "cannot verify HTTPS servers: no CA bundle found; set {variable} to a PEM file of trusted \
+         CA certificates"
+    )]
+    NoCaBundle {
+        /// The environment variable that names a CA file.
+        variable: String,
+    },
+    /// The connection or the TLS handshake with a node failed.
+    #[error("{0}")]
+    Connect(io::Error),
+    /// A node's certificate chain does not include its CA.
+    #[error(
+        "the node presented no CA certificate in its TLS certificate chain; pass the CA \
+         certificate with --ca"
+    )]
+    NoCaPresented,
+}

@@ -1,0 +1,207 @@
+//! Backup destinations: a directory, or a bucket in cloud storage.
+
+mod bucket;
+mod directory;
+
+use std::error::Error;
+use std::fmt::Display;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+pub use self::bucket::ServiceError;
+use self::bucket::{BucketStore, RequestPolicy, Service};
+use self::directory::DirectoryStore;
+
+/// Why an operation on a backup destination failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ArchiveError {
+    /// The destination cannot be opened.
+    #[error("cannot use destination {destination:?}: {cause}")]
+    Open {
+        /// The destination as the operator wrote it.
+        destination: String,
+        /// What is wrong with it.
+        cause: DestinationError,
+    },
+    /// The destination's directory does not exist.
+    #[error("{}: directory does not exist; create it or mount its file system", .0.display())]
+    MissingDirectory(PathBuf),
+    /// An object name is not valid.
+    #[error(
+        "{destination}: cannot use object name {name:?}: each path segment must consist of a-z, \
+         0-9, '_', '-' and '.', and must not start with '.'"
+    )]
+    InvalidName {
+        /// The destination.
+        destination: String,
+        /// The object name.
+        name: String,
+    },
+    /// An object does not exist.
+    #[error("{name} not found in {destination}")]
+    NotFound {
+        /// The destination.
+        destination: String,
+        /// The object name.
+        name: String,
+    },
+    /// The file system, the network or the storage service reported an error.
+    #[error("{destination}: cannot {operation} {name:?}: {cause}")]
+    Operation {
+        /// The destination.
+        destination: String,
+        /// The operation, as a verb.
+        operation: &'static str,
+        /// The object name, or the prefix of a listing.
+        name: String,
+        /// The underlying error.
+        cause: Box<dyn Error + Send + Sync>,
+    },
+}
+
+/// Why a destination cannot be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum DestinationError {
+    /// The destination is neither an absolute path nor a supported URL.
+    #[error(
+        "expected an absolute directory path, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or \
+         az://CONTAINER/PREFIX"
+    )]
+    Unrecognized,
+    /// The bucket name or the prefix is malformed.
+    #[error("invalid bucket or prefix; expected {scheme}BUCKET/PREFIX")]
+    InvalidBucket {
+        /// The start of the destination, such as `s3://`.
+        scheme: &'static str,
+    },
+    /// The S3 endpoint is not an HTTP or HTTPS URL.
+    #[error("invalid S3 endpoint {endpoint:?}; expected a URL such as https://s3.example.com")]
+    InvalidEndpoint {
+        /// The configured endpoint, or the one derived from the region.
+        endpoint: String,
+    },
+    /// The S3 endpoint contains a user name or a password, which would appear in errors.
+    #[error(
+        "the S3 endpoint must not contain credentials; set AWS_ACCESS_KEY_ID and \
+         AWS_SECRET_ACCESS_KEY instead"
+    )]
+    CredentialsInEndpoint,
+    /// The token for the container credentials service cannot be sent in an HTTP header.
+    #[error(
+        "the file in AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE contains a line break or another \
+         control character; it must contain only the token"
+    )]
+    InvalidTokenFile,
+    /// An Azure destination has no storage account.
+    #[error("no Azure storage account is configured; set AZURE_STORAGE_ACCOUNT_NAME")]
+    NoAzureAccount,
+    /// An S3 setting cannot be sent in an HTTP header.
+    #[error("the AWS access key ID, session token or region contains a control character")]
+    ControlCharacter,
+    /// `AWS_PROFILE` names a profile that does not exist, and there is no other access key.
+    #[error(
+        "no S3 credentials found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or add them to \
+         profile {profile:?} in ~/.aws/credentials"
+    )]
+    UnknownProfile {
+        /// The name of the profile.
+        profile: String,
+    },
+    /// There is no access key, and temporary credentials cannot be obtained.
+    #[error(
+        "no S3 credentials found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, add them to \
+         profile {profile:?} in ~/.aws/credentials, or assign an IAM role to the instance or pod \
+         (the request for role credentials failed: {cause})"
+    )]
+    NoCredentials {
+        /// The name of the profile.
+        profile: String,
+        /// Why the request for temporary credentials failed.
+        cause: ServiceError,
+    },
+    /// TLS cannot be configured, for example because there is no CA bundle.
+    #[error(transparent)]
+    Tls(Box<dyn Error + Send + Sync>),
+    /// `object_store` rejected its configuration.
+    #[error(transparent)]
+    Client(ServiceError),
+    /// The runtime for the HTTP client cannot be created.
+    #[error("cannot start the storage client: {0}")]
+    Runtime(io::Error),
+}
+
+/// A store of named objects. All methods block on the disk or the network, and must not be called
+/// from asynchronous code.
+///
+/// An object name consists of `/`-separated segments of `a-z`, `0-9`, `_`, `-` and `.`.
+pub(crate) trait ObjectStore: Send + Sync {
+    /// Stores an object atomically, replacing any object with the same name.
+    fn put(&self, name: &str, bytes: &[u8]) -> Result<(), ArchiveError>;
+
+    /// Reads an object. Fails if it does not exist.
+    fn get(&self, name: &str) -> Result<Vec<u8>, ArchiveError>;
+
+    /// Returns the sorted names of all objects with the given prefix.
+    fn list(&self, prefix: &str) -> Result<Vec<String>, ArchiveError>;
+
+    /// Deletes an object. Succeeds if it does not exist.
+    fn delete(&self, name: &str) -> Result<(), ArchiveError>;
+}
+
+/// Opens a destination: an absolute directory path, or an `s3://`, `gs://` or `az://` URL. Blocks,
+/// because it may read files and request credentials.
+pub(crate) fn open(destination: &str) -> Result<Arc<dyn ObjectStore>, ArchiveError> {
+    let invalid = |cause| ArchiveError::Open { destination: destination.to_owned(), cause };
+    for service in Service::ALL {
+        if let Some(path) = destination.strip_prefix(service.scheme()) {
+            let env_var = |variable: &str| std::env::var(variable).ok();
+            let bucket = BucketStore::open(service, path, env_var, RequestPolicy::default());
+            return Ok(Arc::new(bucket.map_err(invalid)?));
+        }
+    }
+    let path = Path::new(destination.strip_prefix("file://").unwrap_or(destination));
+    if !path.is_absolute() {
+        return Err(invalid(DestinationError::Unrecognized));
+    }
+    Ok(Arc::new(DirectoryStore(path.to_owned())))
+}
+
+/// Returns whether `name` is a valid object name.
+///
+/// No segment may start with a dot. That prevents path traversal, and reserves such names for
+/// temporary files.
+fn is_valid_object_name(name: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "_-.".contains(c);
+    name.split('/')
+        .all(|segment| segment.starts_with(|c: char| c != '.') && segment.chars().all(is_allowed))
+}
+
+fn validate_object_name(destination: &dyn Display, name: &str) -> Result<(), ArchiveError> {
+    if is_valid_object_name(name) {
+        return Ok(());
+    }
+    Err(ArchiveError::InvalidName { destination: destination.to_string(), name: name.to_owned() })
+}
+
+/// Returns the error for a failed operation on the object `name`.
+fn operation_error(
+    destination: &dyn Display,
+    operation: &'static str,
+    name: &str,
+    cause: impl Error + Send + Sync + 'static,
+) -> ArchiveError {
+    ArchiveError::Operation {
+        destination: destination.to_string(),
+        operation,
+        name: name.to_owned(),
+        cause: Box::new(cause),
+    }
+}
+
+fn not_found_error(destination: &dyn Display, name: &str) -> ArchiveError {
+    ArchiveError::NotFound { destination: destination.to_string(), name: name.to_owned() }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,369 @@
+//! A backup destination in Amazon S3, Google Cloud Storage or Azure Blob Storage, accessed through
+//! the `object_store` crate (decision 0042).
+//!
+//! That crate is asynchronous. Each store runs it on a private single-threaded runtime, driven by
+//! the blocking thread that calls the store. Hashing and TLS for large chunks therefore never run
+//! on the worker threads that serve client requests.
+
+mod aws;
+mod transport;
+
+use std::error::Error;
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use coterie_net::tls::public::trusted_ca_certificates;
+use futures_util::TryStreamExt;
+use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
+use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
+use object_store::path::Path;
+use object_store::{
+    BackoffConfig, ClientConfigKey, ClientOptions, ObjectMeta, ObjectStoreExt, RetryConfig,
+};
+use tokio::runtime::{self, Runtime};
+
+use self::aws::AwsSettings;
+use self::transport::{CONNECT_TIMEOUT, Connector};
+use crate::backup::archive::{
+    ArchiveError, DestinationError, ObjectStore, is_valid_object_name, not_found_error,
+    operation_error, validate_object_name,
+};
+
+/// How often a request for temporary AWS credentials is retried. The limit is low so that a node
+/// without any credentials reports the problem within seconds.
+const MAX_CREDENTIAL_RETRIES: usize = 2;
+
+/// The error codes that mean that an object does not exist, in S3 and GCS, and in Azure. A missing
+/// bucket has the same HTTP status but a different code.
+const NOT_FOUND_CODES: [&str; 2] = ["NoSuchKey", "BlobNotFound"];
+
+/// A cloud storage service.
+#[derive(Clone, Copy)]
+pub(super) enum Service {
+    S3,
+    Gcs,
+    Azure,
+}
+
+impl Service {
+    pub(super) const ALL: [Service; 3] = [Service::S3, Service::Gcs, Service::Azure];
+
+    /// Returns the prefix of this service's destinations.
+    pub(super) fn scheme(self) -> &'static str {
+        match self {
+            Service::S3 => "s3://",
+            Service::Gcs => "gs://",
+            Service::Azure => "az://",
+        }
+    }
+}
+
+/// The timeout and retry policy for requests to the storage service.
+pub(super) struct RequestPolicy {
+    /// How long to wait for a response, or for more of its body.
+    idle_timeout: Duration,
+    retry: RetryConfig,
+}
+
+impl Default for RequestPolicy {
+    fn default() -> RequestPolicy {
+        // The delays are random. Together they take between 9 and about 50 seconds.
+        let backoff = BackoffConfig {
+            init_backoff: Duration::from_secs(1),
+            max_backoff: Duration::from_secs(6),
+            base: 2.0,
+        };
+        RequestPolicy {
+            // Generous, because SeaweedFS, an S3-compatible server, has been observed to take 20 s
+            // to store its first object.
+            idle_timeout: Duration::from_secs(60),
+            // A retry reuses the request's signature, which Amazon S3 accepts for 15 minutes.
+            retry: RetryConfig { backoff, max_retries: 9, retry_timeout: Duration::from_secs(720) },
+        }
+    }
+}
+
+/// An object store backed by a bucket, which Azure calls a container.
+pub(super) struct BucketStore {
+    client: Box<dyn object_store::ObjectStore>,
+    runtime: PrivateRuntime,
+    /// The destination, such as `s3://BUCKET/PREFIX`, for error messages.
+    destination: String,
+    /// Prepended to every object name: `PREFIX/`, or empty.
+    prefix: String,
+}
+
+impl BucketStore {
+    /// Opens the destination `path`, which has the form `BUCKET/PREFIX`. `env_var` looks up the S3
+    /// settings and the CA bundle. The settings for the other services always come from the
+    /// process's environment.
+    pub(super) fn open(
+        service: Service,
+        path: &str,
+        env_var: impl Fn(&str) -> Option<String>,
+        policy: RequestPolicy,
+    ) -> Result<BucketStore, DestinationError> {
+        let scheme = service.scheme();
+        let path = path.trim_end_matches('/');
+        let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
+        // Reject empty, `.` and `..` path segments. HTTP clients normalize such segments in a URL,
+        // so a request could reach another bucket.
+        if !is_valid_object_name(bucket) || Path::parse(path).is_err() {
+            return Err(DestinationError::InvalidBucket { scheme });
+        }
+        let runtime = PrivateRuntime::new()?;
+        let connector = || {
+            let roots = trusted_ca_certificates(env_var("SSL_CERT_FILE"), "SSL_CERT_FILE");
+            let roots = roots.map_err(|error| DestinationError::Tls(error.into()))?;
+            Connector::new(roots, policy.idle_timeout)
+        };
+        let connect_timeout = humantime::format_duration(CONNECT_TIMEOUT).to_string();
+        let client: Box<dyn object_store::ObjectStore> = match service {
+            Service::S3 => {
+                Box::new(open_s3(bucket, &AwsSettings::load(&env_var)?, &policy, &runtime)?)
+            }
+            Service::Gcs => Box::new(
+                GoogleCloudStorageBuilder::from_env()
+                    .with_bucket_name(bucket)
+                    .with_config(
+                        GoogleConfigKey::Client(ClientConfigKey::ConnectTimeout),
+                        connect_timeout,
+                    )
+                    .with_http_connector(connector()?)
+                    .with_retry(policy.retry.clone())
+                    .build()?,
+            ),
+            Service::Azure => Box::new(
+                MicrosoftAzureBuilder::from_env()
+                    .with_container_name(bucket)
+                    .with_config(
+                        AzureConfigKey::Client(ClientConfigKey::ConnectTimeout),
+                        connect_timeout,
+                    )
+                    .with_http_connector(connector()?)
+                    .with_retry(policy.retry.clone())
+                    .build()?,
+            ),
+        };
+        let prefix = format!("{prefix}/").trim_start_matches('/').to_owned();
+        Ok(BucketStore { client, runtime, destination: format!("{scheme}{path}"), prefix })
+    }
+
+    /// Returns the full path of an object or directory, including the destination's prefix.
+    fn full_path(&self, name: &str) -> object_store::Result<Path> {
+        Ok(Path::parse(format!("{}{name}", self.prefix))?)
+    }
+
+    /// Runs `request` to completion. `operation` and `name` describe it in an error.
+    fn run<T>(
+        &self,
+        operation: &'static str,
+        name: &str,
+        request: impl Future<Output = object_store::Result<T>>,
+    ) -> Result<T, ArchiveError> {
+        self.runtime.block_on(request).map_err(|error| {
+            let error = ServiceError::from(error);
+            if NOT_FOUND_CODES.contains(&xml_element_text(&error.root_cause(), "Code")) {
+                not_found_error(&self.destination, name)
+            } else {
+                operation_error(&self.destination, operation, name, error)
+            }
+        })
+    }
+}
+
+impl ObjectStore for BucketStore {
+    fn put(&self, name: &str, bytes: &[u8]) -> Result<(), ArchiveError> {
+        validate_object_name(&self.destination, name)?;
+        self.run("store", name, async {
+            self.client.put(&self.full_path(name)?, bytes.to_vec().into()).await.map(drop)
+        })
+    }
+
+    fn get(&self, name: &str) -> Result<Vec<u8>, ArchiveError> {
+        validate_object_name(&self.destination, name)?;
+        self.run("read", name, async {
+            self.client.get(&self.full_path(name)?).await?.bytes().await.map(Vec::from)
+        })
+    }
+
+    fn list(&self, prefix: &str) -> Result<Vec<String>, ArchiveError> {
+        // `object_store` matches whole path segments, so list the enclosing directory and filter by
+        // prefix locally.
+        let directory = prefix.rsplit_once('/').map_or("", |(directory, _)| directory);
+        if !directory.is_empty() && !is_valid_object_name(directory) {
+            return Ok(Vec::new());
+        }
+        let objects: Vec<ObjectMeta> = self.run("list", prefix, async {
+            self.client.list(Some(&self.full_path(directory)?)).try_collect().await
+        })?;
+        let mut names: Vec<String> = objects
+            .iter()
+            .filter_map(|object| object.location.as_ref().strip_prefix(&self.prefix))
+            .filter(|name| name.starts_with(prefix) && is_valid_object_name(name))
+            .map(str::to_owned)
+            .collect();
+        // Sort the names here, because some servers list directory by directory. They return `a/b`
+        // before `a-b`, which is not byte order.
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    fn delete(&self, name: &str) -> Result<(), ArchiveError> {
+        validate_object_name(&self.destination, name)?;
+        let request = async {
+            match self.client.delete(&self.full_path(name)?).await {
+                // Azure reports a missing blob within a batch response, without an error code.
+                Err(object_store::Error::NotFound { source, .. })
+                    if !source.to_string().contains("<Code>") =>
+                {
+                    Ok(())
+                }
+                result => result,
+            }
+        };
+        match self.run("delete", name, request) {
+            Err(ArchiveError::NotFound { .. }) => Ok(()),
+            result => result,
+        }
+    }
+}
+
+/// Creates an S3 client. Without an access key, it also obtains the first temporary credentials.
+fn open_s3(
+    bucket: &str,
+    settings: &AwsSettings,
+    policy: &RequestPolicy,
+    runtime: &PrivateRuntime,
+) -> Result<object_store::aws::AmazonS3, DestinationError> {
+    let is_plaintext = settings.endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
+    let builder = settings.client_builder(bucket)?;
+    let roots = match trusted_ca_certificates(settings.ca.clone(), "AWS_CA_BUNDLE") {
+        Ok(roots) => roots,
+        Err(_) if is_plaintext => Vec::new(),
+        Err(error) => return Err(DestinationError::Tls(error.into())),
+    };
+    let mut builder = builder
+        .with_client_options(ClientOptions::new().with_connect_timeout(CONNECT_TIMEOUT))
+        .with_http_connector(Connector::new(roots, policy.idle_timeout)?);
+    if settings.credentials.is_none() {
+        let retry = RetryConfig { max_retries: MAX_CREDENTIAL_RETRIES, ..policy.retry.clone() };
+        let provider = builder.clone().with_retry(retry).build()?.credentials().clone();
+        runtime.block_on(provider.get_credential()).map_err(|error| {
+            let profile = settings.profile.clone();
+            DestinationError::NoCredentials { profile, cause: error.into() }
+        })?;
+        builder = builder.with_credentials(provider);
+    }
+    Ok(builder.with_retry(policy.retry.clone()).build()?)
+}
+
+/// A single-threaded runtime that, unlike [`Runtime`], can be dropped in asynchronous code.
+struct PrivateRuntime(Option<Runtime>);
+
+impl PrivateRuntime {
+    fn new() -> Result<PrivateRuntime, DestinationError> {
+        let runtime = runtime::Builder::new_current_thread().enable_all().build();
+        Ok(PrivateRuntime(Some(runtime.map_err(DestinationError::Runtime)?)))
+    }
+
+    /// Runs a request to completion.
+    ///
+    /// `object_store` panics if a setting or a credential is not valid in a URL or a header. Some
+    /// of those values come from files and servers while the store is open, so they cannot all be
+    /// validated in advance. Such a panic is returned as an error.
+    fn block_on<T>(
+        &self,
+        request: impl Future<Output = object_store::Result<T>>,
+    ) -> object_store::Result<T> {
+        let runtime = self.0.as_ref().expect("invariant: only `drop` takes the runtime");
+        catch_unwind(AssertUnwindSafe(|| runtime.block_on(request))).unwrap_or_else(|_| {
+            let source = "cannot build the request; check the endpoint and the credentials for \
+                spaces and line breaks";
+            Err(object_store::Error::Generic { store: "storage", source: source.into() })
+        })
+    }
+}
+
+impl Drop for PrivateRuntime {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+/// An error from `object_store`, displayed without secrets.
+///
+/// The library's messages include the whole response body. Amazon S3 echoes the signed request in
+/// some responses, including the session token, so only the error code and message are displayed.
+/// For the same reason, the library's error is not exposed as a source.
+pub struct ServiceError(Box<object_store::Error>);
+
+impl ServiceError {
+    /// Returns the message of the innermost error.
+    fn root_cause(&self) -> String {
+        let mut error: &dyn Error = &*self.0;
+        while let Some(source) = error.source() {
+            error = source;
+        }
+        error.to_string()
+    }
+}
+
+impl From<object_store::Error> for ServiceError {
+    fn from(error: object_store::Error) -> ServiceError {
+        ServiceError(Box::new(error))
+    }
+}
+
+impl From<object_store::Error> for DestinationError {
+    fn from(error: object_store::Error) -> DestinationError {
+        // The library does not export its configuration errors, so recognize this one by its text.
+        if error.to_string().ends_with("Account must be specified") {
+            return DestinationError::NoAzureAccount;
+        }
+        DestinationError::Client(error.into())
+    }
+}
+
+impl fmt::Display for ServiceError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The library does not export its HTTP error type, so recognize a response by its text.
+        // For other errors, keep the outer message, which names the server.
+        let cause = self.root_cause();
+        let text = match self.0.to_string() {
+            outer if outer.contains(&cause) => outer,
+            outer => format!("{outer}: {cause}"),
+        };
+        match cause.strip_prefix("Server returned non-2xx status code: ") {
+            // The status, such as `403 Forbidden`, is followed by the body.
+            Some(response) => f.write_str(response.split(':').next().unwrap_or_default())?,
+            // Errors about a malformed response quote the body after the word "response".
+            None => match text.split_once(" response: ") {
+                Some((before_body, _)) => write!(f, "{before_body} response")?,
+                None => f.write_str(text.split('<').next().unwrap_or_default())?,
+            },
+        }
+        let details = ["Code", "Message"].map(|name| xml_element_text(&text, name));
+        details.iter().filter(|text| !text.is_empty()).try_for_each(|text| write!(f, ": {text}"))
+    }
+}
+
+impl fmt::Debug for ServiceError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl Error for ServiceError {}
+
+/// Returns the text of an XML element, or an empty string if it is missing.
+fn xml_element_text<'a>(xml: &'a str, name: &str) -> &'a str {
+    let inside = xml.split_once(format!("<{name}>").as_str()).map_or("", |(_, inside)| inside);
+    inside.split("</").next().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,93 @@
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use super::*;
+
+/// Checks the behavior that all object stores share. The store must be empty.
+pub(super) fn assert_object_store_contract(store: &dyn ObjectStore) {
+    let large = vec![7; 5 << 20];
+    let objects: [(&str, &[u8]); 4] = [
+        ("b-2/manifest.json", b""),
+        ("b/manifest.json", b"{}"),
+        ("b/parts/default.1.json", b"[1]"),
+        ("b/rows/default.1.0.0", &large),
+    ];
+    store.put("b/manifest.json", b"former").expect("stored");
+    for (name, bytes) in objects {
+        store.put(name, bytes).expect("stored");
+    }
+    for (name, bytes) in objects {
+        assert!(
+            store.get(name).expect("read the object") == bytes,
+            "{name} has the wrong contents"
+        );
+    }
+    for prefix in ["", "b", "b/", "b/r", "b/rows/default.1.0.0", "b/rows/x", "c/", "../"] {
+        let names = objects.map(|(name, _)| name);
+        let expected: Vec<&str> =
+            names.into_iter().filter(|name| name.starts_with(prefix)).collect();
+        assert_eq!(store.list(prefix).expect("listed"), expected, "{prefix:?}");
+    }
+    for name in ["", "/b", "b/", "b//x", ".", "../b", "b/../x", "b/.new-0", "B", "b x", "b\\x"] {
+        let outcomes = [store.put(name, b""), store.get(name).map(drop), store.delete(name)];
+        for outcome in outcomes {
+            let error = outcome.expect_err("the name is invalid").to_string();
+            assert!(error.contains(&format!("cannot use object name {name:?}")), "{error}");
+        }
+    }
+    for (name, _) in objects {
+        store.delete(name).expect("deleted");
+        store.delete(name).expect("deleting a missing object succeeds");
+        let missing = store.get(name).expect_err("the object was deleted").to_string();
+        assert!(missing.starts_with(&format!("{name} not found in ")), "{missing}");
+    }
+    assert_eq!(store.list("").expect("listed"), Vec::<String>::new());
+}
+
+#[test]
+fn directory_stores_objects_with_owner_only_permissions() {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let path = dir.path().join("backups");
+    let store = open(&format!("file://{}", path.display())).expect("open the store");
+    let error = store.put("x", b"").expect_err("the directory does not exist").to_string();
+    assert!(error.contains("mount its file system"), "{error}");
+    fs::create_dir(&path).expect("create the directory");
+    assert_object_store_contract(&*store);
+    assert_eq!(
+        fs::read_dir(&path).expect("read the directory").count(),
+        0,
+        "empty directories are removed"
+    );
+
+    store.put("b/rows/x", b"whole").expect("stored");
+    for (name, mode) in [("b", 0o700), ("b/rows", 0o700), ("b/rows/x", 0o600)] {
+        let permissions = fs::metadata(path.join(name)).expect("the path exists").permissions();
+        assert_eq!(permissions.mode() & 0o777, mode, "{name}");
+    }
+    // Simulate the temporary file of another node that is still writing, or that crashed while
+    // writing.
+    fs::write(path.join("b/rows/.new-0"), "ha").expect("written");
+    store.put("b/rows/x", b"other").expect("stored");
+    assert_eq!(store.get("b/rows/x").expect("read the object"), b"other");
+    assert_eq!(store.list("b/").expect("listed"), ["b/rows/x"]);
+    assert_eq!(
+        fs::read(path.join("b/rows/.new-0")).expect("the temporary file is untouched"),
+        b"ha"
+    );
+}
+
+#[test]
+fn invalid_destination_is_rejected() {
+    for destination in ["", "backups", "./backups", "file://backups", "http://host/b", "S3://b"] {
+        let error = open(destination).err().expect("the destination is invalid").to_string();
+        let expected = "expected an absolute directory path, s3://BUCKET/PREFIX, \
+                        gs://BUCKET/PREFIX or az://CONTAINER/PREFIX";
+        assert_eq!(error, format!("cannot use destination {destination:?}: {expected}"));
+    }
+    for scheme in ["s3://", "gs://", "az://"] {
+        for path in ["", "/b", "../b", "b/..", "b/./c", "b//c", "k:s@b"] {
+            let error = open(&format!("{scheme}{path}")).err().expect("the destination is invalid");
+            assert!(error.to_string().contains("invalid bucket or prefix"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,253 @@
+//! The format of a chunk file, which holds some of the rows of one backed-up partition.
+//!
+//! ```text
+//! uncompressed length u32 | rows, compressed with zstd
+//! row: length u32 | key | length u32 | record, encoded by `coterie_storage::record_codec`
+//! ```
+//!
+//! Integers are little-endian. If a backup encryption key is configured, the whole file is
+//! encrypted. The manifest records the length and the SHA-256 of each stored file, so a substituted
+//! file is detected.
+//!
+//! Two rows with the same key may appear in the chunks of one partition. The later row wins.
+
+use bytes::{Buf, BufMut, Bytes};
+use coterie_core::types::{Key, Record, Sha256};
+use coterie_storage::record_codec;
+
+use crate::backup::encryption::{BackupFileError, BackupKeys};
+use crate::backup::manifest::BackupChunk;
+
+/// Uncompressed size at which a chunk file is considered full. A node uses a smaller size when it
+/// is throttling backups.
+pub(crate) const TARGET_CHUNK_BYTES: u32 = 16 << 20;
+
+/// Upper bound on the uncompressed size of a chunk: an almost full chunk plus the largest possible
+/// row.
+const MAX_CHUNK_BYTES: usize = 80 << 20;
+
+/// The zstd compression level. Level 1 is the fastest standard level, and is used so that a backup
+/// takes little CPU time away from client requests.
+const COMPRESSION_LEVEL: i32 = 1;
+
+/// Buffers the rows of one chunk.
+#[derive(Default)]
+pub(crate) struct ChunkWriter {
+    rows: Vec<u8>,
+    count: u64,
+}
+
+impl ChunkWriter {
+    pub(crate) fn add_row(&mut self, key: &Key, record: &Record) {
+        for bytes in [key.as_bytes(), &record_codec::encode(key, record)[..]] {
+            write_length_prefix(bytes.len(), &mut self.rows);
+            self.rows.put_slice(bytes);
+        }
+        self.count += 1;
+    }
+
+    /// Returns whether the uncompressed size of the buffered rows has reached `full_bytes`.
+    pub(crate) fn is_full(&self, full_bytes: u32) -> bool {
+        self.rows.len() >= full_bytes as usize
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    /// Compresses the chunk, and encrypts it if a backup key is configured. Returns the chunk's
+    /// manifest entry and the contents of its file. `file` is the file name, relative to the
+    /// directory of the backup named `backup`. This function is CPU-intensive.
+    pub(crate) fn finish(
+        self,
+        backup: &str,
+        file: String,
+        keys: &BackupKeys,
+        random: impl Fn() -> u64,
+    ) -> (BackupChunk, Vec<u8>) {
+        let rows = zstd::bulk::compress(&self.rows, COMPRESSION_LEVEL);
+        let rows = rows.expect("invariant: zstd allocates a buffer for the worst case");
+        let mut bytes = Vec::with_capacity(4 + rows.len());
+        write_length_prefix(self.rows.len(), &mut bytes);
+        bytes.put_slice(&rows);
+        let bytes = keys.encrypt(&object_name(backup, &file), bytes, random);
+        let length = bytes.len() as u64;
+        let sha256 = Sha256::digest(&bytes);
+        (BackupChunk { file, bytes: length, sha256, rows: self.count }, bytes)
+    }
+}
+
+/// Returns the full object name of a file in a backup.
+pub(crate) fn object_name(backup: &str, file: &str) -> String {
+    format!("{backup}/{file}")
+}
+
+/// Verifies a chunk file against its manifest entry and returns its rows in order. `name` is the
+/// file's full object name, including the backup's directory. This function is CPU-intensive.
+pub(crate) fn decode_chunk(
+    file: Vec<u8>,
+    name: &str,
+    chunk: &BackupChunk,
+    keys: &BackupKeys,
+) -> Result<Vec<(Key, Record)>, BackupFileError> {
+    let found = file.len() as u64;
+    if found != chunk.bytes {
+        return Err(BackupFileError::LengthMismatch { found, expected: chunk.bytes });
+    }
+    if Sha256::digest(&file) != chunk.sha256 {
+        return Err(BackupFileError::ChecksumMismatch);
+    }
+    let rows = decompress_rows(&keys.decrypt(name, file)?);
+    rows.filter(|rows| rows.len() as u64 == chunk.rows).ok_or(BackupFileError::Corrupt)
+}
+
+/// Decompresses and decodes the rows. Returns `None` if they are malformed.
+fn decompress_rows(mut file: &[u8]) -> Option<Vec<(Key, Record)>> {
+    let length = file.try_get_u32_le().ok()? as usize;
+    if length > MAX_CHUNK_BYTES {
+        return None;
+    }
+    let bytes = zstd::bulk::decompress(file, length)
+        .ok()
+        .filter(|decompressed| decompressed.len() == length)?;
+    let mut remaining = &bytes[..];
+    let mut rows = Vec::new();
+    while !remaining.is_empty() {
+        let key = Key(take_length_prefixed_bytes(&mut remaining)?);
+        let record =
+            record_codec::decode(&key, &take_length_prefixed_bytes(&mut remaining)?).ok()?;
+        if key.0.is_empty() || std::str::from_utf8(&key.0).is_err() {
+            return None;
+        }
+        rows.push((key, record));
+    }
+    Some(rows)
+}
+
+/// Reads a length-prefixed byte string from the front of `remaining`. The bytes are copied, because
+/// a shared slice would keep the whole decompressed chunk in memory.
+fn take_length_prefixed_bytes(remaining: &mut &[u8]) -> Option<Bytes> {
+    let length = remaining.try_get_u32_le().ok()? as usize;
+    let (taken, rest) = remaining.split_at_checked(length)?;
+    *remaining = rest;
+    Some(Bytes::copy_from_slice(taken))
+}
+
+fn write_length_prefix(length: usize, out: &mut Vec<u8>) {
+    let length = u32::try_from(length).expect("invariant: rows and files are far below 4 GiB");
+    out.put_u32_le(length);
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::sealing::SecretKey;
+    use coterie_core::types::tampering::any_tampered_copy;
+    use coterie_core::types::{Expiry, Incarnation, Timestamp, Version};
+    use proptest::collection::vec;
+    use proptest::option;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    type Row = (Key, Record);
+
+    fn any_row() -> impl Strategy<Value = Row> {
+        let value = option::of(vec(any::<u8>(), 0..40).prop_map(Bytes::from));
+        let expiry = option::of(any::<u64>().prop_map(Expiry));
+        (any::<u32>(), any::<(u64, u64)>(), value, expiry).prop_map(
+            |(key, version, value, expiry)| {
+                let timestamp = Timestamp(version.0);
+                let incarnation = Incarnation(version.1);
+                let record =
+                    Record::new(Version { timestamp, incarnation }, value).with_expiry(expiry);
+                (Key::from(key.to_string()), record)
+            },
+        )
+    }
+
+    fn sample_backup_keys(encrypted: bool) -> BackupKeys {
+        BackupKeys(if encrypted { vec![SecretKey::new(&[7; 32])] } else { Vec::new() })
+    }
+
+    fn write_chunk(rows: &[Row], encrypted: bool) -> (BackupChunk, Vec<u8>) {
+        let mut writer = ChunkWriter::default();
+        rows.iter().for_each(|(key, record)| writer.add_row(key, record));
+        writer.finish("b", "rows/a".to_owned(), &sample_backup_keys(encrypted), || 5)
+    }
+
+    fn sample_rows() -> Vec<Row> {
+        let version = Version { timestamp: Timestamp(1), incarnation: Incarnation(2) };
+        let value = |length| Record::new(version, Some(vec![0_u8; length].into()));
+        let rows = (0..9).map(|number| (Key::from(number.to_string()), value(number)));
+        rows.chain([(Key::from("gone"), Record::new(version, None))]).collect()
+    }
+
+    fn decode_test_chunk(
+        chunk: &BackupChunk,
+        file: Vec<u8>,
+        encrypted: bool,
+    ) -> Result<Vec<Row>, BackupFileError> {
+        decode_chunk(file, &object_name("b", &chunk.file), chunk, &sample_backup_keys(encrypted))
+    }
+
+    proptest! {
+        #[test]
+        fn rows_round_trip_through_chunk_file(rows in vec(any_row(), 0..20), encrypted in any::<bool>()) {
+            let (chunk, file) = write_chunk(&rows, encrypted);
+            prop_assert_eq!(chunk.rows, rows.len() as u64);
+            prop_assert_eq!(decode_test_chunk(&chunk, file, encrypted), Ok(rows));
+        }
+
+        #[test]
+        fn tampered_file_is_rejected(
+            plaintext in any_tampered_copy(write_chunk(&sample_rows(), false).1),
+            encrypted in any_tampered_copy(write_chunk(&sample_rows(), true).1),
+        ) {
+            for (file, is_encrypted) in [(plaintext, false), (encrypted, true)] {
+                let (chunk, _) = write_chunk(&sample_rows(), is_encrypted);
+                let length = BackupFileError::LengthMismatch { found: file.len() as u64, expected: chunk.bytes };
+                let error = if chunk.bytes == file.len() as u64 { BackupFileError::ChecksumMismatch } else { length };
+                prop_assert_eq!(decode_test_chunk(&chunk, file.clone(), is_encrypted), Err(error));
+                // Now also update the length and checksum in the manifest entry to match the
+                // tampered file. An encrypted file must still be rejected, because it is
+                // authenticated. A plaintext file may be accepted.
+                let bytes = file.len() as u64;
+                let sha256 = Sha256::digest(&file);
+                let read = decode_test_chunk(&BackupChunk { bytes, sha256, ..chunk }, file, is_encrypted);
+                prop_assert!(read.is_err() || !is_encrypted);
+            }
+        }
+    }
+
+    #[test]
+    fn renamed_or_swapped_file_is_rejected() {
+        let (chunk, file) = write_chunk(&sample_rows(), true);
+        let renamed = BackupChunk { file: "rows/b".to_owned(), ..chunk.clone() };
+        assert_eq!(decode_test_chunk(&renamed, file, true), Err(BackupFileError::DecryptionFailed));
+        let (_, other) = write_chunk(&sample_rows()[1..], true);
+        assert!(decode_test_chunk(&chunk, other, true).is_err());
+    }
+
+    #[test]
+    fn wrong_row_count_is_reported_as_corruption() {
+        let (chunk, file) = write_chunk(&sample_rows(), false);
+        for rows in [chunk.rows - 1, chunk.rows + 1, 0] {
+            let miscounted = BackupChunk { rows, ..chunk.clone() };
+            assert_eq!(
+                decode_test_chunk(&miscounted, file.clone(), false),
+                Err(BackupFileError::Corrupt),
+                "{rows}"
+            );
+        }
+    }
+
+    #[test]
+    fn chunk_is_full_at_16_mib() {
+        let record = Record::new(Version::NONE, Some(vec![0_u8; 1 << 20].into()));
+        let mut writer = ChunkWriter::default();
+        let rows = std::iter::from_fn(|| {
+            (!writer.is_full(TARGET_CHUNK_BYTES)).then(|| writer.add_row(&"k".into(), &record))
+        });
+        assert_eq!(rows.count(), 16);
+    }
+}

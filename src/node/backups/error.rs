@@ -1,0 +1,69 @@
+//! The errors of backup and restore tasks.
+
+use coterie_core::kv::RequestError;
+use coterie_core::types::{GroupId, Key};
+
+use crate::backup::archive::ArchiveError;
+use crate::backup::catalog::RepositoryError;
+use crate::backup::encryption::BackupKeyError;
+
+/// Why a backup or restore task failed on this node.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BackupJobError {
+    #[error(transparent)]
+    Archive(#[from] ArchiveError),
+    #[error(transparent)]
+    Repository(#[from] RepositoryError),
+    #[error(transparent)]
+    Keys(#[from] BackupKeyError),
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    /// The local store cannot be read.
+    #[error(transparent)]
+    Store(Box<dyn std::error::Error + Send + Sync>),
+    #[error(
+        "this node encrypts its data directory and will not write an unencrypted backup; give all \
+         nodes a key with --backup-key-file"
+    )]
+    MissingKey,
+    #[error(
+        "cannot decode the backup task sent by the coordinating node: {0}; check that all nodes \
+         run the same version"
+    )]
+    UndecodableTask(serde_json::Error),
+    #[error("this node has not received the list of keyspaces yet; retry shortly")]
+    NoSystemState,
+    #[error("keyspace {0:?} does not exist")]
+    UnknownKeyspace(String),
+    #[error("keyspace {0:?} was dropped during the backup")]
+    KeyspaceDropped(String),
+    #[error(
+        "this incremental backup would miss deletes, because tombstones that it needs were reaped \
+         while it was running; take a full backup instead"
+    )]
+    TombstonesReaped,
+    /// Another node leads the partition. `leader` has the form `node NAME`.
+    #[error("partition {group} must be backed up by its leader, {leader}")]
+    NotLeader { group: GroupId, leader: String },
+    /// The partition's Raft group rejected a request. `reason` refers to nodes by name.
+    #[error("partition {group} cannot be backed up from this node: {reason}")]
+    Rejected { group: GroupId, reason: String },
+    #[error(
+        "cannot back up partition {group}: the stored record of {key:?} is corrupt on this node"
+    )]
+    CorruptRecord { group: GroupId, key: Key },
+    #[error("cannot restore: the target keyspace was dropped")]
+    TargetDropped,
+    #[error(
+        "cannot restore: backed-up row {key:?} does not match the mode or merge type of keyspace \
+         {keyspace:?}"
+    )]
+    IncompatibleRow { key: Key, keyspace: String },
+    #[error("cannot decode the backed-up record of {key:?}: {cause}")]
+    UndecodableRecord { key: Key, cause: Box<dyn std::error::Error + Send + Sync> },
+    #[error(
+        "the restore was cancelled: another restore into the same keyspace has started, or the \
+         keyspace was dropped"
+    )]
+    Superseded,
+}

@@ -1,0 +1,360 @@
+//! Node configuration and its defaults.
+//!
+//! * `settings` defines the name, help text and parser of each setting.
+//! * `load` builds a [`Config`] from the values that the binary found in flags, environment
+//!   variables and the configuration file, and `validate` checks the result.
+//! * `memory` derives the sizes of memtables, queues and caches from the memory limit.
+//! * `running` shows and changes the settings of a running node.
+//! * `live` holds the current values of the settings that can change at runtime.
+
+mod error;
+pub(crate) mod live;
+pub mod load;
+pub mod memory;
+pub mod running;
+pub mod settings;
+pub mod units;
+mod validate;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::num::NonZero;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::names;
+use coterie_core::system::keyspace::DEFAULT_KEYSPACE_NAME;
+use coterie_core::system::replication::Replication;
+use coterie_core::watch::history::HistoryLimits;
+use coterie_net::tls::TlsOptions;
+use coterie_storage::StorageOptions;
+
+pub use self::error::{ConfigError, ParseError};
+
+/// Returns the number of worker threads per node when `nodes` nodes share this machine.
+pub fn threads_per_node(nodes: usize) -> usize {
+    let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+    (cores / nodes.max(1)).max(1)
+}
+
+/// Settings that must have the same value on all nodes, because each node assumes that its peers
+/// use the same value that it does.
+const CLUSTER_WIDE_SETTINGS: [&str; 2] = ["lease-reads", "max-clock-offset"];
+
+/// Declares structs with a default value next to each field, and implements `Default` for them.
+macro_rules! with_defaults {
+    ($($(#[$about:meta])* pub struct $name:ident {
+        $($(#[$meaning:meta])* pub $field:ident: $type:ty = $default:expr,)*
+    })*) => {$(
+        $(#[$about])*
+        pub struct $name {
+            $($(#[$meaning])* pub $field: $type,)*
+        }
+
+        impl Default for $name {
+            fn default() -> Self {
+                $name { $($field: $default,)* }
+            }
+        }
+    )*};
+}
+
+with_defaults! {
+    /// The configuration of a node.
+    ///
+    /// Dynamic settings, which can change at runtime, keep their startup values here. A running
+    /// node reads their current values from `config::live`.
+    #[derive(Clone, Debug, PartialEq)]
+    pub struct Config {
+        /// The human-readable node name.
+        pub name: String = String::new(),
+        /// The directory for all persistent state.
+        pub data_dir: PathBuf = PathBuf::from("coterie-data"),
+        /// The memory limit of the process in bytes. `None` disables memory management.
+        pub memory: Option<u64> = None,
+        /// The key file for encrypting client data at rest. If `None`, the data is stored in
+        /// plaintext.
+        pub encryption_key_file: Option<PathBuf> = None,
+        /// The key file for encrypting backups. If `None`, backups are stored in plaintext.
+        pub backup_key_file: Option<PathBuf> = None,
+        /// The listen address for clients (gRPC, HTTP and RESP).
+        pub listen: SocketAddr = SocketAddr::from((Ipv4Addr::LOCALHOST, 7400)),
+        /// The advertised client address. Defaults to `listen`.
+        pub advertise: Option<SocketAddr> = None,
+        /// The listen address for peer connections (TCP) and gossip (UDP).
+        pub peer_listen: SocketAddr = SocketAddr::from((Ipv4Addr::LOCALHOST, 7401)),
+        /// The advertised peer address. Defaults to `peer_listen`.
+        pub peer_advertise: Option<SocketAddr> = None,
+        /// Peer addresses (`host:port`) through which to join a cluster. If empty, a new node
+        /// bootstraps a cluster, and a restarted node remains in its existing cluster.
+        pub seeds: Vec<String> = Vec::new(),
+        /// The name of the node that bootstraps a new cluster if none of the seed nodes belongs to
+        /// a cluster yet.
+        pub bootstrap_node: Option<String> = None,
+        /// The node's failure domain, such as a rack or an availability zone. Empty if none is
+        /// configured.
+        pub zone: String = String::new(),
+        /// The number of virtual nodes that this node claims on the ring when `capacity` is 1. The
+        /// actual number is scaled by `capacity`.
+        pub vnodes: u32 = 128,
+        /// This node's share of the data, relative to other nodes.
+        pub capacity: f64 = 1.0,
+        /// The number of partitions (Q), a power of two up to 32768. Used only by the bootstrap
+        /// node; joining nodes adopt the cluster's value.
+        pub partitions: u32 = 256,
+        /// The replication factor (N) and the read and write quorums (R and W). With `None`, a
+        /// joining node adopts the cluster's values, and a bootstrap node uses the defaults.
+        pub replication: Option<Replication> = None,
+        /// Whether a new node, once it is a member of the cluster, is added to the ring
+        /// automatically or by an operator.
+        pub join: Trigger = Trigger::Auto,
+        /// Whether an upgrade is finalized automatically or by an operator. Finalizing switches the
+        /// cluster to a newer protocol version once all members support that version.
+        pub finalize: Trigger = Trigger::Auto,
+        /// The newest protocol version that the node supports.
+        pub max_protocol_version: ProtocolVersion = ProtocolVersion::NEWEST,
+        /// Whether writes use a sloppy quorum by default. In a sloppy quorum, a fallback node can
+        /// store a write for an unreachable replica, and the fallback node counts toward W. A
+        /// request can override this setting.
+        pub sloppy: bool = false,
+        /// The TLS settings for the client and peer ports.
+        pub tls: TlsOptions = TlsOptions::default(),
+        /// The settings of the audit log.
+        pub audit: AuditOptions = AuditOptions::default(),
+        /// The URL of the OTLP trace collector. `None` disables tracing.
+        pub otlp_endpoint: Option<String> = None,
+        /// The sampling ratio, from 0 to 1, for requests without a `traceparent` header.
+        pub trace_ratio: f64 = 0.01,
+        /// How a new node obtains a certificate if the operator provides none.
+        pub enrollment: EnrollmentOptions = EnrollmentOptions::default(),
+        /// Options for Redis clients.
+        pub redis: RedisOptions = RedisOptions::default(),
+        /// Limits on client requests.
+        pub limits: Limits = Limits::default(),
+        /// Limits on hinted handoff.
+        pub hints: HintLimits = HintLimits::default(),
+        /// The rate limit for partition transfers, applied separately to sending and receiving.
+        pub transfer_bytes_per_second: u64 = 16 << 20,
+        /// The settings of anti-entropy, scrubbing and tombstone reaping.
+        pub anti_entropy: AntiEntropyOptions = AntiEntropyOptions::default(),
+        /// The settings of the WAL, the memtable and the storage engine.
+        pub storage: StorageOptions = StorageOptions::default(),
+        /// The settings of Raft groups, such as log compaction and snapshots.
+        pub groups: GroupOptions = GroupOptions::default(),
+    }
+
+    /// The schedule and rate limits of anti-entropy in quorum keyspaces.
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    pub struct AntiEntropyOptions {
+        /// How often this node's replica of each partition is compared with each of the partition's
+        /// other replicas. Zero disables scheduled comparisons, so that comparisons run only on
+        /// demand.
+        pub interval: Duration = Duration::from_secs(600),
+        /// How often all rows of a partition are read and verified. Zero disables scrubbing.
+        pub scrub_interval: Duration = Duration::from_secs(7 * 24 * 3600),
+        /// The rate limit for rows that this node sends or fetches during repair.
+        pub bytes_per_second: u64 = 4 << 20,
+        /// The rate limit for reading local rows during scheduled anti-entropy comparisons. Urgent
+        /// comparisons, such as those that an operator requests, are not limited. Tombstone reaping
+        /// has its own limiter, which uses the same rate.
+        pub read_bytes_per_second: u64 = 16 << 20,
+        /// The minimum age of a tombstone or expired value before it can be reaped (purged from
+        /// storage). Zero disables reaping.
+        ///
+        /// Must exceed the hint window (`HintLimits::window`). Otherwise, a hint that is delivered
+        /// after the tombstone has been reaped could resurrect the deleted value.
+        pub reap_after: Duration = Duration::from_secs(6 * 3600),
+    }
+
+    /// Options for Raft log compaction, snapshots and reads. Only `lease_reads` must match across
+    /// nodes.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct GroupOptions {
+        /// The Raft log is compacted when it exceeds this many entries.
+        pub max_log_entries: u64 = 256,
+        /// The number of entries retained by a compaction, so that slightly lagging followers do
+        /// not need a snapshot.
+        pub retained_log_entries: u64 = 64,
+        /// The target size of a snapshot chunk, in bytes of rows.
+        pub snapshot_chunk_bytes: usize = 256 << 10,
+        /// The target maximum size of a WAL record that holds the rows written by a Raft group.
+        ///
+        /// A lagging replica can receive many entries at once. Splitting the resulting rows across
+        /// several WAL records ensures that each record fits in one WAL segment.
+        pub max_record_bytes: usize = 1 << 20,
+        /// Whether a Raft leader that holds a lease serves reads without contacting its followers.
+        ///
+        /// Must match on all nodes, because a lease depends on the followers not voting for another
+        /// node until the lease expires. A node with leases disabled could restart and vote for a
+        /// new leader while the old leader's lease is still valid.
+        pub lease_reads: bool = false,
+        /// Limits on the recent changes that this node keeps in memory for watches.
+        pub watch_history: HistoryLimits =
+            HistoryLimits { max_events: 65_536, max_bytes: 32 << 20 },
+    }
+
+    /// Limits on the size, concurrency and duration of client requests.
+    #[derive(Clone, Debug, PartialEq)]
+    pub struct Limits {
+        /// The maximum key size.
+        pub max_key_bytes: usize = 2 * 1024,
+        /// The maximum value size.
+        pub max_value_bytes: usize = 1024 * 1024,
+        /// The value size at which the node logs a warning.
+        pub warn_value_bytes: usize = 128 * 1024,
+        /// The maximum number of keys in a batch request.
+        pub max_batch_keys: usize = 1000,
+        /// The maximum number of client requests that the node coordinates concurrently.
+        pub max_requests_in_flight: usize = 4096,
+        /// The maximum number of client connections.
+        pub max_connections: usize = 10_000,
+        /// The maximum total size of partially received requests and of responses that clients have
+        /// not read yet. The effective limit is at least twice `max_value_bytes`.
+        pub max_pending_bytes: usize = 256 << 20,
+        /// The maximum number of open watches.
+        pub max_watches: usize = 256,
+        /// The timeout of requests that do not specify one.
+        pub request_timeout: Duration = Duration::from_secs(2),
+        /// The maximum timeout that a request can specify.
+        pub max_request_timeout: Duration = Duration::from_secs(60),
+        /// The maximum tolerated offset between the clocks of two nodes.
+        ///
+        /// A node does not advance its hybrid logical clock to a received timestamp that is more
+        /// than this offset in the future. If a node's wall clock differs from its peers' clocks by
+        /// more than this offset, the node uses the peers' time instead.
+        pub max_clock_offset: Duration = Duration::from_millis(500),
+    }
+
+    /// Options for clients that use the Redis protocol.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct RedisOptions {
+        /// The keyspace that a new Redis connection uses until it selects another one.
+        pub keyspace: String = DEFAULT_KEYSPACE_NAME.to_owned(),
+        /// How to handle a Redis `MULTI` transaction that cannot run atomically, for example
+        /// because its keys span several partitions.
+        pub multi: MultiPolicy = MultiPolicy::Each,
+    }
+
+    /// Limits on hinted handoff.
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    pub struct HintLimits {
+        /// How long after an unreachable node was last seen its peers continue to store new hints
+        /// for it. This is also the maximum age of a hint.
+        pub window: Duration = Duration::from_secs(3 * 3600),
+        /// The maximum size of the hints stored for one node.
+        pub max_bytes_per_target: u64 = 1 << 30,
+        /// The rate limit for delivering hints to one node.
+        pub replay_bytes_per_second: u64 = 16 << 20,
+    }
+}
+
+impl Config {
+    /// Returns the IP addresses at which this node is reachable, for inclusion in its certificate.
+    pub(crate) fn certificate_addresses(&self) -> Vec<IpAddr> {
+        let certificate_addresses =
+            [self.advertise, self.peer_advertise, Some(self.listen), Some(self.peer_listen)];
+        let certificate_addresses =
+            certificate_addresses.into_iter().flatten().map(|address| address.ip());
+        certificate_addresses
+            .filter(|ip| !ip.is_unspecified())
+            .collect::<BTreeSet<IpAddr>>()
+            .into_iter()
+            .collect()
+    }
+
+    /// Returns the formatted values of the settings that must match on all nodes, by name.
+    pub(crate) fn cluster_wide_settings(&self) -> BTreeMap<String, String> {
+        let draft =
+            settings::ConfigDraft { config: self.clone(), ..settings::ConfigDraft::default() };
+        let shared =
+            settings::all().filter(|setting| CLUSTER_WIDE_SETTINGS.contains(&setting.name));
+        shared.map(|setting| (setting.name.to_owned(), (setting.show)(&draft))).collect()
+    }
+}
+
+impl Limits {
+    /// Returns the effective limit on the bytes buffered for partially received requests and unread
+    /// responses. The limit is `max_pending_bytes`, raised if necessary to fit two values of the
+    /// maximum size.
+    pub(crate) fn effective_max_pending_bytes(&self) -> usize {
+        self.max_pending_bytes.max(2 * self.max_value_bytes)
+    }
+}
+
+/// The audit log's destination, and the keyspaces for which it records successful reads and writes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AuditOptions {
+    /// The log file, or `stderr`. `None` disables the audit log.
+    pub(crate) log: Option<PathBuf>,
+    /// Keyspaces whose writes are all recorded. `*` matches every keyspace.
+    pub(crate) writes: Vec<String>,
+    /// Keyspaces whose reads are all recorded. `*` matches every keyspace.
+    pub(crate) reads: Vec<String>,
+}
+
+/// Options that control how a new node obtains a certificate from the cluster's built-in CA, or
+/// allow it to run without a certificate.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EnrollmentOptions {
+    /// Whether to bootstrap a secure cluster, which authenticates its users.
+    ///
+    /// A new cluster is secure by default, except when the operator provides certificates or the
+    /// node listens only on loopback addresses. This option is needed only in those two cases.
+    pub secure: bool,
+    /// Whether the node may be reachable from other machines without TLS.
+    pub insecure: bool,
+    /// The token with which to join a secure cluster.
+    pub join_token: Option<String>,
+    /// A file that contains the join token. If the file does not exist yet, the node waits for it.
+    pub join_token_file: Option<PathBuf>,
+    /// A file to which the node writes a new join token at startup.
+    pub join_token_out: Option<PathBuf>,
+}
+
+/// The format of the server log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum LogFormat {
+    /// Human-readable text.
+    #[default]
+    Text,
+    /// One JSON object per line.
+    Json,
+}
+
+names!(LogFormat: Text = "text", Json = "json");
+
+/// The format and level of the server log.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LogOptions {
+    /// The log format.
+    pub format: LogFormat,
+    /// A log level, or filter directives in `RUST_LOG` syntax. If `None`, the `RUST_LOG`
+    /// environment variable is used, or the default level if that is unset.
+    pub level: Option<String>,
+}
+
+/// How to handle a Redis `MULTI` transaction that cannot run atomically, because its keys span
+/// several partitions or belong to a quorum keyspace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MultiPolicy {
+    /// The transaction is split, and its parts are executed independently. It is not atomic as a
+    /// whole.
+    Each,
+    /// The transaction is rejected.
+    Reject,
+}
+
+names!(MultiPolicy: Each = "each", Reject = "reject");
+
+/// Whether a cluster change, such as adding a node to the ring, starts automatically or on an
+/// operator's command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Trigger {
+    /// The change starts automatically, as soon as it is possible.
+    Auto,
+    /// The change starts only when an operator requests it.
+    Manual,
+}
+
+names!(Trigger: Auto = "auto", Manual = "manual");

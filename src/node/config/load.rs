@@ -1,0 +1,117 @@
+//! Builds a [`Config`] from the values of individual settings.
+//!
+//! The binary collects the values from flags, environment variables and the configuration file. An
+//! error for an invalid value states where the value came from, the value itself, and what was
+//! expected.
+
+use coterie_core::quorum::level::majority_size;
+use coterie_core::system::replication::Replication;
+
+use crate::config::memory::{DERIVED_SETTINGS, memory_per_node, warning_if_exceeds_machine_memory};
+use crate::config::settings::{ConfigDraft, Setting};
+use crate::config::{Config, ConfigError, LogOptions, validate};
+
+/// The source of a setting's value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SettingSource {
+    /// The built-in default, used when the setting is not set explicitly.
+    Default,
+    /// Read from the configuration file.
+    File,
+    /// Read from an environment variable.
+    Environment,
+    /// Passed as a command-line flag.
+    Flag,
+    /// Set by an operator at runtime.
+    ChangedAtRuntime,
+}
+
+impl SettingSource {
+    /// Returns the name used in the API and the CLI.
+    pub fn name(self) -> &'static str {
+        match self {
+            SettingSource::Default => "default",
+            SettingSource::File => "file",
+            SettingSource::Environment => "environment",
+            SettingSource::Flag => "flag",
+            SettingSource::ChangedAtRuntime => "changed",
+        }
+    }
+}
+
+/// An unparsed value of a setting, with its source.
+#[derive(Clone, Debug)]
+pub struct SettingValue {
+    /// The definition of the setting, including its name and the function that parses its value.
+    pub setting: &'static Setting,
+    /// The value as text, before parsing and validation.
+    pub value: String,
+    /// The kind of source that supplied the value, such as a flag or the configuration file.
+    pub source: SettingSource,
+    /// The flag, environment variable or file key that supplied the value.
+    pub origin: String,
+}
+
+/// A validated node configuration, together with the options that apply to the whole process, such
+/// as logging and the number of threads.
+#[derive(Clone, Debug)]
+pub struct LoadedConfig {
+    /// The node's configuration, with defaults and sizes derived from the memory limit filled in.
+    pub config: Config,
+    /// The options for the server log, which all nodes in the process share.
+    pub log: LogOptions,
+    /// The number of runtime worker threads. `None` means one per core.
+    pub worker_threads: Option<usize>,
+    /// All explicitly set values, from lowest to highest precedence.
+    pub values: Vec<SettingValue>,
+    /// Warnings about settings that are valid but risky.
+    pub warnings: Vec<String>,
+}
+
+/// Applies `values` to the default configuration and validates the result. If a setting has several
+/// values, the last one takes precedence.
+///
+/// # Errors
+///
+/// Returns an error for the first value that is malformed, out of range, or in conflict with
+/// another.
+pub fn load(values: Vec<SettingValue>) -> Result<LoadedConfig, ConfigError> {
+    let mut draft = ConfigDraft::default();
+    for SettingValue { setting, value, origin, .. } in &values {
+        (setting.set)(&mut draft, value).map_err(|reason| ConfigError::Unparsable {
+            origin: origin.clone(),
+            value: value.clone(),
+            reason,
+        })?;
+    }
+    let replication = user_specified_replication(&draft);
+    let ConfigDraft { mut config, name, log, worker_threads, .. } = draft;
+    config.replication = replication;
+    config.name = name.unwrap_or_else(|| format!("node-{}", config.peer_listen.port()));
+    let memory = *config.memory.get_or_insert_with(|| memory_per_node(1));
+    // Use the memory limit to derive each size that was not set explicitly.
+    let derived = DERIVED_SETTINGS
+        .iter()
+        .filter(|share| values.iter().all(|value| value.setting.name != share.setting));
+    derived.for_each(|share| (share.set)(&mut config, memory));
+    let mut warnings = validate::check_config(&config)?;
+    warnings.extend(warning_if_exceeds_machine_memory(memory));
+    Ok(LoadedConfig { config, log, worker_threads, values, warnings })
+}
+
+/// Returns the replication factor (N) and the read and write quorums (R and W), or `None` if the
+/// user set none of them. If N is unset, it takes its default. If R or W is unset, it is a majority
+/// of N.
+fn user_specified_replication(draft: &ConfigDraft) -> Option<Replication> {
+    draft.replication_factor.or(draft.read_quorum).or(draft.write_quorum)?;
+    let factor = draft.replication_factor.unwrap_or(Replication::default().factor);
+    let quorum = |value: Option<u32>| value.unwrap_or(majority_size(factor));
+    Some(Replication {
+        factor,
+        read_quorum: quorum(draft.read_quorum),
+        write_quorum: quorum(draft.write_quorum),
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,170 @@
+//! Derives the sizes of memtables, queues and caches from the single `--memory` limit.
+//!
+//! The derived sizes add up to much less than the limit, because actual memory use is higher for
+//! two reasons. First, the sizes count only the bytes of rows, but a small row takes up to three
+//! times its size in memory. Second, up to four memtables can be waiting for a flush at once. See
+//! `docs/decisions/0034-single-memory-budget.md` for the limitations of this model.
+
+use std::fs;
+use std::path::Path;
+
+use crate::config::Config;
+use crate::config::units::human_size;
+
+const MIB: u64 = 1 << 20;
+
+/// The minimum memory limit of a node.
+pub(super) const MIN_MEMORY_BYTES: u64 = 256 * MIB;
+
+/// The amount of memory that the machine is assumed to have if the actual amount cannot be
+/// determined.
+const FALLBACK_MACHINE_BYTES: u64 = 4096 * MIB;
+
+/// A setting whose default is derived from `--memory`.
+pub(super) struct DerivedSetting {
+    /// The name of the setting.
+    pub(super) setting: &'static str,
+    /// Derives the setting's value from the memory limit (the second argument, in bytes), and
+    /// stores the value in the configuration.
+    pub(super) set: fn(&mut Config, u64),
+}
+
+/// The settings whose defaults are derived from `--memory`.
+///
+/// Each derived value is capped at the setting's fixed default in [`Config`], because larger values
+/// do not improve performance. The exception is the engine cache, which keeps growing with the
+/// memory limit.
+pub(super) const DERIVED_SETTINGS: [DerivedSetting; 7] = [
+    DerivedSetting {
+        setting: "max-memtable-size",
+        set: |config, memory| lower_limit_to(&mut config.storage.max_memtable_bytes, memory / 32),
+    },
+    DerivedSetting {
+        setting: "max-wal-queue-size",
+        set: |config, memory| {
+            // The WAL queue must be able to hold at least two rows of the maximum size.
+            let row = config.limits.max_value_bytes.saturating_add(config.limits.max_key_bytes);
+            let bytes = (memory / 32).max((row as u64).saturating_mul(2));
+            lower_limit_to(&mut config.storage.max_wal_queue_bytes, bytes);
+        },
+    },
+    DerivedSetting {
+        setting: "max-pending-bytes",
+        set: |config, memory| lower_limit_to(&mut config.limits.max_pending_bytes, memory / 16),
+    },
+    DerivedSetting {
+        setting: "max-watch-history-size",
+        set: |config, memory| {
+            lower_limit_to(&mut config.groups.watch_history.max_bytes, memory / 64)
+        },
+    },
+    DerivedSetting {
+        setting: "max-connections",
+        set: |config, memory| {
+            lower_limit_to(&mut config.limits.max_connections, memory / (256 << 10))
+        },
+    },
+    DerivedSetting {
+        setting: "max-requests-in-flight",
+        set: |config, memory| {
+            lower_limit_to(&mut config.limits.max_requests_in_flight, memory / (256 << 10))
+        },
+    },
+    DerivedSetting {
+        setting: "engine-cache-size",
+        set: |config, memory| {
+            let bytes = (memory / 8).max(memory.saturating_sub(512 * MIB) / 2);
+            config.storage.engine_cache_bytes = bytes / MIB * MIB;
+        },
+    },
+];
+
+fn lower_limit_to(limit: &mut usize, max: u64) {
+    *limit = (*limit).min(usize::try_from(max).unwrap_or(usize::MAX));
+}
+
+/// Returns the default memory limit per node when `nodes` nodes share this machine. Together, the
+/// nodes use about a quarter of the machine's memory.
+pub fn memory_per_node(nodes: u64) -> u64 {
+    let machine = machine_memory_bytes(Path::new("/")).unwrap_or(FALLBACK_MACHINE_BYTES);
+    // Round down to a multiple of `MIN_MEMORY_BYTES`, so that the sizes derived from the limit are
+    // round numbers.
+    (machine / 4 / nodes.max(1) / MIN_MEMORY_BYTES).max(1) * MIN_MEMORY_BYTES
+}
+
+/// Returns a warning if `memory` exceeds what the machine or cgroup provides.
+pub(super) fn warning_if_exceeds_machine_memory(memory: u64) -> Option<String> {
+    let machine = machine_memory_bytes(Path::new("/")).filter(|machine| memory > *machine)?;
+    let memory = human_size(memory);
+    let machine = human_size(machine);
+    Some(format!(
+        "memory is {memory}, but this process is limited to {machine} and may be killed; lower \
+         --memory"
+    ))
+}
+
+/// Returns the machine's memory, or the lowest cgroup limit of this process if that is smaller.
+fn machine_memory_bytes(root: &Path) -> Option<u64> {
+    let read = |path: &Path| fs::read_to_string(root.join(path)).unwrap_or_default();
+    let first_number = |text: &str| text.split_whitespace().next()?.parse::<u64>().ok();
+    let memory = read(Path::new("proc/meminfo"));
+    let total = first_number(memory.split_once("MemTotal:")?.1)?.saturating_mul(1024);
+    let groups = read(Path::new("proc/self/cgroup"));
+    let limits = groups.lines().filter_map(|line| {
+        // Lines have the form `ID:CONTROLLER:/PATH`. The controller is empty in cgroup v2.
+        let (dir, file, group) = match line.split_once(':')?.1.split_once(":/")? {
+            ("", group) => ("sys/fs/cgroup", "memory.max", group),
+            ("memory", group) => ("sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
+            _ => return None,
+        };
+        // The limit of any ancestor cgroup also applies.
+        let files =
+            Path::new(group).ancestors().map(|ancestor| Path::new(dir).join(ancestor).join(file));
+        files.filter_map(|file| first_number(&read(&file))).min()
+    });
+    limits.chain([total]).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{settings, validate};
+
+    #[test]
+    fn machine_memory_respects_cgroup_limits() {
+        let v2 = "0::/a/b\n";
+        let v1 = "5:cpu:/c\n4:memory:/a\n";
+        let cases = [
+            (v2, "sys/fs/cgroup/a/b/memory.max", "max\n", 8 << 30),
+            (v2, "sys/fs/cgroup/a/memory.max", "1000\n", 1000),
+            (v2, "sys/fs/cgroup/other/memory.max", "1000\n", 8 << 30),
+            ("0::/\n", "sys/fs/cgroup/memory.max", "2000\n", 2000),
+            (v1, "sys/fs/cgroup/memory/memory.limit_in_bytes", "3000\n", 3000),
+            (v1, "sys/fs/cgroup/memory/a/memory.limit_in_bytes", "9223372036854771712", 8 << 30),
+        ];
+        for (groups, file, limit, expected) in cases {
+            let root = tempfile::tempdir().unwrap();
+            assert_eq!(machine_memory_bytes(root.path()), None);
+            let total = ("proc/meminfo", "MemTotal:  8388608 kB\nMemFree: 1 kB\n");
+            for (path, text) in [total, ("proc/self/cgroup", groups), (file, limit)] {
+                let path = root.path().join(path);
+                fs::create_dir_all(path.parent().unwrap()).unwrap();
+                fs::write(path, text).unwrap();
+            }
+            assert_eq!(machine_memory_bytes(root.path()), Some(expected), "{file}");
+        }
+    }
+
+    #[test]
+    fn settings_derived_from_memory_limit_are_always_valid() {
+        for memory in [MIN_MEMORY_BYTES, 1_000_000_007, 1 << 40, u64::MAX] {
+            let mut config = Config { name: "n".into(), memory: Some(memory), ..Config::default() };
+            config.limits.max_value_bytes = 16 << 20;
+            for DerivedSetting { setting, set } in &DERIVED_SETTINGS {
+                assert!(settings::all().any(|known| known.name == *setting), "{setting}");
+                set(&mut config, memory);
+            }
+            assert_eq!(validate::check_config(&config).ok(), Some(Vec::new()), "{memory}");
+        }
+    }
+}

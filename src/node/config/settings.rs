@@ -1,0 +1,512 @@
+//! The definition of every `coterie serve` setting: its name, help text and parser.
+//!
+//! The name determines the flag (`--vnodes`), the environment variable (`COTERIE_VNODES`), and the
+//! TOML key within the setting's section (`vnodes` in `[ring]`).
+
+use std::fmt::Display;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::system::replication::Replication;
+use coterie_net::tls::TlsMode;
+use coterie_storage::EngineKind;
+
+use crate::config::live::LiveSettings;
+use crate::config::memory::DERIVED_SETTINGS;
+use crate::config::units::{format_duration, format_size, parse_duration, parse_size};
+use crate::config::{Config, LogFormat, LogOptions, MultiPolicy, ParseError, Trigger};
+
+/// The name of the log level setting. Unlike the other dynamic settings, its current value is held
+/// by the logger and not in `LiveSettings`.
+pub const LOG_LEVEL_NAME: &str = "log-level";
+
+/// An unvalidated configuration, to which the values from each source are applied.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ConfigDraft {
+    pub(super) config: Config,
+    pub(super) log: LogOptions,
+    pub(super) worker_threads: Option<usize>,
+    pub(super) name: Option<String>,
+    pub(super) replication_factor: Option<u32>,
+    pub(super) read_quorum: Option<u32>,
+    pub(super) write_quorum: Option<u32>,
+}
+
+/// The definition of one setting.
+#[derive(Debug)]
+pub struct Setting {
+    /// The TOML table that contains the setting. Empty for the top level.
+    pub section: &'static str,
+    /// The name in kebab case.
+    pub name: &'static str,
+    /// The value placeholder in help output.
+    pub placeholder: &'static str,
+    /// The help text.
+    pub help: &'static str,
+    /// Parses a value from text and stores it in the draft configuration.
+    pub(super) set: fn(&mut ConfigDraft, &str) -> Result<(), ParseError>,
+    /// Formats the setting's value in the draft configuration for display.
+    pub(super) show: fn(&ConfigDraft) -> String,
+}
+
+impl Setting {
+    /// Returns the name of the environment variable.
+    pub fn env_var(&self) -> String {
+        format!("COTERIE_{}", self.name.replace('-', "_").to_ascii_uppercase())
+    }
+
+    /// Returns the dotted TOML key, such as `ring.vnodes`.
+    pub fn toml_path(&self) -> String {
+        if self.section.is_empty() {
+            return self.name.to_owned();
+        }
+        format!("{}.{}", self.section, self.name)
+    }
+
+    /// Returns the default value for display, or an empty string if there is none.
+    pub fn default_text(&self) -> String {
+        if DERIVED_SETTINGS.iter().any(|share| share.setting == self.name) {
+            return "based on --memory".to_owned();
+        }
+        (self.show)(&ConfigDraft::default())
+    }
+
+    /// Returns whether the setting can be changed at runtime.
+    pub fn can_change(&self) -> bool {
+        self.name == LOG_LEVEL_NAME || LiveSettings::NAMES.contains(&self.name)
+    }
+
+    /// Returns whether the setting is a boolean flag that needs no value.
+    pub fn is_switch(&self) -> bool {
+        self.placeholder == "true|false"
+    }
+
+    /// Returns whether the setting accepts a list of values.
+    pub fn is_list(&self) -> bool {
+        self.placeholder.ends_with(",...")
+    }
+}
+
+/// Returns all settings, in the order used by the help output and the documentation.
+pub fn all() -> impl Iterator<Item = &'static Setting> {
+    SETTINGS.iter()
+}
+
+/// Declares the settings by section. Each entry gives the name, the placeholder, the field of
+/// [`ConfigDraft`], the [`ValueType`] and the help text.
+macro_rules! settings {
+    ($($section:literal {
+        $($name:literal $placeholder:literal $($field:ident).+ as $kind:expr, $help:literal;)*
+    })*) => {
+        static SETTINGS: &[Setting] = &[$($(Setting {
+            section: $section,
+            name: $name,
+            placeholder: $placeholder,
+            help: $help,
+            set: |draft, text| {
+                draft.$($field).+ = ($kind.read)(text)?;
+                Ok(())
+            },
+            show: |draft| ($kind.show)(&draft.$($field).+),
+        }),*),*];
+    };
+}
+
+settings! {
+    "" {
+        "name" "NAME" name as NAME,
+            "Name the node. Defaults to node-PORT, where PORT is the peer port";
+        "data-dir" "DIR" config.data_dir as PATH,
+            "Store all persistent data in this directory";
+        "listen" "HOST:PORT" config.listen as ADDRESS,
+            "Serve clients on this address. gRPC, HTTP and the Redis protocol share the port";
+        "advertise" "HOST:PORT" config.advertise as OPTIONAL_ADDRESS,
+            "Advertise this client address. Required if --listen is 0.0.0.0";
+        "peer-listen" "HOST:PORT" config.peer_listen as ADDRESS,
+            "Listen for peers (TCP) and gossip (UDP) on this address";
+        "peer-advertise" "HOST:PORT" config.peer_advertise as OPTIONAL_ADDRESS,
+            "Advertise this peer address. Required if --peer-listen is 0.0.0.0";
+        "seeds" "HOST:PORT,..." config.seeds as SEEDS,
+            "Join a cluster through these peer addresses. Without seeds, a new node bootstraps a \
+             cluster";
+        "bootstrap-node" "NAME" config.bootstrap_node as NAME,
+            "Let the node with this name bootstrap the cluster if all seeds report that they are \
+             new";
+        "worker-threads" "COUNT" worker_threads as THREADS,
+            "Serve requests with this many threads. Defaults to one per core";
+        "memory" "SIZE" config.memory as OPTIONAL_SIZE,
+            "Size memtables, caches and queues to fit this limit. Defaults to a quarter of the \
+             machine's memory";
+    }
+    "tls" {
+        "tls-cert" "FILE" config.tls.cert as FILE,
+            "Enable TLS 1.3 on both ports with the certificate chain in this PEM file";
+        "tls-key" "FILE" config.tls.key as FILE,
+            "Read the private key for --tls-cert from this PEM file";
+        "tls-ca" "FILE" config.tls.ca as FILE,
+            "Verify nodes and clients against the CA certificates in this PEM file";
+        "tls" "required|optional" config.tls.mode as TLS_MODE,
+            "Require TLS, or also accept plaintext during a rolling migration to TLS";
+        "tls-client-certs" "true|false" config.tls.client_certs as BOOL,
+            "Require clients to present a certificate signed by a CA in --tls-ca";
+        "secure" "true|false" config.enrollment.secure as BOOL,
+            "Bootstrap a secure cluster even with --tls-cert or loopback-only addresses";
+        "insecure" "true|false" config.enrollment.insecure as BOOL,
+            "Allow access from other machines without TLS or authentication";
+        "join-token" "TOKEN" config.enrollment.join_token as SECRET,
+            "Join a secure cluster with this token, created by `coterie cluster token`";
+        "join-token-file" "FILE" config.enrollment.join_token_file as FILE,
+            "Read the join token from this file. A new node waits for the file unless --insecure \
+             is set";
+        "join-token-out" "FILE" config.enrollment.join_token_out as FILE,
+            "Write a join token to this file at each startup. It admits 32 nodes and expires \
+             after 30 minutes";
+    }
+    "log" {
+        "log-format" "text|json" log.format as LOG_FORMAT,
+            "Write logs to stderr in this format";
+        "log-level" "LEVEL" log.level as LOG_LEVEL,
+            "Log at this level (error, warn, info, debug or trace), or use RUST_LOG directives";
+        "audit-log" "FILE" config.audit.log as FILE,
+            "Record administrative changes and rejected requests as JSON Lines in this file, or \
+             `stderr`";
+        "audit-writes" "KEYSPACE,..." config.audit.writes as NAMES,
+            "Also audit every write to these keyspaces. Use `*` for all";
+        "audit-reads" "KEYSPACE,..." config.audit.reads as NAMES,
+            "Also audit every read, scan and watch of these keyspaces. Use `*` for all";
+    }
+    "traces" {
+        "otlp-endpoint" "URL" config.otlp_endpoint as COLLECTOR,
+            "Export traces to this OTLP/HTTP collector, such as http://localhost:4318";
+        "trace-ratio" "RATIO" config.trace_ratio as RATIO,
+            "Sample this fraction (0 to 1) of the requests that have no traceparent header";
+    }
+    "ring" {
+        "zone" "ZONE" config.zone as TEXT,
+            "Place the node in this failure domain. Replicas are spread across zones";
+        "vnodes" "COUNT" config.vnodes as number(),
+            "Use this many virtual nodes at a capacity of 1";
+        "capacity" "WEIGHT" config.capacity as DECIMAL,
+            "Weight this node's share of the data relative to other nodes, such as 0.5 or 2";
+        "partitions" "COUNT" config.partitions as number(),
+            "Bootstrap the cluster with this many partitions (a power of two). Cannot be changed \
+             later";
+        "join" "auto|manual" config.join as TRIGGER,
+            "Add a new node to the ring automatically, or wait for `coterie cluster join`";
+        "transfer-bytes-per-second" "SIZE" config.transfer_bytes_per_second as SIZE,
+            "Limit partition transfers to this rate in each direction";
+    }
+    "upgrade" {
+        "finalize" "auto|manual" config.finalize as TRIGGER,
+            "Switch to a newer protocol version once all nodes support it, or wait for `coterie \
+             cluster finalize`";
+        "max-protocol-version" "VERSION" config.max_protocol_version as PROTOCOL_VERSION,
+            "Support protocol versions up to this number. The cluster cannot upgrade past it";
+    }
+    "replication" {
+        "anti-entropy-interval" "DURATION" config.anti_entropy.interval as DURATION,
+            "Compare each partition with its other replicas at this interval. 0s means on demand \
+             only";
+        "anti-entropy-bytes-per-second" "SIZE" config.anti_entropy.bytes_per_second as SIZE,
+            "Limit the rows copied by anti-entropy repair to this rate";
+        "anti-entropy-read-bytes-per-second" "SIZE" config.anti_entropy.read_bytes_per_second
+            as SIZE,
+            "Limit reads for scheduled anti-entropy, and for tombstone reaping, to this rate";
+        "scrub-interval" "DURATION" config.anti_entropy.scrub_interval as DURATION,
+            "Read and verify all rows of each partition at this interval. 0s disables scrubbing";
+        "reap-after" "DURATION" config.anti_entropy.reap_after as DURATION,
+            "Permanently remove tombstones after this time. 0s keeps them forever";
+        "replication-factor" "N" replication_factor as FACTOR,
+            "Store this many replicas of each key. The bootstrap node's value applies to the \
+             cluster";
+        "read-quorum" "R" read_quorum as READ_QUORUM,
+            "Require this many replicas to respond to a read by default. Defaults to a majority \
+             of N";
+        "write-quorum" "W" write_quorum as WRITE_QUORUM,
+            "Require this many replicas to acknowledge a write by default. Defaults to a \
+             majority of N";
+        "sloppy" "true|false" config.sloppy as BOOL,
+            "Count fallback replicas toward write quorums";
+        "lease-reads" "true|false" config.groups.lease_reads as BOOL,
+            "Let leaders serve lease reads without contacting followers. Must match on all nodes";
+    }
+    "hints" {
+        "hint-window" "DURATION" config.hints.window as DURATION,
+            "Store hints for an unreachable node for this long after it was last seen";
+        "max-hint-size-per-node" "SIZE" config.hints.max_bytes_per_target as SIZE,
+            "Store at most this amount of hints for each unreachable node";
+        "hint-replay-bytes-per-second" "SIZE" config.hints.replay_bytes_per_second as SIZE,
+            "Limit hint delivery to each node to this rate";
+    }
+    "limits" {
+        "max-key-size" "SIZE" config.limits.max_key_bytes as MEMORY_SIZE,
+            "Reject keys larger than this";
+        "max-value-size" "SIZE" config.limits.max_value_bytes as MEMORY_SIZE,
+            "Reject values larger than this. At 4MiB or more, gRPC clients must also raise their \
+             message size limit";
+        "warn-value-size" "SIZE" config.limits.warn_value_bytes as MEMORY_SIZE,
+            "Log a warning for values that reach this size";
+        "max-batch-keys" "COUNT" config.limits.max_batch_keys as number(),
+            "Reject batch requests with more keys than this";
+        "max-requests-in-flight" "COUNT" config.limits.max_requests_in_flight as number(),
+            "Coordinate at most this many client requests concurrently";
+        "request-timeout" "DURATION" config.limits.request_timeout as DURATION,
+            "Use this timeout for requests that do not specify one";
+        "max-request-timeout" "DURATION" config.limits.max_request_timeout as DURATION,
+            "Limit client-specified timeouts to this duration";
+        "max-clock-offset" "DURATION" config.limits.max_clock_offset as DURATION,
+            "Tolerate clock offsets between nodes up to this duration. Must match on all nodes";
+        "max-connections" "COUNT" config.limits.max_connections as number(),
+            "Accept at most this many client connections. Lowered if the open file limit is too \
+             low";
+        "max-pending-bytes" "SIZE" config.limits.max_pending_bytes as MEMORY_SIZE,
+            "Buffer at most this amount of partially received requests and unread responses";
+        "max-watches" "COUNT" config.limits.max_watches as number(),
+            "Allow at most this many open watches. 0 disables watches";
+        "max-watch-history-events" "COUNT" config.groups.watch_history.max_events as number(),
+            "Keep at most this many recent changes in memory for watches";
+        "max-watch-history-size" "SIZE" config.groups.watch_history.max_bytes as MEMORY_SIZE,
+            "Keep at most this amount of recent changes in memory for watches";
+    }
+    "redis" {
+        "redis-keyspace" "NAME" config.redis.keyspace as TEXT,
+            "Use this keyspace for new Redis connections and for SELECT 0";
+        "redis-multi" "each|reject" config.redis.multi as MULTI_POLICY,
+            "Run a MULTI that spans partitions separately on each partition, or reject it";
+    }
+    "storage" {
+        "wal-segment-size" "SIZE" config.storage.wal_segment_bytes as SIZE,
+            "Start a new write-ahead log (WAL) segment at this size";
+        "group-commit-interval" "DURATION" config.storage.group_commit_interval as DURATION,
+            "Wait up to this long to batch concurrent writes into one WAL sync";
+        "max-wal-queue-size" "SIZE" config.storage.max_wal_queue_bytes as MEMORY_SIZE,
+            "Reject writes when this amount of data is waiting for the WAL";
+        "max-memtable-size" "SIZE" config.storage.max_memtable_bytes as MEMORY_SIZE,
+            "Flush the memtable when it reaches this size";
+        "max-memtable-age" "DURATION" config.storage.max_memtable_age as DURATION,
+            "Flush the memtable when it reaches this age";
+        "engine" "sled|lsm" config.storage.engine as ENGINE,
+            "Use this storage engine for a new node. Defaults to sled; choose lsm for data \
+             larger than memory";
+        "engine-cache-size" "SIZE" config.storage.engine_cache_bytes as SIZE,
+            "Use this much memory for the storage engine's cache";
+        "disk-reserve" "SIZE" config.storage.disk_reserve_bytes as SIZE,
+            "Reject writes when free disk space falls below this size";
+        "encryption-key-file" "FILE" config.encryption_key_file as FILE,
+            "Encrypt data at rest, except key names, with the key in this file (64 hex digits)";
+    }
+    "backup" {
+        "backup-key-file" "FILE" config.backup_key_file as FILE,
+            "Encrypt backups with the key in this file (64 hex digits). Must match on all nodes";
+    }
+}
+
+/// The maximum value of `--worker-threads`. A larger count is assumed to be a typo and is rejected.
+const MAX_WORKER_THREADS: usize = 1024;
+
+/// The parser and formatter of one type of setting value.
+struct ValueType<T> {
+    /// Parses the value from text.
+    read: fn(&str) -> Result<T, ParseError>,
+    /// Formats the value for display. The text is visible to every user with the `observe`
+    /// permission, so a secret setting must use the `SECRET` value type, which hides its value.
+    show: fn(&T) -> String,
+}
+
+/// Returns the parser and formatter for a setting whose value is a non-negative integer.
+const fn number<T: FromStr + Display>() -> ValueType<T> {
+    ValueType { read: parse_integer, show: T::to_string }
+}
+
+const ADDRESS: ValueType<SocketAddr> =
+    ValueType { read: parse_address, show: SocketAddr::to_string };
+const DECIMAL: ValueType<f64> = ValueType {
+    read: |text| parse_or_error(text, "a number, such as 0.5 or 2"),
+    show: f64::to_string,
+};
+const RATIO: ValueType<f64> = ValueType { read: parse_ratio, show: f64::to_string };
+const DURATION: ValueType<Duration> =
+    ValueType { read: parse_duration, show: |duration| format_duration(*duration) };
+/// A size in bytes that must fit in a `usize`. Unlike `SIZE`, which is a `u64`, it is used for data
+/// that is held in memory.
+const MEMORY_SIZE: ValueType<usize> =
+    ValueType { read: parse_memory_size, show: |bytes| format_size(*bytes as u64) };
+const PATH: ValueType<PathBuf> =
+    ValueType { read: |text| Ok(text.into()), show: |path| path.display().to_string() };
+const SEEDS: ValueType<Vec<String>> =
+    ValueType { read: parse_seeds, show: |items| items.join(",") };
+const NAMES: ValueType<Vec<String>> = ValueType {
+    read: |text| Ok(split_comma_list(text).map(str::to_owned).collect()),
+    show: SEEDS.show,
+};
+const SIZE: ValueType<u64> = ValueType { read: parse_size, show: |bytes| format_size(*bytes) };
+const BOOL: ValueType<bool> =
+    ValueType { read: |text| parse_or_error(text, "true or false"), show: bool::to_string };
+const TEXT: ValueType<String> = ValueType { read: |text| Ok(text.to_owned()), show: String::clone };
+const PROTOCOL_VERSION: ValueType<ProtocolVersion> =
+    ValueType { read: parse_protocol_version, show: format_protocol_version };
+const LOG_FORMAT: ValueType<LogFormat> =
+    ValueType { read: |text| parse_choice(text, &LogFormat::ALL), show: LogFormat::to_string };
+const TRIGGER: ValueType<Trigger> =
+    ValueType { read: |text| parse_choice(text, &Trigger::ALL), show: Trigger::to_string };
+const MULTI_POLICY: ValueType<MultiPolicy> =
+    ValueType { read: |text| parse_choice(text, &MultiPolicy::ALL), show: MultiPolicy::to_string };
+
+/// Returns the choice whose name is `text`.
+fn parse_choice<T: Copy + Display>(text: &str, choices: &[T]) -> Result<T, ParseError> {
+    let found = choices.iter().find(|choice| choice.to_string() == text.trim());
+    found
+        .copied()
+        .ok_or_else(|| ParseError::UnknownChoice(choices.iter().map(T::to_string).collect()))
+}
+
+// The value types below are for optional settings. A setting that is not set is displayed as its
+// effective default, or as an empty string.
+const NAME: ValueType<Option<String>> =
+    ValueType { read: |text| Ok(Some(text.to_owned())), show: display_or_empty };
+const SECRET: ValueType<Option<String>> = ValueType {
+    read: NAME.read,
+    show: |secret| display_or_empty(&secret.as_ref().map(|_| "(hidden)")),
+};
+const FILE: ValueType<Option<PathBuf>> = ValueType {
+    read: |text| Ok(Some(text.into())),
+    show: |file| display_or_empty(&file.as_ref().map(PATH.show)),
+};
+const COLLECTOR: ValueType<Option<String>> =
+    ValueType { read: parse_collector_url, show: display_or_empty };
+const TLS_MODE: ValueType<Option<TlsMode>> =
+    ValueType { read: |text| parse_choice(text, &TlsMode::ALL).map(Some), show: display_or_empty };
+const ENGINE: ValueType<Option<EngineKind>> = ValueType {
+    read: |text| parse_choice(text, &EngineKind::ALL).map(Some),
+    show: display_or_empty,
+};
+const LOG_LEVEL: ValueType<Option<String>> =
+    ValueType { read: NAME.read, show: |level| level.as_deref().unwrap_or("info").to_owned() };
+const OPTIONAL_ADDRESS: ValueType<Option<SocketAddr>> =
+    ValueType { read: |text| parse_address(text).map(Some), show: display_or_empty };
+const OPTIONAL_SIZE: ValueType<Option<u64>> = ValueType {
+    read: |text| parse_size(text).map(Some),
+    show: |bytes| display_or_empty(&bytes.map(format_size)),
+};
+const THREADS: ValueType<Option<usize>> =
+    ValueType { read: |text| parse_worker_threads(text).map(Some), show: display_or_empty };
+const FACTOR: ValueType<Option<u32>> = ValueType {
+    read: |text| parse_integer(text).map(Some),
+    show: |n| n.unwrap_or(Replication::default().factor).to_string(),
+};
+const READ_QUORUM: ValueType<Option<u32>> = ValueType {
+    read: FACTOR.read,
+    show: |r| r.unwrap_or(Replication::default().read_quorum).to_string(),
+};
+const WRITE_QUORUM: ValueType<Option<u32>> = ValueType {
+    read: FACTOR.read,
+    show: |w| w.unwrap_or(Replication::default().write_quorum).to_string(),
+};
+
+fn display_or_empty<T: Display>(value: &Option<T>) -> String {
+    value.as_ref().map(T::to_string).unwrap_or_default()
+}
+
+/// Parses `text` as a `T`. `expected` describes a valid value for the error.
+fn parse_or_error<T: FromStr>(text: &str, expected: &'static str) -> Result<T, ParseError> {
+    text.trim().parse().map_err(|_| ParseError::Expected(expected))
+}
+
+fn parse_integer<T: FromStr>(text: &str) -> Result<T, ParseError> {
+    parse_or_error(text, "a non-negative integer")
+}
+
+/// Parses a size in bytes that must fit in a `usize`.
+fn parse_memory_size(text: &str) -> Result<usize, ParseError> {
+    let bytes = parse_size(text)?;
+    usize::try_from(bytes).map_err(|_| ParseError::ExceedsAddressSpace)
+}
+
+fn parse_ratio(text: &str) -> Result<f64, ParseError> {
+    let ratio = text.trim().parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
+    ratio.ok_or(ParseError::Expected("a number from 0 to 1, such as 0.01"))
+}
+
+/// Parses the URL of an OTLP trace collector. An empty string means that no collector is used. URLs
+/// with credentials or a query string are rejected, because the URL appears in logs.
+fn parse_collector_url(text: &str) -> Result<Option<String>, ParseError> {
+    let text = text.trim();
+    let is_http = text.starts_with("http://") || text.starts_with("https://");
+    match is_http && !text.contains(['@', '?']) && text.parse::<http::Uri>().is_ok() {
+        true => Ok(Some(text.to_owned())),
+        false if text.is_empty() => Ok(None),
+        false => {
+            Err(ParseError::Expected("a URL without credentials, such as http://localhost:4318"))
+        }
+    }
+}
+
+fn parse_worker_threads(text: &str) -> Result<usize, ParseError> {
+    let threads =
+        text.trim().parse().ok().filter(|threads| (1..=MAX_WORKER_THREADS).contains(threads));
+    threads.ok_or(ParseError::OutOfRange { min: 1, max: MAX_WORKER_THREADS as u64 })
+}
+
+/// The value of `--max-protocol-version` that selects the newest version of the binary.
+const NEWEST_PROTOCOL: &str = "newest";
+
+fn format_protocol_version(version: &ProtocolVersion) -> String {
+    match *version {
+        ProtocolVersion::NEWEST => NEWEST_PROTOCOL.to_owned(),
+        older => older.to_string(),
+    }
+}
+
+fn parse_protocol_version(text: &str) -> Result<ProtocolVersion, ParseError> {
+    let oldest = ProtocolVersion::OLDEST;
+    let newest = ProtocolVersion::NEWEST;
+    let version = match text.trim() {
+        NEWEST_PROTOCOL => Some(newest),
+        number => number.parse().ok().map(ProtocolVersion),
+    };
+    let supported = version.filter(|version| (oldest..=newest).contains(version));
+    supported.ok_or_else(|| {
+        let numbers = (oldest.0..=newest.0).map(|number| number.to_string());
+        ParseError::UnknownChoice(numbers.chain([NEWEST_PROTOCOL.to_owned()]).collect())
+    })
+}
+
+/// Parses a socket address. A host name is resolved, with a preference for IPv4.
+fn parse_address(text: &str) -> Result<SocketAddr, ParseError> {
+    let text = text.trim();
+    if let Ok(address) = text.parse() {
+        return Ok(address);
+    }
+    if !text.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && is_port(port)) {
+        return Err(ParseError::Expected("host:port, such as 127.0.0.1:7400"));
+    }
+    let resolved = text.to_socket_addrs().map_err(ParseError::UnresolvedHost)?;
+    let resolved: Vec<SocketAddr> = resolved.collect();
+    let preferred = resolved.iter().find(|address| address.is_ipv4()).or(resolved.first());
+    preferred.copied().ok_or(ParseError::HostWithoutAddress)
+}
+
+/// Parses a list of `host:port` entries. Host names are not resolved here, because a seed's address
+/// can change.
+fn parse_seeds(text: &str) -> Result<Vec<String>, ParseError> {
+    let seeds = split_comma_list(text).map(|seed| match seed.rsplit_once(':') {
+        Some((host, port)) if is_host(host) && is_port(port) => Ok(seed.to_owned()),
+        _ => Err(ParseError::InvalidSeed(seed.to_owned())),
+    });
+    seeds.collect()
+}
+
+fn split_comma_list(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
+fn is_host(text: &str) -> bool {
+    !text.is_empty() && !text.contains(['/', ' ', '@'])
+}
+
+fn is_port(text: &str) -> bool {
+    text.parse::<u16>().is_ok_and(|port| port > 0)
+}

@@ -1,0 +1,544 @@
+//! Validates a configuration: the range of each setting and the constraints between settings.
+
+use std::fmt::Display;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use coterie_core::ring::{MAX_PARTITIONS, MAX_VNODES};
+use coterie_core::system::member_validation::MAX_LABEL_BYTES;
+use coterie_core::system::replication::Replication;
+use coterie_net::tls::TlsMode;
+use coterie_net::tls::TlsOptions;
+
+use crate::config::memory::MIN_MEMORY_BYTES;
+use crate::config::units::{format_duration, format_size, human_size};
+use crate::config::{AuditOptions, Config, ConfigError, EnrollmentOptions};
+
+/// The minimum WAL segment size. Smaller segments would rotate constantly.
+const MIN_WAL_SEGMENT_BYTES: u64 = 1 << 20;
+/// The maximum WAL segment size.
+const MAX_WAL_SEGMENT_BYTES: u64 = 1 << 30;
+/// The upper bound of `max-value-size`. Three values of this size must fit into one row as
+/// siblings, because each of three replicas can accept a different concurrent write to the same
+/// key.
+const MAX_VALUE_BYTES: usize = 16 << 20;
+/// The upper bound of `max-key-size`.
+const MAX_KEY_BYTES: usize = 32 << 10;
+/// The upper bound of `group-commit-interval`. It is kept low because the interval adds directly to
+/// write latency.
+const MAX_GROUP_COMMIT_INTERVAL: Duration = Duration::from_millis(100);
+/// The minimum size of the memtable and of the engine cache.
+const MIN_BUFFER_BYTES: u64 = 1 << 20;
+
+/// Validates `config` and returns warnings about valid but risky settings.
+///
+/// # Errors
+///
+/// Returns an error about the first invalid setting.
+pub(super) fn check_config(config: &Config) -> Result<Vec<String>, ConfigError> {
+    check_addresses(config)?;
+    check_seeds(config)?;
+    let EnrollmentOptions { secure, insecure, .. } = config.enrollment;
+    check_tls(&config.tls, secure)?;
+    check_audit_settings(&config.audit)?;
+    require_valid_setting(
+        !(secure && insecure),
+        "insecure",
+        true,
+        "cannot be combined with --secure",
+    )?;
+    check_ring_settings(config)?;
+    let replication = config.replication.unwrap_or_default();
+    check_replication(replication)?;
+    check_storage_settings(config)?;
+    check_limit_settings(config)?;
+    check_durations_and_rates(config)?;
+    Ok(risky_setting_warnings(config, replication))
+}
+
+/// Returns an error that names `setting` and its `value` unless `ok` is true.
+fn require_valid_setting(
+    ok: bool,
+    setting: &str,
+    value: impl Display,
+    message: impl Display,
+) -> Result<(), ConfigError> {
+    if ok {
+        return Ok(());
+    }
+    Err(ConfigError::Invalid {
+        setting: setting.to_owned(),
+        value: value.to_string(),
+        constraint: message.to_string(),
+    })
+}
+
+fn check_addresses(config: &Config) -> Result<(), ConfigError> {
+    check_address("listen", config.listen, "advertise", config.advertise)?;
+    check_address("peer-listen", config.peer_listen, "peer-advertise", config.peer_advertise)?;
+    let same = config.listen == config.peer_listen;
+    require_valid_setting(
+        !same,
+        "peer-listen",
+        config.peer_listen,
+        "must use a different port than listen",
+    )
+}
+
+/// Validates a listen address together with the address that is advertised for it. The `_name`
+/// parameters are the setting names to use in errors.
+fn check_address(
+    listen_name: &str,
+    listen: SocketAddr,
+    advertise_name: &str,
+    advertise: Option<SocketAddr>,
+) -> Result<(), ConfigError> {
+    require_valid_setting(
+        listen.port() > 0,
+        listen_name,
+        listen,
+        "port 0 cannot be advertised; use a fixed port",
+    )?;
+    let Some(advertise) = advertise else {
+        let message = format!(
+            "this address cannot be advertised; set {advertise_name} to a reachable address"
+        );
+        return require_valid_setting(!listen.ip().is_unspecified(), listen_name, listen, message);
+    };
+    let usable = !advertise.ip().is_unspecified() && advertise.port() > 0;
+    require_valid_setting(
+        usable,
+        advertise_name,
+        advertise,
+        "must be an address and port that other hosts can connect to",
+    )
+}
+
+fn check_seeds(config: &Config) -> Result<(), ConfigError> {
+    let local_addresses = [Some(config.peer_listen), config.peer_advertise];
+    let is_local = |seed: &String| {
+        let address = seed.replace("localhost", "127.0.0.1").parse::<SocketAddr>().ok();
+        address.is_some_and(|address| local_addresses.contains(&Some(address)))
+    };
+    let only_local = !config.seeds.is_empty() && config.seeds.iter().all(is_local);
+    let message = "this is the node's own address; omit seeds to bootstrap a cluster";
+    require_valid_setting(!only_local, "seeds", config.seeds.join(","), message)?;
+    let Some(bootstrap_node) = &config.bootstrap_node else { return Ok(()) };
+    let message = "requires at least two seeds, to check whether a cluster already exists";
+    require_valid_setting(config.seeds.len() >= 2, "bootstrap-node", bootstrap_node, message)?;
+    let EnrollmentOptions { join_token, join_token_file, .. } = &config.enrollment;
+    let message = "cannot be combined with a join token, which is for an existing cluster";
+    require_valid_setting(
+        join_token.is_none() && join_token_file.is_none(),
+        "bootstrap-node",
+        bootstrap_node,
+        message,
+    )
+}
+
+fn check_tls(tls: &TlsOptions, secure: bool) -> Result<(), ConfigError> {
+    let files = [("tls-cert", &tls.cert), ("tls-key", &tls.key), ("tls-ca", &tls.ca)];
+    let missing = files.iter().find(|(_, file)| file.is_none());
+    let any_file = files.iter().any(|(_, file)| file.is_some());
+    let uses_tls = any_file || tls.client_certs || tls.mode.is_some();
+    if let Some((setting, _)) = missing.filter(|_| uses_tls) {
+        return require_valid_setting(
+            false,
+            setting,
+            "missing",
+            "TLS requires tls-cert, tls-key and tls-ca",
+        );
+    }
+    let allows_plaintext = (tls.client_certs || secure) && tls.mode == Some(TlsMode::Optional);
+    let message = "--secure and --tls-client-certs do not allow plaintext connections, which \
+         cannot be authenticated; set --tls required";
+    require_valid_setting(!allows_plaintext, "tls", "optional", message)
+}
+
+fn check_audit_settings(
+    AuditOptions { log, writes, reads }: &AuditOptions,
+) -> Result<(), ConfigError> {
+    let is_complete = log.is_some() || (writes.is_empty() && reads.is_empty());
+    let message =
+        "audit-writes and audit-reads need an audit log; set --audit-log to a file or stderr";
+    require_valid_setting(is_complete, "audit-log", "missing", message)
+}
+
+fn check_ring_settings(config: &Config) -> Result<(), ConfigError> {
+    check_label_syntax("name", &config.name)?;
+    require_valid_setting(
+        !config.name.is_empty(),
+        "name",
+        "empty",
+        "provide a name, or omit the setting",
+    )?;
+    check_label_syntax("zone", &config.zone)?;
+    let vnodes = (1..=MAX_VNODES).contains(&config.vnodes);
+    require_valid_setting(
+        vnodes,
+        "vnodes",
+        config.vnodes,
+        format!("must be from 1 to {MAX_VNODES}"),
+    )?;
+    let scaled = f64::from(config.vnodes) * config.capacity;
+    let usable = config.capacity > 0.0 && (0.5..=f64::from(MAX_VNODES)).contains(&scaled);
+    let message =
+        format!("capacity times vnodes ({}) must be from 1 to {MAX_VNODES}", config.vnodes);
+    require_valid_setting(usable, "capacity", config.capacity, message)?;
+    let is_valid = config.partitions.is_power_of_two() && config.partitions <= MAX_PARTITIONS;
+    let message = format!("must be a power of two from 1 to {MAX_PARTITIONS}");
+    require_valid_setting(is_valid, "partitions", config.partitions, message)
+}
+
+fn check_label_syntax(setting: &str, text: &str) -> Result<(), ConfigError> {
+    let message = format!("must be at most {MAX_LABEL_BYTES} bytes, without spaces or commas");
+    let is_allowed = |c: char| !c.is_whitespace() && !c.is_control() && c != ',';
+    require_valid_setting(
+        text.len() <= MAX_LABEL_BYTES && text.chars().all(is_allowed),
+        setting,
+        text,
+        message,
+    )
+}
+
+fn check_replication(replication: Replication) -> Result<(), ConfigError> {
+    let Replication { factor, read_quorum, write_quorum } = replication;
+    let message = format!("must be from 1 to {}", Replication::MAX_FACTOR);
+    require_valid_setting(
+        (1..=Replication::MAX_FACTOR).contains(&factor),
+        "replication-factor",
+        factor,
+        message,
+    )?;
+    let message = format!("must be from 1 to the replication factor ({factor})");
+    require_valid_setting(
+        (1..=factor).contains(&read_quorum),
+        "read-quorum",
+        read_quorum,
+        &message,
+    )?;
+    require_valid_setting(
+        (1..=factor).contains(&write_quorum),
+        "write-quorum",
+        write_quorum,
+        &message,
+    )
+}
+
+fn check_limit_settings(config: &Config) -> Result<(), ConfigError> {
+    let limits = &config.limits;
+    let key = (1..=MAX_KEY_BYTES).contains(&limits.max_key_bytes);
+    let message = format!("must be from 1B to {}", format_size(MAX_KEY_BYTES as u64));
+    require_valid_setting(key, "max-key-size", limits.max_key_bytes, message)?;
+    let value = (1..=MAX_VALUE_BYTES).contains(&limits.max_value_bytes);
+    let message = format!("must be from 1B to {}", format_size(MAX_VALUE_BYTES as u64));
+    require_valid_setting(
+        value,
+        "max-value-size",
+        format_size(limits.max_value_bytes as u64),
+        message,
+    )?;
+    require_valid_setting(limits.max_batch_keys > 0, "max-batch-keys", 0, "must be at least 1")?;
+    require_valid_setting(
+        limits.max_requests_in_flight > 0,
+        "max-requests-in-flight",
+        0,
+        "must be at least 1",
+    )?;
+    require_valid_setting(limits.max_connections > 0, "max-connections", 0, "must be at least 1")?;
+    let history = config.groups.watch_history;
+    require_valid_setting(
+        history.max_events > 0,
+        "max-watch-history-events",
+        0,
+        "must be at least 1",
+    )?;
+    require_valid_setting(
+        history.max_bytes > 0,
+        "max-watch-history-size",
+        0,
+        "must be at least 1 byte",
+    )
+}
+
+fn check_durations_and_rates(config: &Config) -> Result<(), ConfigError> {
+    let Config { limits, hints, anti_entropy, .. } = config;
+    let timeout = limits.request_timeout;
+    let max_timeout = limits.max_request_timeout;
+    let message = format!(
+        "must be positive and at most max-request-timeout ({})",
+        format_duration(max_timeout)
+    );
+    require_valid_setting(
+        !timeout.is_zero() && timeout <= max_timeout,
+        "request-timeout",
+        format_duration(timeout),
+        message,
+    )?;
+    require_valid_setting(
+        !limits.max_clock_offset.is_zero(),
+        "max-clock-offset",
+        "0ms",
+        "must be positive",
+    )?;
+    require_valid_setting(!hints.window.is_zero(), "hint-window", "0ms", "must be positive")?;
+    let reap_after = anti_entropy.reap_after;
+    let window = hints.window;
+    let message = format!(
+        "must be greater than hint-window ({}), or a hint could resurrect deleted data; use 0s \
+         to keep tombstones forever",
+        format_duration(window)
+    );
+    let after_hints = reap_after.is_zero() || reap_after > window;
+    require_valid_setting(after_hints, "reap-after", format_duration(reap_after), message)?;
+    let message = "must be positive";
+    require_valid_setting(
+        hints.replay_bytes_per_second > 0,
+        "hint-replay-bytes-per-second",
+        0,
+        message,
+    )?;
+    require_valid_setting(
+        config.transfer_bytes_per_second > 0,
+        "transfer-bytes-per-second",
+        0,
+        message,
+    )?;
+    require_valid_setting(
+        anti_entropy.read_bytes_per_second > 0,
+        "anti-entropy-read-bytes-per-second",
+        0,
+        message,
+    )?;
+    require_valid_setting(
+        anti_entropy.bytes_per_second > 0,
+        "anti-entropy-bytes-per-second",
+        0,
+        message,
+    )
+}
+
+fn check_storage_settings(config: &Config) -> Result<(), ConfigError> {
+    let storage = &config.storage;
+    let memory = config.memory.unwrap_or(u64::MAX);
+    let message = format!("must be at least {}", format_size(MIN_MEMORY_BYTES));
+    require_valid_setting(memory >= MIN_MEMORY_BYTES, "memory", format_size(memory), message)?;
+    let sizes = MIN_WAL_SEGMENT_BYTES..=MAX_WAL_SEGMENT_BYTES;
+    let message =
+        format!("must be from {} to {}", format_size(*sizes.start()), format_size(*sizes.end()));
+    let segment = storage.wal_segment_bytes;
+    require_valid_setting(
+        sizes.contains(&segment),
+        "wal-segment-size",
+        format_size(segment),
+        message,
+    )?;
+    let interval = storage.group_commit_interval;
+    let message = format!("must be at most {}", format_duration(MAX_GROUP_COMMIT_INTERVAL));
+    let in_range = interval <= MAX_GROUP_COMMIT_INTERVAL;
+    require_valid_setting(in_range, "group-commit-interval", format_duration(interval), message)?;
+    let row = config.limits.max_value_bytes.saturating_add(config.limits.max_key_bytes);
+    let queue = storage.max_wal_queue_bytes;
+    let message = format!(
+        "must be at least twice the sum of max-key-size and max-value-size (2 x {})",
+        format_size(row as u64)
+    );
+    let is_large_enough = queue >= row.saturating_mul(2);
+    require_valid_setting(
+        is_large_enough,
+        "max-wal-queue-size",
+        format_size(queue as u64),
+        message,
+    )?;
+    let message = format!("must be at least {}", format_size(MIN_BUFFER_BYTES));
+    let memtable = storage.max_memtable_bytes as u64;
+    require_valid_setting(
+        memtable >= MIN_BUFFER_BYTES,
+        "max-memtable-size",
+        format_size(memtable),
+        &message,
+    )?;
+    let cache = storage.engine_cache_bytes;
+    require_valid_setting(
+        cache >= MIN_BUFFER_BYTES,
+        "engine-cache-size",
+        format_size(cache),
+        &message,
+    )?;
+    require_valid_setting(
+        !storage.max_memtable_age.is_zero(),
+        "max-memtable-age",
+        "0ms",
+        "must be positive",
+    )
+}
+
+fn risky_setting_warnings(config: &Config, replication: Replication) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let Replication { factor, read_quorum, write_quorum } = replication;
+    if read_quorum + write_quorum <= factor {
+        warnings.push(format!(
+            "read-quorum {read_quorum} + write-quorum {write_quorum} does not exceed \
+             replication-factor {factor}: reads may miss the latest acknowledged write"
+        ));
+    }
+    let Config { storage, limits, groups, .. } = config;
+    // Up to four memtables can be waiting for a flush.
+    let memtables = storage.max_memtable_bytes.saturating_mul(4);
+    let parts = [memtables, storage.max_wal_queue_bytes, limits.max_pending_bytes];
+    let parts = parts.into_iter().chain([groups.watch_history.max_bytes]).map(|bytes| bytes as u64);
+    let sum = parts.fold(storage.engine_cache_bytes, u64::saturating_add);
+    if let Some(memory) = config.memory.filter(|memory| sum > *memory) {
+        warnings.push(format!(
+            "the node may exceed its memory limit: the configured memtables, queues and caches \
+             can use up to {}, but memory is {}; lower their sizes or raise --memory",
+            human_size(sum),
+            format_size(memory)
+        ));
+    }
+    if config.limits.warn_value_bytes > config.limits.max_value_bytes {
+        warnings.push(String::from(
+            "warn-value-size exceeds max-value-size, so large values are rejected before they \
+             cause a warning; lower --warn-value-size",
+        ));
+    }
+    warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn validation_error_after(change: impl FnOnce(&mut Config)) -> Option<String> {
+        let mut config = Config { name: String::from("a"), ..Config::default() };
+        change(&mut config);
+        check_config(&config).err().map(|error| error.to_string())
+    }
+
+    /// A test case. The function modifies the default configuration, and the string is the expected
+    /// start of the resulting validation error.
+    type ErrorCase = (fn(&mut Config), &'static str);
+
+    fn assert_validation_errors(cases: &[ErrorCase]) {
+        for (change, start) in cases {
+            let error =
+                validation_error_after(change).unwrap_or_else(|| panic!("{start}: was accepted"));
+            assert!(error.starts_with(start), "{error:?} does not start with {start:?}");
+        }
+    }
+
+    #[test]
+    fn defaults_are_valid_without_warnings() {
+        let config = Config { name: String::from("a"), ..Config::default() };
+        assert_eq!(check_config(&config).ok(), Some(Vec::new()));
+    }
+
+    #[test]
+    fn invalid_ring_setting_is_reported_with_its_name_and_value() {
+        assert_validation_errors(&[
+            (|c| c.partitions = 100, "partitions is 100: must be a power of two"),
+            (|c| c.partitions = 1 << 16, "partitions is 65536"),
+            (|c| c.vnodes = 0, "vnodes is 0"),
+            (|c| c.capacity = 0.0, "capacity is 0"),
+            (|c| c.capacity = f64::NAN, "capacity is NaN"),
+            (|c| c.capacity = 1e6, "capacity is 1000000"),
+            (|c| c.zone = "a b".into(), "zone is a b"),
+            (|c| c.name = "x".repeat(65), "name is xxx"),
+            (|c| c.name = String::new(), "name is empty"),
+            (|c| c.replication = replication_setting(0, 1, 1), "replication-factor is 0"),
+            (
+                |c| c.replication = replication_setting(3, 4, 2),
+                "read-quorum is 4: must be from 1 to",
+            ),
+            (|c| c.replication = replication_setting(3, 2, 0), "write-quorum is 0"),
+        ]);
+    }
+
+    fn replication_setting(
+        factor: u32,
+        read_quorum: u32,
+        write_quorum: u32,
+    ) -> Option<Replication> {
+        Some(Replication { factor, read_quorum, write_quorum })
+    }
+
+    #[test]
+    fn out_of_range_setting_is_reported_with_its_name_and_value() {
+        assert_validation_errors(&[
+            (|c| c.storage.wal_segment_bytes = 4096, "wal-segment-size is 4KiB: must be from 1MiB"),
+            (
+                |c| c.limits.max_value_bytes = 17 << 20,
+                "max-value-size is 17MiB: must be from 1B to 16MiB",
+            ),
+            (|c| c.limits.max_key_bytes = 0, "max-key-size is 0"),
+            (|c| c.limits.request_timeout = Duration::from_secs(61), "request-timeout is 61s"),
+            (|c| c.limits.request_timeout = Duration::ZERO, "request-timeout is 0ms"),
+            (|c| c.storage.max_wal_queue_bytes = 1 << 20, "max-wal-queue-size is 1MiB"),
+            (|c| c.memory = Some(1 << 20), "memory is 1MiB: must be at least 256MiB"),
+            (|c| c.storage.max_memtable_bytes = 1, "max-memtable-size is 1B"),
+            (|c| c.storage.group_commit_interval = Duration::from_secs(1), "group-commit-interval"),
+            (|c| c.hints.replay_bytes_per_second = 0, "hint-replay-bytes-per-second is 0"),
+            (|c| c.transfer_bytes_per_second = 0, "transfer-bytes-per-second is 0"),
+            (|c| c.anti_entropy.bytes_per_second = 0, "anti-entropy-bytes-per-second is 0"),
+            (|c| c.audit.writes = vec!["orders".into()], "audit-log is missing: audit-writes and"),
+        ]);
+    }
+
+    #[test]
+    fn bootstrap_setting_requires_seeds_and_forbids_join_token() {
+        assert_validation_errors(&[
+            (
+                |c| c.bootstrap_node = Some("a".into()),
+                "bootstrap-node is a: requires at least two seeds",
+            ),
+            (
+                |c| {
+                    c.bootstrap_node = Some("a".into());
+                    c.seeds = vec!["a:1".into(), "b:1".into()];
+                    c.enrollment.join_token_file = Some("token".into());
+                },
+                "bootstrap-node is a: cannot be combined with a join token",
+            ),
+        ]);
+    }
+
+    #[test]
+    fn secure_cluster_rejects_optional_tls() {
+        let file = || Some("file".into());
+        let error = validation_error_after(|config| {
+            config.enrollment.secure = true;
+            let mode = Some(TlsMode::Optional);
+            config.tls =
+                TlsOptions { cert: file(), key: file(), ca: file(), mode, ..Default::default() };
+        });
+        assert!(error.is_some_and(|error| error.starts_with("tls is optional: --secure and")));
+    }
+
+    #[test]
+    fn addresses_must_be_reachable() {
+        assert_validation_errors(&[
+            (|c| c.listen.set_port(0), "listen is 127.0.0.1:0"),
+            (|c| c.peer_listen = c.listen, "peer-listen is 127.0.0.1:7400: must use a different"),
+            (|c| c.listen.set_ip([0, 0, 0, 0].into()), "listen is 0.0.0.0:7400: this address"),
+            (|c| c.peer_listen.set_ip([0, 0, 0, 0].into()), "peer-listen is 0.0.0.0:7401"),
+            (|c| c.advertise = Some(([0, 0, 0, 0], 1).into()), "advertise is 0.0.0.0:1"),
+            (|c| c.seeds = vec!["127.0.0.1:7401".into()], "seeds is 127.0.0.1:7401: this is"),
+            (|c| c.seeds = vec!["localhost:7401".into()], "seeds is localhost:7401: this is"),
+        ]);
+        let wildcard = |c: &mut Config| {
+            c.listen.set_ip([0, 0, 0, 0].into());
+            c.advertise = Some(([10, 0, 0, 1], 7400).into());
+            c.seeds = vec!["127.0.0.1:7401".into(), "10.0.0.2:7401".into()];
+        };
+        assert_eq!(validation_error_after(wildcard), None);
+    }
+
+    #[test]
+    fn non_overlapping_quorums_produce_warning() {
+        let name = String::from("a");
+        let config =
+            Config { name, replication: replication_setting(3, 1, 1), ..Config::default() };
+        let warnings = check_config(&config).expect("allowed");
+        assert!(warnings.len() == 1 && warnings[0].contains("may miss"), "{warnings:?}");
+    }
+}

@@ -1,0 +1,74 @@
+//! The limits that a protocol server checks for a client, and the errors that report them.
+
+use coterie_core::kv::RequestError;
+use coterie_net::connections::ConnectionState;
+
+use crate::config::Limits;
+use crate::service::Node;
+
+/// Checks that a connection may send requests that read or write keys.
+///
+/// # Errors
+/// [`RequestError::Overloaded`] if the connection was accepted beyond `--max-connections`. Such
+/// connections are reserved for admin requests and health checks.
+pub fn check_connection_limit(
+    node: &Node,
+    connection: &ConnectionState,
+) -> Result<(), RequestError> {
+    if connection.is_within_connection_limit() {
+        return Ok(());
+    }
+    Err(RequestError::Overloaded { limit: "--max-connections", max: node.clients.max })
+}
+
+/// Checks the number of keys, operations or set elements in the request field `field`.
+///
+/// # Errors
+/// [`RequestError::Invalid`] if `count` exceeds `--max-batch-keys`.
+pub fn check_item_count(
+    field: &'static str,
+    count: usize,
+    limits: &Limits,
+) -> Result<(), RequestError> {
+    let max = limits.max_batch_keys;
+    if count <= max {
+        return Ok(());
+    }
+    Err(RequestError::invalid_field(
+        field,
+        format!("too many items: --max-batch-keys is {max}, got {count}; split the request"),
+    ))
+}
+
+/// Returns the error for an exhausted memory budget. The budget covers partially received requests
+/// and unsent responses. `max` is its size in bytes, as set by `--max-pending-bytes`.
+pub fn memory_budget_exhausted_error(max: usize) -> RequestError {
+    RequestError::Overloaded { limit: "--max-pending-bytes", max }
+}
+
+/// Returns the error to send instead of a response that would exceed the node's memory budget
+/// (`max` bytes) for unsent responses.
+pub fn response_dropped_error(is_read_only: bool, max: usize) -> RequestError {
+    let rejection = memory_budget_exhausted_error(max);
+    if is_read_only {
+        return rejection;
+    }
+    // The request may be a write that has already run, so the error must not suggest that it was
+    // rejected.
+    let reason =
+        format!("the request may have been applied, but its response was dropped: {rejection}");
+    RequestError::Unfinished { reason }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn oversized_batch_error_names_limit_and_count() {
+        let limits = Limits { max_batch_keys: 2, ..Limits::default() };
+        assert_eq!(check_item_count("keys", 2, &limits), Ok(()));
+        let error = check_item_count("keys", 3, &limits).expect_err("too many").to_string();
+        assert_eq!(error, "keys: too many items: --max-batch-keys is 2, got 3; split the request");
+    }
+}

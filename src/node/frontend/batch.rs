@@ -1,0 +1,342 @@
+//! Executes a batch request: many independent operations with one deadline and one response.
+//!
+//! A batch is not atomic: each item has its own outcome, even if the batch times out. Items with
+//! the same key run in order, so the last write to a key wins. A protocol server parses the items
+//! and supplies a [`BatchEncoder`] for their results.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_core::group::command::Action;
+use coterie_core::kv::{Operation, Reply, Request, RequestError, RequestOptions};
+use coterie_core::quorum::Outcome;
+use coterie_core::types::Key;
+use coterie_net::budget::{ByteBudget, ByteReservation};
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::task::coop::consume_budget;
+
+use crate::config::Limits;
+use crate::frontend::admission::memory_budget_exhausted_error;
+use crate::frontend::executor::Executor;
+use crate::service::Node;
+
+/// Maximum number of items of one batch that run concurrently.
+///
+/// This is high enough to keep every replica's group commit busy, and low enough that one batch
+/// cannot use all of `max_requests_in_flight`.
+const MAX_CONCURRENCY: usize = 64;
+
+/// Maximum size of a batch message, unless a single item may be larger. This is the default limit
+/// of most gRPC libraries.
+pub const MAX_BATCH_BYTES: usize = 4 << 20;
+
+/// Upper bound on the size of a message for one key, excluding the key and the value.
+const MESSAGE_OVERHEAD_BYTES: usize = 1024;
+
+/// Returns the size of a message that carries a key and a value of the maximum sizes.
+pub fn max_item_bytes(limits: &Limits) -> usize {
+    limits.max_key_bytes + limits.max_value_bytes + MESSAGE_OVERHEAD_BYTES
+}
+
+/// One operation of a batch.
+#[derive(Debug)]
+pub struct BatchItem {
+    /// The key that the operation accesses.
+    pub key: Key,
+    /// The operation, which also determines the permissions that the item requires.
+    pub operation: Operation,
+    /// Set if the protocol server found the item invalid. The item is then authorized like any
+    /// other, but fails with this error instead of being executed.
+    pub rejection: Option<RequestError>,
+}
+
+/// The reason that one item of a batch failed.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BatchItemError {
+    /// The item was rejected or failed, or its value did not fit in the response.
+    #[error(transparent)]
+    Request(RequestError),
+    /// The batch deadline passed before the item started.
+    #[error("the batch timed out before execution of this item")]
+    TimedOutWaiting,
+    /// The batch deadline passed while the item was running.
+    #[error("the batch timed out during execution of this item")]
+    TimedOutRunning {
+        /// Whether the item is a read.
+        is_read: bool,
+    },
+}
+
+impl BatchItemError {
+    /// Returns whether the item may have taken effect.
+    pub fn outcome(&self) -> Outcome {
+        match self {
+            BatchItemError::Request(error) => error.outcome(),
+            BatchItemError::TimedOutWaiting => Outcome::NotAttempted,
+            // A read changes nothing, so it is known to have had no effect.
+            BatchItemError::TimedOutRunning { is_read: true } => Outcome::Failed,
+            BatchItemError::TimedOutRunning { is_read: false } => Outcome::Unknown,
+        }
+    }
+}
+
+/// The part of a response that counts toward the batch size limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SizeLimitScope {
+    /// The encoded results. For a protocol whose clients reject a message above the limit.
+    EncodedResults,
+    /// Only the returned values. For an encoding that can expand a value, so that a value of the
+    /// maximum size still fits.
+    Values,
+}
+
+/// Encodes the results of a batch for one protocol.
+///
+/// Each result is encoded as soon as its item finishes, so that the memory budget is charged with
+/// the size that the result has in the response.
+pub trait BatchEncoder {
+    /// The encoded result of one item.
+    type Encoded;
+
+    /// The part of the response that counts toward the batch size limit.
+    const SIZE_LIMIT_SCOPE: SizeLimitScope;
+
+    /// Encodes the result of an item that succeeded.
+    fn encode_reply(key: &Key, operation: &Operation, reply: Reply) -> Self::Encoded;
+
+    /// Encodes the result of an item that failed.
+    fn encode_error(key: &Key, error: &BatchItemError) -> Self::Encoded;
+
+    /// Returns the size of an encoded result in bytes.
+    fn encoded_len(result: &Self::Encoded) -> usize;
+}
+
+/// Executes `items` with the same `options`, and returns their results in item order.
+///
+/// The timeout in `options` applies to the whole batch. Dropping the future cancels the running
+/// items, and the remaining ones never start.
+///
+/// # Errors
+/// [`RequestError::Denied`] if the caller may not perform one of the items, in which case none is
+/// executed. Every other error is reported in the result of its item.
+pub async fn execute_batch<E: BatchEncoder>(
+    node: &Node,
+    items: Vec<BatchItem>,
+    options: &RequestOptions,
+) -> Result<Vec<E::Encoded>, RequestError> {
+    node.kv().authorize_batch(options, items.iter().map(|item| to_request(item, options)))?;
+    let budget = ResponseBudget::new(node.limits(), &node.clients.pending);
+    let timeout = options.timeout.unwrap_or_else(|| node.requests().request_timeout());
+    let start = |index: usize| execute_item::<E>(node, &items[index], options, &budget);
+    let outputs = run_until_deadline(&items, timeout, start).await;
+    let results = items.iter().zip(outputs).map(|(item, output)| {
+        output.unwrap_or_else(|timeout_error| E::encode_error(&item.key, &timeout_error))
+    });
+    Ok(results.collect())
+}
+
+fn to_request(item: &BatchItem, options: &RequestOptions) -> Request {
+    Request { key: item.key.clone(), operation: item.operation.clone(), options: options.clone() }
+}
+
+/// Runs the future `start(index)` for each item and returns the outputs in item order. An item that
+/// is unfinished after `timeout` yields a timeout error.
+async fn run_until_deadline<F: Future>(
+    items: &[BatchItem],
+    timeout: Duration,
+    start: impl Fn(usize) -> F,
+) -> Vec<Result<F::Output, BatchItemError>> {
+    let mut outputs: Vec<Option<F::Output>> = items.iter().map(|_| None).collect();
+    let mut has_started = vec![false; items.len()];
+    let mut executor = Executor::new(MAX_CONCURRENCY, |index: usize| {
+        has_started[index] = true;
+        let future = start(index);
+        async move { (index, future.await) }
+    });
+    for (index, item) in items.iter().enumerate() {
+        executor.submit(vec![item.key.clone()], index);
+    }
+    let deadline = tokio::time::sleep(timeout);
+    tokio::pin!(deadline);
+    loop {
+        tokio::select! { biased;
+            finished = executor.next_output() => {
+                let Some((index, output)) = finished else { break };
+                outputs[index] = Some(output);
+                // An item that is rejected immediately finishes without yielding to the scheduler.
+                // Yield periodically, so that a batch of such items does not starve other tasks.
+                consume_budget().await;
+            }
+            () = &mut deadline => break,
+        }
+    }
+    drop(executor);
+    let timeout_error = |index: usize| match has_started[index] {
+        true => BatchItemError::TimedOutRunning { is_read: is_read(&items[index].operation) },
+        false => BatchItemError::TimedOutWaiting,
+    };
+    let outputs = outputs.into_iter().enumerate();
+    outputs.map(|(index, output)| output.ok_or_else(|| timeout_error(index))).collect()
+}
+
+/// Executes one item and returns its encoded result.
+async fn execute_item<E: BatchEncoder>(
+    node: &Node,
+    item: &BatchItem,
+    options: &RequestOptions,
+    budget: &ResponseBudget,
+) -> E::Encoded {
+    let returns_value = returns_value(&item.operation);
+    let _permit = match returns_value && !is_read(&item.operation) {
+        true => Some(budget.acquire_write_permit().await),
+        false => None,
+    };
+    let admitted = match &item.rejection {
+        Some(rejection) => Err(rejection.clone()),
+        None if returns_value => budget.check_not_exhausted(),
+        None => Ok(()),
+    };
+    let outcome = match admitted {
+        Ok(()) => node.kv().call(to_request(item, options)).await,
+        Err(error) => Err(error),
+    };
+    budget.encode_result::<E>(item, outcome)
+}
+
+fn is_read(operation: &Operation) -> bool {
+    matches!(operation, Operation::Get { .. } | Operation::Exists)
+}
+
+/// Returns whether the result of `operation` can contain a stored value.
+fn returns_value(operation: &Operation) -> bool {
+    match operation {
+        Operation::Get { .. } => true,
+        Operation::Transact(operations) => matches!(operations[..], [(_, Action::GetAndSet(_))]),
+        _ => false,
+    }
+}
+
+/// Returns the size of the values that `reply` returns to the client.
+fn returned_value_bytes(reply: &Reply) -> usize {
+    let previous = reply.results.iter().filter_map(|result| result.previous.as_ref());
+    reply.value.iter().chain(&reply.siblings).chain(previous).map(Bytes::len).sum()
+}
+
+/// Limits the size of a batch response. Shared by all concurrently running items of the batch.
+///
+/// Only items that return a value are counted. All other results are small.
+#[derive(Debug)]
+struct ResponseBudget {
+    /// Bytes counted toward `max_bytes` so far.
+    spent_bytes: AtomicUsize,
+    max_bytes: usize,
+    /// Limits the number of concurrent writes that return a value. See
+    /// [`Self::acquire_write_permit`].
+    permits: Semaphore,
+    /// This response's share of the node-wide budget for unsent responses.
+    unsent: Mutex<ByteReservation>,
+    /// Size of the node-wide budget for unsent responses. Used only in error messages.
+    max_unsent_bytes: usize,
+}
+
+impl ResponseBudget {
+    /// Creates the size budget for one batch response. The budget is always large enough for at
+    /// least one value of the maximum size.
+    fn new(limits: &Limits, pending: &Arc<ByteBudget>) -> Self {
+        let item_bytes = max_item_bytes(limits);
+        let max_bytes = MAX_BATCH_BYTES.max(item_bytes);
+        ResponseBudget {
+            spent_bytes: AtomicUsize::new(0),
+            max_bytes,
+            permits: Semaphore::new((max_bytes / item_bytes).min(MAX_CONCURRENCY)),
+            unsent: Mutex::new(pending.new_reservation()),
+            max_unsent_bytes: pending.max_bytes,
+        }
+    }
+
+    /// Waits for a permit to run a write that returns a value.
+    ///
+    /// The result of such a write must be returned even if the response has reached its size limit
+    /// in the meantime, because the value is overwritten and cannot be read again. The number of
+    /// permits is the number of maximum-size values that fit in one response, so these results can
+    /// at most double the size of the response.
+    async fn acquire_write_permit(&self) -> SemaphorePermit<'_> {
+        self.permits.acquire().await.expect("invariant: the semaphore is never closed")
+    }
+
+    /// Fails if the response has exceeded its size limit, or if the node-wide memory budget for
+    /// unsent responses is exhausted.
+    fn check_not_exhausted(&self) -> Result<(), RequestError> {
+        self.add_response_bytes(0).and_then(|()| self.reserve_node_memory(0))
+    }
+
+    /// Encodes the outcome of an item and charges it to the budget. A read whose value does not fit
+    /// is encoded as an error that names the limit.
+    fn encode_result<E: BatchEncoder>(
+        &self,
+        item: &BatchItem,
+        outcome: Result<Reply, RequestError>,
+    ) -> E::Encoded {
+        let error = match outcome.and_then(|reply| self.encode_reply::<E>(item, reply)) {
+            Ok(result) => return result,
+            Err(error) => error,
+        };
+        let result = E::encode_error(&item.key, &BatchItemError::Request(error));
+        if E::SIZE_LIMIT_SCOPE == SizeLimitScope::EncodedResults && returns_value(&item.operation) {
+            // The error is always returned, but it leaves less space for later values.
+            self.spent_bytes.fetch_add(E::encoded_len(&result), Ordering::Relaxed);
+        }
+        result
+    }
+
+    fn encode_reply<E: BatchEncoder>(
+        &self,
+        item: &BatchItem,
+        reply: Reply,
+    ) -> Result<E::Encoded, RequestError> {
+        if !returns_value(&item.operation) {
+            return Ok(E::encode_reply(&item.key, &item.operation, reply));
+        }
+        // Only a read fails if its value does not fit. A write has already been applied, so its
+        // result must be returned.
+        let is_read = is_read(&item.operation);
+        let count = |bytes| match self.add_response_bytes(bytes) {
+            Err(error) if is_read => Err(error),
+            _ => Ok(()),
+        };
+        if E::SIZE_LIMIT_SCOPE == SizeLimitScope::Values {
+            count(returned_value_bytes(&reply))?;
+        }
+        let result = E::encode_reply(&item.key, &item.operation, reply);
+        let bytes = E::encoded_len(&result);
+        if E::SIZE_LIMIT_SCOPE == SizeLimitScope::EncodedResults {
+            count(bytes)?;
+        }
+        if is_read {
+            self.reserve_node_memory(bytes)?;
+        } else {
+            self.unsent.lock().force_grow(bytes);
+        }
+        Ok(result)
+    }
+
+    /// Counts `bytes` toward the response size limit, and fails if the limit is exceeded.
+    fn add_response_bytes(&self, bytes: usize) -> Result<(), RequestError> {
+        let got = self.spent_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let limit = "the batch size limit";
+        let max = self.max_bytes;
+        if got > max { Err(RequestError::TooLarge { limit, max, got }) } else { Ok(()) }
+    }
+
+    /// Reserves memory from the node-wide budget for unsent responses, or fails if it is exhausted.
+    fn reserve_node_memory(&self, bytes: usize) -> Result<(), RequestError> {
+        let fits = self.unsent.lock().try_grow(bytes);
+        if fits { Ok(()) } else { Err(memory_budget_exhausted_error(self.max_unsent_bytes)) }
+    }
+}
+
+#[cfg(test)]
+mod tests;

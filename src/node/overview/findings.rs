@@ -1,0 +1,260 @@
+//! Diagnoses cluster problems by comparing the members' status reports. Each problem that is
+//! detected is called a finding.
+//!
+//! Root causes are listed before their symptoms, because the first finding is the first line of
+//! `coterie status`. A symptom is omitted if its cause is known: a node with a slow disk is not
+//! also reported as slow.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coterie_proto::v1::{Finding, Member, Overview};
+
+use crate::config::units::{human_latency, human_millis, human_size};
+use crate::overview::{is_connected, peer_entry, reports};
+
+/// A disk is slow if its mean fsync latency reaches this many microseconds. For comparison, a
+/// healthy spinning disk takes 5 to 20 ms.
+const SLOW_SYNC_US: u64 = 100_000;
+
+/// A disk also counts as slow if its mean sync latency is at least this many microseconds and at
+/// least [`OUTLIER_SYNC_FACTOR`] times the sync latency of the fastest node.
+const OUTLIER_SYNC_US: u64 = 20_000;
+const OUTLIER_SYNC_FACTOR: u64 = 8;
+
+/// Maximum number of node names to list in one message. Longer lists are abbreviated.
+const MAX_NAMES: usize = 4;
+
+/// Returns the problems (findings) that the members' reports reveal, with root causes before their
+/// symptoms.
+pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
+    let nodes = &overview.nodes;
+    let for_each_node = |check: &dyn Fn(&Member) -> Option<Finding>| -> Vec<Finding> {
+        nodes.iter().filter_map(check).collect()
+    };
+    let mut findings = for_each_node(&check_storage_failed);
+    findings.extend(find_down_nodes(overview));
+    findings.extend(for_each_node(&check_node_unresponsive));
+    findings.extend(find_broken_links(nodes));
+    findings.extend(for_each_node(&check_disk_full));
+    findings.extend(for_each_node(&|node| check_disk_slow(node, nodes)));
+    findings.extend(for_each_node(&check_clock_skew));
+    findings.extend(for_each_node(&check_node_not_serving));
+    // Report a slow node only if no earlier finding explains it.
+    let is_explained = |node: &Member| findings.iter().any(|it| it.nodes.contains(&node.name));
+    findings.extend(for_each_node(&|node| {
+        check_slow_node(node, nodes).filter(|_| !is_explained(node))
+    }));
+    findings.extend(find_version_mismatch(nodes));
+    findings.extend(collect_warnings(nodes));
+    // If some partitions are unavailable but none of the checks above found a cause, add a generic
+    // finding, so that every outage has at least one finding.
+    if findings.is_empty() && !overview.is_fully_available() {
+        let text = "some partitions have no quorum".to_owned();
+        findings.push(new_finding(
+            "no_quorum",
+            Vec::new(),
+            text,
+            "Run `coterie status --verbose`.",
+        ));
+    }
+    findings
+}
+
+fn new_finding(kind: &str, nodes: Vec<String>, text: String, remedy: &str) -> Finding {
+    Finding { kind: kind.to_owned(), nodes, text, remedy: remedy.to_owned() }
+}
+
+/// Creates a finding about a single node.
+fn new_node_finding(node: &Member, kind: &str, text: String, remedy: &str) -> Finding {
+    new_finding(kind, vec![node.name.clone()], text, remedy)
+}
+
+/// Joins names as `a`, `a and b`, or `a, b and c`. A long list ends with "and N more".
+pub fn join_names(names: &[String]) -> String {
+    match names {
+        [] => String::new(),
+        [only] => only.clone(),
+        [first @ .., last] if names.len() <= MAX_NAMES => {
+            format!("{} and {last}", first.join(", "))
+        }
+        _ => {
+            let (named, others) = names.split_at(MAX_NAMES - 1);
+            format!("{} and {} more", named.join(", "), others.len())
+        }
+    }
+}
+
+fn check_storage_failed(node: &Member) -> Option<Finding> {
+    let report = node.report.as_ref().filter(|report| report.failed)?;
+    let text = format!("{} has stopped accepting writes: {}", node.name, report.serving_reason());
+    Some(new_node_finding(node, "failed", text, "Check its disk, then restart it."))
+}
+
+fn find_down_nodes(overview: &Overview) -> Option<Finding> {
+    let down: Vec<&Member> = overview.nodes.iter().filter(|node| node.state == "down").collect();
+    let names: Vec<String> = down.iter().map(|node| node.name.clone()).collect();
+    let (verb, pronoun, name) = match names.as_slice() {
+        [] => return None,
+        [name] => ("is", "it", name.as_str()),
+        _ => ("are", "them", "NAME"),
+    };
+    let since = down.iter().filter_map(|node| node.down_for_ms).min().filter(|ms| *ms >= 1000);
+    let since =
+        since.map(|ms| format!(" (last seen {} ago)", human_millis(ms))).unwrap_or_default();
+    let mut text = format!("{} {verb} down{since}", join_names(&names));
+    let mut remedy = format!("Restart {pronoun}. To remove a permanently failed node, run ");
+    remedy.push_str(&format!("`coterie cluster remove {name}`."));
+    // If half or more of the nodes appear to be down, they may actually be running, and the
+    // reporting node may be on the minority side of a network partition. Mention both
+    // possibilities.
+    if 2 * down.len() >= overview.nodes.len() {
+        text.push_str(&format!(", or {} is cut off from {pronoun}", overview.reported_by));
+        remedy = format!(
+            "To rule out a network partition, run `coterie --node ADDRESS status` against a node \
+             that is listed as down. {remedy}"
+        );
+    }
+    Some(new_finding("down", names, text, &remedy))
+}
+
+/// Reports a node that is connected but did not send its status report (state `silent`).
+fn check_node_unresponsive(node: &Member) -> Option<Finding> {
+    let text = format!("{} is connected but not responding", node.name);
+    let remedy = "The process may be hung, the host overloaded, or the network link newly broken.";
+    (node.state == "silent").then(|| new_node_finding(node, "silent", text, remedy))
+}
+
+/// Finds pairs of running members that cannot reach each other. If several broken links involve the
+/// same member, they are reported as one finding about that member.
+fn find_broken_links(nodes: &[Member]) -> Vec<Finding> {
+    let is_running = |node: &Member| node.state == "up" || node.state == "unreachable";
+    let mut broken = BTreeSet::new();
+    for (a, from) in nodes.iter().enumerate().filter(|(_, node)| node.report.is_some()) {
+        for (b, to) in nodes.iter().enumerate().filter(|(b, node)| *b != a && is_running(node)) {
+            if !is_connected(from, to) {
+                broken.insert([a.min(b), a.max(b)]);
+            }
+        }
+    }
+    let mut findings = Vec::new();
+    // Greedy vertex cover: report the node with the most broken links, remove those links, and
+    // repeat.
+    while !broken.is_empty() {
+        let links = |node: &usize| broken.iter().filter(|pair| pair.contains(node)).count();
+        let hub = (0..nodes.len()).rev().max_by_key(links).unwrap_or_default();
+        let others = broken.iter().filter(|pair| pair.contains(&hub)).map(|[a, b]| a + b - hub);
+        let mut names: Vec<String> = others.map(|other| nodes[other].name.clone()).collect();
+        broken.retain(|pair| !pair.contains(&hub));
+        let name = &nodes[hub].name;
+        let text = match names.as_slice() {
+            [other] => format!("{name} and {other} are both up but cannot reach each other"),
+            others => format!("{name} cannot reach {}, although all are up", join_names(others)),
+        };
+        names.insert(0, name.clone());
+        let remedy = "Check the network and the firewall rules for their peer ports.";
+        findings.push(new_finding("link_cut", names, text, remedy));
+    }
+    findings
+}
+
+fn check_disk_full(node: &Member) -> Option<Finding> {
+    let report = node.report.as_ref().filter(|report| report.disk_full)?;
+    let name = &node.name;
+    let free = human_size(report.disk_free_bytes);
+    let reserve = human_size(report.disk_reserve_bytes);
+    let text = format!("the disk of {name} is full: {free} free, {reserve} reserved");
+    let remedy = "The node rejects writes. Free up disk space, delete keys or keyspaces, add a \
+                  node, or lower `disk-reserve`.";
+    Some(new_node_finding(node, "disk_full", text, remedy))
+}
+
+fn check_disk_slow(node: &Member, all: &[Member]) -> Option<Finding> {
+    let sync_us = node.report.as_ref()?.disk_sync_us;
+    let fastest_us = reports(all).map(|other| other.disk_sync_us).filter(|us| *us > 0).min()?;
+    let is_outlier = sync_us >= fastest_us.saturating_mul(OUTLIER_SYNC_FACTOR);
+    let mut text = format!("the disk of {} is slow: ", node.name);
+    text.push_str(&format!("sync latency is {}", human_latency(sync_us)));
+    if is_outlier {
+        text.push_str(&format!(", compared to {} on the fastest node", human_latency(fastest_us)));
+    }
+    let remedy = "Check whether the disk is shared with other workloads, throttled or failing.";
+    let is_slow = sync_us >= SLOW_SYNC_US || (is_outlier && sync_us >= OUTLIER_SYNC_US);
+    is_slow.then(|| new_node_finding(node, "disk_slow", text, remedy))
+}
+
+fn check_clock_skew(node: &Member) -> Option<Finding> {
+    let error_ms = node.report.as_ref()?.clock_error_ms;
+    let side = if error_ms < 0 { "behind" } else { "ahead of" };
+    let error = human_millis(error_ms.unsigned_abs());
+    let text = format!("the clock of {} is {error} {side} its peers", node.name);
+    let remedy = "Correct the clock and keep it synchronized with NTP.";
+    (error_ms != 0).then(|| new_node_finding(node, "clock", text, remedy))
+}
+
+fn check_node_not_serving(node: &Member) -> Option<Finding> {
+    let report = node.report.as_ref().filter(|report| !report.is_ready() && !report.failed)?;
+    let name = &node.name;
+    let (text, remedy) = match node.ring_state.as_str() {
+        "drained" => {
+            (format!("{name} is drained"), format!("To undo, run `coterie node resume {name}`."))
+        }
+        _ => (format!("{name} is not serving: {}", report.serving_reason()), String::new()),
+    };
+    Some(new_node_finding(node, "not_serving", text, &remedy))
+}
+
+/// Reports `node` if other members list it as responding much more slowly than their other peers.
+fn check_slow_node(node: &Member, all: &[Member]) -> Option<Finding> {
+    let is_slow = |entry: &Member| entry.connected && entry.slow;
+    let reporters = all.iter().filter(|other| peer_entry(other, node).is_some_and(is_slow));
+    let reporters: Vec<String> = reporters.map(|other| other.name.clone()).collect();
+    let text = format!(
+        "{} responds to {} much more slowly than other nodes",
+        node.name,
+        join_names(&reporters)
+    );
+    let remedy = "Check its CPU and network. Meanwhile, requests use other replicas if possible.";
+    (!reporters.is_empty()).then(|| new_node_finding(node, "slow", text, remedy))
+}
+
+fn find_version_mismatch(nodes: &[Member]) -> Option<Finding> {
+    let mut by_version = BTreeMap::<&str, Vec<String>>::new();
+    for node in nodes {
+        let Some(report) = &node.report else { continue };
+        by_version.entry(&report.binary_version).or_default().push(node.name.clone());
+    }
+    let groups =
+        by_version.iter().map(|(version, names)| format!("{version} on {}", join_names(names)));
+    let text = format!("members run different versions: {}", groups.collect::<Vec<_>>().join("; "));
+    let differ = by_version.len() > 1;
+    let names = by_version.into_values().flatten().collect();
+    differ.then(|| new_finding("versions", names, text, "Complete the rolling upgrade."))
+}
+
+/// Collects the warnings that members report about themselves. Identical warnings are merged.
+fn collect_warnings(nodes: &[Member]) -> Vec<Finding> {
+    let mut merged: Vec<(String, Vec<String>)> = Vec::new();
+    for node in nodes {
+        let Some(report) = &node.report else { continue };
+        for text in report.warnings.iter().map(|warning| replace_ids_with_names(warning, nodes)) {
+            match merged.iter_mut().find(|(existing, _)| *existing == text) {
+                Some((_, names)) => names.push(node.name.clone()),
+                None => merged.push((text, vec![node.name.clone()])),
+            }
+        }
+    }
+    let reporters = reports(nodes).count();
+    let findings = merged.into_iter().map(|(text, names)| {
+        let is_cluster_wide = names.len() == reporters;
+        let text = if is_cluster_wide { text } else { format!("{}: {text}", join_names(&names)) };
+        new_finding("warning", names, text, "")
+    });
+    findings.collect()
+}
+
+/// Replaces node IDs in `text` with node names.
+fn replace_ids_with_names(text: &str, nodes: &[Member]) -> String {
+    nodes.iter().fold(text.to_owned(), |text, node| {
+        text.replace(&format!("node {}", node.node_id), &format!("node {}", node.name))
+    })
+}

@@ -1,0 +1,175 @@
+//! The cluster overview: aggregates the members' reports and diagnoses problems.
+//!
+//! This module performs no I/O. `ReportService` collects the reports, and
+//! `coterie status`, `coterie top` and the web console display the result.
+//! `proto/coterie/v1/status.proto` documents the fields.
+
+mod findings;
+pub mod load;
+pub(crate) mod tasks;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+
+use std::collections::BTreeMap;
+
+use coterie_core::types::ROW_OVERHEAD_BYTES;
+use coterie_proto::v1::{KeyspaceReport, Member, NodeReport, Overview};
+use prost::Message;
+
+pub use self::findings::join_names;
+
+/// Encodes the report for sending to a peer.
+pub(crate) fn encode_report(report: &NodeReport) -> bytes::Bytes {
+    report.encode_to_vec().into()
+}
+
+/// Decodes a peer's report. Returns `None` if it is malformed or empty.
+pub(crate) fn decode_report(bytes: &[u8]) -> Option<NodeReport> {
+    NodeReport::decode(bytes).ok().filter(|report| !report.binary_version.is_empty())
+}
+
+/// Aggregates the members' reports and computes the findings and the health status.
+pub(crate) fn aggregate_reports(overview: &mut Overview) {
+    overview.nodes.sort_by(|a, b| (&a.name, &a.node_id).cmp(&(&b.name, &b.node_id)));
+    cross_check_reports(overview);
+    if overview.nodes.iter().all(|node| node.state != "up" || node.ring_state == "drained")
+        && let Some(quorums) = &mut overview.quorums
+    {
+        // Every node is drained or not up. The replicas may still exist, but no node accepts
+        // client requests, so count all partitions as unavailable.
+        quorums.readable = 0;
+        quorums.writable = 0;
+    }
+    sum_reports(overview);
+    overview.findings = findings::diagnose(overview);
+    overview.health = String::from(match overview.findings.is_empty() {
+        _ if !overview.is_fully_available() => "outage",
+        true => "ok",
+        false => "warning",
+    });
+    for report in overview.nodes.iter_mut().filter_map(|node| node.report.as_mut()) {
+        // The member lists have been cross-checked. Keeping them would make the size of the
+        // overview quadratic in the number of members.
+        report.members.clear();
+        finalize_report(report);
+    }
+    let keyspace_loads = overview.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.load);
+    let loads = keyspace_loads.chain(&mut overview.load).chain(&mut overview.history);
+    loads.for_each(load::finalize_for_display);
+}
+
+/// Prepares a report for clients: computes its latency percentiles, and removes the data that is
+/// needed only for aggregation.
+pub(crate) fn finalize_report(report: &mut NodeReport) {
+    report.tasks.clear();
+    report.history.clear();
+    let keyspace_loads = report.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.load);
+    keyspace_loads.chain(&mut report.load).for_each(load::finalize_for_display);
+}
+
+/// Returns the reports of the members that responded.
+fn reports(nodes: &[Member]) -> impl Iterator<Item = &NodeReport> {
+    nodes.iter().filter_map(|node| node.report.as_ref())
+}
+
+/// Returns the entry for another member, `peer`, in the report of `observer`.
+fn peer_entry<'a>(observer: &'a Member, peer: &Member) -> Option<&'a Member> {
+    let members = &observer.report.as_ref()?.members;
+    members.iter().find(|entry| entry.node_id == peer.node_id && !entry.is_self)
+}
+
+/// Returns whether `observer` reported a connection to `peer`.
+fn is_connected(observer: &Member, peer: &Member) -> bool {
+    peer_entry(observer, peer).is_some_and(|entry| entry.connected)
+}
+
+/// Updates each member with what the other members know about it.
+fn cross_check_reports(overview: &mut Overview) {
+    // This node built its own report before it waited for the other members' reports, so its
+    // connections may be out of date. Correct them for the peers that have since turned out to be
+    // down.
+    let down = overview.nodes.iter().filter(|node| node.state == "down");
+    let down: Vec<String> = down.map(|node| node.node_id.clone()).collect();
+    let local = overview.nodes.iter_mut().find(|node| node.is_self);
+    if let Some(report) = local.and_then(|node| node.report.as_mut()) {
+        for entry in &mut report.members {
+            entry.connected &= !down.contains(&entry.node_id);
+        }
+    }
+    for index in 0..overview.nodes.len() {
+        let node = &overview.nodes[index];
+        let is_reached = overview.nodes.iter().any(|other| is_connected(other, node));
+        let entries = overview.nodes.iter().filter_map(|other| peer_entry(other, node));
+        let hint_bytes = entries.fold(0, |sum: u64, entry| sum.saturating_add(entry.hint_bytes));
+        let node = &mut overview.nodes[index];
+        node.hint_bytes = hint_bytes;
+        // The state `down` means only that the member did not respond to this node. If another
+        // node is connected to the member, then the member is running and its link to this node
+        // is broken. Mark the member as unreachable instead of down.
+        if node.state == "down" && is_reached {
+            node.state = "unreachable".to_owned();
+            node.down_for_ms = None;
+        }
+    }
+}
+
+/// Returns the number of partitions, or 0 if the responding node has not joined a cluster.
+fn partition_count(overview: &Overview) -> u32 {
+    overview.quorums.as_ref().map_or(0, |quorums| quorums.partitions)
+}
+
+/// Sums the load, keyspace sizes and tasks of all members.
+fn sum_reports(overview: &mut Overview) {
+    let partitions = partition_count(overview);
+    let mut keyspaces = BTreeMap::<&str, KeyspaceReport>::new();
+    let load = overview.load.insert(Default::default());
+    for node in reports(&overview.nodes) {
+        load::add_load(load, node.load.as_ref());
+        load::add_node_history(&mut overview.history, &node.history);
+        for keyspace in &node.keyspaces {
+            let empty = || KeyspaceReport {
+                name: keyspace.name.clone(),
+                kind: keyspace.kind.clone(),
+                replicas: keyspace.replicas,
+                ..KeyspaceReport::default()
+            };
+            let sum = keyspaces.entry(&keyspace.name).or_insert_with(empty);
+            sum.partitions = sum.partitions.saturating_add(keyspace.partitions);
+            sum.keys = sum.keys.saturating_add(keyspace.keys);
+            sum.data_bytes = sum.data_bytes.saturating_add(keyspace.data_bytes);
+            load::add_load(sum.load.get_or_insert_default(), keyspace.load.as_ref());
+        }
+    }
+    // Estimate each keyspace's size without replication. The sums count a partition once per
+    // replica that reported it, so scale them down to one copy per partition. Lagging replicas
+    // make the result too low, so never report less than the largest count from a single node.
+    let deduplicate = |sum: KeyspaceReport| {
+        let share = f64::from(partitions) / f64::from(sum.partitions.max(1));
+        let size = |field: fn(&KeyspaceReport) -> u64| {
+            let copies = reports(&overview.nodes).flat_map(|node| &node.keyspaces);
+            let largest =
+                copies.filter(|keyspace| keyspace.name == sum.name).map(field).max().unwrap_or(0);
+            largest.max((field(&sum) as f64 * share).round() as u64)
+        };
+        let keys = size(|keyspace| keyspace.keys);
+        let data_bytes = size(|keyspace| keyspace.data_bytes);
+        KeyspaceReport { keys, data_bytes, partitions, ..sum }
+    };
+    overview.keyspaces = keyspaces.into_values().map(deduplicate).collect();
+    overview.tasks = tasks::merge_tasks(reports(&overview.nodes).flat_map(|node| &node.tasks));
+    let partition_bytes = average_partition_bytes(overview);
+    overview.tasks.iter_mut().for_each(|task| tasks::estimate_transfer_time(task, partition_bytes));
+}
+
+/// Returns the average number of bytes needed to transfer one partition. This counts the
+/// partition's rows in all quorum keyspaces, and none in strong keyspaces.
+fn average_partition_bytes(overview: &Overview) -> f64 {
+    let copied = overview.keyspaces.iter().filter(|keyspace| keyspace.kind != "strong");
+    let row_bytes = ROW_OVERHEAD_BYTES as f64;
+    let bytes =
+        copied.map(|keyspace| keyspace.data_bytes as f64 + keyspace.keys as f64 * row_bytes);
+    bytes.sum::<f64>() / f64::from(partition_count(overview).max(1))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,90 @@
+//! The errors of a backup operation on the node that coordinates it.
+
+use coterie_core::kv::RequestError;
+use coterie_core::types::{MAX_ROW_BYTES, PartitionId};
+
+use crate::backup::catalog::RepositoryError;
+use crate::backups::BackupJobError;
+
+/// Why a backup, restore, verification or deletion did not complete.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BackupError {
+    #[error(transparent)]
+    Job(#[from] BackupJobError),
+    #[error(transparent)]
+    Repository(#[from] RepositoryError),
+    /// A task failed on a member. `node` is the member's name.
+    #[error("backup or restore task failed on {node}: {cause}")]
+    Task { node: String, cause: TaskError },
+    #[error("no reachable node can run the backup or restore task; check `coterie status`")]
+    NoReachableNode,
+    #[error("partition {partition} of keyspace {keyspace:?}: {cause}")]
+    Partition { keyspace: String, partition: u16, cause: Box<BackupError> },
+    #[error(
+        "cannot read partition {} of keyspace {keyspace:?}: the read quorum is {required} \
+         replicas, but only {up} are up",
+        .partition.0
+    )]
+    NoReadQuorum { keyspace: String, partition: PartitionId, up: usize, required: usize },
+    #[error("cannot complete the backup: some partitions of keyspace {0:?} were not written")]
+    PartitionsNotWritten(String),
+    #[error("{destination} already contains a backup named {name:?}; choose another name")]
+    NameTaken { destination: String, name: String },
+    #[error(
+        "another cluster has already started a backup named {0:?} at this destination; choose \
+         another name"
+    )]
+    StartedByOtherCluster(String),
+    #[error(
+        "cannot resume backup {name:?}: it was started for {existing}, not for {requested}; \
+         request the same keyspaces or choose another name"
+    )]
+    DifferentKeyspaces { name: String, existing: String, requested: String },
+    #[error("{destination} contains no backup named {name:?}")]
+    UnknownBackup { destination: String, name: String },
+    #[error("incremental backup {dependent:?} depends on {name:?}; delete {dependent:?} first")]
+    HasDependent { name: String, dependent: String },
+    #[error("{name} not found in {destination}")]
+    DocumentNotFound { destination: String, name: String },
+    #[error("backup data file {0} is missing")]
+    DataFileMissing(String),
+    #[error(
+        "no reachable node can access both {0} and the other files of its partition; copy the \
+         backup's files to one directory or bucket"
+    )]
+    DataFilesScattered(String),
+    #[error(
+        "role {role:?} refers to keyspace {keyspace:?}, which does not exist; restore that \
+         keyspace first"
+    )]
+    RoleKeyspaceMissing { role: String, keyspace: String },
+    #[error(
+        "restore of {keyspaces} is incomplete: {cause}; fix the cause and run the same command \
+         again to resume"
+    )]
+    RestoreIncomplete { keyspaces: String, cause: Box<BackupError> },
+}
+
+/// Why a member did not complete a task.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TaskError {
+    /// The member ran the task and responded with this error message.
+    #[error("{0}")]
+    Failed(String),
+    #[error(transparent)]
+    UndecodableResponse(#[from] serde_json::Error),
+    #[error(
+        "backup task of {bytes} bytes exceeds the maximum message size of {MAX_ROW_BYTES} bytes"
+    )]
+    TooLarge { bytes: usize },
+    #[error(
+        "connection lost or timed out before the node responded; check that it is running and \
+         retry"
+    )]
+    NoResponse,
+}
+
+/// Returns the error for a backup operation that started but did not complete.
+pub(super) fn unfinished_backup_error(error: impl Into<BackupError>) -> RequestError {
+    RequestError::Unfinished { reason: error.into().to_string() }
+}

@@ -1,0 +1,384 @@
+//! The node's view of its cluster: membership, readiness and the cluster metadata.
+//!
+//! A node starts before it belongs to a cluster, and may be removed from the cluster while it runs.
+//! The other services use [`ClusterService`] to reach the components that exist only in between.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use coterie_core::kv::RequestError;
+use coterie_core::membership::MemberSet;
+use coterie_core::membership::liveness::Liveness;
+use coterie_core::system::state::RingState;
+use coterie_core::system::{SystemCommand, SystemReply, SystemState};
+use coterie_core::types::{Epoch, GroupId, Key, Moment, NodeId};
+use coterie_net::tls::NodeTls;
+use coterie_net::transport::NodeMetadata;
+use coterie_proto::v1::Serving;
+use parking_lot::Mutex;
+
+use crate::config::Config;
+use crate::dispatcher::{ClusterComponents, Dispatcher};
+use crate::overview::join_names;
+use crate::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
+use crate::replica::LocalNode;
+
+/// How long a node that has just started waits to connect to a quorum of peers. After this time it
+/// reports that it is ready even without a quorum, because it can still serve reads at level ONE.
+const STARTUP_QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a restarted node rejects requests while it waits for current permissions.
+const MAX_PERMISSION_SYNC_WAIT: Duration = Duration::from_secs(10);
+
+/// The reason with which a drained node rejects clients.
+pub(crate) const DRAINED_REASON: &str = "this node is drained; connect to another node";
+
+/// The reason reported by a node that has just started and has not yet received the partition
+/// placement from the system group.
+pub(super) const NO_PLACEMENT_REASON: &str =
+    "waiting for the partition placement from the system group";
+
+/// Tracks whether the node belongs to a cluster and is ready, and reads and changes the cluster
+/// metadata.
+pub struct ClusterService {
+    config: Arc<Config>,
+    local: Arc<LocalNode>,
+    tls: Arc<NodeTls>,
+    dispatcher: Arc<Dispatcher>,
+    /// Why the node has not joined a cluster yet.
+    not_joined_reason: Mutex<String>,
+}
+
+impl ClusterService {
+    pub(super) fn new(
+        config: &Arc<Config>,
+        local: &Arc<LocalNode>,
+        tls: &Arc<NodeTls>,
+        dispatcher: &Arc<Dispatcher>,
+    ) -> Self {
+        ClusterService {
+            config: Arc::clone(config),
+            local: Arc::clone(local),
+            tls: Arc::clone(tls),
+            dispatcher: Arc::clone(dispatcher),
+            not_joined_reason: Mutex::new("node has not joined a cluster yet".to_owned()),
+        }
+    }
+
+    /// Returns the components that exist only while the node belongs to a cluster, or `None` before
+    /// the node has joined. Unlike [`Self::require_cluster_components`], this also returns them
+    /// when the node must no longer serve.
+    pub(crate) fn attached(&self) -> Option<&ClusterComponents> {
+        self.dispatcher.attached.get()
+    }
+
+    /// Records why the node has not joined a cluster yet, for readiness checks and errors.
+    pub(crate) fn set_not_joined_reason(&self, reason: String) {
+        *self.not_joined_reason.lock() = reason;
+    }
+
+    /// Returns the components that exist only while the node belongs to a cluster.
+    ///
+    /// Fails with [`RequestError::NotServing`] if the node has not joined yet or must no longer
+    /// serve, for example because it was removed.
+    pub fn require_cluster_components(&self) -> Result<&ClusterComponents, RequestError> {
+        let disabled_reason = self.local.health.disabled_reason();
+        self.attached().filter(|_| disabled_reason.is_none()).ok_or_else(|| {
+            let reason = disabled_reason
+                .map_or_else(|| self.not_joined_reason.lock().clone(), str::to_owned);
+            RequestError::NotServing { reason }
+        })
+    }
+
+    /// Returns this node's latest copy of the cluster metadata, or `None` before the node has
+    /// joined.
+    pub fn system_state(&self) -> Option<Arc<SystemState>> {
+        self.attached()?.groups.gateway.durable_system_state()
+    }
+
+    /// Like [`Self::system_state`], but fails if the state is unavailable or its permissions may be
+    /// stale.
+    pub fn require_system_state(&self) -> Result<Arc<SystemState>, RequestError> {
+        self.check_permissions_synced()?;
+        let reason = "this node has not received the cluster metadata yet";
+        self.system_state().ok_or_else(|| RequestError::not_serving(reason))
+    }
+
+    /// Fails while a restarted node's permissions may be stale.
+    pub(crate) fn check_permissions_synced(&self) -> Result<(), RequestError> {
+        let pending = self.attached().and_then(permission_sync_rejection_reason);
+        let Some(reason) = pending else { return Ok(()) };
+        Err(RequestError::not_serving(self.local.health.disabled_reason().unwrap_or(reason)))
+    }
+
+    /// Proposes a change of cluster metadata, such as creating a keyspace, to the system group (the
+    /// Raft group that stores the metadata), and waits until the change is committed.
+    ///
+    /// # Errors
+    /// [`RequestError::Invalid`] or [`RequestError::Rejected`] if the system group rejects the
+    /// command. Other errors explain why it could not be committed.
+    pub async fn propose(&self, command: SystemCommand) -> Result<SystemReply, RequestError> {
+        let attached = self.require_cluster_components()?;
+        attached.groups.system.propose(command, SYSTEM_PROPOSAL_TIMEOUT).await
+    }
+
+    /// Like [`Self::propose`], but also waits until this node has applied the change.
+    ///
+    /// `find_result` receives the reply and the local system state, and returns `Some` once the
+    /// state reflects the change.
+    ///
+    /// # Errors
+    /// Same as [`Self::propose`], and [`RequestError::OutcomeUnknown`] if the change is not applied
+    /// locally before the timeout.
+    pub async fn propose_and_wait_until_applied<T>(
+        &self,
+        command: SystemCommand,
+        timeout: Option<Duration>,
+        find_result: impl Fn(&SystemReply, &SystemState) -> Option<T>,
+    ) -> Result<T, RequestError> {
+        let attached = self.require_cluster_components()?;
+        let started = self.local.env.now();
+        let timeout = timeout.unwrap_or(SYSTEM_PROPOSAL_TIMEOUT);
+        let reply = attached.groups.system.propose(command, timeout).await?;
+        let applied = self
+            .wait_for_system_state(attached, started + timeout, |state| find_result(&reply, state))
+            .await;
+        let waited_ms = self.local.env.now().since(started).as_millis() as u64;
+        applied.ok_or(RequestError::OutcomeUnknown { group: GroupId::SYSTEM, waited_ms })
+    }
+
+    /// Waits until `find` returns `Some` for this node's copy of the cluster metadata, and until
+    /// the node's topology has the same keyspaces as that metadata. Returns the found value, or
+    /// `None` if the deadline passes first.
+    pub(super) async fn wait_for_system_state<T>(
+        &self,
+        attached: &ClusterComponents,
+        deadline: Moment,
+        find: impl Fn(&SystemState) -> Option<T>,
+    ) -> Option<T> {
+        let mut topologies = attached.topology.subscribe();
+        let mut states = attached.groups.gateway.subscribe_to_system_state();
+        let found = async {
+            loop {
+                // Mark both channels as seen before checking, so that no later change is missed.
+                topologies.borrow_and_update();
+                states.borrow_and_update();
+                // The topology (ring and keyspace placement) is derived from the cluster metadata
+                // and can lag behind it, so check both. Some metadata changes, such as new rate
+                // limits, do not change the topology, so the loop wakes up when either the metadata
+                // or the topology changes.
+                let state = attached.groups.gateway.durable_system_state();
+                let state = state.filter(|s| attached.topology.load().has_same_keyspaces(s));
+                if let Some(found) = state.and_then(|state| find(&state)) {
+                    return Some(found);
+                }
+                tokio::select! { biased;
+                    changed = topologies.changed() => changed.ok()?,
+                    changed = states.changed() => changed.ok()?,
+                }
+            }
+        };
+        tokio::select! { biased;
+            found = found => found,
+            () = self.local.env.sleep_until(deadline) => None,
+        }
+    }
+
+    /// Returns this node's view of the membership, which it also sends to joining nodes.
+    pub fn members(&self) -> MemberSet {
+        self.attached().map(|attached| attached.members.member_set()).unwrap_or_default()
+    }
+
+    /// Looks up a member by ID or name.
+    ///
+    /// # Errors
+    /// [`RequestError::Invalid`] if no member matches or the name is ambiguous.
+    pub fn find_member(&self, node: &str) -> Result<NodeId, RequestError> {
+        self.require_cluster_components()?.members.find_member_id("node", node)
+    }
+
+    /// Returns the last known leader of the Raft group that serves `key` in strong keyspaces.
+    pub fn leader_for_key(&self, key: &Key) -> Option<NodeId> {
+        let attached = self.attached()?;
+        let partition = attached.topology.load().ring.partitioning().partition_for_tagged_key(key);
+        attached.groups.gateway.known_leader_of(GroupId::from_partition(partition))
+    }
+
+    /// Returns the initial metadata that the node gossips about itself.
+    pub fn initial_gossip_metadata(&self) -> NodeMetadata {
+        let config = &self.config;
+        let identity = &self.local.identity;
+        NodeMetadata {
+            node_id: identity.node_id(),
+            incarnation: identity.incarnation(),
+            revision: identity.startup_count(),
+            name: config.name.clone(),
+            peer_address: config.peer_advertise.unwrap_or(config.peer_listen),
+            client_address: config.advertise.unwrap_or(config.listen),
+            zone: config.zone.clone(),
+            vnodes: vnode_count_for_capacity(config.vnodes, config.capacity),
+            members_digest: 0,
+            epoch: Epoch(0),
+            oldest_request_epoch: Epoch(0),
+            load_per_second: 0,
+            complete: !self.local.health.is_rebuilding(),
+            max_protocol_version: config.max_protocol_version,
+            requires_tls: self.tls.is_required(),
+            ca_version: 0,
+            drained: false,
+        }
+    }
+
+    /// Returns whether the node is ready to serve clients and, if not, why.
+    pub fn readiness(&self) -> Serving {
+        let health = &self.local.health;
+        let fatal_reason =
+            health.disabled_reason().map(str::to_owned).or_else(|| health.failure_cause());
+        let reason = match (fatal_reason, self.attached()) {
+            (Some(fatal_reason), _) => fatal_reason,
+            (None, None) => self.not_joined_reason.lock().clone(),
+            (None, Some(attached)) => self.not_ready_reason(attached).unwrap_or_default(),
+        };
+        let ready = reason.is_empty();
+        // If the node is ready but its clock is skewed, put the skew warning in `reason` so that
+        // operators see it. The node still counts as ready.
+        let fault = self.local.clock.skew_warning().filter(|_| ready);
+        Serving { ready, reason: fault.unwrap_or(reason) }
+    }
+
+    /// Returns why a node that has joined a cluster is not ready, or `None` if it is ready.
+    fn not_ready_reason(&self, attached: &ClusterComponents) -> Option<String> {
+        if attached.topology.load().drained.contains(&attached.ownership.local_id) {
+            return Some(DRAINED_REASON.to_owned());
+        }
+        let reason = self.join_in_progress_reason(attached);
+        // Ignore gossip errors in a single-node cluster: they can only be caused by a non-member,
+        // such as a node that has left but is still running.
+        let is_alone = attached.members.other_members().is_empty();
+        let gossip_error = || attached.members.gossip_health().problem.filter(|_| !is_alone);
+        if let Some(reason) = reason.or_else(gossip_error) {
+            return Some(reason);
+        }
+        if let Some(reason) = permission_sync_rejection_reason(attached) {
+            return Some(reason.to_owned());
+        }
+        if self.local.health.is_rebuilding() {
+            let (done, total) = attached.refill.refill_progress();
+            return Some(format!(
+                "refilling from other replicas: {done} of {total} partition transfers complete"
+            ));
+        }
+        // Finally, wait up to `STARTUP_QUORUM_TIMEOUT` for connections to a quorum of nodes.
+        let topology = attached.topology.load();
+        let placement = topology.default_placement();
+        let required = placement
+            .effective_quorum(placement.replication.read_quorum)
+            .max(placement.effective_quorum(placement.replication.write_quorum));
+        let connected = reachable_members(attached).len() as u32;
+        if connected == 1
+            && required > 1
+            && let Some((_, reason)) = attached.transport.connection_rejections().pop()
+        {
+            return Some(format!("cannot connect to any other node: {reason}"));
+        }
+        let waited = self.local.env.now().since(attached.attached_at);
+        (connected < required && waited < STARTUP_QUORUM_TIMEOUT)
+            .then(|| format!("waiting for a quorum: {connected} of {required} nodes connected"))
+    }
+
+    /// Returns the reason why this node is not ready yet while it is joining the cluster. Returns
+    /// `None` once it has joined.
+    ///
+    /// A new node becomes ready only once it has received its partitions, so that it is not sent
+    /// client traffic before it can take its share of the load. Later partition moves do not affect
+    /// readiness.
+    pub(crate) fn join_in_progress_reason(&self, attached: &ClusterComponents) -> Option<String> {
+        let Some(state) = attached.groups.gateway.durable_system_state() else {
+            return Some(NO_PLACEMENT_REASON.to_owned());
+        };
+        let local_id = self.local.identity.node_id();
+        let record = state.members().get(&local_id);
+        if record.is_none() && attached.is_joining.load(Ordering::Relaxed) {
+            return Some("waiting to be admitted to the cluster".to_owned());
+        }
+        let is_active = record.is_some_and(|record| record.ring_state == RingState::Active);
+        let is_moving = is_active && !state.partition_map().is_settled();
+        if is_moving && attached.is_joining.load(Ordering::Relaxed) {
+            let remaining = state.partition_map().unfinished_move_count(state.partitions());
+            let reason = format!("joining the ring: {remaining} partitions are still moving");
+            return Some(reason + &down_members_suffix(attached));
+        }
+        attached.is_joining.store(false, Ordering::Relaxed);
+        None
+    }
+}
+
+/// Returns the members that are up and connected, including this node.
+pub(crate) fn reachable_members(attached: &ClusterComponents) -> BTreeSet<NodeId> {
+    let local_id = attached.ownership.local_id;
+    let is_reachable = |node: &NodeId| *node == local_id || attached.transport.is_connected(*node);
+    attached.topology.load().up.iter().copied().filter(is_reachable).collect()
+}
+
+/// Returns the reason for rejecting requests while the node is still syncing permissions.
+fn permission_sync_rejection_reason(attached: &ClusterComponents) -> Option<&'static str> {
+    let reason = "fetching the current permissions from other nodes";
+    time_with_unconfirmed_permissions(attached)
+        .filter(|elapsed| *elapsed < MAX_PERMISSION_SYNC_WAIT)
+        .map(|_| reason)
+}
+
+/// Returns a warning if this node is serving requests with possibly stale permissions. That
+/// happens when it could not fetch the current permissions in time after a restart.
+pub(crate) fn stale_permissions_warning(attached: &ClusterComponents) -> Option<&'static str> {
+    let warning = "permissions may be stale: this node has not reached a majority of the system group \
+         since it restarted, so it may still accept tokens that were revoked while it was \
+         down";
+    time_with_unconfirmed_permissions(attached)
+        .filter(|elapsed| *elapsed >= MAX_PERMISSION_SYNC_WAIT)
+        .map(|_| warning)
+}
+
+/// Returns how long the node has been running with unconfirmed permissions, or `None` if they
+/// are confirmed or authentication is disabled.
+fn time_with_unconfirmed_permissions(attached: &ClusterComponents) -> Option<Duration> {
+    let is_synced = attached.permissions_current.load(Ordering::Acquire);
+    let is_unconfirmed =
+        !is_synced && attached.groups.gateway.system_state_if_auth_enabled().is_some();
+    is_unconfirmed.then(|| attached.ownership.replica.env.now().since(attached.attached_at))
+}
+
+/// Returns a suffix for the "joining the ring" message. The suffix names the members that are down,
+/// because such members may block partition transfers. The suffix is empty if all members are up.
+fn down_members_suffix(attached: &ClusterComponents) -> String {
+    let set = attached.members.member_set();
+    let down = set.iter().filter(|(node, _)| attached.members.liveness(*node) != Liveness::Up);
+    let names: Vec<String> = down.map(|(_, member)| member.name.clone()).collect();
+    match names.is_empty() {
+        true => String::new(),
+        false => format!(
+            "; some transfers may be blocked by nodes that are down ({}); restart or remove them",
+            join_names(&names)
+        ),
+    }
+}
+
+/// Returns a node's vnode count: `vnodes` scaled by `capacity`, and at least 1.
+fn vnode_count_for_capacity(vnodes: u32, capacity: f64) -> u32 {
+    let scaled = (f64::from(vnodes) * capacity).round();
+    (scaled as u32).max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn vnode_count_scales_with_capacity_and_is_at_least_one() {
+        assert_eq!(vnode_count_for_capacity(128, 1.0), 128);
+        assert_eq!(vnode_count_for_capacity(128, 2.5), 320);
+        assert_eq!(vnode_count_for_capacity(128, 0.001), 1);
+    }
+}

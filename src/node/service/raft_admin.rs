@@ -1,0 +1,123 @@
+//! Administration of Raft groups: status, leadership transfer, and the forced recovery of groups
+//! that have permanently lost their majority.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use coterie_core::kv::RequestError;
+use coterie_core::system::{SystemCommand, SystemState};
+use coterie_core::types::{GroupId, NodeId};
+
+use crate::dispatcher::ClusterComponents;
+use crate::raft::gateway::DriverEvent;
+use crate::raft::report::GroupStatus;
+use crate::replica::LocalNode;
+use crate::service::SharedComponents;
+use crate::service::cluster::ClusterService;
+
+/// Reports on the local Raft replicas, transfers leadership and recovers groups.
+pub struct RaftAdminService {
+    local: Arc<LocalNode>,
+    cluster: Arc<ClusterService>,
+}
+
+impl RaftAdminService {
+    pub(super) fn new(shared: &SharedComponents) -> Self {
+        RaftAdminService { local: Arc::clone(&shared.local), cluster: Arc::clone(&shared.cluster) }
+    }
+
+    /// Returns the status of each Raft group with a replica on this node, ordered by group ID.
+    pub async fn group_statuses(&self) -> Vec<GroupStatus> {
+        match self.cluster.attached() {
+            Some(attached) => attached.groups.gateway.group_statuses().await,
+            None => Vec::new(),
+        }
+    }
+
+    /// Transfers leadership of a group from this node to another node.
+    ///
+    /// # Errors
+    /// [`RequestError::NotServing`] before the node has joined. [`RequestError::Rejected`] if this
+    /// node is not the leader or the target is not a voter. [`RequestError::NoLeader`] while a
+    /// transfer to a different node is in progress.
+    pub async fn transfer_leader(&self, group: GroupId, to: NodeId) -> Result<(), RequestError> {
+        self.cluster
+            .require_cluster_components()?
+            .groups
+            .gateway
+            .transfer_leadership(group, to)
+            .await
+    }
+
+    /// Forces the recovery of Raft groups that have lost their majority, by restarting them from
+    /// this node's replicas.
+    ///
+    /// Writes that reached only other nodes are lost, even if they were acknowledged. Run this on
+    /// the surviving node with the most up-to-date Raft log. The call returns as soon as the
+    /// recovery is committed, and the groups resume serving requests only later.
+    ///
+    /// # Errors
+    /// [`RequestError::Rejected`] if a group can still make progress, has no complete replica on
+    /// this node, or is already being recovered from another node. Otherwise the same as
+    /// [`ClusterService::propose`].
+    pub async fn recover_groups(&self, groups: &BTreeSet<GroupId>) -> Result<(), RequestError> {
+        let attached = self.cluster.require_cluster_components()?;
+        let state = self.cluster.require_system_state()?;
+        let local_groups = self.group_statuses().await;
+        let node = self.local.identity.node_id();
+        for group in groups {
+            let found = local_groups.iter().find(|status| status.group == *group);
+            let blocker = match found {
+                None => Some(
+                    "this node has no replica of it; run the command on a node that \
+                     has one"
+                        .to_owned(),
+                ),
+                Some(status) => reason_to_refuse_recovery(attached, &state, node, status),
+            };
+            if let Some(blocker) = blocker {
+                let reason = format!("cannot recover group {group} from this node: {blocker}");
+                return Err(RequestError::Rejected { reason });
+            }
+        }
+        // Recover the system group first, because the recovery of every other group must be
+        // committed through the system group.
+        if groups.contains(&GroupId::SYSTEM) {
+            attached.groups.gateway.push_event(DriverEvent::RecoverSystem);
+        }
+        let with_generation =
+            |group: &GroupId| Some((*group, state.groups().get(group)?.generation));
+        let groups: BTreeMap<GroupId, u64> = groups.iter().filter_map(with_generation).collect();
+        if !groups.is_empty() {
+            self.cluster.propose(SystemCommand::RecoverGroups { node, groups }).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the reason why the group must not be recovered from this node, if there is one.
+fn reason_to_refuse_recovery(
+    attached: &ClusterComponents,
+    state: &SystemState,
+    local_id: NodeId,
+    status: &GroupStatus,
+) -> Option<String> {
+    if let Some(leader) = status.leader {
+        return Some(format!("it still has a leader, node {}", state.node_name(leader)));
+    }
+    if status.has_majority {
+        return Some("a majority of its replicas is still up".to_owned());
+    }
+    if status.installing {
+        return Some("the local replica has only part of a snapshot".to_owned());
+    }
+    // Reject the request if the group has already been force-recovered from another node that is
+    // up. The checks above do not detect this, because the local replica still appears leaderless
+    // until the recovered replica contacts it.
+    let survivor = state.groups().get(&status.group)?.survivor?;
+    let knows_survivor = status.replicas.iter().any(|(replica, ..)| *replica == survivor);
+    let up = attached.topology.load().up.clone();
+    let mut others = up.into_iter().filter(|node| *node != local_id && !knows_survivor);
+    let other = others.find(|node| state.groups()[&status.group].is_recovered_from(*node))?;
+    Some(format!("it is already being recovered from node {other}"))
+}

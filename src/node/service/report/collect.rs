@@ -1,0 +1,106 @@
+//! Collects the members' reports for the cluster overview.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_core::message::{Message, OpaqueMessage, TrafficClass};
+use coterie_core::types::NodeId;
+use coterie_proto::v1::{Member, NodeReport, Overview};
+use futures_util::future::join_all;
+
+use crate::dispatcher::ClusterComponents;
+use crate::overview::decode_report;
+use crate::service::report::{ReportService, members, quorums};
+
+/// How long to wait for a member's report.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The body of a report request that also asks for the node's load history. With any other body,
+/// the history is omitted.
+pub(super) const WITH_HISTORY: &[u8] = b"history";
+
+/// Returns an overview that contains the members, their reports and the partition availability.
+/// The reports have not been aggregated yet.
+pub(super) async fn collect_reports(service: &ReportService, with_history: bool) -> Overview {
+    let mut overview = Overview {
+        cluster_id: service.cluster_id(),
+        reported_by: service.config.name.clone(),
+        ..Overview::default()
+    };
+    if let Ok(attached) = service.cluster.require_cluster_components() {
+        let members = members::describe_members(service, attached);
+        let ids: Vec<NodeId> = members.keys().copied().collect();
+        let fetch = |(id, member)| fetch_report(service, attached, id, member, with_history);
+        overview.nodes = join_all(members.into_iter().map(fetch)).await;
+        // Compute quorum availability from the responses that were just received, so that it agrees
+        // with the node states shown in the overview.
+        let ids_where = |predicate: fn(&Member) -> bool| {
+            let matching = ids.iter().zip(&overview.nodes).filter(|(_, node)| predicate(node));
+            matching.map(|(id, _)| *id).collect()
+        };
+        let up = ids_where(|node| node.state == "up");
+        let writers = ids_where(|node| {
+            let rejects_writes = |report: &NodeReport| report.disk_full || report.failed;
+            node.state == "up" && !node.report.as_ref().is_some_and(rejects_writes)
+        });
+        let (quorums, degraded) =
+            quorums::quorum_availability_among(service, attached, up, writers);
+        let topology = attached.topology.load();
+        overview.epoch = topology.epoch.0;
+        overview.protocol_version = topology.state.version().0;
+        overview.quorums = Some(quorums);
+        overview.degraded = degraded;
+    }
+    if !overview.nodes.iter().any(|node| node.is_self) {
+        overview.nodes.push(describe_non_member(service, with_history));
+    }
+    overview
+}
+
+/// Requests the report of `member`. Returns the member with its report, if it responded, and with
+/// the state that the outcome implies.
+async fn fetch_report(
+    service: &ReportService,
+    attached: &ClusterComponents,
+    id: NodeId,
+    member: Member,
+    with_history: bool,
+) -> Member {
+    let (state, report) = if member.is_self {
+        ("up", Some(service.node_report(with_history)))
+    } else if member.connected {
+        let body = Bytes::from_static(if with_history { WITH_HISTORY } else { b"" });
+        let message = |request| Message::Report(OpaqueMessage { request, body });
+        let reply = match attached.calls.send(id, TrafficClass::Client, message) {
+            Ok(call) => attached.calls.wait_for_reply(call, REPORT_TIMEOUT).await,
+            Err(rejection) => Err(rejection),
+        };
+        match reply {
+            Ok(Message::ReportReply(reply)) => ("up", decode_report(&reply.body)),
+            _ if attached.transport.is_connected(id) => ("silent", None),
+            _ => ("down", None),
+        }
+    } else {
+        ("down", None)
+    };
+    Member { state: state.to_owned(), report, ..member }
+}
+
+/// Describes this node when it is not in the member list, because it has not joined a cluster yet
+/// or has been removed.
+fn describe_non_member(service: &ReportService, with_history: bool) -> Member {
+    let metadata = service.cluster.initial_gossip_metadata();
+    Member {
+        node_id: metadata.node_id.to_string(),
+        name: metadata.name,
+        state: "up".to_owned(),
+        is_self: true,
+        connected: true,
+        peer_address: metadata.peer_address.to_string(),
+        client_address: metadata.client_address.to_string(),
+        zone: metadata.zone,
+        protocol_version: metadata.max_protocol_version.0,
+        report: Some(service.node_report(with_history)),
+        ..Member::default()
+    }
+}

@@ -1,0 +1,129 @@
+//! Describes the members and the ring as this node sees them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coterie_core::membership::Member;
+use coterie_core::system::partition_map::partition_ids;
+use coterie_core::system::state::RingState;
+use coterie_core::types::{NodeId, PartitionId};
+use coterie_proto::v1::{self, ReplicationStatus, RingSummary};
+
+use crate::dispatcher::ClusterComponents;
+use crate::service::report::ReportService;
+use crate::topology::{Placement, Topology};
+
+/// Returns what this node knows about each member, including itself.
+pub(super) fn describe_members(
+    service: &ReportService,
+    attached: &ClusterComponents,
+) -> BTreeMap<NodeId, v1::Member> {
+    let topology = attached.topology.load();
+    let hints: BTreeMap<NodeId, u64> = service
+        .local
+        .hint_log
+        .stats_by_target()
+        .into_iter()
+        .map(|backlog| (backlog.target, backlog.bytes))
+        .collect();
+    let set = attached.members.member_set();
+    let digest = set.digest();
+    let state = attached.groups.gateway.durable_system_state();
+    let describe = |(id, member): (NodeId, &Member)| {
+        let record = state.as_ref().and_then(|state| state.members().get(&id));
+        let ring_state = record.map(|record| record.ring_state);
+        let is_self = id == service.local.identity.node_id();
+        let facts = attached.members.discovered_node(id).map(|sighting| sighting.metadata);
+        let latency = attached.coordinator.latencies.summary(id, service.local.env.now());
+        let is_drained = ring_state != Some(RingState::Leaving) && topology.drained.contains(&id);
+        let description = v1::Member {
+            node_id: id.to_string(),
+            name: member.name.clone(),
+            state: attached.members.liveness(id).name().to_owned(),
+            is_self,
+            connected: is_self || attached.transport.is_connected(id),
+            peer_address: member.peer_address.to_string(),
+            client_address: member.client_address.to_string(),
+            zone: member.zone.clone(),
+            vnodes: member.vnodes,
+            partitions: match ring_state {
+                Some(RingState::Leaving) => partitions_remaining_on(&topology, id),
+                _ => topology.ring.partitions_of(id).count() as u32,
+            },
+            hint_bytes: hints.get(&id).copied().unwrap_or(0),
+            load_per_second: facts.as_ref().map_or(0, |facts| facts.load_per_second),
+            complete: match is_self {
+                true => !service.local.health.is_rebuilding(),
+                false => facts.as_ref().is_none_or(|facts| facts.complete),
+            },
+            agrees: is_self || facts.as_ref().is_none_or(|facts| facts.members_digest == digest),
+            read_latency_us: latency_in_micros(latency.read),
+            write_latency_us: latency_in_micros(latency.write),
+            slow: latency.slow,
+            ring_state: match is_drained {
+                true => "drained".to_owned(),
+                false => ring_state.map_or("", RingState::name).to_owned(),
+            },
+            down_for_ms: attached.members.downtime_of(id).map(|time| time.as_millis() as u64),
+            protocol_version: facts.map_or(0, |facts| facts.max_protocol_version.0),
+            report: None,
+        };
+        (id, description)
+    };
+    set.iter().map(describe).collect()
+}
+
+/// Returns the number of partitions that a leaving member still owns.
+fn partitions_remaining_on(topology: &Topology, node: NodeId) -> u32 {
+    let is_owned = |partition: &PartitionId| {
+        let mut placements = topology.placements();
+        placements.any(|(_, placement)| {
+            placement.ring_for_reads(*partition).primaries(*partition).contains(&node)
+        })
+    };
+    partition_ids(topology.ring.partition_count()).filter(is_owned).count() as u32
+}
+
+fn latency_in_micros(latency: Option<Duration>) -> u64 {
+    latency.map_or(0, |latency| u64::try_from(latency.as_micros()).unwrap_or(u64::MAX))
+}
+
+pub(super) fn ring_summary(attached: &ClusterComponents) -> RingSummary {
+    let topology = attached.topology.load();
+    let state = attached.groups.gateway.durable_system_state();
+    let moving =
+        state.map_or(0, |state| state.partition_map().unfinished_move_count(state.partitions()));
+    RingSummary {
+        epoch: topology.epoch.0,
+        partitions: topology.ring.partition_count(),
+        vnodes: topology.ring.total_vnode_count(),
+        digest: format!("{:016x}", attached.members.member_set().digest()),
+        moving: moving as u32,
+    }
+}
+
+pub(super) fn replication_status(
+    service: &ReportService,
+    attached: Option<&ClusterComponents>,
+) -> ReplicationStatus {
+    let cluster = service.local.identity.get().cluster;
+    let initial = cluster
+        .map(|cluster| cluster.replication)
+        .or(service.config.replication)
+        .unwrap_or_default();
+    let placement = attached.map(|attached| attached.topology.load().default_placement().clone());
+    let configured = placement.as_ref().map_or(initial, |placement| placement.replication);
+    let in_effect = |count: fn(&Placement) -> u32| placement.as_ref().map_or(0, count);
+    ReplicationStatus {
+        replication_factor: configured.factor,
+        read_quorum: configured.read_quorum,
+        write_quorum: configured.write_quorum,
+        replicas_in_effect: in_effect(|placement| placement.ring.replicas_per_partition()),
+        read_quorum_in_effect: in_effect(|placement| {
+            placement.effective_quorum(placement.replication.read_quorum)
+        }),
+        write_quorum_in_effect: in_effect(|placement| {
+            placement.effective_quorum(placement.replication.write_quorum)
+        }),
+    }
+}

@@ -1,0 +1,89 @@
+//! Samples the node's counters and long-running tasks, so that its report can include rates and
+//! time estimates.
+
+use std::sync::Weak;
+
+use crate::backup::BackupProgress;
+use crate::dispatcher::ClusterComponents;
+use crate::overview::load::{CounterSample, LoadHistory, SAMPLE_INTERVAL};
+use crate::overview::tasks::{TaskSample, TaskTracker};
+use crate::service::report::ReportService;
+
+/// Recent samples of the node's counters, and the progress of its long-running tasks.
+#[derive(Default)]
+pub(super) struct Samples {
+    pub(super) history: LoadHistory,
+    pub(super) tracker: TaskTracker,
+}
+
+/// Takes a sample every [`SAMPLE_INTERVAL`] until the service is dropped.
+pub(super) async fn run(service: Weak<ReportService>) {
+    while let Some(service) = service.upgrade() {
+        sample_counters_and_tasks(&service);
+        let sleep = service.local.env.sleep_until(service.local.env.now() + SAMPLE_INTERVAL);
+        drop(service);
+        sleep.await;
+    }
+}
+
+fn sample_counters_and_tasks(service: &ReportService) {
+    let metrics = &service.local.metrics;
+    let now = service.local.env.now();
+    let counters = CounterSample {
+        sampled_at: now,
+        requests: metrics.requests_by_keyspace().into_iter().collect(),
+        syncs: metrics.wal_sync_totals(),
+        is_syncing: service.local.committer.wal.is_locked(),
+    };
+    let readings = service
+        .cluster
+        .require_cluster_components()
+        .map(|attached| task_progress(service, attached))
+        .unwrap_or_default();
+    let mut samples = service.samples.lock();
+    samples.history.record_sample(counters);
+    samples.tracker.record_samples(now, readings);
+}
+
+/// Returns the progress of all long-running operations, such as partition transfers, repairs
+/// and backups.
+fn task_progress(service: &ReportService, attached: &ClusterComponents) -> Vec<TaskSample> {
+    let metrics = &service.local.metrics;
+    let topology = attached.topology.load();
+    let cluster_task = |kind, unit, remaining: usize, bytes| TaskSample {
+        kind,
+        unit,
+        remaining: remaining as u64,
+        bytes,
+        ..TaskSample::default()
+    };
+    let local_task = |kind, unit, (remaining, total): (u64, u64), bytes| {
+        let node = service.config.name.clone();
+        TaskSample { kind, node, unit, remaining, total, bytes, ..TaskSample::default() }
+    };
+    let moving = topology.state.partition_map().unfinished_move_count(topology.state.partitions());
+    let groups = service.sources.ring.transfer_progress().map_or(0, |it| it.groups as usize);
+    let refills = service.local.health.is_rebuilding().then(|| attached.refill.refill_progress());
+    let refill = refills.map_or((0, 0), |(done, total)| ((total - done) as u64, total as u64));
+    let is_drained = topology.drained.contains(&attached.ownership.local_id);
+    let led = if is_drained { metrics.groups_led.get() } else { 0 };
+    let repaired = metrics.anti_entropy_tree_bytes.get() + metrics.anti_entropy_row_bytes.get();
+    let mut readings = vec![
+        cluster_task("transfer", "partitions", moving, metrics.transfer_bytes.get()),
+        cluster_task("group_move", "groups", groups, 0),
+        local_task("refill", "transfers", refill, metrics.refill_bytes.get()),
+        local_task("drain", "leaders", (led, 0), 0),
+        local_task(
+            "repair",
+            "comparisons",
+            attached.anti_entropy.repair_comparisons_left(),
+            repaired,
+        ),
+    ];
+    for (kind, progress) in service.sources.backups.running_operations() {
+        let BackupProgress { name, parts, parts_done, bytes, .. } = progress;
+        let counts = (parts.saturating_sub(parts_done), parts);
+        readings.push(TaskSample { name, ..local_task(kind, "partitions", counts, bytes) });
+    }
+    readings
+}

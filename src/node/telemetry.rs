@@ -1,0 +1,337 @@
+//! Prometheus metrics. Each node has its own registry, so that several nodes can run in one
+//! process.
+//!
+//! Names follow the Prometheus conventions: monotonic values are counters, and the units are
+//! seconds, bytes and ratios.
+
+mod histogram;
+pub mod process;
+mod requests;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use parking_lot::Mutex;
+use prometheus_client::encoding::text::{encode, encode_registry};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+#[cfg(any(test, feature = "testing"))]
+use prometheus_client::{encoding::EncodeMetric, metrics::MetricType};
+
+use coterie_core::types::PartitionId;
+
+pub(crate) use self::histogram::{Histogram, LATENCY_BUCKETS_S};
+use self::process::ProcessCollector;
+pub(crate) use self::requests::RequestTotals;
+pub(crate) use self::requests::{OperationKind, is_server_error};
+use self::requests::{RequestCollector, RequestMetrics};
+
+/// An integer gauge, set at scrape time.
+pub(crate) type IntGauge = Gauge<u64, AtomicU64>;
+
+/// A floating-point gauge, for seconds and ratios.
+pub(crate) type FloatGauge = Gauge<f64, AtomicU64>;
+
+/// A label set with a single name-value pair.
+pub(crate) type Label<V> = [(&'static str, V); 1];
+
+/// A metric family labeled with the peer's ID and name.
+pub(crate) type ByPeer<M> = Family<[(&'static str, String); 2], M>;
+
+/// Declares the metrics with their names and help texts, and registers them.
+macro_rules! metrics {
+    ($($field:ident: $kind:ty, $help:literal;)*) => {
+        /// All metrics of one node.
+        pub struct Metrics {
+            registry: Registry,
+            /// A lock that is held while a scrape updates and encodes the gauges, so that scrapes
+            /// do not overlap.
+            pub(crate) scraping: Mutex<()>,
+            pub(crate) requests: Arc<RequestMetrics>,
+            $(#[doc = $help] pub $field: $kind,)*
+        }
+
+        impl Default for Metrics {
+            fn default() -> Self {
+                let mut registry = Registry::with_prefix("coterie");
+                let requests = Arc::default();
+                registry.register_collector(Box::new(RequestCollector(Arc::clone(&requests))));
+                $(
+                    let $field = <$kind>::default();
+                    registry.register(stringify!($field), $help, $field.clone());
+                )*
+                Metrics { registry, scraping: Mutex::default(), requests, $($field,)* }
+            }
+        }
+
+        /// Returns the name, type and help text of each declared metric.
+        #[cfg(any(test, feature = "testing"))]
+        fn declared_metrics() -> Vec<(&'static str, MetricType, &'static str)> {
+            vec![$((stringify!($field), <$kind>::default().metric_type(), $help),)*]
+        }
+    };
+}
+
+metrics! {
+    build_info: Family<[(&'static str, String); 2], IntGauge>,
+        "Always 1, labeled with the binary version and the newest supported protocol version";
+    requests_in_flight: IntGauge, "Client requests currently being processed";
+    requests_awaiting_replicas: IntGauge, "Requests that have returned but still wait for replicas";
+    replica_waits_abandoned: Counter, "Requests that stopped waiting for late replicas early";
+    client_connections: IntGauge, "Open client connections";
+    client_connections_limit: IntGauge, "Maximum number of client connections";
+    client_connections_closed: Counter,
+        "Client connections closed by this node: inactive, not reading, or evicted at the limit";
+    pending_bytes: IntGauge,
+        "Bytes of partially received requests and unread responses";
+    pending_bytes_rejections: Counter, "Requests and responses rejected at max-pending-bytes";
+    hottest_key_requests_per_second: IntGauge, "Request rate of the most requested key";
+    background_tasks_deferred: Family<Label<&'static str>, Counter>,
+        "Background tasks deferred because of client load";
+    background_throttle_ratio: FloatGauge,
+        "Fraction of the configured rate available to background copying; 1 when none is running";
+    scheduler_lag_events: Counter,
+        "Scheduler lag events during background copying, each of which increases throttling";
+    quorum_timeouts: Counter, "Requests that timed out waiting for a quorum";
+    reads_hedged: Counter, "Reads sent to an additional replica because one was slow";
+    reads_offloaded: Counter, "Row reads offloaded to the blocking pool";
+    keyspace_keys: Family<Label<String>, IntGauge>, "Approximate number of live keys on this node";
+    keyspace_bytes: Family<Label<String>, IntGauge>, "Approximate bytes of live keys and values";
+    transfer_rows: Counter, "Rows received in partition transfers";
+    transfer_bytes: Counter, "Bytes received in partition transfers";
+    partitions_dropped: Counter, "Partitions deleted locally after moving to other nodes";
+    list_stale_keys: Counter, "Stale keys that list requests detected and read again";
+    concurrent_writes_discarded: Counter,
+        "Versions discarded because a write with a context conflicted with a concurrent write";
+    sibling_warnings: Counter, "Writes that left their key with many siblings";
+    context_read_failures: Counter, "Reads that failed because no replica covered their context";
+    read_repairs: Counter, "Stale replicas repaired by reads";
+    groups: IntGauge, "Raft groups with a replica on this node";
+    groups_led: IntGauge, "Raft groups led by this node";
+    groups_leaderless: IntGauge, "Raft groups on this node with no known leader";
+    groups_stopped: Counter, "Raft groups stopped on this node by an unrecoverable error";
+    groups_recovered: Counter,
+        "Raft groups force-recovered from this node's replica after losing their majority";
+    group_requests_waiting: IntGauge, "Requests waiting for a Raft group on this node";
+    group_snapshots_sent: Counter, "Raft snapshot transfers started";
+    group_snapshots_installed: Counter, "Raft snapshots installed";
+    watches_open: IntGauge, "Open client watches";
+    watches_waiting: IntGauge, "Watches waiting on a local Raft group, counted once per group";
+    watch_events: Counter, "Events delivered to watches";
+    watches_lost: Counter, "Watches ended because the history they needed was discarded";
+    watch_history_events: IntGauge, "Events in the watch history";
+    watch_history_bytes: IntGauge, "Size of the watch history in bytes";
+    wal_commits: Counter, "WAL group commits";
+    wal_records: Counter, "Records made durable by WAL group commits";
+    wal_syncs: Counter, "fdatasync calls on the write-ahead log";
+    wal_sync_seconds: Histogram, "Time to write and sync one WAL group commit";
+    wal_bytes: IntGauge, "Size of the write-ahead log on disk in bytes";
+    wal_queue_rows: IntGauge, "Records waiting for a WAL group commit";
+    group_log_entries: IntGauge, "Raft log entries in the write-ahead log";
+    group_log_bytes: IntGauge, "Size of the Raft log entries in the write-ahead log in bytes";
+    memtable_bytes: IntGauge, "Bytes of acknowledged rows not yet flushed to the storage engine";
+    memory_limit_bytes: IntGauge, "Memory limit of the process in bytes (--memory)";
+    engine_rows_flushed: Counter, "Rows flushed to the storage engine";
+    engine_checkpoints: Counter, "Durable checkpoints of the storage engine";
+    engine_disk_bytes: IntGauge, "Size of the storage engine's files in bytes";
+    engine_reusable_bytes: IntGauge, "Bytes in the storage engine's files that can be reused";
+    engine_stalls: Counter, "Times that a stalled storage engine call had to be unblocked";
+    engine_compactions: Counter, "Compactions (LSM engine only)";
+    engine_cache_hits: Counter, "Row cache hits (LSM engine only)";
+    engine_cache_misses: Counter, "Row cache misses (LSM engine only)";
+    engine_compaction_shortfall_bytes: IntGauge, "Disk bytes lacking for a pending compaction";
+    corrupt_rows: Counter, "Stored rows that failed checksum verification";
+    disk_free_bytes: IntGauge, "Free bytes on the file system of the data directory";
+    disk_full: IntGauge, "1 if this node is rejecting writes because its disk is full";
+    storage_failed: IntGauge, "1 if the WAL or the storage engine has failed and needs a restart";
+    writes_rejected: Counter, "Replica writes rejected by this node";
+    writes_superseded: Counter,
+        "Writes retried with a new timestamp because a replica had a newer version, from a \
+         concurrent write or a fast clock";
+    clock_error_seconds: FloatGauge,
+        "Offset of this node's wall clock from its peers; 0 if within max-clock-offset";
+    hints_stored: Counter, "Hints stored for unreachable primaries";
+    hints_rejected: Counter, "Hints not stored: past the window or size limit, or unknown target";
+    hints_redirected: Counter, "Hints forwarded to the current owners of their keys";
+    hints_delivered: Counter, "Hints acknowledged by their target";
+    hints_expired: Counter, "Hints discarded: older than the hint window, or keyspace dropped";
+    hint_bytes: ByPeer<IntGauge>, "Bytes of undelivered hints, by target node";
+    refill_rows: Counter, "Rows received while refilling after data loss or a join";
+    refill_bytes: Counter, "Bytes received while refilling";
+    corrupt_rows_skipped: Counter, "Rows skipped during a copy because the source was corrupt";
+    peer_slow: ByPeer<IntGauge>, "1 if the peer responds much more slowly than other peers";
+    peer_read_latency_seconds: ByPeer<FloatGauge>, "Recent mean read latency of the peer";
+    peer_write_latency_seconds: ByPeer<FloatGauge>, "Recent mean write latency of the peer";
+    peer_connected: ByPeer<IntGauge>, "1 if the peer is connected";
+    peer_messages_sent: ByPeer<Counter>, "Messages sent, by peer";
+    peer_messages_received: ByPeer<Counter>, "Messages received, by peer";
+    peer_frames_sent: ByPeer<Counter>, "Frames sent, by peer";
+    peer_queued_messages: ByPeer<IntGauge>, "Messages queued for sending, by peer";
+    rows_reaped: Counter, "Tombstones and expired values permanently removed";
+    late_hints_dropped: Counter, "Hints dropped because they predate reaped tombstones";
+    outdated_writes_rejected: Counter, "Writes rejected because they predate reaped tombstones";
+    anti_entropy_exchanges: Counter, "Anti-entropy comparisons of a partition with a peer";
+    anti_entropy_failures: Counter, "Anti-entropy comparisons that did not complete";
+    anti_entropy_rows_sent: Counter, "Rows sent to other replicas by anti-entropy";
+    anti_entropy_rows_fetched: Counter, "Rows fetched from other replicas by anti-entropy";
+    anti_entropy_row_bytes: Counter, "Bytes of rows sent and fetched by anti-entropy";
+    anti_entropy_tree_bytes: Counter, "Bytes of hashes and versions exchanged by anti-entropy";
+    anti_entropy_rows_hashed: Counter, "Rows read to update hash trees";
+    anti_entropy_mismatched_buckets: Counter, "Hash tree buckets that changed without a write";
+    anti_entropy_divergent_rows: Family<Label<u32>, IntGauge>,
+        "Rows that differed in the last comparison, by partition";
+    backup_age_seconds: Family<Label<String>, IntGauge>,
+        "Seconds since the scheduled time of the last successful backup, by destination";
+    backup_failures: Counter, "Failed attempts at a scheduled backup on this node";
+    backup_bytes: Counter, "Backup bytes written by this node";
+    audit_lines: Counter, "Lines written to the audit log";
+    audit_lines_lost: Counter, "Audit log lines dropped because the disk was slow or full";
+    trace_spans_sent: Counter, "Trace spans accepted by the collector";
+    trace_spans_dropped: Counter, "Trace spans dropped: queue full or export failed";
+    non_member_messages_rejected: Counter,
+        "Peer messages rejected because the sender was not a known member";
+    peer_protocol_violations: Counter, "Peer messages rejected as protocol violations";
+    gossip_restarts: Counter, "Times that the gossip service stopped and was restarted";
+    gossip_datagrams_rejected: Counter, "Gossip datagrams that failed authentication";
+    drained: IntGauge, "1 if this node is drained";
+    members: IntGauge, "Cluster members";
+    members_up: IntGauge, "Cluster members that gossip considers alive";
+    partitions_moving: IntGauge, "Partitions that have not finished moving to their new owners";
+    partitions_without_quorum: IntGauge, "Partitions that are unreadable or unwritable at QUORUM";
+    ring_epoch: IntGauge, "The ring epoch known to this node";
+}
+
+impl Metrics {
+    /// Returns the request totals of each keyspace that has its own metric label. The remaining
+    /// keyspaces are summed under the name `other`. That entry is omitted if those keyspaces have
+    /// received no requests.
+    pub(crate) fn requests_by_keyspace(&self) -> Vec<(String, RequestTotals)> {
+        self.requests.totals_by_keyspace()
+    }
+
+    /// Returns the number of WAL group commits whose latency was measured, and their total duration
+    /// in seconds.
+    pub(crate) fn wal_sync_totals(&self) -> (u64, f64) {
+        self.wal_sync_seconds.count_and_sum_seconds()
+    }
+
+    /// Records how many rows of a partition differed between replicas in the last anti-entropy
+    /// comparison. No time series is created for a partition that has never diverged.
+    pub fn record_divergence(&self, partition: PartitionId, rows: u64) {
+        let labels = [("partition", u32::from(partition.0))];
+        if rows > 0 || self.anti_entropy_divergent_rows.get(&labels).is_some() {
+            self.anti_entropy_divergent_rows.get_or_create(&labels).set(rows);
+        }
+    }
+
+    /// Encodes all node and process metrics in the OpenMetrics format.
+    pub fn encode_open_metrics(&self) -> String {
+        let mut text = String::new();
+        let mut process = Registry::default();
+        process.register_collector(Box::new(ProcessCollector));
+        encode_registry(&mut text, &self.registry)
+            .and_then(|()| encode(&mut text, &process))
+            .expect("invariant: writing to a String does not fail");
+        text
+    }
+
+    /// Describes every metric that a node can export, sorted by name.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn descriptions() -> std::collections::BTreeSet<MetricDescription> {
+        let describe = |name: &str, kind: &str, help: &str| MetricDescription {
+            name: if kind == "counter" { format!("{name}_total") } else { name.to_owned() },
+            kind: kind.to_owned(),
+            help: help.to_owned(),
+        };
+        // The request and process metrics are produced by collectors instead of being declared in
+        // `metrics!`, so take their descriptions from the output of a scrape.
+        let metrics = Metrics::default();
+        metrics.requests.record(None, OperationKind::Get, None, std::time::Duration::ZERO);
+        let text = metrics.encode_open_metrics();
+        let helps = text.lines().filter_map(|line| line.strip_prefix("# HELP ")?.split_once(' '));
+        let kinds = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
+        let scraped = helps.zip(kinds).map(|((name, help), (_, kind))| describe(name, kind, help));
+        // A scrape omits metric families that have no samples yet, so read the descriptions of the
+        // declared metrics from the `metrics!` declarations instead.
+        let declared = declared_metrics().into_iter().map(|(name, kind, help)| {
+            describe(&format!("coterie_{name}"), kind.as_str(), &format!("{help}."))
+        });
+        scraped.chain(declared).collect()
+    }
+}
+
+/// The name, type and help text of a metric, which form one row in the metrics reference
+/// documentation.
+#[cfg(any(test, feature = "testing"))]
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub struct MetricDescription {
+    /// The full exported name, including any prefix and, for a counter, the `_total` suffix.
+    pub name: String,
+    /// The Prometheus metric type, such as `counter`, `gauge` or `histogram`.
+    pub kind: String,
+    /// The description on the metric's `# HELP` line.
+    pub help: String,
+}
+
+/// Converts OpenMetrics text to the older Prometheus text format, in which the `# HELP` and `#
+/// TYPE` lines of a counter include the `_total` suffix.
+pub fn to_prometheus_text(open_metrics: &str) -> String {
+    let lines = || open_metrics.lines().filter(|line| *line != "# EOF");
+    let counters: BTreeSet<&str> =
+        lines().filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter")).collect();
+    let convert = |line: &str| match line.splitn(4, ' ').collect::<Vec<_>>()[..] {
+        ["#", keyword, name, rest] if counters.contains(name) => {
+            format!("# {keyword} {name}_total {rest}\n")
+        }
+        _ => format!("{line}\n"),
+    };
+    lines().map(convert).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use coterie_core::kv::RequestError;
+
+    use super::*;
+
+    #[test]
+    fn finished_requests_are_counted_by_keyspace_and_result() {
+        let metrics = Metrics::default();
+        metrics.requests.assign_keyspace_labels(["a"].into_iter());
+        let error = RequestError::not_serving("stops");
+        let latency = Duration::from_millis(2);
+        metrics.requests.record(Some("a"), OperationKind::Put, None, latency);
+        metrics.requests.record(Some("a"), OperationKind::Put, Some(&error), latency * 1000);
+        metrics.wal_sync_seconds.observe(latency);
+        assert_eq!(metrics.wal_sync_totals(), (1, 0.002));
+        let text = to_prometheus_text(&metrics.encode_open_metrics());
+        for line in [
+            "# TYPE coterie_requests_total counter",
+            r#"coterie_requests_total{keyspace="a",operation="put",result="ok"} 1"#,
+            r#"coterie_requests_total{keyspace="a",operation="put",result="not_serving"} 1"#,
+            r#"coterie_request_latency_seconds_sum{keyspace="a",operation="put"} 2.002"#,
+            r#"coterie_wal_sync_seconds_bucket{le="0.001"} 0"#,
+            r#"coterie_wal_sync_seconds_bucket{le="0.002"} 1"#,
+            r#"coterie_wal_sync_seconds_bucket{le="+Inf"} 1"#,
+        ] {
+            assert!(text.lines().any(|actual| actual == line), "{line} is missing from:\n{text}");
+        }
+    }
+
+    #[test]
+    fn every_metric_is_declared_once() {
+        // Strict Prometheus parsers reject output that declares the same metric twice.
+        let text = Metrics::default().encode_open_metrics();
+        let mut declared: Vec<&str> = text.lines().filter(|l| l.starts_with("# TYPE ")).collect();
+        let total = declared.len();
+        declared.sort_unstable();
+        declared.dedup();
+        assert_eq!(declared.len(), total, "{text}");
+        assert!(text.contains(r#"_count{keyspace="default",operation="delete"} 0"#), "{text}");
+    }
+}

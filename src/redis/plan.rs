@@ -1,0 +1,114 @@
+//! Execution plans for the Redis commands that access keys. A plan lists the operations to run and
+//! defines how the command's reply is derived from their results.
+
+use bytes::Bytes;
+use coterie_core::group::command::Action;
+use coterie_core::group::reply::TxnOpResult;
+use coterie_core::types::Key;
+
+use crate::reply::RespValue;
+
+/// A list of operations, each a key and the action to apply to it.
+pub(crate) type KeyOperations = Vec<(Key, Action)>;
+
+/// The plan for executing a Redis command on one partition. A plan consists of operations that run
+/// atomically, and a function that turns their result into either the reply or a follow-up plan.
+pub(crate) struct CommandPlan {
+    pub(crate) operations: KeyOperations,
+    /// Whether all of the plan's operations are known in advance. If true, `operations` can be
+    /// submitted in one transaction together with other plans. If false, `operations` is a read,
+    /// and `then` uses the result of that read to decide what to write.
+    pub(crate) is_known_in_advance: bool,
+    /// Takes the result of the first operation and returns either a follow-up plan or the final
+    /// reply.
+    pub(crate) then: Box<PlanContinuation>,
+    /// The reply if a condition in `operations` fails.
+    pub(crate) on_condition_failed: RespValue,
+}
+
+/// A function that takes the result of a plan's first operation, and returns `Ok` with a follow-up
+/// plan or `Err` with the final reply.
+///
+/// A follow-up plan is based on the value that was read, so it must be committed only if the key
+/// has not changed since the read.
+type PlanContinuation = dyn Fn(&TxnOpResult) -> Result<CommandPlan, RespValue> + Send + Sync;
+
+impl CommandPlan {
+    /// Creates a plan whose reply is computed from the result of its first operation.
+    pub(crate) fn new(
+        operations: KeyOperations,
+        reply: impl Fn(&TxnOpResult) -> RespValue + Send + Sync + 'static,
+    ) -> CommandPlan {
+        let then = Box::new(move |result: &TxnOpResult| Err(reply(result)));
+        CommandPlan {
+            operations,
+            is_known_in_advance: true,
+            then,
+            on_condition_failed: RespValue::Null,
+        }
+    }
+
+    /// Creates a plan that reads `key` and passes the result to `then`, which returns either a
+    /// follow-up plan or the final reply.
+    pub(crate) fn read_then_continue(
+        key: Key,
+        then: impl Fn(&TxnOpResult) -> Result<CommandPlan, RespValue> + Send + Sync + 'static,
+    ) -> CommandPlan {
+        let operations = vec![(key, Action::Read)];
+        let then = Box::new(then);
+        CommandPlan {
+            operations,
+            is_known_in_advance: false,
+            then,
+            on_condition_failed: RespValue::Null,
+        }
+    }
+
+    /// Returns whether the plan is a single read.
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.is_known_in_advance && matches!(&*self.operations, [(_, Action::Read)])
+    }
+
+    /// Computes the reply from `result`, the result of the plan's first operation. Use it only for
+    /// a plan that has no follow-up plan.
+    pub(crate) fn reply_from_result(&self, result: &TxnOpResult) -> RespValue {
+        (self.then)(result).err().unwrap_or(RespValue::Null)
+    }
+}
+
+/// A function that parses a Redis command and plans its execution. It takes the command's
+/// arguments, starting with the command name, and the current time in Unix milliseconds.
+pub(crate) type PlanCommandFn = fn(&[Bytes], u64) -> PlanOrReply;
+
+/// The result of parsing a Redis command.
+///
+/// `Ok` holds the plans to execute. `Err` holds a reply to send without executing anything, which
+/// is usually, but not always, an error.
+pub(crate) type PlanOrReply = Result<PlannedCommand, RespValue>;
+
+/// A parsed command: its plans, each confined to one partition, and a function that combines their
+/// replies.
+pub(crate) struct PlannedCommand {
+    pub(crate) plans: Vec<CommandPlan>,
+    pub(crate) combine: CombineRepliesFn,
+}
+
+/// A function that combines the replies of a command's plans into the command's reply.
+pub(crate) type CombineRepliesFn = fn(Vec<RespValue>) -> RespValue;
+
+impl From<CommandPlan> for PlannedCommand {
+    fn from(plan: CommandPlan) -> PlannedCommand {
+        PlannedCommand {
+            plans: vec![plan],
+            combine: |mut replies| replies.pop().unwrap_or(RespValue::Null),
+        }
+    }
+}
+
+/// Combines the replies of a command's plans. Returns the first error if any plan failed.
+pub(crate) fn combine_replies(combine: CombineRepliesFn, mut replies: Vec<RespValue>) -> RespValue {
+    match replies.iter().position(|reply| matches!(reply, RespValue::Error(_))) {
+        Some(index) => replies.swap_remove(index),
+        None => combine(replies),
+    }
+}

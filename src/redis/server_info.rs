@@ -1,0 +1,225 @@
+//! `INFO`, `CONFIG`, `WAIT` and `CLUSTER`: the node and the cluster as Redis clients see them.
+//!
+//! Every node serves every key. Cluster-aware clients expect a map of 16,384 hash slots to nodes,
+//! so the slots are divided evenly among the serving nodes. The map only spreads the load, and
+//! clients are never redirected.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use coterie_core::types::NodeId;
+use coterie_node::service::Node;
+
+use crate::commands::to_upper;
+use crate::plan::PlanOrReply;
+use crate::reply::{OK, RespValue};
+use crate::scan::{MAX_PATTERN_BYTES, glob_match};
+
+/// The Redis version whose commands and replies are emulated.
+pub(crate) const REDIS_VERSION: &str = "7.2.0";
+
+/// Number of hash slots in Redis Cluster.
+const SLOTS: usize = 16_384;
+
+/// Settings that clients commonly query, with the values of a durable Redis server.
+const EMULATED_REDIS_SETTINGS: [(&str, &str); 5] = [
+    ("appendonly", "yes"),
+    ("databases", "16"),
+    ("maxmemory", "0"),
+    ("maxmemory-policy", "noeviction"),
+    ("save", ""),
+];
+
+/// Returns the reply to the Redis `INFO` command. The reply always contains all sections, whichever
+/// ones the client requested.
+pub(crate) fn info_reply(node: &Node) -> RespValue {
+    let (connected, _) = node.clients.open_and_idle_counts();
+    // Report `cluster_enabled:1`, because cluster-aware clients require it. Nevertheless, report
+    // `redis_mode:standalone`, because some other clients disable `SELECT` if the mode is
+    // `cluster`, and Coterie uses `SELECT` to switch keyspaces.
+    RespValue::bulk(format!(
+        "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\ncoterie_version:{}\r\n\
+         tcp_port:{}\r\n\r\n# Clients\r\nconnected_clients:{connected}\r\nmaxclients:{}\r\n\r\n\
+         # Persistence\r\nloading:{}\r\naof_enabled:1\r\n\r\n# Replication\r\nrole:master\r\n\r\n\
+         # Cluster\r\ncluster_enabled:1\r\n",
+        env!("CARGO_PKG_VERSION"),
+        node.config.listen.port(),
+        node.clients.max,
+        u8::from(!node.cluster().readiness().ready),
+    ))
+}
+
+/// Returns the reply to the Redis `CONFIG` command. `CONFIG GET` reports fixed values, `CONFIG
+/// RESETSTAT` does nothing, and `CONFIG SET` is not supported.
+pub(crate) fn config_reply(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+    Err(match (&*to_upper(&arguments[1]), &arguments[2..]) {
+        ("GET", []) => RespValue::wrong_arity_error("config|get"),
+        ("GET", patterns) => {
+            let is_requested = |(name, _): &&(&str, &str)| {
+                let mut patterns =
+                    patterns.iter().filter(|pattern| pattern.len() <= MAX_PATTERN_BYTES);
+                patterns.any(|pattern| glob_match(&pattern.to_ascii_lowercase(), name.as_bytes()))
+            };
+            let requested = EMULATED_REDIS_SETTINGS.iter().filter(is_requested);
+            RespValue::Map(
+                requested.flat_map(|(name, value)| [*name, *value].map(RespValue::bulk)).collect(),
+            )
+        }
+        ("RESETSTAT", []) => OK,
+        (other, _) => RespValue::unknown_subcommand_error("CONFIG", other),
+    })
+}
+
+/// Returns the reply to the Redis `WAIT` command, without waiting. The reply is the keyspace's
+/// write quorum minus one, because Redis does not count the primary. There is no need to wait,
+/// because a write quorum has already stored each acknowledged write.
+pub(crate) fn wait_command_reply(node: &Node, keyspace: &str) -> RespValue {
+    let state = node.cluster().system_state();
+    let keyspace = state.as_ref().and_then(|state| state.keyspace_named(keyspace));
+    let others = keyspace.map_or(0, |keyspace| keyspace.replication.write_quorum.saturating_sub(1));
+    RespValue::Integer(others.into())
+}
+
+/// The Redis hash slots assigned to one node. The fields are the node's ID, its client address, and
+/// the first and last hash slot of the range.
+type SlotRange = (NodeId, SocketAddr, [usize; 2]);
+
+/// Divides the Redis hash slots evenly among `nodes`, giving each node one contiguous range.
+fn assign_slots(nodes: Vec<(NodeId, SocketAddr)>) -> Vec<SlotRange> {
+    let count = nodes.len();
+    let start = |index: usize| index * SLOTS / count;
+    let slots = |index| [start(index), start(index + 1) - 1];
+    nodes
+        .into_iter()
+        .enumerate()
+        .map(|(index, (node, address))| (node, address, slots(index)))
+        .collect()
+}
+
+/// Returns the nodes that are up and not drained.
+fn serving_nodes(node: &Node) -> Vec<(NodeId, SocketAddr)> {
+    let (Some(state), Ok(attached)) =
+        (node.cluster().system_state(), node.cluster().require_cluster_components())
+    else {
+        return Vec::new();
+    };
+    let reports = attached.members.member_reports();
+    let topology = attached.topology.load();
+    let serves = |id: &NodeId| {
+        reports.get(id).is_some_and(|report| report.up) && !topology.drained.contains(id)
+    };
+    let members = state.members().iter().filter(|(id, _)| serves(id));
+    members.map(|(id, entry)| (*id, entry.member.client_address)).collect()
+}
+
+/// Formats a node and its hash slot range as one entry of the `CLUSTER SLOTS` reply.
+fn cluster_slots_entry(range: &SlotRange) -> RespValue {
+    let (node, address, slots) = range;
+    let [first, last] = slots.map(|slot| RespValue::Integer(slot as i64));
+    let ip = RespValue::bulk(address.ip().to_string());
+    let port = RespValue::Integer(address.port().into());
+    RespValue::Array(vec![
+        first,
+        last,
+        RespValue::Array(vec![ip, port, RespValue::bulk(node.to_string())]),
+    ])
+}
+
+/// Formats a node and its hash slot range as one entry of the `CLUSTER SHARDS` reply.
+fn cluster_shards_entry(range: &SlotRange) -> RespValue {
+    let (node, address, slots) = range;
+    let details = RespValue::map([
+        ("id", RespValue::bulk(node.to_string())),
+        ("port", RespValue::Integer(address.port().into())),
+        ("ip", RespValue::bulk(address.ip().to_string())),
+        ("endpoint", RespValue::bulk(address.ip().to_string())),
+        ("role", RespValue::bulk("master")),
+        ("replication-offset", RespValue::Integer(0)),
+        ("health", RespValue::bulk("online")),
+    ]);
+    let slots = slots.map(|slot| RespValue::Integer(slot as i64));
+    RespValue::map([
+        ("slots", RespValue::Array(slots.into())),
+        ("nodes", RespValue::Array(vec![details])),
+    ])
+}
+
+/// Returns the reply to the Redis `CLUSTER` command, for any of its subcommands.
+pub(crate) fn cluster_command_reply(node: &Node, arguments: &[Bytes]) -> RespValue {
+    let local_id = node.local.identity.node_id();
+    let ranges = assign_slots(serving_nodes(node));
+    match (&*to_upper(&arguments[1]), &arguments[2..]) {
+        ("MYID", []) => RespValue::bulk(local_id.to_string()),
+        ("KEYSLOT", [key]) => RespValue::Integer(hash_slot_of_key(key).into()),
+        ("SLOTS", []) => RespValue::Array(ranges.iter().map(cluster_slots_entry).collect()),
+        ("SHARDS", []) => RespValue::Array(ranges.iter().map(cluster_shards_entry).collect()),
+        ("NODES", []) => {
+            let line = |(node, address, [first, last]): &SlotRange| {
+                let port = address.port();
+                let myself = if *node == local_id { "myself," } else { "" };
+                format!("{node} {address}@{port} {myself}master - 0 0 0 connected {first}-{last}\n")
+            };
+            RespValue::bulk(ranges.iter().map(line).collect::<String>())
+        }
+        ("INFO", []) => RespValue::bulk(format!(
+            "cluster_enabled:1\r\ncluster_state:{}\r\ncluster_slots_assigned:{SLOTS}\r\n\
+             cluster_slots_ok:{SLOTS}\r\ncluster_known_nodes:{count}\r\ncluster_size:{count}\r\n",
+            if ranges.is_empty() { "fail" } else { "ok" },
+            count = ranges.len(),
+        )),
+        (other, _) => RespValue::unknown_subcommand_error("CLUSTER", other),
+    }
+}
+
+/// Returns the hash slot of a key: the CRC16 of its hash tag or, without one, of the whole key
+/// (Redis Cluster specification, "Key distribution model" and "Hash tags").
+fn hash_slot_of_key(key: &[u8]) -> u16 {
+    let find = |text: &[u8], delimiter| text.iter().position(|byte| *byte == delimiter);
+    let tag = find(key, b'{').map(|start| &key[start + 1..]);
+    let tag = tag.and_then(|rest| find(rest, b'}').map(|end| &rest[..end]));
+    let hashed = tag.filter(|tag| !tag.is_empty()).unwrap_or(key);
+    let shift = |crc: u16, _| (crc << 1) ^ if crc & 0x8000 == 0 { 0 } else { 0x1021 };
+    let crc = hashed.iter().fold(0, |crc, byte| (0..8).fold(crc ^ (u16::from(*byte) << 8), shift));
+    crc % SLOTS as u16
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn key_hash_slots_match_redis() {
+        let cases = [
+            ("123456789", 12739),
+            ("foo{123456789}bar", 12739),
+            ("{123456789}{a}", 12739),
+            ("8xjx7vWrfPq54mKfFD3Y1CcjjofpnAcQ", 5458),
+            ("foo}123456789", 6965),
+        ];
+        for (key, expected) in cases {
+            assert_eq!(hash_slot_of_key(key.as_bytes()), expected, "{key}");
+        }
+        assert_ne!(
+            hash_slot_of_key(b"{}a"),
+            hash_slot_of_key(b"{}b"),
+            "an empty hash tag is ignored"
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn every_slot_has_exactly_one_node(count in 1..200_u64) {
+            let address = SocketAddr::from(([127, 0, 0, 1], 7400));
+            let ranges = assign_slots((0..count).map(|id| (NodeId(id), address)).collect());
+            let mut next = 0;
+            for (.., [first, last]) in ranges {
+                prop_assert_eq!(first, next);
+                prop_assert!(last - first <= SLOTS / count as usize);
+                next = last + 1;
+            }
+            prop_assert_eq!(next, SLOTS);
+        }
+    }
+}

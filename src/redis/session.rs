@@ -1,0 +1,494 @@
+//! Per-connection state: the authenticated caller, the selected keyspace and the open transaction.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coterie_core::access::{Caller, RequiredAccess};
+use coterie_core::kv::RequestError;
+use coterie_net::budget::ByteReservation;
+use coterie_net::connections::ConnectionState;
+use coterie_node::frontend::admission::{check_connection_limit, check_item_count};
+use coterie_node::frontend::callers::{identify_caller, log_denied_request};
+use coterie_node::service::Node;
+use parking_lot::Mutex;
+
+use crate::arguments::{CommandArguments, memory_usage};
+use crate::commands::{parse_key, to_upper};
+use crate::execution::CommandExecutor;
+use crate::plan::{KeyOperations, PlanCommandFn, PlanOrReply};
+use crate::reply::{OK, RespValue};
+use crate::scan::{self, ScanCursors};
+use crate::server_info::{self, REDIS_VERSION};
+use crate::table::{self, CommandHandler, SessionCommand};
+
+/// Maximum memory of the commands queued between `MULTI` and `EXEC`.
+const MAX_QUEUE_BYTES: usize = 64 << 20;
+
+/// Estimated memory that each argument of a queued command needs, in addition to its own bytes,
+/// when `EXEC` runs the transaction.
+const QUEUED_ARGUMENT_BYTES: usize = 128;
+
+/// Maximum total memory used by the arguments of a command that the session executes itself, such
+/// as `AUTH` or `SELECT`. The limit is small because such arguments are normally short names, which
+/// the session may store or repeat in a reply. `WATCH` is exempt, because its arguments are keys.
+const MAX_SESSION_COMMAND_BYTES: usize = 4 << 10;
+
+/// The state of one Redis client: its identity, selected keyspace, protocol version and open
+/// transaction.
+pub(crate) struct RedisSession {
+    node: Arc<Node>,
+    cursors: Arc<ScanCursors>,
+    connection: Arc<ConnectionState>,
+    caller: Arc<Caller>,
+    keyspace: Arc<str>,
+    /// The name set with `CLIENT SETNAME`.
+    name: Bytes,
+    is_resp3: bool,
+    /// The open transaction, between `MULTI` and `EXEC`.
+    queue: Option<QueuedTransaction>,
+    /// The keys watched with `WATCH`, each with a condition that `EXEC` checks. The condition holds
+    /// only if the key has not changed since it was watched.
+    watched: KeyOperations,
+    /// If set, all commands except `AUTH`, `HELLO`, `QUIT` and `RESET` fail with this error.
+    denial: Option<RequestError>,
+    /// Reserves memory for the values in replies that have not been sent yet. The reservation
+    /// counts against the node's budget for pending client bytes.
+    value_budget: Mutex<ByteReservation>,
+    /// Whether the client has sent `QUIT`.
+    pub(crate) has_quit: bool,
+}
+
+/// The commands queued by `MULTI`.
+#[derive(Default)]
+struct QueuedTransaction {
+    /// The queued commands, each with the function that parses it. They are parsed only at `EXEC`,
+    /// so that their TTLs start when the transaction runs.
+    commands: Vec<(PlanCommandFn, CommandArguments)>,
+    /// Estimated memory needed to store and execute `commands`, in bytes.
+    bytes: usize,
+    /// Whether a command failed validation after `MULTI`. If so, `EXEC` fails.
+    is_aborted: bool,
+}
+
+impl RedisSession {
+    pub(crate) fn new(
+        node: Arc<Node>,
+        cursors: Arc<ScanCursors>,
+        connection: Arc<ConnectionState>,
+    ) -> RedisSession {
+        let mut session = RedisSession {
+            caller: identify_caller(&node, None, &connection),
+            keyspace: Arc::from(node.config.redis.keyspace.as_str()),
+            name: Bytes::new(),
+            is_resp3: false,
+            queue: None,
+            watched: KeyOperations::new(),
+            denial: None,
+            value_budget: Mutex::new(node.clients.pending.new_reservation()),
+            has_quit: false,
+            node,
+            cursors,
+            connection,
+        };
+        session.denial = session.check_may_send_commands().err();
+        session
+    }
+
+    /// Returns whether this client may send commands: its connection is within the connection
+    /// limit, the node is not drained, and the client is authenticated if the node requires it. A
+    /// client that may not send commands gets only a small memory budget.
+    pub(crate) fn may_send_commands(&self) -> bool {
+        self.denial.is_none()
+    }
+
+    /// Returns the memory used by the queued transaction and the watched keys.
+    pub(crate) fn transaction_memory_bytes(&self) -> usize {
+        let watched: usize = self.watched.iter().map(|(key, _)| key.0.len()).sum();
+        watched + self.queue.as_ref().map_or(0, |queue| queue.bytes)
+    }
+
+    /// Checks that this client may send commands: its connection is within the connection limit,
+    /// the node is not drained, and the client is authenticated if the node requires it.
+    fn check_may_send_commands(&self) -> Result<(), RequestError> {
+        check_connection_limit(&self.node, &self.connection)?;
+        self.node.draining().check_not_drained()?;
+        if self.node.access().requires_auth() {
+            self.node.access().authorize(Some(&self.caller), RequiredAccess::Authenticated)?;
+        }
+        Ok(())
+    }
+
+    /// Executes a batch of commands and returns the encoded replies.
+    pub(crate) async fn execute_commands(&mut self, commands: Vec<CommandArguments>) -> Vec<u8> {
+        self.denial = self.check_may_send_commands().err();
+        let mut out = Vec::new();
+        let mut jobs = Vec::new();
+        for arguments in commands {
+            match self.validate_or_queue_command(&arguments) {
+                Ok(CommandHandler::Node(prepare)) => jobs.push(prepare(&arguments, self.now_ms())),
+                Ok(CommandHandler::Session(session_command)) => {
+                    // A session command such as `SELECT` or `AUTH` may change the keyspace or the
+                    // user. Run the preceding commands first, so that the change does not affect
+                    // them.
+                    self.execute_pending_commands(&mut jobs, &mut out).await;
+                    let reply = self
+                        .run_session_command(session_command, &arguments)
+                        .await
+                        .unwrap_or_else(|error| error);
+                    reply.write(self.is_resp3, &mut out);
+                }
+                Err(rejection) => {
+                    let reply =
+                        reject_command(&arguments, rejection, &mut self.queue, &mut self.watched);
+                    jobs.push(Err(reply));
+                }
+            }
+            if self.has_quit {
+                break;
+            }
+        }
+        self.execute_pending_commands(&mut jobs, &mut out).await;
+        self.value_budget.get_mut().release_all();
+        out
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.node.local.clock.corrected_wall_ms()
+    }
+
+    /// Validates a command and returns its handler. Between `MULTI` and `EXEC`, commands that read
+    /// or write keys are queued in the transaction instead. The handler returned for such a command
+    /// only replies `QUEUED`.
+    fn validate_or_queue_command(
+        &mut self,
+        arguments: &[Bytes],
+    ) -> Result<CommandHandler, RespValue> {
+        let command = table::find_and_check_arity(arguments)?;
+        if let Some(denial) = self.denial.as_ref().filter(|_| !command.allows_unauthenticated()) {
+            log_denied_request(&self.node, "redis", &self.caller, denial);
+            return Err(denial.clone().into());
+        }
+        check_item_count("arguments", command.item_count(arguments), self.node.limits())?;
+        let is_session_command = matches!(command.handler, CommandHandler::Session(session_command) if session_command != SessionCommand::Watch);
+        if is_session_command && memory_usage(arguments) > MAX_SESSION_COMMAND_BYTES {
+            let problem = format!(
+                "ERR command exceeds {MAX_SESSION_COMMAND_BYTES} bytes, the limit for connection \
+                 and server commands; use shorter arguments"
+            );
+            return Err(RespValue::error(problem));
+        }
+        let Some(queue) = &mut self.queue else { return Ok(command.handler) };
+        let prepare: PlanCommandFn = match command.handler {
+            CommandHandler::Node(prepare) => prepare,
+            // `UNWATCH` inside a transaction only needs to reply `OK`, because `EXEC` unwatches all
+            // keys anyway.
+            CommandHandler::Session(SessionCommand::Unwatch) => |_, _| Err(OK),
+            CommandHandler::Session(
+                SessionCommand::Discard
+                | SessionCommand::Exec
+                | SessionCommand::Multi
+                | SessionCommand::Quit
+                | SessionCommand::Reset
+                | SessionCommand::Watch,
+            ) => return Ok(command.handler),
+            CommandHandler::Session(_) => {
+                return Err(RespValue::error("ERR Command not allowed inside a transaction"));
+            }
+        };
+        queue.bytes += memory_usage(arguments) + QUEUED_ARGUMENT_BYTES * arguments.len();
+        if queue.bytes > MAX_QUEUE_BYTES {
+            *queue = QueuedTransaction::default();
+            let problem = format!(
+                "ERR transaction exceeds {MAX_QUEUE_BYTES} bytes; split it into smaller \
+                 transactions"
+            );
+            return Err(RespValue::error(problem));
+        }
+        queue.commands.push((prepare, arguments.to_vec()));
+        Ok(CommandHandler::Node(|_, _| Err(RespValue::Simple("QUEUED"))))
+    }
+
+    /// Creates an executor for the session's caller and selected keyspace.
+    async fn executor(&self) -> Result<CommandExecutor<'_>, RespValue> {
+        Ok(CommandExecutor::for_keyspace(
+            &self.node,
+            &self.keyspace,
+            &self.caller,
+            &self.value_budget,
+        )
+        .await?)
+    }
+
+    /// Executes the commands collected in `jobs` and appends their encoded replies to `out`.
+    async fn execute_pending_commands(&self, jobs: &mut Vec<PlanOrReply>, out: &mut Vec<u8>) {
+        let jobs = std::mem::take(jobs);
+        let needs_node = jobs.iter().any(Result::is_ok);
+        let executor = if needs_node { self.executor().await } else { Err(RespValue::Null) };
+        let replies = match executor {
+            Ok(executor) => {
+                executor.execute_commands(jobs, None).await.unwrap_or_else(|error| vec![error])
+            }
+            Err(error) => {
+                let reply_for = |job: PlanOrReply| job.err().unwrap_or_else(|| error.clone());
+                jobs.into_iter().map(reply_for).collect()
+            }
+        };
+        replies.iter().for_each(|reply| reply.write(self.is_resp3, out));
+    }
+
+    /// Executes a command that the session handles itself, such as `AUTH` or `SELECT`.
+    async fn run_session_command(
+        &mut self,
+        session_command: SessionCommand,
+        arguments: &[Bytes],
+    ) -> Result<RespValue, RespValue> {
+        match session_command {
+            SessionCommand::Auth => match arguments {
+                [_, token] => self.authenticate(None, token)?,
+                [_, user, token] => self.authenticate(Some(user), token)?,
+                _ => return Err(RespValue::syntax_error()),
+            },
+            SessionCommand::Client => return self.run_client_command(arguments),
+            SessionCommand::Cluster => {
+                return Ok(server_info::cluster_command_reply(&self.node, arguments));
+            }
+            SessionCommand::Dbsize => {
+                return scan::run_dbsize_command(&self.executor().await?).await;
+            }
+            SessionCommand::Discard => {
+                self.queue.take().ok_or_else(|| RespValue::error("ERR DISCARD without MULTI"))?;
+                self.watched.clear();
+            }
+            SessionCommand::Exec => return self.run_exec_command().await,
+            SessionCommand::Hello => return self.run_hello_command(arguments),
+            SessionCommand::Info => return Ok(server_info::info_reply(&self.node)),
+            SessionCommand::Multi if self.queue.is_some() => {
+                return Err(RespValue::error("ERR MULTI calls can not be nested"));
+            }
+            SessionCommand::Multi => self.queue = Some(QueuedTransaction::default()),
+            SessionCommand::Quit => self.has_quit = true,
+            SessionCommand::Reset => {
+                let node = Arc::clone(&self.node);
+                let cursors = Arc::clone(&self.cursors);
+                *self = RedisSession::new(node, cursors, Arc::clone(&self.connection));
+                return Ok(RespValue::Simple("RESET"));
+            }
+            SessionCommand::Scan => {
+                return scan::run_scan_command(&self.executor().await?, &self.cursors, arguments)
+                    .await;
+            }
+            SessionCommand::Select => self.run_select_command(&arguments[1]).await?,
+            SessionCommand::Unwatch => self.watched.clear(),
+            SessionCommand::Wait => {
+                return Ok(server_info::wait_command_reply(&self.node, &self.keyspace));
+            }
+            SessionCommand::Watch => self.run_watch_command(&arguments[1..]).await?,
+        }
+        Ok(OK)
+    }
+
+    /// Authenticates the connection with `token`. Any token is accepted while authentication is
+    /// disabled.
+    fn authenticate(&mut self, user: Option<&Bytes>, token: &Bytes) -> Result<(), RespValue> {
+        let caller = identify_caller(&self.node, Some(token), &self.connection);
+        let found = self.node.access().authorize(Some(&caller), RequiredAccess::Authenticated);
+        if let Err(error) = &found {
+            log_denied_request(&self.node, "redis", &caller, error);
+        }
+        // A user name, if given, must be "default" or the owner of the token.
+        let matches_user =
+            |found: &str| user.is_none_or(|name| **name == *b"default" || *name == found);
+        match found {
+            Err(error) if !matches!(error, RequestError::Denied(_)) => Err(error.into()),
+            Ok(found) if found.as_deref().is_none_or(matches_user) => {
+                self.caller = caller;
+                self.denial = self.check_may_send_commands().err();
+                Ok(())
+            }
+            _ => Err(RespValue::error(
+                "WRONGPASS invalid username-password pair or user is disabled.",
+            )),
+        }
+    }
+
+    /// Executes the Redis `HELLO` command, which negotiates the protocol version.
+    fn run_hello_command(&mut self, arguments: &[Bytes]) -> Result<RespValue, RespValue> {
+        let is_resp3 = match arguments.get(1).map(|version| &**version) {
+            None => self.is_resp3,
+            Some(b"2") => false,
+            Some(b"3") => true,
+            Some(_) => return Err(RespValue::error("NOPROTO unsupported protocol version")),
+        };
+        let mut options = arguments.get(2..).unwrap_or_default();
+        while let Some((option, rest)) = options.split_first() {
+            options = match (&*to_upper(option), rest) {
+                ("AUTH", [user, token, rest @ ..]) => {
+                    self.authenticate(Some(user), token)?;
+                    rest
+                }
+                ("SETNAME", [name, rest @ ..]) => {
+                    self.name = name.clone();
+                    rest
+                }
+                _ => return Err(RespValue::error("ERR Syntax error in HELLO option")),
+            };
+        }
+        if let Some(denial) = &self.denial {
+            return Err(denial.clone().into());
+        }
+        self.is_resp3 = is_resp3;
+        Ok(RespValue::map([
+            ("server", RespValue::bulk("redis")),
+            ("version", RespValue::bulk(REDIS_VERSION)),
+            ("proto", RespValue::Integer(if is_resp3 { 3 } else { 2 })),
+            ("id", RespValue::Integer(self.connection.number as i64)),
+            ("mode", RespValue::bulk("standalone")),
+            ("role", RespValue::bulk("master")),
+            ("modules", RespValue::Array(Vec::new())),
+        ]))
+    }
+
+    /// Executes the Redis `CLIENT` command, for any of its subcommands.
+    fn run_client_command(&mut self, arguments: &[Bytes]) -> Result<RespValue, RespValue> {
+        Ok(match (&*to_upper(&arguments[1]), &arguments[2..]) {
+            ("ID", []) => RespValue::Integer(self.connection.number as i64),
+            ("GETNAME", []) if self.name.is_empty() => RespValue::Null,
+            ("GETNAME", []) => RespValue::Bulk(self.name.clone()),
+            ("SETNAME", [name]) => {
+                if !name.iter().all(u8::is_ascii_graphic) {
+                    let problem = "ERR Client names cannot contain spaces, newlines or special \
+                                   characters.";
+                    return Err(RespValue::error(problem));
+                }
+                self.name = name.clone();
+                OK
+            }
+            ("SETINFO", [_, _]) | ("NO-EVICT" | "NO-TOUCH", [_]) => OK,
+            ("INFO" | "LIST", _) => {
+                let number = self.connection.number;
+                let (address, _) = self.connection.remote_identity();
+                let address = address.map(|address| address.to_string()).unwrap_or_default();
+                let name = self.name.escape_ascii();
+                let keyspace = &self.keyspace;
+                let resp = if self.is_resp3 { 3 } else { 2 };
+                let line =
+                    format!("id={number} addr={address} name={name} db={keyspace} resp={resp}\n");
+                RespValue::bulk(line)
+            }
+            (other, _) => return Err(RespValue::unknown_subcommand_error("CLIENT", other)),
+        })
+    }
+
+    /// Executes the Redis `SELECT` command, which switches the session to the keyspace `name`. The
+    /// name `0` selects the keyspace that is configured as the default for Redis clients.
+    async fn run_select_command(&mut self, name: &Bytes) -> Result<(), RespValue> {
+        if !self.watched.is_empty() {
+            return Err(RespValue::error(
+                "ERR SELECT is not allowed while keys are watched; send UNWATCH first",
+            ));
+        }
+        let name: Arc<str> = match &**name {
+            b"0" => self.node.config.redis.keyspace.as_str().into(),
+            name => String::from_utf8_lossy(name).into(),
+        };
+        CommandExecutor::for_keyspace(&self.node, &name, &self.caller, &self.value_budget).await?;
+        self.keyspace = name;
+        Ok(())
+    }
+
+    async fn run_watch_command(&mut self, names: &[Bytes]) -> Result<(), RespValue> {
+        if self.queue.is_some() {
+            return Err(RespValue::error("ERR WATCH inside MULTI is not allowed"));
+        }
+        check_item_count("keys", self.watched.len() + names.len(), self.node.limits())?;
+        let executor = self.executor().await?;
+        let mut watched = KeyOperations::new();
+        for name in names {
+            let key = parse_key(name)?;
+            // Skip keys that are already watched, so that each key has only one condition. When
+            // `EXEC` checks a key's condition, it may write a tombstone for that key. A second
+            // condition on the same key would mistake that tombstone for a change and abort the
+            // transaction.
+            if self.watched.iter().chain(&watched).all(|(watched_key, _)| *watched_key != key) {
+                watched.push(executor.watch_key(key).await?);
+            }
+        }
+        drop(executor);
+        self.watched.extend(watched);
+        Ok(())
+    }
+
+    /// Executes the Redis `EXEC` command, which runs the commands queued since `MULTI`.
+    async fn run_exec_command(&mut self) -> Result<RespValue, RespValue> {
+        let queue = self.queue.take().ok_or_else(|| RespValue::error("ERR EXEC without MULTI"))?;
+        let watched = std::mem::take(&mut self.watched);
+        if queue.is_aborted {
+            let problem = "EXECABORT Transaction discarded because of previous errors.";
+            return Err(RespValue::error(problem));
+        }
+        let executor = self.executor().await?;
+        let now_ms = self.now_ms();
+        let commands = queue.commands.into_iter();
+        let jobs = commands.map(|(prepare, arguments)| prepare(&arguments, now_ms)).collect();
+        executor.execute_commands(jobs, Some(&watched)).await.map(RespValue::Array)
+    }
+}
+
+/// Handles a command that failed validation, and returns its error reply.
+///
+/// If a transaction is open, it is marked as aborted, so that a later `EXEC` fails. If the rejected
+/// command is `EXEC` itself, the transaction is discarded immediately.
+fn reject_command(
+    arguments: &[Bytes],
+    rejection: RespValue,
+    queue: &mut Option<QueuedTransaction>,
+    watched: &mut KeyOperations,
+) -> RespValue {
+    let is_exec = arguments.first().is_some_and(|name| name.eq_ignore_ascii_case(b"exec"));
+    match rejection {
+        RespValue::Error(reason) if is_exec => {
+            *queue = None;
+            watched.clear();
+            let reason = reason.strip_prefix("ERR ").unwrap_or(&reason);
+            RespValue::error(format!("EXECABORT Transaction discarded because of: {reason}"))
+        }
+        rejection => {
+            queue.iter_mut().for_each(|queue| queue.is_aborted = true);
+            rejection
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::group::command::Action;
+    use coterie_core::types::Key;
+
+    use super::*;
+
+    #[test]
+    fn rejected_command_aborts_transaction_and_rejected_exec_ends_it() {
+        let cases = [
+            ("DISCARD a", "ERR wrong number of arguments for 'discard' command", Some(true)),
+            ("MULTI a", "ERR wrong number of arguments for 'multi' command", Some(true)),
+            ("WATCH", "ERR wrong number of arguments for 'watch' command", Some(true)),
+            (
+                "exec a",
+                "EXECABORT Transaction discarded because of: \
+                 wrong number of arguments for 'exec' command",
+                None,
+            ),
+        ];
+        for (text, reply, is_aborted) in cases {
+            let words = text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes()));
+            let arguments: CommandArguments = words.collect();
+            let rejection = table::find_and_check_arity(&arguments).err().unwrap();
+            let mut queue = Some(QueuedTransaction::default());
+            let mut watched = vec![(Key::from("k"), Action::Read)];
+            let actual = reject_command(&arguments, rejection, &mut queue, &mut watched);
+            assert_eq!(actual, RespValue::error(reply));
+            assert_eq!(queue.map(|queue| queue.is_aborted), is_aborted, "{text}");
+            assert_eq!(watched.is_empty(), is_aborted.is_none(), "{text}");
+        }
+    }
+}

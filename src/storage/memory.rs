@@ -1,0 +1,188 @@
+//! A deterministic in-memory storage engine that models data loss on a crash.
+//!
+//! A [`MemoryDisk`] holds the last checkpoint and outlives the engine. To simulate a crash, drop
+//! the engine and open a new one on the same disk. Everything since the checkpoint is lost, as it
+//! would be after a power loss.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use bytes::Bytes;
+use coterie_core::message::Page;
+use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
+use parking_lot::{Mutex, RwLock};
+
+use crate::engine::{Engine, EngineError, EngineStats, RowChange};
+
+/// An in-memory disk that outlives the engine using it.
+#[derive(Debug, Default)]
+pub struct MemoryDisk {
+    durable: Mutex<EngineContents>,
+}
+
+impl MemoryDisk {
+    /// Creates an empty disk.
+    pub fn new() -> Arc<Self> {
+        Arc::default()
+    }
+
+    /// Returns whether the row is durable.
+    pub fn contains(&self, location: KeyspacePartition, key: &Key) -> bool {
+        self.durable.lock().partition_rows(location).is_some_and(|rows| rows.contains_key(key))
+    }
+
+    /// Flips one bit in the last byte of a durable row, if it exists. An open engine is not
+    /// affected.
+    pub fn corrupt_row(&self, partition_key: KeyspacePartition, key: &Key) {
+        let (keyspace, partition) = partition_key;
+        let mut image = self.durable.lock();
+        let rows = image.keyspaces.get_mut(&keyspace).and_then(|all| all.get_mut(&partition));
+        if let Some(value) = rows.and_then(|rows| Arc::make_mut(rows).get_mut(key)) {
+            let mut bytes = value.to_vec();
+            bytes.iter_mut().rev().take(1).for_each(|last| *last ^= 1);
+            *value = bytes.into();
+        }
+    }
+
+    /// Overwrites this disk with the contents of another, like restoring a disk image. An open
+    /// engine is not affected.
+    pub fn copy_from(&self, other: &MemoryDisk) {
+        let image = other.durable.lock().clone();
+        *self.durable.lock() = image;
+    }
+}
+
+/// An `Engine` backed by ordered maps.
+#[derive(Debug)]
+pub struct MemoryEngine {
+    disk: Arc<MemoryDisk>,
+    image: RwLock<EngineContents>,
+    checkpoints: AtomicU64,
+    dirty: AtomicBool,
+}
+
+impl MemoryEngine {
+    /// Opens an engine with the disk's contents.
+    pub fn open(disk: Arc<MemoryDisk>) -> Self {
+        let image = RwLock::new(disk.durable.lock().clone());
+        let checkpoints = AtomicU64::new(0);
+        let dirty = AtomicBool::new(false);
+        MemoryEngine { disk, image, checkpoints, dirty }
+    }
+}
+
+impl Engine for MemoryEngine {
+    fn create_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError> {
+        self.image.write().keyspaces.entry(keyspace).or_default();
+        Ok(())
+    }
+
+    fn keyspaces(&self) -> BTreeSet<KeyspaceId> {
+        self.image.read().keyspaces.keys().copied().collect()
+    }
+
+    fn drop_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError> {
+        self.image.write().keyspaces.remove(&keyspace);
+        Ok(())
+    }
+
+    fn apply(&self, batch: &[RowChange], last_lsn: Lsn) -> Result<(), EngineError> {
+        let mut image = self.image.write();
+        self.dirty.store(true, Ordering::Relaxed);
+        for change in batch {
+            image.apply_change(change)?;
+        }
+        image.applied = image.applied.max(last_lsn);
+        Ok(())
+    }
+
+    fn applied_lsn(&self) -> Lsn {
+        self.image.read().applied
+    }
+
+    fn get(&self, location: KeyspacePartition, key: &Key) -> Result<Option<Bytes>, EngineError> {
+        let image = self.image.read();
+        Ok(image.partition_rows(location).and_then(|rows| rows.get(key).cloned()))
+    }
+
+    fn is_dirty(&self) -> bool {
+        self.dirty.load(Ordering::Relaxed)
+    }
+
+    /// The in-memory engine never blocks. To imitate a file-backed engine, it nevertheless reports
+    /// that a read may block whenever it has changes that are not yet checkpointed.
+    fn lookup_may_block(&self, _: KeyspacePartition, _: &Key) -> bool {
+        self.is_dirty()
+    }
+
+    fn scan(
+        &self,
+        location: KeyspacePartition,
+        after: Option<&Key>,
+        max_rows: usize,
+    ) -> Result<Page<Bytes>, EngineError> {
+        let image = self.image.read();
+        let rows = image.partition_rows(location);
+        Ok(rows.map_or_else(Page::default, |rows| Page::from_map(rows, after, max_rows.max(1))))
+    }
+
+    fn delete_partition(
+        &self,
+        partition_key: KeyspacePartition,
+        max_rows: usize,
+    ) -> Result<bool, EngineError> {
+        let (keyspace, partition) = partition_key;
+        let mut image = self.image.write();
+        self.dirty.store(true, Ordering::Relaxed);
+        let partitions = image.keyspaces.get_mut(&keyspace);
+        let rows = partitions.and_then(|partitions| partitions.get_mut(&partition));
+        let Some(rows) = rows.map(Arc::make_mut) else { return Ok(true) };
+        for _ in 0..max_rows {
+            rows.pop_first();
+        }
+        Ok(rows.is_empty())
+    }
+
+    fn checkpoint(&self) -> Result<(), EngineError> {
+        let image = self.image.read();
+        *self.disk.durable.lock() = image.clone();
+        self.dirty.store(false, Ordering::Relaxed);
+        self.checkpoints.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn stats(&self) -> EngineStats {
+        EngineStats { checkpoints: self.checkpoints.load(Ordering::Relaxed), ..Default::default() }
+    }
+}
+
+/// A partition's rows. They are shared copy-on-write between the engine and its disk, so a
+/// checkpoint copies one pointer per partition instead of every row.
+type Rows = Arc<BTreeMap<Key, Bytes>>;
+
+/// The complete contents of a [`MemoryEngine`] or a [`MemoryDisk`].
+#[derive(Clone, Debug, Default)]
+struct EngineContents {
+    keyspaces: BTreeMap<KeyspaceId, BTreeMap<PartitionId, Rows>>,
+    applied: Lsn,
+}
+
+impl EngineContents {
+    fn partition_rows(&self, partition_key: KeyspacePartition) -> Option<&Rows> {
+        let (keyspace, partition) = partition_key;
+        self.keyspaces.get(&keyspace)?.get(&partition)
+    }
+
+    fn apply_change(&mut self, change: &RowChange) -> Result<(), EngineError> {
+        let keyspace = change.keyspace;
+        let partitions = self.keyspaces.get_mut(&keyspace);
+        let partitions = partitions.ok_or(EngineError::UnknownKeyspace { keyspace })?;
+        let rows = Arc::make_mut(partitions.entry(change.partition).or_default());
+        match &change.value {
+            Some(value) => rows.insert(change.key.clone(), value.clone()),
+            None => rows.remove(&change.key),
+        };
+        Ok(())
+    }
+}

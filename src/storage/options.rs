@@ -1,0 +1,54 @@
+//! Options for local storage.
+
+use std::time::Duration;
+
+use coterie_core::names;
+
+/// Options for the WAL, the memtable and the storage engine.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct StorageOptions {
+    /// The size of a WAL segment.
+    pub wal_segment_bytes: u64,
+    /// How long a group commit waits for more concurrent writers. A single writer never waits.
+    pub group_commit_interval: Duration,
+    /// The maximum total size of the WAL records that are waiting for a group commit. Writes
+    /// are rejected while this limit is reached.
+    pub max_wal_queue_bytes: usize,
+    /// The size at which the memtable is flushed to the engine.
+    pub max_memtable_bytes: usize,
+    /// The age at which the memtable is flushed to the engine.
+    pub max_memtable_age: Duration,
+    /// The storage engine. If `None`, the node uses the engine of its existing data directory,
+    /// or sled if the data directory is new.
+    pub engine: Option<EngineKind>,
+    /// The size of the engine's cache.
+    pub engine_cache_bytes: u64,
+    /// Writes are rejected when free disk space falls below this size.
+    pub disk_reserve_bytes: u64,
+}
+
+impl Default for StorageOptions {
+    fn default() -> Self {
+        StorageOptions {
+            wal_segment_bytes: 32 << 20,
+            group_commit_interval: Duration::from_millis(2),
+            max_wal_queue_bytes: 64 << 20,
+            max_memtable_bytes: 32 << 20,
+            max_memtable_age: Duration::from_secs(30),
+            engine: None,
+            engine_cache_bytes: 64 << 20,
+            disk_reserve_bytes: 256 << 20,
+        }
+    }
+}
+
+/// The storage engine of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EngineKind {
+    /// A B-tree, for data sets that fit in memory.
+    Sled,
+    /// A log-structured merge tree, for larger data sets.
+    Lsm,
+}
+
+names!(EngineKind: Sled = "sled", Lsm = "lsm");

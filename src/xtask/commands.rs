@@ -1,0 +1,153 @@
+//! Runs the external commands that the steps consist of.
+
+use std::env;
+use std::io::{self, BufRead, BufReader, Write};
+use std::process::{Command, ExitStatus, Stdio};
+
+use crate::error::{Error, Result};
+use crate::seeds;
+
+/// The start of every test command.
+///
+/// It selects the same packages as a plain `cargo test`, so Cargo resolves the same features and
+/// compiles nothing again. Select tests with `--test NAME` or `--lib FILTER`, never with `-p`.
+pub(crate) const CARGO_TEST: &str = "cargo test --locked --workspace";
+
+/// Prefixes of the variables in which `cargo run` describes this package. Some build scripts, such
+/// as that of `ring`, run again whenever these change, so a nested Cargo must not inherit them.
+const PACKAGE_VARIABLES: [&str; 6] = [
+    "CARGO_BIN_",
+    "CARGO_CRATE_",
+    "CARGO_MANIFEST_",
+    "CARGO_PKG_",
+    "CARGO_PRIMARY_PACKAGE",
+    "OUT_DIR",
+];
+
+/// An external command.
+pub(crate) struct ExternalCommand {
+    /// The command line, with the variables that the step sets.
+    line: String,
+    command: Command,
+}
+
+/// Creates a command from a line of words. There is no quoting.
+pub(crate) fn command(line: &str) -> ExternalCommand {
+    let mut words = line.split_whitespace();
+    let mut command = Command::new(words.next().unwrap_or_default());
+    command.args(words).stdin(Stdio::null());
+    for (name, _) in env::vars_os() {
+        if PACKAGE_VARIABLES.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+            command.env_remove(name);
+        }
+    }
+    ExternalCommand { line: line.to_owned(), command }
+}
+
+/// Creates a `cargo test` command that uses the seeds of the current commit.
+pub(crate) fn cargo_test(arguments: &str) -> ExternalCommand {
+    let test = command(&format!("{CARGO_TEST} {arguments}"));
+    seeds::variables().iter().fold(test, |test, (name, seed)| test.env(name, seed))
+}
+
+/// Runs a script in `.ci`. `line` is the file name and the arguments.
+pub(crate) fn run_script(line: &str) -> Result {
+    command(&format!("bash .ci/{line}")).run()
+}
+
+/// Returns whether `program` is in `PATH`.
+pub(crate) fn is_installed(program: &str) -> bool {
+    let path = env::var_os("PATH").unwrap_or_default();
+    env::split_paths(&path).any(|directory| directory.join(program).is_file())
+}
+
+/// Returns whether this process runs as root.
+pub(crate) fn is_root() -> bool {
+    command("id -u").read_stdout().is_ok_and(|id| id.trim() == "0")
+}
+
+impl ExternalCommand {
+    /// Sets an environment variable.
+    pub(crate) fn env(mut self, name: &str, value: &str) -> Self {
+        self.command.env(name, value);
+        self.line = format!("{name}={value} {}", self.line);
+        self
+    }
+
+    /// Runs the command, and fails if it does.
+    pub(crate) fn run(mut self) -> Result {
+        println!("$ {}", self.line);
+        check_status(&self.line, self.command.status())
+    }
+
+    /// Runs the command and returns its stdout.
+    pub(crate) fn read_stdout(mut self) -> Result<String> {
+        let output = self.command.stderr(Stdio::inherit()).output();
+        let output = output.map_err(|source| cannot_start(&self.line, source))?;
+        check_status(&self.line, Ok(output.status))?;
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
+    /// Runs a test command, and fails if no test ran. Without this check, renaming a test would
+    /// silently remove it from a step that selects tests by name.
+    pub(crate) fn run_tests(self) -> Result {
+        // A closed stdout is no reason to stop the tests.
+        self.run_tests_with_output(|line| drop(writeln!(io::stdout(), "{line}")))
+    }
+
+    /// Like [`Self::run_tests`], but passes each line of stdout and stderr to `on_line` instead of
+    /// printing it.
+    pub(crate) fn run_tests_with_output(self, mut on_line: impl FnMut(&str)) -> Result {
+        let ExternalCommand { line, mut command } = self;
+        println!("$ {line}");
+        let (reader, writer) = io::pipe()?;
+        let child = command.stdout(writer.try_clone()?).stderr(writer).spawn();
+        let mut child = child.map_err(|source| cannot_start(&line, source))?;
+        // The command holds the write end of the pipe, and reading ends only once that is closed.
+        drop(command);
+        let mut any_passed = false;
+        for output in BufReader::new(reader).split(b'\n').map_while(io::Result::ok) {
+            let output = String::from_utf8_lossy(&output);
+            any_passed |= reports_passed_tests(&output);
+            on_line(&output);
+        }
+        check_status(&line, child.wait())?;
+        if any_passed { Ok(()) } else { Err(Error::NoTestRan { command: line }) }
+    }
+}
+
+fn cannot_start(line: &str, source: io::Error) -> Error {
+    Error::CannotStart { command: line.to_owned(), source }
+}
+
+fn check_status(line: &str, status: io::Result<ExitStatus>) -> Result {
+    match status.map_err(|source| cannot_start(line, source))? {
+        status if status.success() => Ok(()),
+        status => Err(Error::CommandFailed { command: line.to_owned(), status }),
+    }
+}
+
+/// Returns whether `line` is the summary of a test binary that passed at least one test.
+fn reports_passed_tests(line: &str) -> bool {
+    line.split_once("test result: ok. ").is_some_and(|(_, counts)| !counts.starts_with('0'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn test_command_fails_unless_a_test_passed() {
+        let run = |line| command(line).run_tests_with_output(|_| ());
+        assert!(run("echo test result: ok. 10 passed; 0 failed").is_ok());
+        assert!(matches!(run("echo test result: ok. 0 passed"), Err(Error::NoTestRan { .. })));
+        assert!(matches!(run("false"), Err(Error::CommandFailed { .. })));
+    }
+
+    #[test]
+    fn package_variables_are_not_inherited() {
+        let variables = command("env").read_stdout().unwrap();
+        assert!(!variables.lines().any(|line| line.starts_with("CARGO_PKG_")));
+        assert!(!variables.lines().any(|line| line.starts_with("CARGO_MANIFEST_")));
+    }
+}

@@ -1,0 +1,60 @@
+//! The reasons why a command line is rejected or a step fails.
+
+use std::process::ExitStatus;
+use std::{fmt, io};
+
+pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
+
+#[derive(Debug)]
+pub(crate) enum Error {
+    UnknownArgument(String),
+    MissingValue { option: String },
+    UnknownStep(String),
+    NothingSelected,
+    CannotStart { command: String, source: io::Error },
+    CommandFailed { command: String, status: ExitStatus },
+    NoTestRan { command: String },
+    NoPlantedBugCaught,
+    TestCommandNotInReadme,
+    ForbiddenDependency { package: &'static str, dependency: &'static str },
+    Io(io::Error),
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Error::UnknownArgument(argument) => {
+                write!(f, "unknown argument {argument:?}; see `cargo xtask --help`")
+            }
+            Error::MissingValue { option } => write!(f, "{option} requires a value"),
+            Error::UnknownStep(name) => {
+                write!(f, "no step or group is named {name:?}; see `cargo xtask ci --list`")
+            }
+            Error::NothingSelected => write!(f, "no step is selected; see `cargo xtask ci --list`"),
+            Error::CannotStart { command, source } => write!(f, "cannot run `{command}`: {source}"),
+            Error::CommandFailed { command, status } => write!(f, "`{command}` failed ({status})"),
+            Error::NoTestRan { command } => {
+                write!(f, "`{command}` ran no test; update the filter in src/xtask/steps.rs")
+            }
+            Error::NoPlantedBugCaught => write!(f, "the tests reported no planted bug as caught"),
+            Error::TestCommandNotInReadme => write!(
+                f,
+                "README.md no longer lists `cargo test` as the test command; update .ci/run to match"
+            ),
+            Error::ForbiddenDependency { package, dependency } => write!(
+                f,
+                "{package} must not depend on {dependency}; see `cargo tree -p {package} -e normal \
+                 -i {dependency}`"
+            ),
+            Error::Io(source) => source.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for Error {}
+
+impl From<io::Error> for Error {
+    fn from(source: io::Error) -> Self {
+        Error::Io(source)
+    }
+}

@@ -1,0 +1,137 @@
+//! The command line.
+
+use std::path::{self, PathBuf};
+
+use crate::error::{Error, Result};
+use crate::steps::{STEPS, Step};
+
+pub(crate) const HELP: &str = "\
+Run the test suites that are too slow for `cargo test`, and the other CI steps.
+
+Usage: cargo xtask <COMMAND> [OPTIONS]
+
+Commands:
+  lint   Check formatting, lints, documentation and dependencies
+  sim    Run the simulations with new seeds, and check that the planted bugs are caught
+  crash  Test real nodes under kills, power loss, full disks and corruption
+  chaos  Test clusters in containers under faults (requires Docker)
+  ci     Run all of the above, `cargo test`, and the tests that use other software
+  seeds  Print the seeds that are derived from the current commit, as environment variables
+
+Options:
+      --list            List the selected steps and their groups without running them
+      --only <NAMES>    Run only these steps or groups, separated by commas
+      --skip <NAMES>    Skip these steps or groups
+      --keep-going      Continue after a step fails
+      --summary <FILE>  Append the summary to this file instead of printing it
+  -h, --help            Print this help
+
+Environment:
+  COTERIE_SIM_SEEDS          Number of seeds for quorum keyspaces [default: 200]
+  COTERIE_SIM_STRONG_SEEDS   Number of seeds for strong keyspaces [default: 200]
+  COTERIE_SIM_RING_SEEDS     Number of seeds for ring changes [default: 100]
+  COTERIE_RAFT_SEEDS         Number of seeds for the Raft core [default: 200]
+  COTERIE_SIM_BASE           First simulation seed [default: derived from the commit]
+  COTERIE_RAFT_BASE          First Raft seed [default: derived from the commit]
+  COTERIE_CRASH_ROUNDS       Number of rounds of each crash test [default: full]
+  COTERIE_CI_WITHOUT_DOCKER  Set to 1 to skip the container tests
+
+Example:
+  COTERIE_SIM_RING_SEEDS=1000 cargo xtask sim --only sim-ring
+";
+
+/// What the command line requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Action {
+    #[default]
+    Help,
+    Seeds,
+    List,
+    Run,
+}
+
+/// The parsed command line.
+#[derive(Debug, Default)]
+pub(crate) struct Options {
+    pub(crate) action: Action,
+    pub(crate) keep_going: bool,
+    pub(crate) summary_file: Option<PathBuf>,
+    /// The group that the command names, or `None` for all steps.
+    group: Option<String>,
+    only: Vec<String>,
+    skip: Vec<String>,
+}
+
+impl Options {
+    /// Parses the arguments that follow the program name.
+    pub(crate) fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options> {
+        let mut options = Options::default();
+        let Some(command) = arguments.next() else { return Ok(options) };
+        options.action = match command.as_str() {
+            "help" | "--help" | "-h" => return Ok(options),
+            "seeds" => Action::Seeds,
+            "ci" => Action::Run,
+            "lint" | "sim" | "crash" | "chaos" => {
+                options.group = Some(command);
+                Action::Run
+            }
+            _ => return Err(Error::UnknownArgument(command)),
+        };
+        while let Some(argument) = arguments.next() {
+            let mut value =
+                || arguments.next().ok_or_else(|| Error::MissingValue { option: argument.clone() });
+            match argument.as_str() {
+                "--help" | "-h" => return Ok(Options::default()),
+                "--list" => options.action = Action::List,
+                "--keep-going" => options.keep_going = true,
+                "--only" => options.only.extend(parse_names(&value()?)?),
+                "--skip" => options.skip.extend(parse_names(&value()?)?),
+                "--summary" => options.summary_file = Some(path::absolute(value()?)?),
+                _ => return Err(Error::UnknownArgument(argument)),
+            }
+        }
+        Ok(options)
+    }
+
+    /// Returns whether the command and its options select `step`.
+    pub(crate) fn selects(&self, step: &Step) -> bool {
+        let is_in = |names: &[String]| names.iter().any(|name| step.matches(name));
+        self.group.as_ref().is_none_or(|group| group == step.group)
+            && (self.only.is_empty() || is_in(&self.only))
+            && !is_in(&self.skip)
+    }
+}
+
+fn parse_names(list: &str) -> Result<Vec<String>> {
+    let parse = |name: &str| match STEPS.iter().any(|step| step.matches(name)) {
+        true => Ok(name.to_owned()),
+        false => Err(Error::UnknownStep(name.to_owned())),
+    };
+    list.split(',').map(parse).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn select(line: &str) -> Result<Vec<&'static str>> {
+        let options = Options::parse(line.split(' ').map(str::to_owned))?;
+        Ok(STEPS.iter().filter(|step| options.selects(step)).map(|step| step.name).collect())
+    }
+
+    #[test]
+    fn steps_are_selected_by_name_and_group() {
+        assert_eq!(select("ci").unwrap().len(), STEPS.len());
+        assert_eq!(select("ci --only chaos").unwrap(), select("chaos").unwrap());
+        assert_eq!(select("ci --only memory,format").unwrap(), ["format", "memory"]);
+        assert_eq!(select("ci --only cluster --skip memory").unwrap(), ["growth"]);
+        assert!(select("sim --only format").unwrap().is_empty());
+    }
+
+    #[test]
+    fn invalid_arguments_are_rejected() {
+        assert!(matches!(select("ci --skip typo"), Err(Error::UnknownStep(_))));
+        assert!(matches!(select("ci --only"), Err(Error::MissingValue { .. })));
+        assert!(matches!(select("deploy"), Err(Error::UnknownArgument(_))));
+    }
+}

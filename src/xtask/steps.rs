@@ -1,0 +1,262 @@
+//! The CI steps, in the order in which they run.
+//!
+//! Steps run one at a time. The tests of real processes have timeouts, and would fail at random if
+//! they shared the CPUs with a simulation or a compiler.
+
+use std::collections::BTreeSet;
+use std::{env, fs};
+
+use crate::commands::{CARGO_TEST, cargo_test, command, is_installed, is_root, run_script};
+use crate::error::{Error, Result};
+
+/// One CI step.
+pub(crate) struct Step {
+    pub(crate) group: &'static str,
+    pub(crate) name: &'static str,
+    pub(crate) about: &'static str,
+    /// Returns why the step cannot run on this machine, or `None` if it can.
+    pub(crate) skip_reason: fn() -> Option<&'static str>,
+    pub(crate) run: fn() -> Result,
+}
+
+impl Step {
+    const fn new(
+        group: &'static str,
+        name: &'static str,
+        about: &'static str,
+        run: fn() -> Result,
+    ) -> Step {
+        Step { group, name, about, skip_reason: || None, run }
+    }
+
+    const fn skip_if(self, skip_reason: fn() -> Option<&'static str>) -> Step {
+        Step { skip_reason, ..self }
+    }
+
+    /// Returns whether `name` is the name of this step or of its group.
+    pub(crate) fn matches(&self, name: &str) -> bool {
+        self.name == name || self.group == name
+    }
+}
+
+pub(crate) const STEPS: &[Step] = &[
+    Step::new("lint", "format", "Check formatting", || command("cargo fmt --all --check").run()),
+    Step::new("lint", "readme", "Check that the README documents `cargo test`", check_readme),
+    Step::new("lint", "dependencies", "Check the dependency trees", check_dependencies),
+    Step::new("lint", "deny", "Check licenses, sources and the layering of crates", || {
+        run_script("deny.sh")
+    })
+    .skip_if(|| needs_conda_tools(&["cargo-deny"], "needs micromamba or cargo-deny")),
+    Step::new("lint", "clippy", "Lint all targets", || {
+        // `--all-targets` leaves out the test targets that have `test = false`.
+        let targets = "--all-targets --test crash --test containers";
+        command(&format!("cargo clippy --locked --workspace {targets} -- -D warnings")).run()
+    }),
+    // This step and the next resolve the same features, so they share the checked dependencies.
+    Step::new("lint", "clippy-production", "Lint the code without its test features", || {
+        command("cargo clippy --locked --workspace -- -D warnings").run()
+    }),
+    Step::new("lint", "rustdoc", "Build the API documentation", || {
+        command("cargo doc --locked --workspace --no-deps").env("RUSTDOCFLAGS", "-D warnings").run()
+    }),
+    Step::new("lint", "book", "Build the book and check its links", || run_script("book.sh"))
+        .skip_if(|| {
+            needs_conda_tools(&["mdbook", "lychee"], "needs micromamba, or mdbook and lychee")
+        }),
+    // The `sim` group runs the new seeds, so this step leaves them out. `.ci/run` does the same.
+    Step::new("test", "test", "Run the unit, doc and short cluster tests", || {
+        cargo_test("").env("COTERIE_SIM_SEEDS", "0").env("COTERIE_RAFT_SEEDS", "0").run_tests()
+    }),
+    Step::new("cluster", "growth", "Scale a cluster out and in under load", || {
+        cargo_test("--test cluster -- --ignored growth").run_tests()
+    }),
+    Step::new("cluster", "memory", "Check that nodes stay below --memory", || {
+        cargo_test("--test cluster -- --ignored --nocapture --test-threads 1 memory::").run_tests()
+    }),
+    Step::new("sim", "sim-quorum", "Simulate quorum keyspaces", || {
+        simulate("quorum", &env_or("COTERIE_SIM_SEEDS", "200"))
+    }),
+    Step::new("sim", "sim-strong", "Simulate strong keyspaces", || {
+        simulate("strong", &env_or("COTERIE_SIM_STRONG_SEEDS", "200"))
+    }),
+    Step::new("sim", "sim-ring", "Simulate ring changes", || {
+        simulate("ring", &env_or("COTERIE_SIM_RING_SEEDS", "100"))
+    }),
+    Step::new("sim", "sim-raft", "Simulate the Raft core", || {
+        cargo_test("--test raft fresh -- --nocapture")
+            .env("COTERIE_RAFT_SEEDS", &env_or("COTERIE_RAFT_SEEDS", "200"))
+            .run_tests()
+    }),
+    Step::new("sim", "planted", "Check that the planted bugs are caught", catch_planted_bugs),
+    Step::new("crash", "crash-all", "Test crashes, power loss and corruption", || {
+        cargo_test("--test crash -- --nocapture")
+            .env("COTERIE_CRASH_ROUNDS", &env_or("COTERIE_CRASH_ROUNDS", "full"))
+            .run_tests()
+    }),
+    Step::new("crash", "crash-lsm", "Run 8 rounds of the crash tests on the LSM engine", || {
+        cargo_test("--test crash -- --nocapture kill:: power_loss:: engine_corruption::")
+            .env("COTERIE_ENGINE", "lsm")
+            .env("COTERIE_CRASH_ROUNDS", "8")
+            .run_tests()
+    }),
+    // The skipped test expects a dropped keyspace's space to be free as soon as one write succeeds.
+    // The LSM engine frees it in a later compaction.
+    Step::new("crash", "disks-lsm", "Test failing and full disks on the LSM engine", || {
+        cargo_test(
+            "--test crash -- --nocapture faults::engine_ full_disk:: --skip deletes_and_drops",
+        )
+        .env("COTERIE_ENGINE", "lsm")
+        .run_tests()
+    }),
+    Step::new("crash", "full-disk", "Fill a real file system", || {
+        cargo_test("--test crash -- --ignored full_disk").run_tests()
+    })
+    .skip_if(needs_root),
+    Step::new("integration", "s3", "Store backups in an S3 server", || {
+        command(&format!("bash .ci/with-s3.sh {CARGO_TEST} --lib real_s3 -- --ignored --nocapture"))
+            .run_tests()
+    })
+    .skip_if(|| (!is_installed("micromamba")).then_some("needs micromamba")),
+    Step::new("integration", "alerts", "Test the alert rules", || run_script("alerts.sh"))
+        .skip_if(|| needs_debian_tool("promtool", "needs promtool")),
+    Step::new("integration", "redis-differential", "Compare responses with those of Redis", || {
+        run_script("install.sh redis")?;
+        cargo_test("--test cluster differential -- --ignored --nocapture").run_tests()
+    })
+    .skip_if(needs_redis),
+    Step::new("integration", "redis-clients", "Run real Redis clients", || {
+        run_script("install.sh redis")?;
+        build_binary()?;
+        run_script("redis-clients.sh")
+    })
+    .skip_if(needs_redis),
+    Step::new("integration", "rust-client", "Run the standalone Rust client example", || {
+        build_binary()?;
+        run_script("rust-client.sh")
+    }),
+    Step::new(
+        "integration",
+        "deployment",
+        "Validate Kubernetes, systemd and cloud-init files",
+        || {
+            run_script("install.sh systemd")?;
+            run_script("deployment.sh")
+        },
+    )
+    .skip_if(needs_root),
+    Step::new("integration", "console", "Test the web console in Chromium", || {
+        run_script("install.sh chromium")?;
+        cargo_test("--test cluster page:: -- --ignored").run_tests()
+    })
+    .skip_if(|| needs_debian_tool("chromedriver", "needs chromedriver")),
+    // The test of the Kubernetes manifest runs in the `containers` step, concurrently with the
+    // other tests. This step prepares it, and reports in the summary if it has to be left out.
+    Step::new("chaos", "pods", "Install the tools for running containers as pods", || {
+        run_script("install.sh yaml")
+    })
+    .skip_if(|| docker_is_disabled().or_else(needs_root)),
+    Step::new("chaos", "containers", "Kill, pause and partition containers under load", || {
+        command("docker version").run()?;
+        run_script("install.sh compose")?;
+        let skip = if is_root() { "" } else { "--skip kubernetes" };
+        cargo_test(&format!("--test containers -- --include-ignored --nocapture {skip}"))
+            .run_tests()
+    })
+    .skip_if(docker_is_disabled),
+];
+
+/// The crates that each package must not depend on, even indirectly, outside its tests.
+const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 3] = [
+    ("coterie-client", &["sled", "lsm-tree", "chitchat", "clap", "rcgen", "zstd"]),
+    ("coterie-core", &["tokio", "async-std", "smol", "async-executor", "futures-executor"]),
+    ("coterie", &["coterie-test-support", "proptest", "raft"]),
+];
+
+/// How many lines of output to print when the planted-bug tests fail.
+const FAILURE_LINES_SHOWN: usize = 100;
+
+fn env_or(name: &str, default: &str) -> String {
+    env::var(name).unwrap_or_else(|_| default.to_owned())
+}
+
+fn needs_root() -> Option<&'static str> {
+    (!is_root()).then_some("needs root")
+}
+
+fn needs_redis() -> Option<&'static str> {
+    needs_debian_tool("redis-server", "needs redis-server")
+}
+
+/// Returns `reason` unless `tool` is installed or can be installed with apt.
+fn needs_debian_tool(tool: &str, reason: &'static str) -> Option<&'static str> {
+    (!is_installed(tool) && !is_root()).then_some(reason)
+}
+
+/// Returns `reason` unless `tools` are installed or can be installed with micromamba.
+fn needs_conda_tools(tools: &[&str], reason: &'static str) -> Option<&'static str> {
+    (!is_installed("micromamba") && !tools.iter().copied().all(is_installed)).then_some(reason)
+}
+
+fn docker_is_disabled() -> Option<&'static str> {
+    (env_or("COTERIE_CI_WITHOUT_DOCKER", "") == "1").then_some("COTERIE_CI_WITHOUT_DOCKER=1")
+}
+
+/// Builds the `coterie` binary as part of the test build. `cargo build` would compile it again with
+/// different features.
+fn build_binary() -> Result {
+    cargo_test("--test cluster --no-run").run()
+}
+
+fn check_readme() -> Result {
+    let is_documented = fs::read_to_string("README.md")?.lines().any(|line| line == "cargo test");
+    if is_documented { Ok(()) } else { Err(Error::TestCommandNotInReadme) }
+}
+
+/// Checks [`FORBIDDEN_DEPENDENCIES`], and lists the crates that are used in several versions.
+fn check_dependencies() -> Result {
+    let tree = |arguments: &str| {
+        command(&format!("cargo tree --locked -e normal --prefix none {arguments}")).read_stdout()
+    };
+    for (package, forbidden) in FORBIDDEN_DEPENDENCIES {
+        let crates = tree(&format!("-p {package}"))?;
+        let names: BTreeSet<&str> =
+            crates.lines().filter_map(|line| line.split(' ').next()).collect();
+        if let Some(dependency) = forbidden.iter().copied().find(|name| names.contains(name)) {
+            return Err(Error::ForbiddenDependency { package, dependency });
+        }
+        println!("{package} consists of {} crates", names.len());
+    }
+    let duplicates = tree("-p coterie --duplicates --depth 0")?;
+    let duplicates: BTreeSet<&str> = duplicates.lines().filter(|line| !line.is_empty()).collect();
+    println!("{} versions of crates that appear more than once in the tree:", duplicates.len());
+    duplicates.iter().for_each(|line| println!("  {line}"));
+    Ok(())
+}
+
+fn simulate(kind: &str, seeds: &str) -> Result {
+    cargo_test("--test simulation fresh -- --nocapture")
+        .env("COTERIE_SIM_KIND", kind)
+        .env("COTERIE_SIM_SEEDS", seeds)
+        .run_tests()
+}
+
+/// Runs the planted-bug tests that `cargo test` leaves out, and prints the seed that caught each
+/// bug. The panics that the bugs cause are expected, so other output is shown only on failure.
+fn catch_planted_bugs() -> Result {
+    let mut output = Vec::new();
+    let result = cargo_test("--test simulation --test raft planted -- --ignored --nocapture")
+        .env("RUST_BACKTRACE", "0")
+        .run_tests_with_output(|line| {
+            if line.contains("was caught by") || line.starts_with("test ") {
+                println!("{line}");
+            }
+            output.push(line.to_owned());
+        });
+    if result.is_err() {
+        println!("{}", output[output.len().saturating_sub(FAILURE_LINES_SHOWN)..].join("\n"));
+        return result;
+    }
+    let caught = output.iter().filter(|line| line.contains("was caught by")).count();
+    println!("{caught} planted bugs were caught");
+    if caught > 0 { Ok(()) } else { Err(Error::NoPlantedBugCaught) }
+}
