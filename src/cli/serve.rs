@@ -46,13 +46,30 @@ const TRIM_INTERVAL: Duration = Duration::from_millis(250);
 /// this value.
 const BYTES_PER_ARENA: u64 = 128 << 20;
 
+/// A node whose memory limit is at most this size keeps large buffers out of the heap.
+const MAX_SMALL_MEMORY_BYTES: u64 = 512 << 20;
+
+/// On a node with little memory, a buffer of at least this size gets its own memory mapping.
+#[cfg(target_env = "gnu")]
+const MMAP_THRESHOLD_BYTES: i32 = 256 << 10;
+
+/// On a node with little memory, the heap shrinks once this much is free at its end. With a fixed
+/// mmap threshold, glibc would otherwise shrink it at 128 KiB, which causes many system calls.
+#[cfg(target_env = "gnu")]
+const TRIM_THRESHOLD_BYTES: i32 = 4 << 20;
+
 /// Runs a node until it receives a stop signal.
 pub(crate) fn run(args: &ServeArgs) -> Result<()> {
     let mut loaded = args.load_config()?;
     let set_log_level = logging::init_logging(&loaded.log)?;
     logging::copy_rust_log_into_config(&mut loaded);
     loaded.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    loaded.config.memory.into_iter().for_each(limit_malloc_arenas);
+    if let Some(max_bytes) = loaded.config.memory {
+        limit_malloc_arenas(max_bytes);
+        if max_bytes <= MAX_SMALL_MEMORY_BYTES {
+            map_large_buffers_separately();
+        }
+    }
     let runtime = build_multi_thread_runtime(loaded.worker_threads)?;
     let result = runtime.block_on(serve(loaded, set_log_level));
     runtime.shutdown_timeout(BLOCKING_SHUTDOWN_TIMEOUT);
@@ -108,6 +125,21 @@ fn limit_malloc_arenas(max_bytes: u64) {
     // SAFETY: `mallopt` takes two integers, and no other thread is allocating yet.
     #[cfg(target_env = "gnu")]
     let _best_effort = unsafe { libc::mallopt(libc::M_ARENA_MAX, _arenas) };
+}
+
+/// Makes glibc return each large buffer to the OS as soon as it is freed.
+///
+/// By default, glibc moves buffers of up to 32 MiB into the heap once it has seen one freed. Large
+/// values then fragment the heap faster than periodic trimming can release it. Separate mappings
+/// cost page faults, so they are used only when the memory limit has no margin for fragmentation.
+#[allow(unsafe_code, reason = "mallopt has no safe wrapper in std")]
+fn map_large_buffers_separately() {
+    // SAFETY: `mallopt` takes two integers, and no other thread is allocating yet.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES);
+    }
 }
 
 /// Periodically returns free heap memory to the OS whenever the process uses more than half of its
