@@ -28,7 +28,6 @@
 //! # Ok(())
 //! # }
 //! ```
-#![allow(missing_docs, unreachable_pub, clippy::all, rustdoc::all)]
 
 mod data;
 mod details;
@@ -38,6 +37,7 @@ pub use self::data::text_or_bytes;
 pub use self::details::{ERROR_DOMAIN, ErrorDetails, OUTCOME_METADATA_KEY};
 
 /// The public API: `kv.proto` and `admin.proto`.
+#[allow(missing_docs, unreachable_pub, clippy::all, rustdoc::all, reason = "generated code")]
 pub mod v1 {
     tonic::include_proto!("coterie.v1");
 

@@ -240,18 +240,17 @@ fn simulate(kind: &str, seeds: &str) -> Result {
         .run_tests()
 }
 
-/// Runs the planted-bug tests that `cargo test` leaves out, and prints the seed that caught each
-/// bug. The panics that the bugs cause are expected, so other output is shown only on failure.
+/// Runs all planted-bug tests, and prints the seed that caught each bug. The panics that the bugs
+/// cause are expected, so other output is shown only on failure.
 fn catch_planted_bugs() -> Result {
     let mut output = Vec::new();
-    let result = cargo_test("--test simulation --test raft planted -- --ignored --nocapture")
-        .env("RUST_BACKTRACE", "0")
-        .run_tests_with_output(|line| {
-            if line.contains("was caught by") || line.starts_with("test ") {
-                println!("{line}");
-            }
-            output.push(line.to_owned());
-        });
+    let arguments = "--test simulation --test raft planted -- --include-ignored --nocapture";
+    let result = cargo_test(arguments).env("RUST_BACKTRACE", "0").run_tests_with_output(|line| {
+        if line.contains("was caught by") || line.starts_with("test ") {
+            println!("{line}");
+        }
+        output.push(line.to_owned());
+    });
     if result.is_err() {
         println!("{}", output[output.len().saturating_sub(FAILURE_LINES_SHOWN)..].join("\n"));
         return result;

@@ -15,7 +15,8 @@ pub(crate) struct RuleViolation {
 pub(crate) type Rule = fn(&SourceFile) -> Vec<RuleViolation>;
 
 /// All rules, by name.
-pub(crate) const RULES: [(&str, Rule); 9] = [
+pub(crate) const RULES: [(&str, Rule); 10] = [
+    ("pure crates", check_pure_crates),
     ("node import direction", check_node_import_direction),
     ("upward paths", check_chained_super_paths),
     ("module names", check_module_names),
@@ -189,6 +190,20 @@ fn check_glob_re_exports(source: &SourceFile) -> Vec<RuleViolation> {
     )
 }
 
+/// Checks the purity rules of the sans-I/O crates that clippy's configuration cannot express.
+fn check_pure_crates(source: &SourceFile) -> Vec<RuleViolation> {
+    if !["src/core/", "src/primitives/"].iter().any(|dir| source.path.starts_with(dir)) {
+        return Vec::new();
+    }
+    let forbidden = ["async", "await", "fs", "thread", "rand", "Instant", "SystemTime", "HashMap"];
+    let remedy = "keep this crate pure: take time and randomness as parameters, and return effects";
+    source
+        .production_code()
+        .filter(|(_, line)| identifiers_in_line(line).any(|word| forbidden.contains(&word)))
+        .map(|(line_index, _)| source.violation_at(line_index, remedy))
+        .collect()
+}
+
 fn check_unfinished_code(source: &SourceFile) -> Vec<RuleViolation> {
     let calls = ["todo!", "unimplemented!", "dbg!"];
     let unfinished = |line: &str| calls.iter().any(|call| line.contains(call));
@@ -277,6 +292,8 @@ mod tests {
             "use crate::context::x;",
         ),
         ("node import direction", "src/node/attic.rs", "fn f() {}", ""),
+        ("pure crates", "src/core/a.rs", "async fn f() {}", "fn f() {}"),
+        ("pure crates", "src/primitives/a.rs", "use std::{fs, mem};", "use std::mem;"),
         ("upward paths", "src/net/a.rs", "use super::super::node;", "use super::b;"),
         ("module names", "src/node/util.rs", "", ""),
         ("module names", "src/node/a.rs", "pub(crate) mod common;", "// mod common;"),
