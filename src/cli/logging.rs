@@ -76,6 +76,10 @@ fn new_log_level_setter<S: 'static>(
     })
 }
 
+/// The library crates whose log level can be set at runtime.
+const LOGGING_CRATES: [&str; 5] =
+    ["coterie_api", "coterie_net", "coterie_node", "coterie_redis", "coterie_storage"];
+
 /// Builds the filter directives for a log level that is set at runtime.
 ///
 /// Only the levels of Coterie's own modules can be changed at runtime. Third-party crates are
@@ -86,8 +90,10 @@ fn filter_directives_for_runtime_level(level: &str) -> anyhow::Result<String> {
         |word: &str| word.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
     let is_coterie_module = |path: &str| {
         let crate_name = path.split("::").next().unwrap_or_default();
-        (crate_name == "coterie" || crate_name.starts_with("coterie_"))
-            && path.split("::").all(is_identifier)
+        let is_known = path == "coterie"
+            || path.starts_with("coterie::cli")
+            || LOGGING_CRATES.contains(&crate_name);
+        is_known && path.split("::").all(is_identifier)
     };
     let mut directives = format!("{DEPENDENCY_DIRECTIVES},coterie=info");
     for item in level.split(',').map(str::trim) {
@@ -184,6 +190,13 @@ mod tests {
         assert!(filter.contains("coterie_net=debug"), "{filter}");
         for other in ["h2=trace", "debug,ureq=trace", "=trace", "coterie::[x]=trace", "h2", ""] {
             assert!(filter_directives_for_runtime_level(other).is_err(), "{other}");
+        }
+    }
+
+    #[test]
+    fn runtime_level_for_unknown_crate_is_rejected() {
+        for unknown in ["coterie::net=debug", "coterie_nett=debug"] {
+            assert!(filter_directives_for_runtime_level(unknown).is_err(), "{unknown}");
         }
     }
 
