@@ -78,7 +78,7 @@ impl FromStr for Level {
     }
 }
 
-/// The error for a string that is not the name of a [`Level`].
+/// Error returned when a string is not the name of a [`Level`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid level {text:?}; use one, quorum or all")]
 pub struct ParseLevelError {

@@ -74,7 +74,7 @@ pub struct ExchangeSummary {
     pub unconfirmed: u64,
 }
 
-/// The error for an invalid anti-entropy response. The response has the wrong type or length, or it
+/// An invalid anti-entropy response. The response has the wrong type or length, or it
 /// lists rows without advancing past the previous page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the peer's anti-entropy response does not match the request")]

@@ -1,5 +1,4 @@
-//! The sans-I/O core of Coterie: its domain types, and every rule that the cluster's safety depends
-//! on.
+//! The sans-I/O core of Coterie: its domain types and protocol state machines.
 //!
 //! # How it works
 //!

@@ -17,7 +17,7 @@ pub(crate) const MIN_TTL: Duration = Duration::from_millis(1);
 /// used the wrong unit. A value that should never expire can be written without a TTL.
 pub(crate) const MAX_TTL: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
-/// The error for a TTL below `MIN_TTL` or above `MAX_TTL`.
+/// Error returned when a TTL is below `MIN_TTL` or above `MAX_TTL`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "must be between {} ms and {} ms (ten years), got {} ms",

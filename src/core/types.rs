@@ -336,7 +336,7 @@ impl Version {
     pub const NONE: Version = Version { timestamp: Timestamp(0), incarnation: Incarnation(0) };
 }
 
-/// The error for text that is not a valid [`Version`].
+/// Error returned when a string is not a valid [`Version`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "invalid version: expected two groups of 16 hexadecimal digits separated by '-'; got {text:?}"

@@ -122,7 +122,7 @@ pub struct ChitchatDiscovery {
     driver: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// The error for a gossip server that cannot bind its UDP socket.
+/// Error returned when the gossip server cannot bind its UDP socket.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen for gossip on {listen}/UDP: {cause:#}")]
 pub struct GossipListenError {

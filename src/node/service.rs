@@ -5,8 +5,7 @@
 //! `node.kv().call(request)` serves a key-value request.
 //!
 //! A service can depend only on services that were created before it, and never on the [`Node`].
-//! Background tasks refer to a service through a `Weak` pointer. There are therefore no reference
-//! cycles, and dropping the node releases its files and tasks.
+//! Dropping a node does not stop its background tasks, so shut the node down first.
 
 pub mod access;
 pub mod audit;

@@ -4,9 +4,9 @@
 //!
 //! A write is appended to the [`wal`] and synced, which makes it durable. It is then inserted into
 //! the active [`memtable`], which makes it visible. A full memtable is frozen and flushed to the
-//! storage engine in the background, after which the WAL segments that it covers can be deleted.
-//! After a crash, the node replays the WAL records that the engine lacks. A [`store::Store`] merges
-//! the memtables and the engine by version, so readers see a single table.
+//! storage engine in the background. The WAL segments that it covers are deleted once a checkpoint
+//! has synced the engine. After a crash, the node replays the WAL records that the engine lacks. A
+//! [`store::Store`] merges the memtables and the engine by version, so readers see a single table.
 //!
 //! The crate has no knowledge of the network, and its calls block on disk I/O. It reaches the disk
 //! through two traits, which the simulation replaces: [`files::Files`] for the WAL, hints and

@@ -39,7 +39,7 @@ pub fn majority_size(replicas: u32) -> u32 {
     replicas / 2 + 1
 }
 
-/// The error for text that is not the name of a [`Level`].
+/// Error returned when a string is not the name of a [`Level`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid level {text:?}; use one, quorum or all")]
 pub struct ParseLevelError {

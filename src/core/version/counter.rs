@@ -22,7 +22,7 @@ use crate::version::dvv::Siblings;
 
 const SUBTOTAL_BYTES: usize = size_of::<i64>();
 
-/// The error for an increment that would overflow a signed 64-bit integer.
+/// Error returned when an increment would overflow a signed 64-bit integer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("increment would overflow a signed 64-bit integer")]
 pub struct CounterOverflow;

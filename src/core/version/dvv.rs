@@ -98,7 +98,7 @@ pub struct Siblings {
     height: u16,
 }
 
-/// The error for a write that would exceed the limit on the number or total size of siblings.
+/// Error returned when a write would exceed the limit on the number or total size of siblings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("write would exceed the limit on the number or total size of siblings")]
 pub struct TooManySiblings;

@@ -195,7 +195,7 @@ impl PeerRegistry {
     }
 }
 
-/// The error for a frame that cannot be decoded. It closes the connection.
+/// Error returned when a frame cannot be decoded. It closes the connection.
 #[derive(Debug, thiserror::Error)]
 #[error("node {peer} sent a malformed frame: {cause}")]
 pub(crate) struct MalformedFrame {

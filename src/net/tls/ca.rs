@@ -54,7 +54,7 @@ pub struct NodeDnsName {
     pub cluster: ClusterId,
 }
 
-/// The error for a certificate that identifies a node other than the expected one.
+/// Error returned when a certificate identifies a node other than the expected one.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the certificate belongs to a different node: it was issued to {found}, but {expected} was \

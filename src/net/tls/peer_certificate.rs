@@ -109,7 +109,7 @@ pub struct MemberKeys {
     pub ca_certificates: String,
 }
 
-/// The error for a certificate whose public key is not recorded for the node that it names.
+/// Error returned when a certificate's public key is not recorded for the node that it names.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the peer claims to be node {node}, but its certificate's public key is not registered for \

@@ -240,9 +240,8 @@ fn open_all_keyspaces(
     Ok(keyspaces)
 }
 
-/// Verifies that sled's flushes are durable: writes a value, flushes it, and checks that the flush
-/// called `fdatasync`. The value counts how often the engine has been opened. This function
-/// increments the count and returns it.
+/// Checks that sled's flushes are durable, then increments and flushes the number of times the
+/// engine has been opened. Returns the new count.
 fn verify_durable_flush(db: &Db, meta: &Tree) -> Result<u64, EngineError> {
     durability::check_sync_override_is_linked()?;
     let open_count = read_metadata_u64(meta, OPEN_COUNT_KEY)?.unwrap_or(0) + 1;
