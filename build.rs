@@ -12,22 +12,25 @@ use protox::prost_reflect::prost::Message;
 /// The client API. Imported files are compiled too.
 const PUBLIC: [&str; 2] = ["coterie/v1/kv.proto", "coterie/v1/admin.proto"];
 
-/// Serde attributes for the fields whose JSON form differs from the default.
-const JSON_ATTRIBUTES: [(&str, &[&str]); 3] = [
-    ("#[serde(skip)]", &["NodeReport.tasks", "NodeReport.history", "Load.buckets_per_second"]),
+/// The fields whose JSON form differs from the default. Each entry has the name of the constant that
+/// exports the list from `coterie_proto::json`, a serde attribute, and the fields.
+const JSON_ATTRIBUTES: [(&str, &str, &[&str]); 3] = [
     (
-        r#"#[serde(serialize_with = "crate::or_null")]"#,
-        &[
-            "NodeReport.cluster_id",
-            "RaftSummary.system_leader",
-            "Partition.leader",
-            "Receipt.version",
-        ],
+        "SKIPPED",
+        "#[serde(skip)]",
+        &["NodeReport.tasks", "NodeReport.events", "Load.buckets_per_second"],
     ),
     (
+        "NULL_IF_EMPTY",
+        r#"#[serde(serialize_with = "crate::or_null")]"#,
+        &["NodeReport.cluster_id", "RaftSummary.system_leader", "Receipt.version"],
+    ),
+    (
+        "OMITTED_IF_EMPTY",
         r#"#[serde(skip_serializing_if = "crate::is_empty")]"#,
         &[
             "Member.report",
+            "NodeReport.history",
             "Receipt.consistency",
             "Receipt.leader",
             "Receipt.expires_at_ms",
@@ -59,11 +62,15 @@ fn main() -> Result<(), Box<dyn Error>> {
         let attribute = format!(r#"#[serde(alias = "{key}")]"#);
         code = code.field_attribute(format!(".coterie.v1.Backup.{field}"), attribute);
     }
-    for (attribute, fields) in JSON_ATTRIBUTES {
+    let mut constants = String::new();
+    for (name, attribute, fields) in JSON_ATTRIBUTES {
+        constants += &format!("/// The fields that have the attribute `{attribute}`.\n");
+        constants += &format!("pub const {name}: &[&str] = &{fields:?};\n");
         for field in fields {
             code = code.field_attribute(format!(".coterie.v1.{field}"), attribute);
         }
     }
+    std::fs::write(out.join("json.rs"), constants)?;
     code.compile_fds(descriptors)?;
     Ok(())
 }

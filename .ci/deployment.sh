@@ -3,12 +3,25 @@
 # installing it would reconfigure the host at its next boot.
 source "$(dirname "$0")/lib.sh"
 
+use_conda_tools helm
 root=$PWD
+chart=$root/docker/helm/coterie
 cd "$dir"
 python3 -m venv env
 env/bin/pip install -q kubernetes-validate==1.37.0 configobj jinja2 jsonpatch requests
-"$root/docker/kubernetes/secret.sh" default . >secret.yaml
-env/bin/kubernetes-validate --strict "$root/docker/kubernetes/coterie.yaml" secret.yaml
+"$root/docker/helm/secret.sh" default . >secret.yaml
+helm lint --strict "$chart" --values "$chart/ci/all-options.yaml"
+helm template coterie "$chart" >defaults.yaml
+helm template shop "$chart" --values "$chart/ci/all-options.yaml" >all-options.yaml
+# There are no schemas for the PodMonitor and the Certificate, so those only cause a warning.
+env/bin/kubernetes-validate --strict secret.yaml defaults.yaml all-options.yaml
+grep -qF -- '"--max-value-size=4194304"' all-options.yaml
+for invalid in replicas=2 replica=3 prometheus.enabled=true backups.schedule.destination=/backups; do
+    if helm template coterie "$chart" --set "$invalid" >/dev/null 2>&1; then
+        echo "the chart accepted $invalid" >&2
+        exit 1
+    fi
+done
 
 apt-get update -qq
 apt-get download -qq cloud-init
@@ -17,6 +30,6 @@ PYTHONPATH=usr/lib/python3/dist-packages env/bin/python usr/bin/cloud-init \
     schema --config-file "$root/docker/machines/cloud-init.yaml"
 
 # The unit's executable must exist. systemd only warns about unknown settings, so check its output.
-sed 's|/usr/local/bin/coterie|/bin/true|' "$root/docker/machines/coterie.service" >coterie.service
-warnings=$(systemd-analyze verify ./coterie.service 2>&1) && ! grep coterie.service <<<"$warnings" ||
+sed 's|^ExecStart=coterie|ExecStart=/bin/true|' "$root/docker/machines/coterie.service" >coterie.service
+warnings=$(systemd-analyze verify --man=no ./coterie.service 2>&1) && ! grep coterie.service <<<"$warnings" ||
     { echo "$warnings"; exit 1; }

@@ -18,7 +18,9 @@ toolchain)
     cargo --version
     ;;
 redis) install_debian redis-server redis-server redis-tools python3-venv ;;
+venv) python3 -c 'import ensurepip' 2>/dev/null || install_debian python3-venv python3-venv ;;
 systemd) install_debian systemd-analyze systemd ;;
+debootstrap) install_debian debootstrap debootstrap debian-archive-keyring ;;
 chromium) install_debian chromedriver --no-install-recommends chromium chromium-driver ;;
 compose) docker compose version >/dev/null 2>&1 || install_debian docker-compose docker-compose ;;
 yaml)

@@ -28,8 +28,14 @@ eventually() {
 # use_conda_tools TOOL...: unless all the tools are installed, installs them in `$dir`.
 use_conda_tools() {
     hash "$@" 2>/dev/null && return
-    micromamba create -q -y -p "$dir/env" -c conda-forge "$@"
-    PATH="$dir/env/bin:$PATH"
+    micromamba create -q -y -p "$dir/conda" -c conda-forge "${@/#helm/kubernetes-helm}"
+    PATH="$dir/conda/bin:$PATH"
+}
+
+# use_cargo_tool TOOL VERSION: unless the tool is installed, builds it in target/tools.
+use_cargo_tool() {
+    PATH="$PATH:$PWD/target/tools/bin"
+    hash "$1" 2>/dev/null || cargo install --locked --debug --root target/tools "$1@$2"
 }
 
 # The binary from the test build. `cargo run` would rebuild it with different features.

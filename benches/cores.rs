@@ -1,7 +1,7 @@
 //! Microbenchmarks of the ring, the quorum state machines, the store and the WAL.
 //!
 //! Run with `cargo bench --bench cores`. For end-to-end measurements of requests, see
-//! `benches/ceiling`.
+//! `cargo xtask compare`.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 
 use std::hint::black_box;
@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::message::{ReadMode, RecordOrVersion, ReplicaReadResult, VersionRank};
-use coterie_core::quorum::PrimaryReplica;
 use coterie_core::quorum::read::{ReadEffect, ReadParams, ReadQuorum};
 use coterie_core::quorum::write::{WriteEffect, WriteParams, WriteQuorum};
+use coterie_core::quorum::{PrimaryReplica, ReplicaList};
 use coterie_core::ring::{Ring, RingMember};
 use coterie_core::types::{
     Epoch, Incarnation, Key, KeyspaceId, Lsn, MergeStrategy, Moment, NodeId, PartitionId, Record,
@@ -78,7 +78,7 @@ fn bench_ring() {
     print_median_time("ring: build with 5 nodes of 128 vnodes", || (), |()| build());
 }
 
-fn three_reachable_primaries() -> Vec<PrimaryReplica> {
+fn three_reachable_primaries() -> ReplicaList<PrimaryReplica> {
     (1..=3).map(|number| PrimaryReplica { node: NodeId(number), reachable: true }).collect()
 }
 
@@ -91,6 +91,7 @@ fn run_quorum_write() -> usize {
         fallbacks: Vec::new(),
         required: 2,
         sloppy: false,
+        is_version_fetched: false,
         deadline: DEADLINE,
     };
     let mut write = WriteQuorum::new(setup, START);
@@ -120,6 +121,7 @@ fn run_quorum_read() -> usize {
         seen: None,
         at_least: None,
         blocking_repair: true,
+        version_only: false,
         second_owners: None,
         hedge_after: Some(Duration::from_millis(20)),
         deadline: DEADLINE,
@@ -190,7 +192,9 @@ fn bench_store() {
         let rows = (next - COMMIT_ROWS..next).map(|number| (PartitionId(0), sample_row(number)));
         (Lsn(next), rows.collect::<Vec<_>>())
     };
-    let publish = |(lsn, rows): (Lsn, Vec<_>)| store.publish_rows(lsn, rows.into_iter(), START);
+    let publish = |(lsn, rows): (Lsn, Vec<(PartitionId, Row)>)| {
+        store.publish_rows(lsn, rows.iter().map(|(partition, row)| (*partition, row)), START)
+    };
     print_median_time("store: publish 64 rows", batch, publish);
 }
 

@@ -1,10 +1,12 @@
 # Builds Coterie from source into an image that has no shell and runs as a non-root user.
-#   docker build -f docker/Dockerfile -t coterie .
+#   docker build -f docker/Dockerfile --build-arg COTERIE_COMMIT=$(git rev-parse HEAD) -t coterie .
 FROM rust:1-slim-bookworm AS build
 WORKDIR /src
 RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev \
     && rm -rf /var/lib/apt/lists/*
 COPY . .
+# Shown by `coterie --version`.
+ARG COTERIE_COMMIT
 RUN cargo build --profile dist --locked --package coterie --bin coterie && mkdir /data /join
 
 FROM gcr.io/distroless/cc-debian12:nonroot

@@ -21,8 +21,11 @@ tests:
       - { series: 'coterie_wal_sync_seconds_count{job="coterie"}', values: 0+1000x70 }
       - { series: 'coterie_disk_free_bytes{job="coterie"}', values: 9000-1x70 }
       - { series: 'coterie_disk_full{job="coterie"}', values: 0x70 }
+      - { series: 'coterie_disk_stalled{job="coterie"}', values: 0x68 1 0 }
       - { series: 'coterie_storage_failed{job="coterie"}', values: 0x70 }
       - { series: 'coterie_corrupt_rows_total{job="coterie"}', values: 4x70 }
+      - { series: 'coterie_group_digest_mismatches_total{job="coterie"}', values: 4x70 }
+      - { series: 'coterie_groups_corrupt{job="coterie"}', values: 0x60 1x10 }
       - { series: 'coterie_clock_error_seconds{job="coterie"}', values: 0x70 }
       - { series: 'coterie_hints_rejected_total{job="coterie"}', values: 4x70 }
       - { series: 'coterie_hints_expired_total{job="coterie"}', values: 4x70 }
@@ -54,8 +57,11 @@ tests:
       - { series: 'coterie_wal_sync_seconds_count{job="coterie"}', values: 0+1000x70 }
       - { series: 'coterie_disk_free_bytes{job="coterie"}', values: 9000-100x70 }
       - { series: 'coterie_disk_full{job="coterie"}', values: 1x70 }
+      - { series: 'coterie_disk_stalled{job="coterie"}', values: 1x70 }
       - { series: 'coterie_storage_failed{job="coterie"}', values: 1x70 }
       - { series: 'coterie_corrupt_rows_total{job="coterie"}', values: 0x60 1x10 }
+      - { series: 'coterie_group_digest_mismatches_total{job="coterie"}', values: 0x60 1x10 }
+      - { series: 'coterie_groups_corrupt{job="coterie"}', values: 1x70 }
       - { series: 'coterie_clock_error_seconds{job="coterie"}', values: 3x70 }
       - { series: 'coterie_hints_rejected_total{job="coterie"}', values: 0x70 }
       - { series: 'coterie_hints_expired_total{job="coterie"}', values: 0+1x70 }
@@ -76,10 +82,13 @@ tests:
           - { labels: '{alertname="CoterieHighLatency"}', value: 1 }
           - { labels: '{alertname="CoterieNodeSlow"}', value: 1 }
           - { labels: '{alertname="CoterieDiskSlow"}', value: 1 }
+          - { labels: '{alertname="CoterieDiskStalled"}', value: 1 }
           - { labels: '{alertname="CoterieDiskFillingUp"}', value: 1 }
           - { labels: '{alertname="CoterieDiskFull"}', value: 1 }
           - { labels: '{alertname="CoterieStorageFailed"}', value: 1 }
           - { labels: '{alertname="CoterieRowsCorrupt"}', value: 1 }
+          - { labels: '{alertname="CoterieReplicaMismatch"}', value: 1 }
+          - { labels: '{alertname="CoterieReplicaCorrupt"}', value: 1 }
           - { labels: '{alertname="CoterieClockSkew"}', value: 1 }
           - { labels: '{alertname="CoterieHintsLost"}', value: 1 }
           - { labels: '{alertname="CoterieTransfersStalled"}', value: 1 }

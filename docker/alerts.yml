@@ -19,11 +19,11 @@ groups:
           summary: "{{ $value }} cluster members are reported down."
           runbook_url: docs/how-to/runbooks.md#a-node-is-down
       - alert: CoterieQuorumLost
-        expr: coterie_partitions_without_quorum > 0
+        expr: coterie_partitions_without_quorum > 0 or coterie_shards_without_quorum > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} cannot reach a quorum for {{ $value }} partitions."
+          summary: "{{ $labels.instance }} cannot reach a quorum for {{ $value }} partitions or shards."
           runbook_url: docs/how-to/runbooks.md#partitions-have-no-quorum
       - alert: CoterieGroupsWithoutLeader
         expr: coterie_groups_leaderless > 0
@@ -76,6 +76,13 @@ groups:
         annotations:
           summary: "The mean WAL sync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}."
           runbook_url: docs/how-to/runbooks.md#a-disk-is-slow
+      - alert: CoterieDiskStalled
+        expr: coterie_disk_stalled == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "WAL commits on {{ $labels.instance }} hang or are persistently slow."
+          runbook_url: docs/how-to/runbooks.md#a-disk-is-stalled
       - alert: CoterieDiskFillingUp
         expr: predict_linear(coterie_disk_free_bytes[1h], 6 * 3600) < 0
         for: 30m
@@ -102,6 +109,19 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has detected corrupt rows (checksum mismatch)."
           runbook_url: docs/how-to/runbooks.md#rows-are-corrupt
+      - alert: CoterieReplicaMismatch
+        expr: increase(coterie_group_digest_mismatches_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A replica of a strong keyspace on {{ $labels.instance }} failed verification."
+          runbook_url: docs/how-to/runbooks.md#a-replica-of-a-strong-keyspace-is-corrupt
+      - alert: CoterieReplicaCorrupt
+        expr: coterie_groups_corrupt > 0
+        for: 15m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} corrupt replicas on {{ $labels.instance }} are not repaired."
+          runbook_url: docs/how-to/runbooks.md#a-replica-of-a-strong-keyspace-is-corrupt
       - alert: CoterieClockSkew
         expr: coterie_clock_error_seconds > 0
         for: 2m

@@ -23,6 +23,8 @@
 # Variables:
 #   COTERIE_INSECURE=true  Bootstrap an insecure cluster. Traffic is plaintext, and anyone with
 #                          access to the network can read and change all data.
+#   COTERIE_EXPECTED_NODES A new cluster serves no keys until this many nodes have joined. Lower it
+#                          if you start only some of the five.
 #   COTERIE_NETWORK        The first three octets of the subnet.
 #   COTERIE_PORT_1 to _5   The host ports. If you change n1's port, log in on that port.
 #
@@ -42,6 +44,7 @@ x-environment: &environment
   COTERIE_LISTEN: 0.0.0.0:7400
   COTERIE_PEER_LISTEN: 0.0.0.0:7401
   COTERIE_INSECURE: "${COTERIE_INSECURE:-false}"
+  COTERIE_EXPECTED_NODES: "${COTERIE_EXPECTED_NODES:-5}"
   COTERIE_REPLICATION_FACTOR: 3
   COTERIE_READ_QUORUM: 2
   COTERIE_WRITE_QUORUM: 2

@@ -5,3 +5,9 @@
 //! of the other crates.
 
 pub mod cli;
+
+/// Entry points for fuzz targets.
+#[doc(hidden)]
+pub mod fuzzing {
+    pub use crate::cli::decode_import_file;
+}

@@ -2,11 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::Result;
 use coterie::cli::bench::StopCondition;
 
-use crate::load::OperationKind;
-use crate::node::Node;
-use crate::{AnyError, Args, BenchCase, print_table};
+use crate::size::load::OperationKind;
+use crate::size::node::Node;
+use crate::size::{Args, BenchCase, print_table};
 
 const VALUE_BYTES: u64 = 100;
 
@@ -20,7 +21,7 @@ const UNTHROTTLED_FLAGS: [&str; 5] = [
     "--transfer-bytes-per-second=16GiB",
 ];
 
-pub(crate) async fn run_maintenance_benchmark(args: &Args) -> Result<(), AnyError> {
+pub(crate) async fn run_maintenance_benchmark(args: &Args) -> Result<()> {
     let mut lines = Vec::new();
     for engine in &args.engines {
         for &rows in &args.maintenance_rows {
@@ -44,10 +45,10 @@ async fn time_maintenance_operations(
     args: &Args,
     engine: &str,
     rows: u64,
-) -> Result<[Duration; 7], AnyError> {
+) -> Result<[Duration; 7]> {
     let settings =
         [&["--engine", engine, "--memory", &args.memory], &UNTHROTTLED_FLAGS[..]].concat();
-    let node = Node::start(&settings).await?;
+    let node = Node::start(&args.binary, &settings).await?;
     let mut case =
         BenchCase { args, node, engine, rows, value_bytes: VALUE_BYTES, is_unary: false };
     case.measure_operation(OperationKind::PutEach, StopCondition::Operations(rows), None).await?;
@@ -57,7 +58,8 @@ async fn time_maintenance_operations(
     let seed = case.node.peer_address.to_string();
     let started = Instant::now();
     let _second =
-        Node::start(&[&settings[..], &["--name=second", "--seeds", &seed]].concat()).await?;
+        Node::start(&args.binary, &[&settings[..], &["--name=second", "--seeds", &seed]].concat())
+            .await?;
     case.node.time_command(&["cluster", "transfers", "--watch", "--for=second"])?;
     let transfer = started.elapsed();
     // The first repair has to read and verify all rows on both nodes, so its duration is reported
@@ -69,7 +71,7 @@ async fn time_maintenance_operations(
 }
 
 /// Lists all keys, and returns the average time per page and the total time.
-async fn time_full_listing(node: &Node) -> Result<(Duration, Duration), AnyError> {
+async fn time_full_listing(node: &Node) -> Result<(Duration, Duration)> {
     let keyspace = node.connect_default_keyspace()?;
     let started = Instant::now();
     let mut pages = 0;

@@ -1,19 +1,18 @@
 //! A node process and its resource usage.
 
 use std::net::SocketAddr;
-use std::path::Path;
-use std::process::{Command, Stdio};
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
+use anyhow::{Result, ensure};
 use coterie_client::Client;
 use coterie_client::Keyspace;
 use coterie_proto::v1::kv_client::KvClient;
-use coterie_test_support::bench::process::{ChildGuard, CpuTime, wait_until};
-use coterie_test_support::ports::free_address;
 use tempfile::TempDir;
 use tonic::transport::Channel;
 
-use crate::AnyError;
+use crate::process::{ServerProcess, free_address, server_command, wait_until};
 
 /// How many times to repeat the 30-second wait for a node to become ready. One wait may be too
 /// short, because a joining node may have to receive its partitions first.
@@ -21,7 +20,8 @@ const READY_WAITS: u32 = 20;
 
 /// A node process. Dropping it kills the node and deletes its data.
 pub(crate) struct Node {
-    process: ChildGuard,
+    process: ServerProcess,
+    binary: PathBuf,
     command: Command,
     address: SocketAddr,
     pub(crate) peer_address: SocketAddr,
@@ -29,30 +29,29 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    pub(crate) async fn start(arguments: &[&str]) -> Result<Self, AnyError> {
+    pub(crate) async fn start(binary: &Path, arguments: &[&str]) -> Result<Self> {
         let directory = tempfile::tempdir()?;
-        let address = free_address();
-        let peer_address = free_address();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_coterie"));
+        let address = free_address()?;
+        let peer_address = free_address()?;
+        let mut command = server_command(binary);
         command
             .args(["serve", "--log-level=error"])
             .args(arguments)
             // Use a long timeout, so that a stall shows up as latency rather than as an error.
             .arg("--request-timeout=60s")
             .arg(format!("--data-dir={}", directory.path().display()))
-            .args([format!("--listen={address}"), format!("--peer-listen={peer_address}")])
-            .stdin(Stdio::null())
-            .stdout(Stdio::null());
-        let process = ChildGuard(command.spawn()?);
-        let node = Node { process, command, address, peer_address, directory };
+            .args([format!("--listen={address}"), format!("--peer-listen={peer_address}")]);
+        let process = ServerProcess::spawn(&mut command)?;
+        let binary = binary.to_owned();
+        let node = Node { process, binary, command, address, peer_address, directory };
         node.wait_ready().await?;
         Ok(node)
     }
 
-    async fn wait_ready(&self) -> Result<(), AnyError> {
+    async fn wait_ready(&self) -> Result<()> {
         let url = format!("http://{}/readyz", self.address);
         let ready =
-            || wait_until("the node did not become ready", async || ureq::get(&url).call().is_ok());
+            || wait_until("the node is ready", async || Ok(ureq::get(&url).call().map(drop)?));
         for _ in 1..READY_WAITS {
             if ready().await.is_ok() {
                 return Ok(());
@@ -62,69 +61,64 @@ impl Node {
     }
 
     /// Kills and restarts the node. Returns the time from the restart until it is ready.
-    pub(crate) async fn kill_and_restart(&mut self) -> Result<Duration, AnyError> {
-        self.process.0.kill()?;
-        self.process.0.wait()?;
+    pub(crate) async fn kill_and_restart(&mut self) -> Result<Duration> {
+        self.process.kill();
         let started = Instant::now();
-        self.process = ChildGuard(self.command.spawn()?);
+        self.process = ServerProcess::spawn(&mut self.command)?;
         self.wait_ready().await?;
         Ok(started.elapsed())
     }
 
     /// Sends a signal, such as `STOP`, to the process.
-    pub(crate) fn send_signal(&self, name: &str) -> Result<(), AnyError> {
-        let pid = self.process.0.id().to_string();
+    pub(crate) fn send_signal(&self, name: &str) -> Result<()> {
+        let pid = self.process.pid().to_string();
         let sent = Command::new("kill").args(["-s", name, &pid]).status()?.success();
-        sent.then_some(()).ok_or_else(|| format!("failed to send signal {name} to the node").into())
+        ensure!(sent, "failed to send signal {name} to the node");
+        Ok(())
     }
 
     /// Runs a CLI command against this node and returns how long it took.
-    pub(crate) fn time_command(&self, arguments: &[&str]) -> Result<Duration, AnyError> {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_coterie"));
+    pub(crate) fn time_command(&self, arguments: &[&str]) -> Result<Duration> {
+        let mut command = Command::new(&self.binary);
         let started = Instant::now();
         let output =
             command.args(["--node", &self.address.to_string()]).args(arguments).output()?;
-        let error = || format!("{arguments:?}: {}", String::from_utf8_lossy(&output.stderr)).into();
-        output.status.success().then(|| started.elapsed()).ok_or_else(error)
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{arguments:?}: {stderr}");
+        Ok(started.elapsed())
     }
 
-    pub(crate) fn connect_default_keyspace(&self) -> Result<Keyspace, AnyError> {
+    pub(crate) fn connect_default_keyspace(&self) -> Result<Keyspace> {
         Ok(Client::builder().nodes([self.address.to_string()]).connect()?.keyspace("default"))
     }
 
-    pub(crate) async fn connect_grpc(&self) -> Result<KvClient<Channel>, AnyError> {
+    pub(crate) async fn connect_grpc(&self) -> Result<KvClient<Channel>> {
         let channel = Channel::from_shared(format!("http://{}", self.address))?;
         Ok(KvClient::new(channel.connect().await?))
     }
 
     /// Returns the bytes that the process has read from disk, excluding page cache hits.
-    pub(crate) fn disk_bytes_read(&self) -> Result<u64, AnyError> {
-        self.read_proc_field("io", "read_bytes:")
+    pub(crate) fn disk_bytes_read(&self) -> Result<u64> {
+        self.process.proc_field("io", "read_bytes:")
     }
 
-    pub(crate) fn cpu_time(&self) -> Result<CpuTime, AnyError> {
-        CpuTime::of_process(self.process.0.id())
+    pub(crate) fn cpu_time(&self) -> Result<Duration> {
+        self.process.cpu_time()
     }
 
     /// Returns the bytes that the process has written to disk, including the WAL.
-    pub(crate) fn disk_bytes_written(&self) -> Result<u64, AnyError> {
-        self.read_proc_field("io", "write_bytes:")
+    pub(crate) fn disk_bytes_written(&self) -> Result<u64> {
+        self.process.proc_field("io", "write_bytes:")
     }
 
     /// Returns the bytes that the process has written anywhere, including to tmpfs.
-    pub(crate) fn total_bytes_written(&self) -> Result<u64, AnyError> {
-        self.read_proc_field("io", "wchar:")
+    pub(crate) fn total_bytes_written(&self) -> Result<u64> {
+        self.process.proc_field("io", "wchar:")
     }
 
     /// Returns the peak resident memory of the process.
-    pub(crate) fn peak_memory_bytes(&self) -> Result<u64, AnyError> {
-        Ok(self.read_proc_field("status", "VmHWM:")? * 1024)
-    }
-
-    fn read_proc_field(&self, file: &str, name: &str) -> Result<u64, AnyError> {
-        let text = std::fs::read_to_string(format!("/proc/{}/{file}", self.process.0.id()))?;
-        let line = text.lines().find_map(|line| line.strip_prefix(name));
-        Ok(line.and_then(|line| line.split_whitespace().next()).ok_or(name)?.parse()?)
+    pub(crate) fn peak_memory_bytes(&self) -> Result<u64> {
+        Ok(self.process.proc_field("status", "VmHWM:")? * 1024)
     }
 
     /// Returns the total size of the engine's files.

@@ -6,10 +6,11 @@
 
 use std::time::Duration;
 
+use anyhow::Result;
 use coterie::cli::bench::StopCondition;
 
-use crate::load::OperationKind;
-use crate::{AnyError, Args, BenchCase, WorkloadResult, ZIPFIAN_SKEW, print_table};
+use crate::size::load::OperationKind;
+use crate::size::{Args, BenchCase, WorkloadResult, ZIPFIAN_SKEW, print_table};
 
 /// The workloads to compare, each with its label, operation and Zipfian skew. Gets run before
 /// overwrites, so that they read the engine's files as the initial load left them.
@@ -19,7 +20,7 @@ const WORKLOADS: [(&str, OperationKind, Option<f64>); 3] = [
     ("overwrite", OperationKind::Put, None),
 ];
 
-pub(crate) async fn run_paired_benchmark(args: &Args, pairs: usize) -> Result<(), AnyError> {
+pub(crate) async fn run_paired_benchmark(args: &Args, pairs: usize) -> Result<()> {
     let mut lines = Vec::new();
     for &value_bytes in &args.value_bytes {
         for engine in &args.engines {
@@ -42,7 +43,7 @@ async fn start_loaded_case<'a>(
     engine: &'a str,
     rows: u64,
     value_bytes: u64,
-) -> Result<BenchCase<'a>, AnyError> {
+) -> Result<BenchCase<'a>> {
     let case = BenchCase::start(args, engine, rows, value_bytes).await?;
     case.measure_operation(OperationKind::PutEach, StopCondition::Operations(rows), None).await?;
     case.wait_for_stable_disk_usage(rows * value_bytes).await?;
@@ -50,10 +51,7 @@ async fn start_loaded_case<'a>(
     Ok(case)
 }
 
-async fn compare_cases(
-    mut cases: [BenchCase<'_>; 2],
-    pairs: usize,
-) -> Result<Vec<String>, AnyError> {
+async fn compare_cases(mut cases: [BenchCase<'_>; 2], pairs: usize) -> Result<Vec<String>> {
     let mut lines = Vec::new();
     for (name, operation, skew) in WORKLOADS {
         for (is_unary, suffix) in [(false, ""), (true, ", unary gRPC")] {
@@ -84,7 +82,7 @@ async fn resume_and_measure(
     case: &BenchCase<'_>,
     operation: OperationKind,
     skew: Option<f64>,
-) -> Result<WorkloadResult, AnyError> {
+) -> Result<WorkloadResult> {
     case.node.send_signal("CONT")?;
     let performance = case
         .measure_operation(

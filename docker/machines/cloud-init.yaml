@@ -7,13 +7,15 @@ write_files:
     content: |
       #!/bin/sh
       set -eu
-      # The URL and SHA-256 of an archive that contains `coterie` and `coterie.service`.
+      # The URL and SHA-256 of the tarball that `cargo xtask dist` builds.
       URL=''
       SHA256=''
       # `bootstrap` on the first machine, to bootstrap the cluster. On the others, a join token.
       JOIN=''
       # The machine's zone. If empty, it is read from the instance metadata.
       ZONE=''
+      # The number of machines in the new cluster. It serves no keys until all of them have joined.
+      NODES=3
 
       : "${URL:?must be set}" "${SHA256:?must be set}" "${JOIN:?must be bootstrap or a join token}"
       [ -n "$ZONE" ] || ZONE=$(cloud-init query v1.availability_zone)
@@ -24,22 +26,22 @@ write_files:
       cd "$(mktemp -d)"
       curl --fail --silent --show-error --location --retry 10 --output archive "$URL"
       echo "$SHA256  archive" | sha256sum --check
-      tar -xzf archive
-      install -m 755 coterie /usr/local/bin/
-      install -m 644 coterie.service /etc/systemd/system/
+      tar -xzf archive -C /usr/local --strip-components 1
+      install -D -m 644 -t /etc/coterie /usr/local/share/doc/coterie/coterie.toml
       rm -r "$PWD"
       cd /
       id coterie >/dev/null 2>&1 || useradd --system --shell /usr/sbin/nologin coterie
 
       umask 077
-      cat >/etc/coterie.env <<SETTINGS
+      cat >/etc/coterie/coterie.env <<SETTINGS
       COTERIE_NAME=$(uname -n | cut -d . -f 1)
       COTERIE_ZONE=$ZONE
+      COTERIE_EXPECTED_NODES=$NODES
       COTERIE_LISTEN=0.0.0.0:7400
       COTERIE_ADVERTISE=${address:?the machine has no default route}:7400
       COTERIE_PEER_LISTEN=$address:7401
       SETTINGS
-      [ "$JOIN" = bootstrap ] || echo "COTERIE_JOIN_TOKEN=$JOIN" >>/etc/coterie.env
+      [ "$JOIN" = bootstrap ] || echo "COTERIE_JOIN_TOKEN=$JOIN" >>/etc/coterie/coterie.env
       systemctl daemon-reload
       systemctl enable --now coterie
 runcmd:

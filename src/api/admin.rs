@@ -6,7 +6,7 @@
 //! the caller can use the keyspace on this node immediately.
 
 mod report;
-mod users;
+pub(crate) mod users;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,12 +32,14 @@ use tonic::codegen::BoxStream;
 
 use crate::codec::{self, RequestOrigin, Result, ToProto, same_fields};
 use crate::deadline::grpc_service;
-use crate::error::error_to_status;
+use crate::error::{GrpcResult, error_to_status};
 use crate::inspect::inspect;
+use crate::relay::Relays;
 
 /// The implementation of the `Admin` gRPC service.
 pub(crate) struct AdminService {
     pub(crate) node: Arc<Node>,
+    pub(crate) relays: Relays,
 }
 
 grpc_service! { Admin for AdminService as (node, origin):
@@ -52,7 +54,11 @@ grpc_service! { Admin for AdminService as (node, origin):
     }
 
     async fn overview(request: v1::OverviewRequest) -> v1::Overview {
-        node.reports().cluster_overview(request.history).await
+        node.reports().cluster_overview(&request).await
+    }
+
+    async fn events(_: v1::EventsRequest) -> v1::EventsResponse {
+        node.reports().cluster_events().await
     }
 
     async fn ring(_: v1::RingRequest) -> v1::RingResponse {
@@ -61,7 +67,7 @@ grpc_service! { Admin for AdminService as (node, origin):
 
     async fn owners(request: v1::OwnersRequest) -> v1::OwnersResponse {
         let options = codec::request_options(request.keyspace, Guarantee::Default, "", origin)?;
-        Response::new(node.inspection().owners_in_keyspace(&codec::parse_key(request.key)?, options).await?.to_proto())
+        Response::new(node.inspection().owners_in_keyspace(&codec::parse_key(&request.key)?, options).await?.to_proto())
     }
 
     async fn inspect(request: v1::InspectRequest) -> v1::InspectResponse {
@@ -97,6 +103,10 @@ grpc_service! { Admin for AdminService as (node, origin):
         v1::CreateJoinTokenResponse { token: token.to_string() }
     }
 
+    async fn get_ca(_: v1::GetCaRequest) -> v1::GetCaResponse {
+        v1::GetCaResponse { certificates: node.enrollment().ca_bundle()? }
+    }
+
     async fn rotate_ca(_: v1::RotateCaRequest) -> v1::RotateCaResponse {
         node.enrollment().rotate_ca().await?;
         v1::RotateCaResponse {}
@@ -109,16 +119,19 @@ grpc_service! { Admin for AdminService as (node, origin):
     async fn repair(request: v1::RepairRequest) -> v1::RepairResponse {
         let progress = match request.run {
             Some(run) => node.repairs().repair_progress(run)?,
-            None => node.repairs().start_repair(request.keyspace.as_deref(), request.partition)?,
+            None => {
+                if let Some(name) = request.keyspace.as_ref().filter(|_| request.accept_loss) {
+                    check_keyspace_admin(node, name, &origin)?;
+                }
+                let keyspace = request.keyspace.as_deref();
+                node.repairs().start_repair(keyspace, request.partition, request.accept_loss)?
+            }
         };
         Response::new(progress.to_proto())
     }
 
     async fn list_keyspaces(_: v1::ListKeyspacesRequest) -> v1::ListKeyspacesResponse {
-        let state = node.cluster().require_system_state()?;
-        let mut keyspaces: Vec<v1::Keyspace> = state.keyspaces().map(ToProto::to_proto).collect();
-        keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
-        v1::ListKeyspacesResponse { keyspaces }
+        list_keyspaces(node)?
     }
 
     async fn create_keyspace(request: v1::CreateKeyspaceRequest) -> v1::KeyspaceResponse {
@@ -128,7 +141,9 @@ grpc_service! { Admin for AdminService as (node, origin):
         let replication =
             Some(to_replication_options(request.replication_factor, request.read_quorum, request.write_quorum));
         let name = request.name;
-        let command = SystemCommand::CreateKeyspace { name, mode, merge, replication, limits };
+        let shards = request.shards;
+        let command =
+            SystemCommand::CreateKeyspace { name, mode, merge, replication, limits, shards };
         let applied = |reply: &_, state: &_| keyspace_from_reply(reply, state).map(ToProto::to_proto);
         let keyspace = Some(node.cluster().propose_and_wait_until_applied(command, origin.timeout, applied).await?);
         v1::KeyspaceResponse { keyspace }
@@ -165,14 +180,11 @@ grpc_service! { Admin for AdminService as (node, origin):
     }
 
     async fn groups(request: v1::GroupsRequest) -> v1::GroupsResponse {
-        let wanted = request.group.map(parse_group_id).transpose()?;
-        let is_wanted = |status: &GroupStatus| wanted.is_none_or(|wanted| status.group == wanted);
-        let groups = node.raft().group_statuses().await.into_iter().filter(is_wanted);
-        v1::GroupsResponse { groups: groups.map(ToProto::to_proto).collect() }
+        list_groups(node, request.group.as_deref()).await
     }
 
     async fn transfer_leader(request: v1::TransferLeaderRequest) -> v1::TransferLeaderResponse {
-        let group = parse_group_id(request.group)?;
+        let group = parse_group_name(&*node.cluster().require_system_state()?, &request.group)?;
         if request.node.is_empty() {
             return Err(codec::invalid("node", "specify the name or ID of the new leader").into());
         }
@@ -191,9 +203,18 @@ grpc_service! { Admin for AdminService as (node, origin):
     }
 
     async fn recover_groups(request: v1::RecoverGroupsRequest) -> v1::RecoverGroupsResponse {
-        let groups = request.groups.into_iter().map(parse_group_id);
-        node.raft().recover_groups(&groups.collect::<Result<BTreeSet<GroupId>>>()?).await?;
+        let state = node.cluster().require_system_state()?;
+        let groups: Result<BTreeSet<GroupId>> =
+            request.groups.iter().map(|name| parse_group_name(&state, name)).collect();
+        node.raft().recover_groups(&groups?).await?;
         v1::RecoverGroupsResponse {}
+    }
+
+    async fn reset_group_time(_request: v1::ResetGroupTimeRequest) -> v1::ResetGroupTimeResponse {
+        let groups = node.raft().reset_time().await?;
+        let state = node.cluster().require_system_state()?;
+        let groups = groups.iter().map(|group| state.group_name(*group)).collect();
+        v1::ResetGroupTimeResponse { groups }
     }
 
     async fn run_backup(request: v1::BackupRequest) -> BoxStream<v1::BackupProgress> {
@@ -213,17 +234,10 @@ grpc_service! { Admin for AdminService as (node, origin):
     async fn schedule_backups(request: v1::ScheduleBackupsRequest) -> v1::ScheduleBackupsResponse {
         if let Some(proto) = request.schedule {
             let schedule = same_fields!(BackupSchedule, proto => interval_ms keep full_every,
-                keyspaces: proto.keyspaces.into_iter().collect(), last_success_ms: None, error: None);
+                keyspaces: proto.keyspaces.into_iter().collect(), last_scheduled_ms: None, last_success_ms: None, error: None);
             node.backup_schedules().set_backup_schedule(proto.destination, Some(schedule).filter(|_| !request.drop)).await?;
         }
-        let to_proto = |(destination, schedule): (&String, &BackupSchedule)| {
-            same_fields!(v1::BackupSchedule, schedule => interval_ms keep full_every last_success_ms,
-                destination: destination.clone(),
-                keyspaces: schedule.keyspaces.iter().cloned().collect(),
-                error: schedule.error.clone().unwrap_or_default())
-        };
-        let schedules = node.cluster().require_system_state()?.backups().schedules.iter().map(to_proto).collect();
-        v1::ScheduleBackupsResponse { schedules }
+        list_backup_schedules(node)?
     }
 
     async fn log_in(request: v1::LogInRequest) -> v1::NewToken {
@@ -305,6 +319,36 @@ grpc_service! { Admin for AdminService as (node, origin):
         node.access().enable_auth().await?;
         v1::EnableAuthResponse {}
     }
+
+    with
+
+    async fn relay(
+        &self,
+        request: tonic::Request<tonic::Streaming<v1::RelayRequest>>,
+    ) -> GrpcResult<BoxStream<v1::RelayResponse>> {
+        self.relays.serve(&self.node, request).await
+    }
+}
+
+/// Returns all keyspaces, sorted by name.
+pub(crate) fn list_keyspaces(node: &Node) -> Result<v1::ListKeyspacesResponse> {
+    let state = node.cluster().require_system_state()?;
+    let mut keyspaces: Vec<v1::Keyspace> = state.keyspaces().map(ToProto::to_proto).collect();
+    keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(v1::ListKeyspacesResponse { keyspaces })
+}
+
+/// Returns all backup schedules, sorted by destination.
+pub(crate) fn list_backup_schedules(node: &Node) -> Result<v1::ScheduleBackupsResponse> {
+    let to_proto = |(destination, schedule): (&String, &BackupSchedule)| {
+        same_fields!(v1::BackupSchedule, schedule => interval_ms keep full_every last_success_ms,
+            destination: destination.clone(),
+            keyspaces: schedule.keyspaces.iter().cloned().collect(),
+            error: schedule.error.clone().unwrap_or_default())
+    };
+    let state = node.cluster().require_system_state()?;
+    let schedules = state.backups().schedules.iter().map(to_proto).collect();
+    Ok(v1::ScheduleBackupsResponse { schedules })
 }
 
 /// Interval between progress messages of a backup task.
@@ -424,6 +468,7 @@ impl ToProto<v1::Keyspace> for &Keyspace {
             limit_operations_per_second: self.limits.operations_per_second,
             limit_bytes_per_second: self.limits.bytes_per_second,
             merge: self.id.merge_strategy().name().to_owned(),
+            shards: self.shards,
         }
     }
 }
@@ -436,29 +481,52 @@ impl ToProto<v1::Setting> for SettingView {
     }
 }
 
-fn parse_group_id(number: u32) -> Result<GroupId> {
-    let out_of_range = |_| {
-        let hint = format!("use a partition number, or {} for the system group", u16::MAX);
-        codec::invalid("group", format!("invalid group {number}; {hint}"))
-    };
-    u16::try_from(number).map(GroupId).map_err(out_of_range)
+/// Looks up a group by its name, such as `orders/3` or `system`.
+fn parse_group_name(state: &SystemState, name: &str) -> Result<GroupId> {
+    state.parse_group_name(name).ok_or_else(|| {
+        let keyspace = name.split_once('/').map_or(name, |(keyspace, _)| keyspace);
+        let hint = match state.keyspace_named(keyspace).and_then(|keyspace| keyspace.shards) {
+            Some(shards) => format!("expected {keyspace}/0 to {keyspace}/{}", shards - 1),
+            None => "use a strong keyspace and a shard, as in orders/3, or \"system\"".to_owned(),
+        };
+        codec::invalid("group", format!("group {name:?} does not exist; {hint}"))
+    })
 }
 
-impl ToProto<v1::Group> for GroupStatus {
-    fn to_proto(self) -> v1::Group {
-        let status = self;
-        let replica = |&(id, node, voter): &(ReplicaId, Option<NodeId>, bool)| {
-            let matched = status.matched.get(&id).copied().to_proto();
-            v1::GroupReplica { replica: id.0, node_id: node.to_proto(), voter, matched }
+/// Returns the groups with a replica on this node. `selector` restricts them to one group or to the
+/// groups of one keyspace.
+async fn list_groups(node: &Node, selector: Option<&str>) -> v1::GroupsResponse {
+    let statuses = node.raft().group_statuses().await;
+    let state = node.cluster().system_state();
+    let describe = |status: GroupStatus| {
+        let name = match &state {
+            _ if status.group == GroupId::SYSTEM => status.group.to_string(),
+            // Omit the replicas of a dropped keyspace, whose name may have been reused.
+            Some(state) if state.groups().contains_key(&status.group) => {
+                state.group_name(status.group)
+            }
+            _ => return None,
         };
-        same_fields!(v1::Group, status =>
-            group replica role term leader commit applied waiting installing last_term has_majority
-            membership_committed,
-            first_index: status.log.0.to_proto(),
-            last_index: status.log.1.to_proto(),
-            replicas: status.replicas.iter().map(replica).collect(),
-        )
-    }
+        let is_selected = selector
+            .is_none_or(|selector| name == selector || name.split('/').next() == Some(selector));
+        is_selected.then(|| group_to_proto(name, status))
+    };
+    v1::GroupsResponse { groups: statuses.into_iter().filter_map(describe).collect() }
+}
+
+fn group_to_proto(name: String, status: GroupStatus) -> v1::Group {
+    let replica = |&(id, node, voter): &(ReplicaId, Option<NodeId>, bool)| {
+        let matched = status.matched.get(&id).copied().to_proto();
+        v1::GroupReplica { replica: id.0, node_id: node.to_proto(), voter, matched }
+    };
+    same_fields!(v1::Group, status =>
+        replica role term leader commit applied waiting installing last_term has_majority
+        membership_committed,
+        group: name,
+        first_index: status.log.0.to_proto(),
+        last_index: status.log.1.to_proto(),
+        replicas: status.replicas.iter().map(replica).collect(),
+    )
 }
 
 #[cfg(test)]
@@ -478,6 +546,7 @@ mod tests {
             name: "orders".to_owned(),
             mode: Mode::Quorum,
             replication,
+            shards: None,
             previous: None,
             created: SystemLogEntryRef { index: LogIndex(1), request_id: 2 },
             dropped: None,
@@ -496,6 +565,7 @@ mod tests {
             limit_operations_per_second: Some(9),
             limit_bytes_per_second: Some(10),
             merge: "siblings".to_owned(),
+            shards: None,
         };
         assert_eq!(proto, expected);
     }
@@ -539,7 +609,7 @@ mod tests {
 
     fn sample_group_status() -> GroupStatus {
         GroupStatus {
-            group: GroupId(1),
+            group: GroupId::for_test(1),
             replica: ReplicaId(2),
             role: Role::Leader,
             term: Term(3),
@@ -565,7 +635,7 @@ mod tests {
             v1::GroupReplica { replica: 8, node_id: String::new(), voter: false, matched: Some(9) },
         ];
         let expected = v1::Group {
-            group: 1,
+            group: "orders/1".to_owned(),
             replica: 2,
             role: "leader".to_owned(),
             term: 3,
@@ -581,15 +651,7 @@ mod tests {
             has_majority: true,
             membership_committed: true,
         };
-        let group: v1::Group = sample_group_status().to_proto();
-        assert_eq!(group, expected);
-    }
-
-    #[test]
-    fn group_id_must_fit_in_16_bits() {
-        assert_eq!(parse_group_id(65_535), Ok(GroupId::SYSTEM));
-        let error = parse_group_id(65_536).expect_err("too large").to_string();
-        assert!(error.starts_with("group: invalid group 65536"), "{error}");
+        assert_eq!(group_to_proto("orders/1".to_owned(), sample_group_status()), expected);
     }
 
     #[test]

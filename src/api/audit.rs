@@ -34,7 +34,7 @@ type RequestDecoder = fn(&[u8]) -> Option<Value>;
 
 /// The admin calls that are written to the audit log, each with the function that converts its
 /// request to JSON. `LogIn` calls are logged without their request, which contains a secret.
-const AUDITED_CALLS: [(&str, RequestDecoder); 24] = [
+const AUDITED_CALLS: [(&str, RequestDecoder); 25] = [
     (LOG_IN, |_| None),
     ("ChangeRing", decode_to_json::<v1::RingChange>),
     ("CreateJoinToken", decode_to_json::<v1::CreateJoinTokenRequest>),
@@ -45,6 +45,7 @@ const AUDITED_CALLS: [(&str, RequestDecoder); 24] = [
     ("DrainNode", decode_to_json::<v1::DrainNodeRequest>),
     ("ChangeSetting", decode_change_setting),
     ("RecoverGroups", decode_to_json::<v1::RecoverGroupsRequest>),
+    ("ResetGroupTime", decode_to_json::<v1::ResetGroupTimeRequest>),
     ("RunBackup", decode_to_json::<v1::BackupRequest>),
     ("DeleteBackup", decode_to_json::<v1::DeleteBackupRequest>),
     ("ScheduleBackups", decode_to_json::<v1::ScheduleBackupsRequest>),

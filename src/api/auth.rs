@@ -42,7 +42,8 @@ macro_rules! access_rules {
 /// also covers every path below it.
 pub(crate) const ACCESS_RULES: &[(&str, AccessRequirement)] = access_rules! {
     AccessRequirement::Public => [
-        "/" "/healthz" "/readyz" "/ui" "/ui/" "/grpc.health.v1.Health/" "/coterie.cluster.v1.Peer/"
+        "/" "/openapi.json" "/healthz" "/readyz" "/ui" "/ui/"
+        "/grpc.health.v1.Health/" "/coterie.cluster.v1.Peer/"
     ] LogIn;
     // The handlers of AlterKeyspace and DropKeyspace require the admin permission on the keyspace.
     AccessRequirement::Keys => ["/kv" "/kv/" "/v1/" "/coterie.v1.Kv/"] AlterKeyspace DropKeyspace;
@@ -51,9 +52,10 @@ pub(crate) const ACCESS_RULES: &[(&str, AccessRequirement)] = access_rules! {
     // DropToken handler lets admins drop any token, and other users only their own.
     AccessRequirement::Authenticated => [
         "/grpc.reflection.v1.ServerReflection/" "/grpc.reflection.v1alpha.ServerReflection/"
-    ] WhoAmI Status ListKeyspaces DropToken;
-    AccessRequirement::Permission(Permission::Observe) => ["/status" "/overview" "/ring" "/transfers" "/metrics"]
-        Overview Ring Owners PlanRing Transfers Groups ListSettings;
+        "/whoami" "/keyspaces"
+    ] WhoAmI GetCa Status ListKeyspaces DropToken;
+    AccessRequirement::Permission(Permission::Observe) => ["/status" "/overview" "/events" "/ring" "/transfers" "/metrics"]
+        Overview Events Ring Owners PlanRing Transfers Groups ListSettings Relay;
     // Inspect only requires authentication here. The node later checks that the user may read the
     // inspected key.
     AccessRequirement::Authenticated => ["/inspect"] Inspect;
@@ -61,8 +63,8 @@ pub(crate) const ACCESS_RULES: &[(&str, AccessRequirement)] = access_rules! {
         ChangeRing FinalizeUpgrade Repair TransferLeader DrainNode ChangeSetting;
     // The Deny call, which edits the deny list, requires the admin permission. Otherwise a user
     // with only the operate permission could lock out the admins.
-    AccessRequirement::Permission(Permission::Admin) => []
-        CreateJoinToken RotateCa RecoverGroups CreateKeyspace
+    AccessRequirement::Permission(Permission::Admin) => ["/backups" "/backup-schedules"]
+        CreateJoinToken RotateCa RecoverGroups ResetGroupTime CreateKeyspace
         RunBackup ListBackups DeleteBackup ScheduleBackups
         ListUsers ChangeUser DropUser ListRoles ChangeRole DropRole
         ListTokens CreateToken Deny EnableAuth;

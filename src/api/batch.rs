@@ -40,7 +40,7 @@ pub(crate) fn build_set_update(
 
 /// Builds an item of a gRPC batch. An invalid key fails only that item.
 pub(crate) fn parse_item(key: String, operation: Operation) -> BatchItem {
-    match codec::parse_key(key) {
+    match codec::parse_key(&key) {
         Ok(key) => BatchItem { key, operation, rejection: None },
         Err(error) => BatchItem { key: Key::default(), operation, rejection: Some(error) },
     }

@@ -4,6 +4,7 @@
 //! the expected form. Checks that depend on the keyspace mode or on the node's limits happen later,
 //! in the node.
 
+use std::fmt::Write;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,11 +18,11 @@ use coterie_core::group::stored::StoredValue;
 use coterie_core::kv::{
     CausalToken, Guarantee, Operation, QuorumSize, Receipt, Request, RequestError, RequestOptions,
 };
-use coterie_core::quorum::level::Level;
+use coterie_core::quorum::level::{Level, ReplicaList};
 use coterie_core::raft::Role;
 use coterie_core::types::{
-    ClientId, Epoch, Expiry, GroupId, Key, LogIndex, NodeId, PartitionId, ReplicaId, Revision,
-    Term, Token, Version,
+    ClientId, Epoch, Expiry, Key, LogIndex, NodeId, PartitionId, ReplicaId, Revision, Term, Token,
+    Version,
 };
 use coterie_core::version::dvv::Context;
 use coterie_proto::v1;
@@ -34,6 +35,9 @@ use coterie_proto::v1::operation::Action as ProtoAction;
 /// The details are sent base64-encoded in a trailer, and gRPC recommends that clients limit
 /// trailers to 8 KiB.
 const MAX_DETAIL_VALUE_BYTES: usize = 4096;
+
+/// Length of a version as text: two numbers of 16 hexadecimal digits, joined by a hyphen.
+const VERSION_TEXT_BYTES: usize = 33;
 
 /// Result of parsing or validating part of a request.
 pub(crate) type Result<T, E = RequestError> = std::result::Result<T, E>;
@@ -69,7 +73,6 @@ impl_to_proto! {
     Bytes => Bytes: |value| value;
     usize => u32: |count| count as u32;
     usize => u64: |count| count as u64;
-    GroupId => u32: |group| u32::from(group.0);
     PartitionId => u32: |partition| u32::from(partition.0);
     Epoch => u64: |epoch| epoch.0;
     Expiry => u64: |expiry| expiry.0;
@@ -77,11 +80,22 @@ impl_to_proto! {
     ReplicaId => u64: |replica| replica.0;
     Term => u64: |term| term.0;
     Token => u64: |token| token.0;
-    String, &str, NodeId, Key, Role, SocketAddr, Version => String:
-        |value| value.to_string();
+    String, &str, NodeId, Key, Role, SocketAddr => String: |value| value.to_string();
+    // Every receipt has a version. `to_string` would grow its buffer several times.
+    Version => String: |version| {
+        let mut text = String::with_capacity(VERSION_TEXT_BYTES);
+        let _infallible = write!(text, "{version}");
+        text
+    };
 }
 
 impl<A: ToProto<B>, B> ToProto<Vec<B>> for Vec<A> {
+    fn to_proto(self) -> Vec<B> {
+        self.into_iter().map(A::to_proto).collect()
+    }
+}
+
+impl<A: ToProto<B>, B> ToProto<Vec<B>> for ReplicaList<A> {
     fn to_proto(self) -> Vec<B> {
         self.into_iter().map(A::to_proto).collect()
     }
@@ -111,8 +125,8 @@ macro_rules! same_fields {
 }
 pub(crate) use same_fields;
 
-/// Validates a key and converts it without copying.
-pub(crate) fn parse_key(text: String) -> Result<Key> {
+/// Validates a key and converts it.
+pub(crate) fn parse_key(text: &str) -> Result<Key> {
     if text.is_empty() {
         return Err(invalid("key", "must not be empty"));
     }
@@ -233,7 +247,7 @@ pub(crate) fn write_guarantee(
     Ok(Guarantee::for_strong_write(condition.map(parse_condition).transpose()?, session))
 }
 
-/// Parses the client ID and sequence numbers that deduplicate retries of a write.
+/// Parses the client ID, start time and sequence numbers that deduplicate retries of a write.
 pub(crate) fn parse_session(session: &v1::Session) -> Result<SessionTag> {
     let is_id =
         session.client.len() == 16 && session.client.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -242,17 +256,22 @@ pub(crate) fn parse_session(session: &v1::Session) -> Result<SessionTag> {
         let hint = "use 16 hexadecimal digits, chosen at random for each session";
         invalid("session", format!("invalid client ID {:?}; {hint}", session.client))
     })?;
-    let v1::Session { sequence, acknowledged, .. } = *session;
+    let v1::Session { started_ms, sequence, acknowledged, .. } = *session;
     if sequence == 0 {
         return Err(invalid("session", "invalid sequence number 0; sequence numbers start at 1"));
     }
-    Ok(SessionTag { client, sequence, acknowledged, request: None })
+    if started_ms == 0 {
+        let problem = "the start time is missing; set started_ms to the current Unix time in \
+             milliseconds, and send the same value with every write and retry of the session";
+        return Err(invalid("session", problem));
+    }
+    Ok(SessionTag { client, started_ms, sequence, acknowledged, request: None })
 }
 
 impl ToProto<v1::Session> for SessionTag {
     fn to_proto(self) -> v1::Session {
-        let SessionTag { client, sequence, acknowledged, .. } = self;
-        v1::Session { client: client.to_string(), sequence, acknowledged }
+        let SessionTag { client, started_ms, sequence, acknowledged, .. } = self;
+        v1::Session { client: client.to_string(), started_ms, sequence, acknowledged }
     }
 }
 
@@ -306,7 +325,7 @@ pub(crate) fn parse_transaction(
 
 /// Parses one operation of a transaction into its key and action.
 fn parse_operation(operation: v1::Operation) -> Result<(Key, Action)> {
-    let key = parse_key(operation.key)?;
+    let key = parse_key(&operation.key)?;
     // In protobuf, an action without an argument (such as delete) is a boolean field. Setting it to
     // `false` has no meaning, so such an operation is rejected.
     let require_true = |flag: bool, name: &str, action| {
@@ -332,6 +351,10 @@ fn parse_operation(operation: v1::Operation) -> Result<(Key, Action)> {
         }
         Some(ProtoAction::ExpiresAtMs(expiry)) => {
             Action::SetExpiry((expiry > 0).then_some(Expiry(expiry)))
+        }
+        Some(ProtoAction::TtlMs(ttl_ms)) => {
+            let ttl_ms = coterie_core::ttl::ttl_to_ms(std::time::Duration::from_millis(ttl_ms));
+            Action::SetTtl(ttl_ms.map_err(|error| invalid("ttl_ms", error.to_string()))?)
         }
         None => {
             return Err(invalid(

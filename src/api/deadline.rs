@@ -33,14 +33,9 @@ pub(crate) fn capped_timeout(requested: Duration, limits: &Limits) -> Duration {
 /// Splits a gRPC request into its message and a `RequestOrigin`, which holds the caller and the
 /// timeout.
 pub(crate) fn split_into_message_and_origin<T>(
-    mut request: Request<T>,
+    request: Request<T>,
     limits: &Limits,
 ) -> Result<(T, RequestOrigin)> {
-    // A call that was multiplexed over the streaming `Pipeline` RPC already has its `RequestOrigin`
-    // attached as a request extension.
-    if let Some(origin) = request.extensions_mut().remove() {
-        return Ok((request.into_inner(), origin));
-    }
     let timeout = timeout_from_metadata(request.metadata(), limits)?;
     let caller = auth::caller_from_extensions(request.extensions());
     Ok((request.into_inner(), RequestOrigin { caller, timeout }))

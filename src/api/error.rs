@@ -26,6 +26,7 @@ use coterie_proto::ErrorDetails;
 use coterie_proto::NOT_FOUND;
 use coterie_proto::OUTCOME_TRAILER;
 use coterie_proto::RETRY_AFTER_TRAILER;
+use coterie_proto::SESSION_START_TRAILER;
 use coterie_proto::v1;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Code, Response, Status};
@@ -84,6 +85,9 @@ pub(crate) fn error_to_status(error: RequestError) -> Status {
         trailers.insert(RETRY_AFTER_TRAILER, ms.clone());
         trailers.insert(PUSHBACK_TRAILER, ms);
     }
+    if let Some(start_ms) = error.usable_session_start_ms() {
+        trailers.insert(SESSION_START_TRAILER, AsciiMetadataValue::from(start_ms));
+    }
     let condition = match &error {
         RequestError::ConditionFailed { operation_index, current } => {
             Some(codec::condition_failed_details(*operation_index, current.as_ref()))
@@ -140,7 +144,7 @@ mod tests {
     use coterie_core::kv::error::KeyspaceFeature;
     use coterie_core::message::ReplicaRejection;
     use coterie_core::quorum::Outcome;
-    use coterie_core::types::{GroupId, MergeStrategy, NodeId, Revision};
+    use coterie_core::types::{MergeStrategy, NodeId, Revision};
     use tonic_types::StatusExt;
 
     use super::*;
@@ -190,7 +194,8 @@ mod tests {
         let reason = String::from("name is taken");
         let user = String::from("alice");
         let restriction = String::from("not read");
-        let no_leader = RequestError::NoLeader { group: GroupId(1), reason: reason.clone() };
+        let no_leader =
+            RequestError::NoLeader { group: "orders/1".to_owned(), reason: reason.clone() };
         let not_available = RequestError::NotAvailable { feature, keyspace, merge };
         vec![
             (AccessError::MissingCredentials.into(), Code::Unauthenticated, 401, "unauthenticated"),
@@ -201,6 +206,12 @@ mod tests {
                 DENIED,
             ),
             (RequestError::UnknownKeyspace { name }, Code::NotFound, 404, "unknown_keyspace"),
+            (
+                RequestError::KeyspaceRestoring { name: "orders".to_owned() },
+                Code::Unavailable,
+                503,
+                "keyspace_restoring",
+            ),
             (not_available, Code::FailedPrecondition, 400, "not_available"),
             (RequestError::Rejected { reason }, Code::FailedPrecondition, 409, "rejected"),
             (no_leader, Code::Unavailable, 503, "no_leader"),
@@ -218,14 +229,15 @@ mod tests {
     /// Returns test cases for requests that a Raft group either rejected or left with an unknown
     /// outcome.
     fn raft_group_errors() -> Vec<(RequestError, Code, u16, &'static str)> {
-        let unknown = SessionError::Unknown { sequence: 2 };
+        let unknown = SessionError::Unknown { sequence: 2, usable_start_ms: 7 };
         let acknowledged = SessionError::Acknowledged { sequence: 1, acknowledged: 1 };
         let exceeded = SessionError::WindowExceeded { sequence: 99, acknowledged: 1 };
         let reused = SessionError::Reused { sequence: 1 };
         let session = |error, error_code| {
             (RequestError::Session(error), Code::FailedPrecondition, 409, error_code)
         };
-        let outcome_unknown = RequestError::OutcomeUnknown { group: GroupId(1), waited_ms: 5 };
+        let outcome_unknown =
+            RequestError::OutcomeUnknown { group: "orders/1".to_owned(), waited_ms: 5 };
         let wrong_value =
             RequestError::WrongValue { operation_index: None, problem: ValueError::IsSet };
         vec![
@@ -249,7 +261,7 @@ mod tests {
     /// Returns test cases in which a replica rejects a request. The cause is either the key's
     /// current value (such as too many siblings) or an overloaded Raft group.
     fn replica_rejection_errors() -> Vec<(RequestError, Code, u16, &'static str)> {
-        let group = GroupId(1);
+        let group = "orders/1".to_owned();
         let max_uncommitted_bytes = 1;
         let max_queued_requests = 1;
         let busy =
@@ -355,7 +367,7 @@ mod tests {
             errors.iter().map(|(error, ..)| error.outcome()).collect()
         };
         use Outcome::{Failed, NotAttempted, Unknown};
-        assert_eq!(outcomes(access_and_routing_errors()), [NotAttempted; 6]);
+        assert_eq!(outcomes(access_and_routing_errors()), [NotAttempted; 7]);
         assert_eq!(
             outcomes(raft_group_errors()),
             [Failed, Failed, Failed, Failed, Failed, Failed, Unknown]

@@ -15,6 +15,7 @@ use coterie_node::service::Node;
 use coterie_proto::v1::admin_server::AdminServer;
 use coterie_proto::v1::kv_server::KvServer;
 use futures_util::stream;
+use tokio::sync::Semaphore;
 use tonic::codegen::BoxStream;
 use tonic::server::NamedService;
 use tonic::{Request, Response, Status};
@@ -26,11 +27,22 @@ use crate::admin::AdminService;
 use crate::error::GrpcResult;
 use crate::kv::KvService;
 
+pub(crate) const WATCH_PATH: &str = "/grpc.health.v1.Health/Watch";
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum number of open `Watch` streams. Each uses about 25 KiB. Unauthenticated clients can take
+/// only a quarter of them before they exhaust their memory budget.
+const MAX_WATCHES: usize = 1024;
 
 /// The implementation of the standard gRPC health checking service.
 pub(crate) struct HealthService {
-    pub(crate) node: Arc<Node>,
+    node: Arc<Node>,
+    watches: Arc<Semaphore>,
+}
+
+impl HealthService {
+    pub(crate) fn new(node: Arc<Node>) -> HealthService {
+        HealthService { node, watches: Arc::new(Semaphore::new(MAX_WATCHES)) }
+    }
 }
 
 #[tonic::async_trait]
@@ -49,12 +61,17 @@ impl Health for HealthService {
     }
 
     async fn watch(&self, request: Request<HealthCheckRequest>) -> GrpcResult<Self::WatchStream> {
+        let permit = Arc::clone(&self.watches).try_acquire_owned().map_err(|_| {
+            Status::resource_exhausted(format!(
+                "this node already serves {MAX_WATCHES} health watches; use Check, or retry later"
+            ))
+        })?;
         let node = Arc::clone(&self.node);
         let service = request.into_inner().service;
         let poll = move || service_status(&service, node.cluster().readiness().ready);
-        let changes = stream::unfold((None, poll), |(last, poll)| async move {
+        let changes = stream::unfold((None, poll, permit), |(last, poll, permit)| async move {
             let status = wait_for_status_change(last, &poll).await;
-            Some((Ok(health_response(status)), (Some(status), poll)))
+            Some((Ok(health_response(status)), (Some(status), poll, permit)))
         });
         Ok(Response::new(Box::pin(changes)))
     }

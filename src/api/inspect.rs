@@ -16,7 +16,7 @@ pub(crate) async fn inspect(
 ) -> Result<v1::InspectResponse> {
     let options = codec::request_options(request.keyspace, Guarantee::Default, "", origin)?;
     let keyspace = options.keyspace_name().to_owned();
-    let key = codec::parse_key(request.key)?;
+    let key = codec::parse_key(&request.key)?;
     let inspection = node.inspection().inspect_key(&key, options).await?;
     let replicas: Vec<_> = inspection
         .replicas

@@ -1,17 +1,14 @@
 //! The `coterie.v1.Kv` gRPC service. It converts each gRPC call into a request for the node, and
 //! converts the node's reply into the gRPC response.
+//!
+//! The server passes `Kv/Pipeline` streams directly to the `pipeline` module instead.
 
-use std::mem::take;
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::group::command::Action;
-use coterie_core::group::reply::TxnOpResult;
-use coterie_core::kv::{self, Guarantee, Operation, Reply, RequestError, RequestOptions};
+use coterie_core::kv::{Guarantee, Operation, RequestOptions};
 use coterie_core::listing::MAX_LIST_ROWS;
-use coterie_core::types::{Key, NodeId, Version};
+use coterie_core::types::{Key, Version};
 use coterie_core::watch::{KeySelection, WatchEvent};
 use coterie_node::frontend::admission::check_item_count;
 use coterie_node::frontend::batch::{BatchItem, execute_batch};
@@ -24,15 +21,14 @@ use coterie_proto::v1;
 use coterie_proto::v1::kv_server::Kv;
 use coterie_proto::v1::watch_response::Kind as WatchResponseKind;
 use futures_util::stream::{self, Stream, StreamExt, try_unfold};
+use tonic::Status;
 use tonic::codegen::BoxStream;
-use tonic::metadata::{AsciiMetadataValue, MetadataMap};
-use tonic::{Request, Response, Status, Streaming};
 
 use crate::batch::{self, BatchGetEncoder, BatchPutEncoder};
-use crate::codec::{self, RequestOrigin, Result, ToProto, invalid, same_fields};
+use crate::calls::{put_operation, serve_unary};
+use crate::codec::{self, RequestOrigin, Result, ToProto, same_fields};
 use crate::deadline::grpc_service;
-use crate::error::{self, GrpcResult, error_to_status};
-use crate::pipeline;
+use crate::error::error_to_status;
 
 /// The implementation of the `Kv` gRPC service.
 #[derive(Clone)]
@@ -40,156 +36,46 @@ pub(crate) struct KvService {
     pub(crate) node: Arc<Node>,
 }
 
-/// Returns the client address of `leader`, or `None` if there is no leader or it is not a cluster
-/// member. Clients use the address to send their next request directly to the leader.
-pub(crate) fn leader_address(node: &Node, leader: Option<NodeId>) -> Option<SocketAddr> {
-    // Fast path: most requests go to quorum keyspaces, which have no leader.
-    let leader = leader?;
-    Some(node.cluster().system_state()?.members().get(&leader)?.member.client_address)
-}
-
-/// Returns the client address of the leader of `key`'s partition, to attach to an error response.
-///
-/// A successful reply names the leader, but an error does not, so the leader is looked up here.
-/// Returns `None` unless `error` is one that only strong keyspaces produce.
-pub(crate) fn leader_for_error(node: &Node, key: &Key, error: &RequestError) -> Option<SocketAddr> {
-    match error {
-        RequestError::ConditionFailed { .. }
-        | RequestError::WrongValue { .. }
-        | RequestError::Session(_)
-        | RequestError::NoLeader { .. }
-        | RequestError::OutcomeUnknown { .. } => {
-            leader_address(node, node.cluster().leader_for_key(key))
-        }
-        // All other errors can also occur in quorum keyspaces, which have no leader to report.
-        _ => None,
-    }
-}
-
-/// Adds the leader's address, if known, to the response metadata.
-fn insert_leader_address(metadata: &mut MetadataMap, address: Option<SocketAddr>) {
-    let value = address.and_then(|addr| AsciiMetadataValue::try_from(addr.to_string()).ok());
-    if let Some(value) = value {
-        metadata.insert(coterie_proto::LEADER_HEADER, value);
-    }
-}
-
 grpc_service! { Kv for KvService as (node, origin):
 
     async fn put(request: v1::PutRequest) -> v1::PutResponse {
-        let guarantee = codec::quorum_guarantee(request.level, request.w, request.sloppy)?
-            .combine(codec::write_guarantee(request.session, request.condition)?)?;
-        let options = codec::request_options(request.keyspace, guarantee, &request.context, origin)?;
-        let operation = put_operation(request.data, request.ttl_ms)?;
-        let respond = |key, _, receipt| v1::PutResponse { key, receipt };
-        execute_single(node, request.key, operation, options, respond).await?
+        serve_unary(node, request, origin).await?
     }
 
     async fn get(request: v1::GetRequest) -> v1::GetResponse {
-        let guarantee = codec::quorum_guarantee(request.level, request.r, None)?
-            .combine(codec::read_guarantee(request.consistency, request.max_staleness_ms)?)?;
-        let options = codec::request_options(request.keyspace, guarantee, &request.context, origin)?;
-        let key = codec::parse_key(request.key.clone())?;
-        let operation = Operation::Get { one: request.one };
-        let reply = execute(node, kv::Request { key, operation, options }).await?;
-        let elements = reply.elements();
-        let Reply { value, siblings, receipt, .. } = reply;
-        let Some(value) = value else {
-            let mut status = error::key_not_found_status(&request.key, &receipt);
-            insert_leader_address(status.metadata_mut(), leader_address(node, receipt.leader));
-            return Err(status.into());
-        };
-        let leader = receipt.leader;
-        let data = Some(value.into());
-        let proto_receipt = Some(receipt.to_proto());
-        let siblings = siblings.into_iter().map(Into::into).collect();
-        let response = v1::GetResponse { key: request.key, data, receipt: proto_receipt, siblings, elements };
-        response_with_leader(node, leader, response)
+        serve_unary(node, request, origin).await?
     }
 
     async fn exists(request: v1::ExistsRequest) -> v1::ExistsResponse {
-        let guarantee = codec::quorum_guarantee(request.level, request.r, None)?
-            .combine(codec::read_guarantee(request.consistency, request.max_staleness_ms)?)?;
-        let options = codec::request_options(request.keyspace, guarantee, &request.context, origin)?;
-        let respond = |key, reply: Reply, receipt| {
-            let exists = reply.value.is_some();
-            v1::ExistsResponse { key, exists, receipt }
-        };
-        execute_single(node, request.key, Operation::Exists, options, respond).await?
+        serve_unary(node, request, origin).await?
     }
 
     async fn delete(request: v1::DeleteRequest) -> v1::DeleteResponse {
-        let guarantee = codec::quorum_guarantee(request.level, request.w, request.sloppy)?
-            .combine(codec::write_guarantee(request.session, request.condition)?)?;
-        let options = codec::request_options(request.keyspace, guarantee, &request.context, origin)?;
-        let respond = |key, _, receipt| v1::DeleteResponse { key, receipt };
-        execute_single(node, request.key, Operation::Delete, options, respond).await?
+        serve_unary(node, request, origin).await?
     }
 
     async fn increment(request: v1::IncrementRequest) -> v1::IncrementResponse {
-        let guarantee = codec::quorum_guarantee(request.level, request.w, request.sloppy)?
-            .combine(codec::write_guarantee(request.session, request.condition)?)?;
-        let options = codec::request_options(request.keyspace, guarantee, &request.context, origin)?;
-        let operation = Operation::Increment { by: request.by.unwrap_or(1) };
-        let respond =
-            |key, reply: Reply, receipt| v1::IncrementResponse { key, total: reply.count, receipt };
-        execute_single(node, request.key, operation, options, respond).await?
+        serve_unary(node, request, origin).await?
     }
 
     async fn update_set(request: v1::UpdateSetRequest) -> v1::UpdateSetResponse {
-        let guarantee = codec::quorum_guarantee(request.level, request.w, request.sloppy)?
-            .combine(codec::write_guarantee(request.session, request.condition)?)?;
-        let options = codec::request_options(request.keyspace, guarantee, &request.context, origin)?;
-        let operation = batch::build_set_update(request.add, request.remove, node.limits())?;
-        let respond = |key, reply: Reply, receipt| {
-            let size = reply.count.unsigned_abs();
-            v1::UpdateSetResponse { key, size, receipt }
-        };
-        execute_single(node, request.key, operation, options, respond).await?
+        serve_unary(node, request, origin).await?
     }
 
     async fn append(request: v1::AppendRequest) -> v1::AppendResponse {
-        let guarantee = codec::write_guarantee(request.session, request.condition)?;
-        let options = codec::request_options(request.keyspace, guarantee, "", origin)?;
-        let operation = single_operation(&request.key, Action::Append(codec::parse_value(request.data)?))?;
-        let respond = |key, reply: Reply, receipt| {
-            let value_bytes = reply.final_value_bytes();
-            v1::AppendResponse { key, value_bytes, receipt }
-        };
-        execute_single(node, request.key, operation, options, respond).await?
+        serve_unary(node, request, origin).await?
     }
 
     async fn compare_and_set(request: v1::CompareAndSetRequest) -> v1::CompareAndSetResponse {
-        let guarantee = codec::write_guarantee(request.session, None)?;
-        let options = codec::request_options(request.keyspace, guarantee, "", origin)?;
-        let missing =
-            || invalid("expect", "a condition is required; use Put or Delete to write without one");
-        let expect = codec::parse_condition(request.expect.ok_or_else(missing)?)?;
-        let new_value = request.data.map(Into::into);
-        let operation = single_operation(&request.key, Action::CompareAndSet { expect, new_value })?;
-        let respond = |key, _, receipt| v1::CompareAndSetResponse { key, receipt };
-        execute_single(node, request.key, operation, options, respond).await?
+        serve_unary(node, request, origin).await?
     }
 
     async fn get_and_set(request: v1::GetAndSetRequest) -> v1::GetAndSetResponse {
-        let guarantee = codec::write_guarantee(request.session, request.condition)?;
-        let options = codec::request_options(request.keyspace, guarantee, "", origin)?;
-        let operation = single_operation(&request.key, Action::GetAndSet(codec::parse_value(request.data)?))?;
-        let respond = |key, mut reply: Reply, receipt| {
-            let TxnOpResult { existed, previous, .. } = reply.results.pop().unwrap_or_default();
-            v1::GetAndSetResponse { key, existed, data: previous.map(Into::into), receipt }
-        };
-        execute_single(node, request.key, operation, options, respond).await?
+        serve_unary(node, request, origin).await?
     }
 
     async fn transact(request: v1::TransactRequest) -> v1::TransactResponse {
-        let v1::TransactRequest { keyspace, operations, session } = request;
-        check_item_count("operations", operations.len(), node.limits())?;
-        let options = codec::request_options(keyspace, codec::write_guarantee(session, None)?, "", origin)?;
-        let Reply { results, receipt, .. } = execute(node, codec::parse_transaction(operations, options)?).await?;
-        let leader = receipt.leader;
-        let results = results.into_iter().map(ToProto::to_proto).collect();
-        response_with_leader(node, leader, v1::TransactResponse { results, receipt: Some(receipt.to_proto()) })
+        serve_unary(node, request, origin).await?
     }
 
     async fn batch_get(request: v1::BatchGetRequest) -> v1::BatchGetResponse {
@@ -237,7 +123,7 @@ grpc_service! { Kv for KvService as (node, origin):
         // The client's deadline applies only to setting up the watch.
         let options = codec::request_options(keyspace, Guarantee::Default, "", origin)?;
         let selection = match selection {
-            Some(v1::watch_request::Selection::Key(key)) => KeySelection::Key(codec::parse_key(key)?),
+            Some(v1::watch_request::Selection::Key(key)) => KeySelection::Key(codec::parse_key(&key)?),
             Some(v1::watch_request::Selection::Prefix(prefix)) => KeySelection::Prefix(prefix.into()),
             None => KeySelection::Prefix(Bytes::new()),
         };
@@ -247,61 +133,6 @@ grpc_service! { Kv for KvService as (node, origin):
         let created = v1::WatchResponse { kind, token: watch.resume_token() };
         Box::pin(watch_stream(watch, created)) as BoxStream<v1::WatchResponse>
     }
-
-    with async fn pipeline(
-        &self,
-        calls: Request<Streaming<v1::PipelineRequest>>,
-    ) -> GrpcResult<BoxStream<v1::PipelineResponse>> {
-        Ok(Response::new(pipeline::serve(self.clone(), &self.node, calls)))
-    }
-}
-
-/// Executes a single-key operation and builds the gRPC response by calling `respond` with the key,
-/// the node's reply and the receipt (the metadata about how the request was served).
-async fn execute_single<T>(
-    node: &Node,
-    key: String,
-    operation: Operation,
-    options: RequestOptions,
-    respond: impl FnOnce(String, Reply, Option<v1::Receipt>) -> T,
-) -> Result<Response<T>, Status> {
-    let request = kv::Request {
-        key: codec::parse_key(key.clone()).map_err(error_to_status)?,
-        operation,
-        options,
-    };
-    let mut reply = execute(node, request).await?;
-    let leader = reply.receipt.leader;
-    let receipt = Some(take(&mut reply.receipt).to_proto());
-    Ok(response_with_leader(node, leader, respond(key, reply, receipt)))
-}
-
-/// Executes a request. On error, adds the address of the partition's leader to the status.
-async fn execute(node: &Node, request: kv::Request) -> Result<Reply, Status> {
-    let key = request.key.clone();
-    node.kv().call(request).await.map_err(|error| {
-        let address = leader_for_error(node, &key, &error);
-        let mut status = error_to_status(error);
-        insert_leader_address(status.metadata_mut(), address);
-        status
-    })
-}
-
-/// Wraps a message in a response whose metadata names the leader, if there is one.
-fn response_with_leader<T>(node: &Node, leader: Option<NodeId>, message: T) -> Response<T> {
-    let mut response = Response::new(message);
-    insert_leader_address(response.metadata_mut(), leader_address(node, leader));
-    response
-}
-
-/// Builds a put operation. The node validates the TTL.
-fn put_operation(data: Option<impl Into<Bytes>>, ttl_ms: Option<u64>) -> Result<Operation> {
-    Ok(Operation::Put { value: codec::parse_value(data)?, ttl: ttl_ms.map(Duration::from_millis) })
-}
-
-/// Builds a transaction with a single operation.
-fn single_operation(key: &str, action: Action) -> Result<Operation> {
-    Ok(Operation::Transact(vec![(codec::parse_key(key.to_owned())?, action)]))
 }
 
 /// Parses one item of a `BatchPut` request. A missing value fails only that item.
@@ -386,12 +217,13 @@ fn watch_response(message: WatchMessage) -> Result<v1::WatchResponse, Status> {
             WatchResponseKind::Changes(v1::WatchChanges { events: events.collect() })
         }
         WatchUpdate::Progress => WatchResponseKind::Progress(v1::WatchProgress {}),
-        WatchUpdate::Lost(LostWatchPosition { partition, position, oldest }) => {
-            let partition = u32::from(partition.0);
+        WatchUpdate::Lost(loss) => {
+            let LostWatchPosition { partition, position, oldest } = loss.position();
             WatchResponseKind::Lost(v1::WatchLost {
-                partition,
+                shard: partition.0.into(),
                 position: position.0,
                 oldest: oldest.0,
+                reason: loss.to_string(),
             })
         }
         WatchUpdate::Ended(error) => return Err(error_to_status(error)),

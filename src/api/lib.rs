@@ -1,6 +1,6 @@
 //! The client port of a Coterie node: the gRPC and HTTP APIs, and the web console.
 //!
-//! [`server::serve`] is the only entry point. It serves all protocols on one listener, and passes
+//! [`server::serve`] serves all protocols on one listener, and passes
 //! the connections of Redis clients to [`coterie_redis`].
 //!
 //! This crate only translates. The server identifies the caller, and checks the permission and the
@@ -14,8 +14,11 @@
 //! * [`server`] routes each request and chooses its memory budget. `auth` lists the permission that
 //!   each path requires, and `audit` logs admin calls.
 //! * `kv`, `admin` and `health` implement the gRPC services. `deadline` extracts the caller and the
-//!   timeout of a call, and `pipeline` multiplexes `Kv` calls over one stream.
+//!   timeout of a call. `calls` defines the `Kv` calls for one key, and `pipeline` multiplexes them
+//!   over one stream. `relay` connects a client to another member.
+//! * `messages` limits the decoded size of gRPC requests.
 //! * `http` serves the HTTP API, the monitoring endpoints and the web console.
+//!   [`openapi_document`] describes them.
 //! * `codec`, `batch` and `inspect` convert between protobuf messages and the node's types.
 //! * `error` maps errors to gRPC and HTTP statuses.
 //!
@@ -27,12 +30,27 @@ mod admin;
 mod audit;
 mod auth;
 mod batch;
+mod calls;
 mod codec;
 mod deadline;
 mod error;
 mod health;
+mod hosts;
 mod http;
 mod inspect;
 mod kv;
+mod messages;
 mod pipeline;
+mod relay;
 pub mod server;
+
+pub use self::http::openapi_document;
+
+#[cfg(feature = "testing")]
+pub mod fuzzing {
+    //! The entry points of the fuzz targets for the protocols of the client port.
+
+    pub use coterie_redis::fuzzing::resp;
+
+    pub use crate::http::fuzzing::http_request;
+}

@@ -1,10 +1,10 @@
 //! The `Kv/Pipeline` RPC, which multiplexes many calls over one gRPC stream.
 //!
-//! Each call is dispatched to the method that also serves it as a unary RPC. A separate task runs
-//! all calls of a stream on an [`Executor`], so the calls make progress even if the client is not
-//! reading results. This module adds the flow control of the stream: results that are ready at the
-//! same time are sent in one message, and the task stops reading calls while too many calls are in
-//! flight or too many results are unsent.
+//! Each call is parsed and executed by the same [`KeyCall`] code as a unary RPC. A separate task
+//! runs all calls of a stream on an [`Executor`], so the calls make progress even if the client is
+//! not reading results. This module adds the flow control of the stream: results that are ready at
+//! the same time are sent in one message, and the task stops reading calls while too many calls are
+//! in flight or too many results are unsent.
 //!
 //! Per-key permissions are not checked here. The node checks each call against the permissions that
 //! are in effect when the call runs.
@@ -14,21 +14,25 @@
 //! it has sent its pending calls. If the node has to end the stream itself, it first returns the
 //! results of all started calls and then reports that no other call was attempted.
 
-use std::collections::VecDeque;
-use std::convert::identity;
+mod results;
+
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 use std::{iter, mem, vec};
 
+use axum::http::{HeaderMap, Request, Response, header};
+use bytes::Bytes;
 use coterie_core::access::{Caller, RequiredAccess};
-use coterie_core::kv::RequestError;
+use coterie_core::kv::{Reply, RequestError};
 use coterie_core::quorum::Outcome;
 use coterie_core::system::keyspace::DEFAULT_KEYSPACE_NAME;
-use coterie_core::types::Moment;
+use coterie_core::types::{Moment, SmallBytes};
 use coterie_net::bodies::MessageConsumedSignal;
 use coterie_net::budget::ByteReservation;
 use coterie_net::connections::ConnectionState;
-use coterie_node::frontend::admission::response_dropped_error;
+use coterie_node::frontend::admission::memory_budget_exhausted_error;
 use coterie_node::frontend::callers::log_denied_request;
 use coterie_node::frontend::executor::Executor;
 use coterie_node::service::Node;
@@ -37,20 +41,21 @@ use coterie_proto::OUTCOME_TRAILER;
 use coterie_proto::v1;
 use coterie_proto::v1::any_request::Request as CallRequest;
 use coterie_proto::v1::any_response::Response as CallResponse;
-use coterie_proto::v1::kv_server::Kv;
-use futures_util::future::BoxFuture;
-use futures_util::stream;
+use hyper::body::Frame;
 use prost::Message;
 use tokio::sync::{mpsc, watch};
 use tokio::task::coop::consume_budget;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::MissedTickBehavior;
-use tonic::codegen::BoxStream;
-use tonic::metadata::AsciiMetadataValue;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::Status;
+use tonic::body::Body;
+use tonic::metadata::{AsciiMetadataValue, GRPC_CONTENT_TYPE};
 
+use self::results::ResultQueue;
+use crate::calls::{CallReply, KeyCall, ParsedCall};
 use crate::codec::RequestOrigin;
 use crate::error::error_to_status;
+use crate::messages::{CheckedMessage, MessageReader, STREAM_WINDOW_BYTES};
 use crate::{audit, auth, deadline};
 
 /// The gRPC method path of the `Kv/Pipeline` RPC.
@@ -62,69 +67,97 @@ const MAX_CALLS_PER_STREAM: usize = MAX_PIPELINED_CALLS;
 /// Memory limit per stream. No further call is started while the stream's in-flight calls and
 /// unsent results use at least this many bytes.
 const MAX_BUFFERED_BYTES: usize = 16 << 20;
-/// Target size of a response message that carries several results. A single result that exceeds
-/// this size is sent in a message of its own.
-const TARGET_MESSAGE_BYTES: usize = 16 << 10;
 /// Estimated memory overhead of a call that is waiting for an earlier call on the same key.
 /// Excludes the encoded request.
 const CALL_OVERHEAD_BYTES: usize = 1 << 10;
 /// A stream that is unused for this long is closed, so that its connection can be treated as idle.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The incoming messages of a pipeline stream, which carry the client's calls.
-type CallStream = Streaming<v1::PipelineRequest>;
-/// The sending side of a pipeline's response stream.
-type ResponseSender = mpsc::Sender<Result<v1::PipelineResponse, Status>>;
-/// The result of a pipelined call, paired with its encoded size in bytes.
-type ResultWithSize = (v1::PipelinedResult, usize);
-/// A call in flight. It resolves to its result and the size of its request.
-type CallFuture = BoxFuture<'static, (ResultWithSize, usize)>;
+/// Builds the response to a call from its key and the node's reply.
+type RespondFn = fn(String, Reply) -> Result<CallResponse, Status>;
 
 /// A key in a keyspace. Calls that share one run in order.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct QualifiedKey {
-    keyspace: Arc<str>,
-    key: Arc<str>,
+    keyspace: SmallBytes,
+    key: SmallBytes,
 }
 
-/// Serves one `Kv/Pipeline` RPC and returns its response stream. Dropping the stream cancels the
-/// calls in flight.
-pub(crate) fn serve<K: Kv + Clone>(
-    kv: K,
-    node: &Arc<Node>,
-    request: Request<CallStream>,
-) -> BoxStream<v1::PipelineResponse> {
+/// A call that has been accepted, and may be waiting for an earlier call on the same key.
+struct AcceptedCall {
+    node: Arc<Node>,
+    caller: Option<Arc<Caller>>,
+    call: v1::PipelinedCall,
+    /// The encoded size of `call`.
+    request_bytes: usize,
+    /// When the call arrived. Its timeout starts at this moment.
+    received_at: Moment,
+    /// The reservation for the message that carried the call.
+    message_memory: Option<Arc<ByteReservation>>,
+    /// The reservation for the overhead of a call that may have to wait.
+    waiting_share: Option<ByteReservation>,
+}
+
+/// A call that has run.
+struct FinishedCall {
+    number: u64,
+    request_bytes: usize,
+    is_read_only: bool,
+    outcome: Result<CallReply<CallResponse>, Status>,
+}
+
+/// The body of a pipeline's response. Dropping it cancels the calls in flight.
+struct ResponseFrames {
+    frames: mpsc::Receiver<Frame<Bytes>>,
+    /// The task that runs the calls. A `JoinSet` aborts its tasks when it is dropped.
+    _task: JoinSet<()>,
+}
+
+impl hyper::body::Body for ResponseFrames {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        self.frames.poll_recv(context).map(|frame| frame.map(Ok))
+    }
+}
+
+/// Serves one `Kv/Pipeline` RPC.
+///
+/// The stream bypasses the codec of `tonic`, which would keep a buffer as large as the largest
+/// message in each direction, and would need all results of a message as separate objects.
+pub(crate) fn serve(node: &Arc<Node>, request: Request<MessageReader>) -> Response<Body> {
     let pipeline = Pipeline {
-        kv,
         node: Arc::clone(node),
         caller: auth::caller_from_extensions(request.extensions()),
         connection: request.extensions().get().cloned(),
         message_consumed: request.extensions().get().cloned().unwrap_or_default(),
         queued: Vec::new().into_iter(),
+        message_memory: None,
+        stalled_input: node.clients.pending.new_reservation(),
         received_at: Moment::default(),
         unordered: false,
-        executor: Executor::new(MAX_CALLS_PER_STREAM, identity),
-        ready: VecDeque::new(),
-        unsent: node.clients.pending.new_reservation(),
-        buffered_bytes: 0,
+        executor: Executor::new(MAX_CALLS_PER_STREAM, run_call as fn(_) -> _),
+        request_bytes: 0,
+        ready: ResultQueue::new(&node.clients.pending),
         end: None,
         was_used: true,
         is_closing: false,
         closing_sent: false,
     };
-    let (messages, responses) = mpsc::channel(1);
-    // The response stream owns the `JoinSet`, which aborts the task when it is dropped.
+    let (sender, frames) = mpsc::channel(1);
     let mut task = JoinSet::new();
-    task.spawn(pipeline.run(request.into_inner(), messages));
-    Box::pin(stream::unfold((responses, task), |(mut responses, task)| async move {
-        let message = responses.recv().await?;
-        Some((message, (responses, task)))
-    }))
+    task.spawn(pipeline.run(request.into_body(), sender));
+    let mut response = Response::new(Body::new(ResponseFrames { frames, _task: task }));
+    response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    response
 }
 
-/// Server-side state of one pipeline stream.
-struct Pipeline<K> {
-    kv: K,
+/// Server-side state of one pipeline stream. `F` is the future of [`run_call`].
+struct Pipeline<F: Future> {
     node: Arc<Node>,
     caller: Option<Arc<Caller>>,
     connection: Option<Arc<ConnectionState>>,
@@ -133,6 +166,11 @@ struct Pipeline<K> {
     message_consumed: MessageConsumedSignal,
     /// Calls from the client's most recent message that have not been started yet.
     queued: vec::IntoIter<v1::PipelinedCall>,
+    /// Charges the decoded size of the most recent message to the node's memory budget for client
+    /// data. Each of its calls shares the reservation until the call runs.
+    message_memory: Option<Arc<ByteReservation>>,
+    /// Charges the input that HTTP/2 may buffer while the node does not read the stream.
+    stalled_input: ByteReservation,
     /// When the client's most recent message arrived. The timeouts of its calls start at this
     /// moment.
     received_at: Moment,
@@ -140,14 +178,11 @@ struct Pipeline<K> {
     /// access the same key.
     unordered: bool,
     /// The calls in flight, including those that are waiting for an earlier call on the same key.
-    executor: Executor<QualifiedKey, CallFuture, fn(CallFuture) -> CallFuture, CallFuture>,
+    executor: Executor<QualifiedKey, AcceptedCall, fn(AcceptedCall) -> F, F>,
+    /// Total size of the requests in `executor`.
+    request_bytes: usize,
     /// Results that are waiting to be sent.
-    ready: VecDeque<ResultWithSize>,
-    /// The reservation that charges the results in `ready` to the node's memory budget for client
-    /// data.
-    unsent: ByteReservation,
-    /// Total size of in-flight requests and unsent results.
-    buffered_bytes: usize,
+    ready: ResultQueue,
     /// Set once the node reads no more calls from the stream: `Ok` if the client ended the stream,
     /// or `Err` with the status that explains why the node stopped reading.
     end: Option<Result<(), Status>>,
@@ -160,8 +195,9 @@ struct Pipeline<K> {
     closing_sent: bool,
 }
 
-impl<K: Kv + Clone> Pipeline<K> {
-    async fn run(mut self, mut calls: CallStream, messages: ResponseSender) {
+impl<F: Future<Output = FinishedCall>> Pipeline<F> {
+    async fn run(mut self, calls: MessageReader, frames: mpsc::Sender<Frame<Bytes>>) {
+        let mut calls = Some(calls);
         let mut ending = self.node.watches().registry().subscribe_closing();
         let mut interval = tokio::time::interval(IDLE_INTERVAL);
         // If the process was paused, do not fire the missed ticks in a burst. Two ticks in quick
@@ -175,20 +211,33 @@ impl<K: Kv + Clone> Pipeline<K> {
             {
                 self.start_call(call);
             }
+            if self.queued.len() == 0 {
+                self.queued = Vec::new().into_iter();
+                self.message_memory = None;
+            }
+            self.charge_stalled_input();
+            if self.end.is_some() {
+                // Discard the input that has been buffered, and any that arrives later.
+                calls = None;
+            }
             // End the stream only after the result of every started call has been sent.
             if self.is_drained()
                 && let Some(end) = self.end.take()
             {
-                if let Err(status) = end {
-                    let _ignore_closed = messages.send(Err(mark_not_attempted(status))).await;
+                let status = end.map_or_else(mark_not_attempted, |()| Status::ok(""));
+                let mut trailers = HeaderMap::new();
+                if status.add_header(&mut trailers).is_ok() {
+                    let _ignore_closed = frames.send(Frame::trailers(trailers)).await;
                 }
                 return;
             }
             let may_read = self.end.is_none() && self.has_capacity();
             let has_output = !self.ready.is_empty() || self.is_closing != self.closing_sent;
             tokio::select! { biased;
-                Some((result, request_bytes)) = self.executor.next_output() => {
-                    if self.ready.is_empty() && !self.executor.is_empty() {
+                Some(call) = self.executor.next_output() => {
+                    self.request_bytes -= call.request_bytes;
+                    self.ready.push(call.number, call.outcome, call.is_read_only);
+                    if self.ready.len() == 1 && !self.executor.is_empty() {
                         // Yield first, in case other calls are about to finish. Their results can
                         // then be sent in the same response message as this result.
                         yield_now().await;
@@ -197,22 +246,35 @@ impl<K: Kv + Clone> Pipeline<K> {
                         // all finish without waiting would starve other clients.
                         consume_budget().await;
                     }
-                    self.unsent.force_grow(result.1);
-                    self.buffered_bytes = self.buffered_bytes + result.1 - request_bytes;
-                    self.ready.push_back(result);
                 }
-                permit = messages.reserve(), if has_output => match permit {
-                    Ok(permit) => permit.send(Ok(self.build_next_response())),
+                permit = frames.reserve(), if has_output => match permit {
+                    Ok(permit) => permit.send(Frame::data(self.take_next_message())),
                     Err(_closed) => return,
                 },
-                message = calls.message(), if may_read => match message {
-                    Ok(Some(message)) => self.on_message(message),
+                message = next_message(&mut calls), if may_read => match message {
+                    Ok(Some(message)) => self.end = self.on_message(&message).err().map(Err),
                     Ok(None) => self.end = Some(Ok(())),
                     Err(status) => self.end = Some(Err(status)),
                 },
                 () = wait_for_shutdown(&mut ending), if !self.is_closing => self.is_closing = true,
                 _ = interval.tick() => self.end_stream_if_idle(),
             }
+        }
+    }
+
+    /// Charges the stream's flow-control window to the memory budget while the stream is at its
+    /// capacity and therefore not read. Stops reading permanently if the window does not fit.
+    fn charge_stalled_input(&mut self) {
+        let is_stalled = self.end.is_none() && !self.has_capacity();
+        let is_charged = self.stalled_input.bytes() > 0;
+        if is_charged && !is_stalled {
+            self.stalled_input.release_all();
+        } else if is_stalled
+            && !is_charged
+            && !self.stalled_input.try_grow(STREAM_WINDOW_BYTES as usize)
+        {
+            let error = memory_budget_exhausted_error(self.node.clients.pending.max_bytes);
+            self.end = Some(Err(error_to_status(error)));
         }
     }
 
@@ -237,7 +299,7 @@ impl<K: Kv + Clone> Pipeline<K> {
     /// Returns whether the stream may start another call.
     fn has_capacity(&self) -> bool {
         let calls = self.executor.len() + self.ready.len();
-        calls < MAX_CALLS_PER_STREAM && self.buffered_bytes < MAX_BUFFERED_BYTES
+        calls < MAX_CALLS_PER_STREAM && self.request_bytes + self.ready.bytes() < MAX_BUFFERED_BYTES
     }
 
     /// Returns an error if the client is no longer authenticated, in which case the stream is
@@ -257,26 +319,26 @@ impl<K: Kv + Clone> Pipeline<K> {
         permitted.map(|_user| ())
     }
 
-    /// Queues the calls in a message from the client. Ends the stream instead if the client is no
-    /// longer authenticated or the message contains too many calls.
-    fn on_message(&mut self, message: v1::PipelineRequest) {
+    /// Queues the calls in a message from the client. Returns the status that ends the stream
+    /// instead if the client is no longer authenticated or the message is invalid.
+    fn on_message(&mut self, checked: &CheckedMessage) -> Result<(), Status> {
         self.message_consumed.mark_consumed();
         self.was_used = true;
-        if let Err(rejection) = self.check_caller_is_authenticated() {
-            self.end = Some(Err(error_to_status(rejection)));
-            return;
-        }
-        // Limit the number of calls per message, because a decoded call takes far more memory than
-        // its encoding, which can be as small as two bytes.
+        self.check_caller_is_authenticated().map_err(error_to_status)?;
+        let message: v1::PipelineRequest = checked.decode()?;
         let got = message.calls.len();
         if got > MAX_CALLS_PER_STREAM {
             let rejection = format!(
                 "calls: too many calls in one message: the limit is {MAX_CALLS_PER_STREAM}, \
                  got {got}; split them across several messages"
             );
-            self.end = Some(Err(Status::invalid_argument(rejection)));
-            return;
+            return Err(Status::invalid_argument(rejection));
         }
+        // The message was admitted while it was being received. If its decoded size exceeds the
+        // budget, later messages are rejected until its calls have started.
+        let mut memory = self.node.clients.pending.new_reservation();
+        memory.force_grow(checked.decoded_bytes);
+        self.message_memory = Some(Arc::new(memory));
         // The node may be about to close this connection even though it is in use. In that case,
         // ask the client to close the stream first, so that no call is interrupted.
         self.is_closing |=
@@ -284,74 +346,54 @@ impl<K: Kv + Clone> Pipeline<K> {
         self.received_at = self.node.local.env.now();
         self.queued = message.calls.into_iter();
         self.unordered = message.unordered;
+        Ok(())
     }
 
     /// Starts a call. The call first waits for earlier calls on the same keys, unless the client
     /// marked the message that carried it as unordered.
     fn start_call(&mut self, call: v1::PipelinedCall) {
         let request_bytes = call.encoded_len();
-        self.buffered_bytes += request_bytes;
-        let v1::PipelinedCall { number, timeout_ms, request } = call;
-        let inner = request.and_then(|any| any.request);
-        let ordered = inner.as_ref().filter(|_| !self.unordered);
+        self.request_bytes += request_bytes;
+        let request = call.request.as_ref().and_then(|any| any.request.as_ref());
+        let ordered = request.filter(|_| !self.unordered);
         let keys = ordered.map(qualified_keys).unwrap_or_default();
         // A call that is queued behind another call on the same key is not yet covered by the
         // node's limit on in-flight requests. Bound the memory of such calls by charging each one
         // to the node's memory budget for client data while it waits.
         let waiting_share = ordered.map(|_| {
             let mut share = self.node.clients.pending.new_reservation();
-            share.force_grow(CALL_OVERHEAD_BYTES + request_bytes);
+            share.force_grow(CALL_OVERHEAD_BYTES);
             share
         });
-        let limits = self.node.limits();
-        let received_at = self.received_at;
-        let timeout = match timeout_ms {
-            0 => self.node.requests().request_timeout(),
-            _ => deadline::capped_timeout(Duration::from_millis(timeout_ms), limits),
+        let call = AcceptedCall {
+            node: Arc::clone(&self.node),
+            caller: self.caller.clone(),
+            call,
+            request_bytes,
+            received_at: self.received_at,
+            message_memory: self.message_memory.clone(),
+            waiting_share,
         };
-        let kv = self.kv.clone();
-        let node = Arc::clone(&self.node);
-        let caller = self.caller.clone();
-        let call: CallFuture = Box::pin(async move {
-            drop(waiting_share);
-            let is_read_only = matches!(inner, Some(CallRequest::Get(_) | CallRequest::Exists(_)));
-            // Time spent in the queue counts against the call's timeout.
-            let waited = node.local.env.now().since(received_at);
-            let outcome = match timeout.checked_sub(waited).filter(|remaining| !remaining.is_zero())
-            {
-                Some(remaining) => {
-                    let origin = RequestOrigin { caller, timeout: Some(remaining) };
-                    dispatch_call(&kv, &node, inner, origin).await
-                }
-                None => Err(error_to_status(queue_timeout_error(waited))),
-            };
-            let result = v1::PipelinedResult::new(number, outcome);
-            (limit_result_to_budget(&node, result, is_read_only), request_bytes)
-        });
         self.executor.submit(keys, call);
     }
 
-    /// Builds the next response message from the ready results.
-    fn build_next_response(&mut self) -> v1::PipelineResponse {
-        let mut results = Vec::new();
-        let mut message_bytes = 0;
-        while let Some((result, bytes)) = self.ready.pop_front() {
-            if !results.is_empty() && message_bytes + bytes > TARGET_MESSAGE_BYTES {
-                self.ready.push_front((result, bytes));
-                break;
-            }
-            message_bytes += bytes;
-            results.push(result);
-        }
-        self.buffered_bytes -= message_bytes;
-        self.unsent.release(message_bytes);
+    /// Returns the next response message, which carries the oldest ready results.
+    fn take_next_message(&mut self) -> Bytes {
         if self.is_closing != self.closing_sent {
             // This message asks the client to close the stream. Mark the stream as used, so that
             // the client has a full idle interval to react.
             self.closing_sent = self.is_closing;
             self.was_used = true;
         }
-        v1::PipelineResponse { results, closing: self.is_closing }
+        self.ready.pop_message(self.is_closing)
+    }
+}
+
+/// Returns the client's next message, or `None` if the stream has ended.
+async fn next_message(calls: &mut Option<MessageReader>) -> Result<Option<CheckedMessage>, Status> {
+    match calls {
+        Some(calls) => calls.next().await,
+        None => Ok(None),
     }
 }
 
@@ -375,65 +417,69 @@ fn queue_timeout_error(waited: Duration) -> RequestError {
     RequestError::Timeout { required: 0, received: 0, waited_ms, outcome: Outcome::NotAttempted }
 }
 
-/// Returns `result` with its encoded size. If the result does not fit in the node's memory budget
-/// for client data, returns an error result for the same call instead.
-fn limit_result_to_budget(
-    node: &Node,
-    result: v1::PipelinedResult,
-    is_read_only: bool,
-) -> ResultWithSize {
-    let bytes = result.encoded_len();
-    let budget = &node.clients.pending;
-    if budget.admit_message(bytes) {
-        return (result, bytes);
-    }
-    let rejection = response_dropped_error(is_read_only, budget.max_bytes);
-    let rejected = v1::PipelinedResult::new(result.number, Err(error_to_status(rejection)));
-    let bytes = rejected.encoded_len();
-    (rejected, bytes)
+/// Executes a call whose turn has come.
+async fn run_call(accepted: AcceptedCall) -> FinishedCall {
+    let AcceptedCall { node, caller, call, request_bytes, received_at, .. } = accepted;
+    drop((accepted.message_memory, accepted.waiting_share));
+    let number = call.number;
+    let request = call.request.as_ref().and_then(|any| any.request.as_ref());
+    let is_read_only = matches!(request, Some(CallRequest::Get(_) | CallRequest::Exists(_)));
+    let outcome = match parse_call(&node, call, caller, received_at) {
+        Ok((call, respond)) => call.execute(&node, respond).await,
+        Err(status) => Err(status),
+    };
+    FinishedCall { number, request_bytes, is_read_only, outcome }
 }
 
-/// Executes a pipelined call by passing it to the `Kv` method that serves the same request as a
-/// unary RPC.
-async fn dispatch_call<K: Kv>(
-    kv: &K,
+/// Checks that a call may still run, and parses it as the unary RPC of the same type would.
+fn parse_call(
     node: &Node,
-    request: Option<CallRequest>,
-    origin: RequestOrigin,
-) -> Result<Response<CallResponse>, Status> {
+    call: v1::PipelinedCall,
+    caller: Option<Arc<Caller>>,
+    received_at: Moment,
+) -> Result<(ParsedCall, RespondFn), Status> {
+    let timeout = match call.timeout_ms {
+        0 => node.requests().request_timeout(),
+        ms => deadline::capped_timeout(Duration::from_millis(ms), node.limits()),
+    };
+    // Time spent in the queue counts against the call's timeout.
+    let waited = node.local.env.now().since(received_at);
+    if waited >= timeout {
+        return Err(error_to_status(queue_timeout_error(waited)));
+    }
     node.draining().check_not_drained().map_err(error_to_status)?;
-    let Some(request) = request else {
+    let Some(request) = call.request.and_then(|any| any.request) else {
         return Err(Status::unimplemented(
             "this node does not support the pipelined request type; if the client is newer than \
              the node, upgrade the node",
         ));
     };
-    fn request_with_origin<T>(message: T, origin: RequestOrigin) -> Request<T> {
-        let mut request = Request::new(message);
-        request.extensions_mut().insert(origin);
-        request
-    }
-    macro_rules! by_method {
-        ($($kind:ident $method:ident)*) => {
+    let origin = RequestOrigin { caller, timeout: Some(timeout - waited) };
+    macro_rules! by_type {
+        ($($kind:ident $message:ident)*) => {
             match request {
                 $(CallRequest::$kind(message) => {
-                    kv.$method(request_with_origin(message, origin)).await.map(|reply| reply.map(CallResponse::$kind))
+                    let respond: RespondFn =
+                        |key, reply| v1::$message::respond(key, reply).map(CallResponse::$kind);
+                    Ok((message.parse(origin, node.limits()).map_err(error_to_status)?, respond))
                 })*
             }
         };
     }
-    by_method! {
-        Put put Get get Exists exists Delete delete Increment increment UpdateSet update_set
-        Append append CompareAndSet compare_and_set GetAndSet get_and_set Transact transact
+    by_type! {
+        Put PutRequest Get GetRequest Exists ExistsRequest Delete DeleteRequest
+        Increment IncrementRequest UpdateSet UpdateSetRequest Append AppendRequest
+        CompareAndSet CompareAndSetRequest GetAndSet GetAndSetRequest Transact TransactRequest
     }
 }
 
 /// Returns the keys that a request accesses.
 fn qualified_keys(request: &CallRequest) -> Vec<QualifiedKey> {
     fn qualify<'a>(keyspace: &str, keys: impl Iterator<Item = &'a str>) -> Vec<QualifiedKey> {
-        let keyspace: Arc<str> =
-            Arc::from(if keyspace.is_empty() { DEFAULT_KEYSPACE_NAME } else { keyspace });
-        keys.map(|key| QualifiedKey { keyspace: Arc::clone(&keyspace), key: key.into() }).collect()
+        let keyspace = if keyspace.is_empty() { DEFAULT_KEYSPACE_NAME } else { keyspace };
+        let keyspace = SmallBytes::new(keyspace.as_bytes());
+        let keys = keys.map(|key| SmallBytes::new(key.as_bytes()));
+        keys.map(|key| QualifiedKey { keyspace: keyspace.clone(), key }).collect()
     }
     macro_rules! single_key_calls {
         ($($kind:ident)*) => {

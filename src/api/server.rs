@@ -6,9 +6,11 @@
 //!
 //! Data requests (those that read or write keys) share a memory budget and a connection limit.
 //! Admin requests have a small separate memory budget. They and health checks may also use a few
-//! connections beyond the limit. Requests to endpoints that need no authentication use a third
-//! memory budget, so that they cannot starve authenticated users.
+//! connections beyond the limit. Denied requests, and requests to endpoints that need no
+//! authentication, count against the port's budget for unauthenticated clients instead (see
+//! [`coterie_net::connections`]), so that they cannot starve authenticated users.
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
@@ -40,7 +42,9 @@ use coterie_node::config::Limits;
 use coterie_node::frontend::admission::{
     check_connection_limit, memory_budget_exhausted_error, response_dropped_error,
 };
-use coterie_node::frontend::callers::{identify_caller, log_denied_request};
+use coterie_node::frontend::callers::{
+    authenticate_connection, identify_caller, log_denied_request,
+};
 use coterie_node::service::Node;
 use coterie_proto::v1;
 use coterie_proto::v1::admin_server::AdminServer;
@@ -59,10 +63,12 @@ use crate::admin::AdminService;
 use crate::auth::AccessRequirement;
 use crate::codec::invalid;
 use crate::error::{GrpcResult, error_to_status};
-use crate::health::HealthService;
+use crate::health::{self, HealthService};
+use crate::hosts::find_disallowed_host;
 use crate::http::HttpError;
 use crate::kv::KvService;
-use crate::{audit, auth, batch, http, pipeline};
+use crate::messages::{MessageLimits, MessageReader, STREAM_WINDOW_BYTES};
+use crate::{audit, auth, batch, http, pipeline, relay};
 
 /// Grace period for open connections at shutdown. It is longer than the default request timeout and
 /// shorter than the ten seconds after which container runtimes kill the process.
@@ -78,9 +84,6 @@ const MAX_STREAMS_PER_CONNECTION: u32 = 1024;
 /// requests a few times. Only a deliberate flood should exceed it. Each reset stream uses about 2
 /// KiB.
 const MAX_PENDING_RESETS: usize = 4 * MAX_STREAMS_PER_CONNECTION as usize;
-/// HTTP/2 flow-control window of a stream. It is large enough for a client to send a value of the
-/// default maximum size without waiting for a window update.
-const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// HTTP/2 flow-control window of a connection.
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// Idle time after which the server sends an HTTP/2 keep-alive ping.
@@ -98,8 +101,6 @@ const MAX_HEAD_BYTES: usize = 16 << 10;
 const MAX_PATH_BYTES_PER_BYTE: usize = 3;
 /// Maximum memory that in-flight admin requests and their responses may use in total.
 const MAX_ADMIN_BYTES: usize = 16 << 20;
-/// Maximum memory that in-flight requests to endpoints without authentication may use in total.
-const MAX_PUBLIC_BYTES: usize = 16 << 20;
 /// Maximum size of one request to an endpoint that needs no authentication. Such a request holds
 /// only a login code or a new node's certificate request.
 const MAX_PUBLIC_REQUEST_BYTES: usize = 16 << 10;
@@ -165,8 +166,11 @@ struct RequestRouter {
     data: Arc<BodyLimits>,
     /// Memory, size and time limits on the bodies of admin requests.
     admin: Arc<BodyLimits>,
-    /// Memory, size and time limits on the bodies of requests that need no authentication.
+    /// Size and time limits on the bodies of requests that need no authentication. The port limits
+    /// their memory.
     public: Arc<BodyLimits>,
+    /// The limits on the decoded size of gRPC requests, by path.
+    message_limits: BTreeMap<String, Arc<MessageLimits>>,
     redis: Arc<RedisServer>,
 }
 
@@ -183,25 +187,54 @@ impl RequestRouter {
                 reject: status_for_exceeded_body_limit,
             })
         };
-        let public_budget = ByteBudget::new(MAX_PUBLIC_BYTES);
         Ok(RequestRouter {
             kv,
             // Set no size limit here. Each protocol enforces its own request size limit, so that
             // its error message can name the limit that was exceeded.
             data: limits(Arc::clone(&node.clients.pending), usize::MAX),
             admin: limits(ByteBudget::new(MAX_ADMIN_BYTES), usize::MAX),
-            public: limits(Arc::clone(&public_budget), MAX_PUBLIC_REQUEST_BYTES),
+            public: limits(ByteBudget::unlimited(), MAX_PUBLIC_REQUEST_BYTES),
+            message_limits: MessageLimits::by_path(node.limits()).map_err(io::Error::other)?,
             fallback: fallback_router(Arc::clone(&node))?,
-            redis: Arc::new(RedisServer::new(Arc::clone(&node), public_budget)),
+            redis: Arc::new(RedisServer::new(Arc::clone(&node))),
             node,
         })
+    }
+
+    /// Returns an error response if the request may be the result of DNS rebinding. A node that
+    /// requires TLS needs no such check, because the browser verifies its certificate.
+    fn reject_foreign_host<B>(&self, request: &Request<B>) -> Option<Response<Body>> {
+        if self.node.tls.is_required() {
+            return None;
+        }
+        let host = find_disallowed_host(request, &self.node.config.allowed_hosts)?;
+        let message = format!(
+            "host {host:?} is not allowed, because this node does not require TLS; connect by IP \
+             address, or add the host name to the node's --allowed-hosts"
+        );
+        if is_grpc(request.headers()) {
+            return Some(error_to_status(RequestError::Rejected { reason: message }).into_http());
+        }
+        let error = HttpError::new(StatusCode::FORBIDDEN, "host_not_allowed", message);
+        Some(error.into_response().map(Body::new))
+    }
+
+    /// Applies `limits` to the body of a request. If the request is a gRPC message with repeated
+    /// fields, also limits its decoded size.
+    fn limit_body(&self, request: Request<Incoming>, limits: &Arc<BodyLimits>) -> Request<Body> {
+        let (head, body) = LimitedBody::wrap(request, limits, None).into_parts();
+        let Some(message_limits) = self.message_limits.get(head.uri.path()) else {
+            return Request::from_parts(head, Body::new(body));
+        };
+        let reader = MessageReader::new(body, message_limits);
+        Request::from_parts(head, Body::new(reader.into_body()))
     }
 
     /// Sends a request through the axum router, and replaces the response with an error if it does
     /// not fit in `budget`.
     fn route_to_http_router(
         &self,
-        request: Request<LimitedBody>,
+        request: Request<Body>,
         budget: &Arc<ByteBudget>,
     ) -> ServiceFuture {
         let is_read_only = matches!(*request.method(), Method::GET | Method::HEAD);
@@ -229,12 +262,16 @@ impl ConnectionHandler for RequestRouter {
         let path = request.uri().path();
         let is_kv = is_service_path(KvServer::<KvService>::NAME, path);
         let is_data = is_kv || http::is_data_path(path);
-        let limits = if is_data { &self.data } else { &self.admin };
         let is_public = !is_data && auth::requirement_for_path(path) == AccessRequirement::Public;
-        let body_limits = if is_public { &self.public } else { limits };
+        let limits = match (is_data, is_public) {
+            (true, _) => &self.data,
+            (false, true) => &self.public,
+            (false, false) => &self.admin,
+        };
         let is_pipeline = path == pipeline::PATH;
+        let is_health_watch = path == health::WATCH_PATH;
         let overflow_error = oversized_response_error_builder(path);
-        if is_pipeline {
+        if is_pipeline || path == relay::PATH {
             request.extensions_mut().insert(MessageConsumedSignal::default());
             request.extensions_mut().insert(Arc::clone(connection));
         }
@@ -261,24 +298,43 @@ impl ConnectionHandler for RequestRouter {
             request.extensions_mut().insert(caller);
             denied
         });
+        // A public endpoint is used without credentials even where none are required, so such a
+        // request says nothing about the client unless it carries a token.
+        if !connection.is_authenticated()
+            && (!is_public || auth::bearer_token(request.headers()).is_some())
+        {
+            let caller = auth::caller_from_extensions(request.extensions());
+            authenticate_connection(&self.node, caller.as_deref(), connection);
+        }
         // Reject cross-site requests, unauthorized callers, and data requests to a drained or
         // overloaded node before reading the request body.
-        let reply: ServiceFuture = if let Some(rejection) = reject_browser_request(&request) {
+        let reply: ServiceFuture = if let Some(rejection) = self.reject_foreign_host(&request) {
+            Box::pin(std::future::ready(Ok(rejection)))
+        } else if let Some(rejection) = reject_browser_request(&request) {
             Box::pin(std::future::ready(Ok(rejection.map(Body::new))))
         } else if let Some(denial) = denied.flatten() {
-            error_reply(denial, &request)
+            return ResponseFuture::rejection(error_reply(denial, &request), connection);
         } else if is_data && let Err(rejection) = self.node.draining().check_not_drained() {
             error_reply(rejection, &request)
         } else if is_data && let Err(rejection) = check_connection_limit(&self.node, connection) {
             error_reply(rejection, &request)
+        } else if is_pipeline {
+            let read = |body| MessageReader::new(body, &self.message_limits[pipeline::PATH]);
+            let calls = LimitedBody::wrap(request, limits, None).map(read);
+            Box::pin(std::future::ready(Ok(pipeline::serve(&self.node, calls))))
         } else {
-            let request = LimitedBody::wrap(request, body_limits, None);
+            let request = self.limit_body(request, limits);
             match is_kv {
                 true => self.kv.clone().call(request),
                 false => self.route_to_http_router(request, &limits.budget),
             }
         };
-        ResponseFuture::new(reply, connection, Some((Arc::clone(&limits.budget), overflow_error)))
+        // The health watch of an authenticated client lasts as long as its connection. It has its
+        // own limit, because such watches would otherwise leave no memory for new connections.
+        if !connection.is_authenticated() || (is_public && !is_health_watch) {
+            return ResponseFuture::unauthenticated(reply, connection, None);
+        }
+        ResponseFuture::new(reply, connection, (Arc::clone(&limits.budget), overflow_error))
     }
 
     fn on_connection_rejected(&self, address: Option<SocketAddr>) {
@@ -398,12 +454,13 @@ fn is_service_path(service: &str, path: &str) -> bool {
 
 /// Builds the router for everything except the `Kv` service.
 fn fallback_router(node: Arc<Node>) -> io::Result<Router> {
-    let admin = AdminServer::new(AdminService { node: Arc::clone(&node) });
+    let relays = relay::Relays::default();
+    let admin = AdminServer::new(AdminService { node: Arc::clone(&node), relays });
     let enrollment = PeerServer::new(EnrollmentService { node: Arc::clone(&node) });
     let audited = from_fn_with_state(Arc::clone(&node), audit::audit_middleware);
     let admin =
         Router::new().route_service(&route_pattern_for_service(&admin), admin).layer(audited);
-    let health = HealthServer::new(HealthService { node: Arc::clone(&node) });
+    let health = HealthServer::new(HealthService::new(Arc::clone(&node)));
     let v1 = grpc_reflection_builder().build_v1().map_err(io::Error::other)?;
     let v1alpha = grpc_reflection_builder().build_v1alpha().map_err(io::Error::other)?;
     Ok(http::router(node)

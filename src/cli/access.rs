@@ -14,6 +14,7 @@ use crate::cli::connection::{ClusterEndpoints, ca_verification_flag};
 use crate::cli::failure::{Failure, Result};
 use crate::cli::keyspace::{NameArg, confirm_irreversible_action, find_unique};
 use crate::cli::login::format_login_command;
+use crate::cli::operator::select_node;
 use crate::cli::output::{OutputFormat, columns};
 use crate::cli::positive_duration;
 
@@ -117,6 +118,10 @@ pub(crate) struct DenyArgs {
     kind: String,
     /// A user name, a token ID prefix, or a node name or ID.
     name: String,
+    /// Edit the deny list of the member with this name or ID [default: the first address given in
+    /// --node].
+    #[arg(long, value_name = "NODE")]
+    member: Option<String>,
 }
 
 pub(crate) async fn run_user_command(
@@ -251,9 +256,10 @@ pub(crate) async fn update_deny_list(
     allow: bool,
     out: OutputFormat,
 ) -> Result<()> {
-    let DenyArgs { kind, name } = args;
+    let DenyArgs { kind, name, member } = args;
+    let (member, _) = select_node(cluster, member.as_deref()).await?;
     let request = v1::DenyRequest { kind: kind.clone(), name: name.clone(), allow };
-    let node = cluster.call(request).await?.node;
+    let node = member.call(request).await?.node;
     let state = match allow {
         true => "is allowed again",
         false => "is denied; repeat this command on every other node",

@@ -20,7 +20,7 @@ use crate::cli::positive_duration;
 pub(crate) enum BackupCommand {
     /// Create a backup. To resume an interrupted backup, pass its name with --name.
     Create {
-        /// An absolute directory path (shared by all nodes, or local to each),
+        /// An absolute directory path that all nodes share,
         /// s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
         destination: String,
         #[command(flatten)]
@@ -55,7 +55,7 @@ pub(crate) enum BackupCommand {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ScheduleArgs {
-    /// An absolute directory path (shared by all nodes, or local to each), s3://BUCKET/PREFIX,
+    /// An absolute directory path that all nodes share, s3://BUCKET/PREFIX,
     /// gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
     #[arg(requires = "how")]
     destination: Option<String>,
@@ -98,7 +98,8 @@ pub(crate) struct BackupSourceArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct RestoreArgs {
     /// The directory or bucket that contains the backup.
-    source: String,
+    #[arg(required_unless_present = "abort")]
+    source: Option<String>,
     /// Restore this backup [default: the latest complete backup].
     #[arg(id = "backup", long = "name", value_name = "NAME")]
     name: Option<String>,
@@ -107,14 +108,24 @@ pub(crate) struct RestoreArgs {
     /// Restore a single keyspace under this name.
     #[arg(long, value_name = "NAME")]
     into: Option<String>,
-    /// Restore into existing keyspaces. In a quorum keyspace, writes and deletes that are newer
-    /// than the backup take precedence; use --into to recover the older values.
+    /// Create strong keyspaces with this many shards, a power of two up to 1024 [default: the
+    /// number in the backup].
+    #[arg(long, value_name = "COUNT", conflicts_with_all = ["users", "abort"])]
+    shards: Option<u32>,
+    /// Restore into existing keyspaces, which serve no clients until the restore is complete. In a
+    /// quorum keyspace, writes and deletes that are newer than the backup take precedence; use
+    /// --into to recover the older values.
     #[arg(long)]
     overwrite: bool,
     /// Restore users and roles (without tokens) instead of keyspaces. Existing users and roles are
     /// not changed.
     #[arg(long, conflicts_with_all = ["keyspace", "into", "overwrite"])]
     users: bool,
+    /// End the unfinished restore of the keyspaces given with --keyspace. They then serve clients
+    /// with the rows that they have.
+    #[arg(long, requires = "keyspace")]
+    #[arg(conflicts_with_all = ["source", "backup", "into", "overwrite", "users"])]
+    abort: bool,
 }
 
 pub(crate) async fn run(
@@ -157,9 +168,9 @@ pub(crate) async fn run(
         BackupCommand::Verify { location, name } => {
             let name = name.unwrap_or_default();
             if location.offline {
-                let progress =
-                    with_offline_repository(location, move |repository| repository.verify(&name))
-                        .await?;
+                let now_ms = SystemEnv::new().wall_ms();
+                let verify = move |repository: &BackupRepository| repository.verify(&name, now_ms);
+                let progress = with_offline_repository(location, verify).await?;
                 return print_job_result(&progress, "read", out);
             }
             let request = v1::BackupRequest {
@@ -203,13 +214,27 @@ pub(crate) async fn restore(
     args: RestoreArgs,
     out: OutputFormat,
 ) -> Result<()> {
+    if args.abort {
+        let keyspaces = args.scope.keyspaces;
+        let request = v1::BackupRequest {
+            keyspaces: keyspaces.clone(),
+            ..backup_request_for_action("abort_restore")
+        };
+        let mut operation = cluster.client()?.admin().run_backup(request);
+        while !operation.next().await.map_err(admin_error_to_failure)?.done {}
+        return out.print_result(
+            || json!({ "aborted": keyspaces }),
+            || format!("aborted the restore of {}", keyspaces.join(", ")),
+        );
+    }
     let request = v1::BackupRequest {
-        destination: args.source,
+        destination: args.source.unwrap_or_default(),
         name: args.name.unwrap_or_default(),
         keyspaces: args.scope.keyspaces,
         into: args.into.unwrap_or_default(),
         overwrite: args.overwrite,
         users: args.users,
+        shards: args.shards,
         ..backup_request_for_action("restore")
     };
     let verb = if args.users { "restored users and roles of" } else { "restored" };
@@ -250,7 +275,7 @@ async fn run_job_to_completion(
     let all: Vec<String> = cluster.nodes.iter().cloned().chain(others).collect();
     let mut run =
         ClusterEndpoints::new(&all, cluster.timeout)?.client()?.admin().run_backup(request);
-    let bar = output::new_progress_bar("{wide_bar} {pos}/{len} partitions, {msg}, ETA {eta}");
+    let bar = output::new_progress_bar("{wide_bar} {pos}/{len} parts, {msg}, ETA {eta}");
     let progress = loop {
         match run.next().await {
             Ok(progress) if !progress.done => {
@@ -297,6 +322,7 @@ fn format_backups_table(backups: &[v1::Backup]) -> String {
     let started =
         |backup: &v1::Backup| human_millis(now_ms.saturating_sub(backup.started_ms)) + " ago";
     columns!(backups, backup => "NAME" name,
+        "CLUSTER" (if_readable(backup, backup.cluster_id.clone())),
         "STARTED" (if_readable(backup, started(backup))), "KEYSPACES" (if_readable(backup, backup.keyspaces.join(" "))),
         ">ROWS" (if_readable(backup, backup.rows.to_string())), ">SIZE" (if_readable(backup, human_size(backup.bytes))),
         "NOTES" (notes(backup)))
@@ -305,9 +331,7 @@ fn format_backups_table(backups: &[v1::Backup]) -> String {
 fn format_schedules_table(schedules: &[v1::BackupSchedule]) -> String {
     let now_ms = SystemEnv::new().wall_ms();
     let last = |schedule: &v1::BackupSchedule| match schedule.last_success_ms {
-        Some(scheduled_ms) => {
-            format!("scheduled {} ago", human_millis(now_ms.saturating_sub(scheduled_ms)))
-        }
+        Some(completed_ms) => human_millis(now_ms.saturating_sub(completed_ms)) + " ago",
         None => "never".to_owned(),
     };
     columns!(schedules, schedule => "DESTINATION" destination,

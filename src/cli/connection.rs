@@ -3,6 +3,10 @@
 //! A request goes to the first listed node that is reachable and accepts it. Key-value commands use
 //! the library [`Client`] in strict mode (`ClientBuilder::strict`), in which it contacts only the
 //! listed nodes and does not discover other members.
+//!
+//! Some commands must reach a particular member. If the first listed node is a member's advertised
+//! address, the CLI dials the other members directly. Otherwise it assumes that it is behind a
+//! proxy, and asks a listed node to relay the connection (decision 0055).
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -14,13 +18,15 @@ use coterie_client::low_level::{
     BearerToken, Idempotency, NODE_TIMEOUT_BACKSTOP, add_token, bearer_token, connect_with,
     validate_address,
 };
-use coterie_client::{Call, Client, ClientBuilder};
+use coterie_client::{Call, Client, ClientBuilder, ClientError};
 use coterie_core::types::Sha256;
 use coterie_net::tls::TlsOptions;
 use coterie_net::tls::key_dir::{KeyDir, certificate_file_fingerprint, write_secret};
 use coterie_net::tls::{self, Connector, pinned};
+use coterie_node::launch::key_sealing::read_key_sealer;
 use coterie_proto::v1;
 use rustls::ClientConfig;
+use tokio::net::lookup_host;
 use tokio::time::timeout;
 use tonic::Request;
 use tonic::transport::Endpoint;
@@ -47,13 +53,19 @@ pub(crate) struct SecurityArgs {
     /// Authenticate as the node that owns this data directory, with full access.
     #[arg(long, global = true, env = "COTERIE_DATA_DIR", value_name = "DIR")]
     pub(crate) as_node: Option<PathBuf>,
+    /// Decrypt the private key of --as-node with the node's encryption key file.
+    #[arg(long, global = true, env = "COTERIE_ENCRYPTION_KEY_FILE", value_name = "FILE")]
+    pub(crate) as_node_key: Option<PathBuf>,
 }
 
 impl SecurityArgs {
     /// Returns the security options that authenticate a command as the node that owns `data_dir`.
-    /// The node's certificate must have been issued by the cluster's built-in CA.
-    pub(crate) fn for_data_dir(data_dir: &Path) -> SecurityArgs {
-        SecurityArgs { as_node: Some(absolute_path(data_dir)), ..SecurityArgs::default() }
+    /// The node's certificate must have been issued by the cluster's built-in CA. `key_file` is
+    /// the node's encryption key file, if it has one.
+    pub(crate) fn for_data_dir(data_dir: &Path, key_file: Option<&Path>) -> SecurityArgs {
+        let as_node = Some(absolute_path(data_dir));
+        let as_node_key = key_file.map(absolute_path);
+        SecurityArgs { as_node, as_node_key, ..SecurityArgs::default() }
     }
 
     /// Returns the security options that let a command authenticate with a node's identity. Uses
@@ -68,6 +80,7 @@ impl SecurityArgs {
         let SecurityArgs { ca, cert, cert_key, as_node, .. } = self;
         format_file_flags(&[
             ("--as-node", as_node),
+            ("--as-node-key", &self.as_node_key),
             ("--ca", ca),
             ("--cert", cert),
             ("--cert-key", cert_key),
@@ -157,7 +170,8 @@ fn client_security() -> ClientSecurity {
 /// `login` holds the CA and token that `coterie login` saved. Each is used only if `args` and the
 /// environment do not provide one.
 pub(crate) fn init_security(args: &SecurityArgs, login: SavedLogin) -> Result<()> {
-    let SecurityArgs { ca, cert, cert_key, token_file, as_node } = args.with_node_cert_files();
+    let SecurityArgs { ca, cert, cert_key, token_file, as_node, as_node_key } =
+        args.with_node_cert_files();
     // With `--as-node`, the command authenticates with that node's certificate, so the CA and token
     // saved by `coterie login` are ignored.
     let login = if as_node.is_some() { SavedLogin::default() } else { login };
@@ -168,7 +182,14 @@ pub(crate) fn init_security(args: &SecurityArgs, login: SavedLogin) -> Result<()
             "--cert and --cert-key must be used together, and require --ca",
         ));
     }
-    let tls = ca.as_ref().map(|ca| tls::load_client_config(ca, identity)).transpose();
+    let sealer = match as_node.zip(as_node_key).filter(|_| identity.is_some()) {
+        Some((data_dir, key_file)) => read_key_sealer(&data_dir, &key_file).map_err(|error| {
+            Failure::invalid_usage(format!("cannot use --as-node-key: {error}"))
+        })?,
+        None => None,
+    };
+    let load = |ca: &PathBuf| tls::load_client_config_with_sealer(ca, identity, sealer.as_ref());
+    let tls = ca.as_ref().map(load).transpose();
     let tls = tls.map_err(|error| {
         Failure::invalid_usage(format!(
             "cannot load the TLS files given by --ca, --cert and --cert-key: {error}"
@@ -214,6 +235,31 @@ pub(crate) async fn fetch_ca_certs(node: &str, tls: Option<Arc<ClientConfig>>) -
     timeout(CONNECT_TIMEOUT, pinned::fetch_ca_certificates(node, tls)).await.ok()?.ok()
 }
 
+/// What answers at an address for which a login is saved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TlsProbe {
+    /// A node that the login's CA verifies, or nothing.
+    Consistent,
+    /// A server without TLS.
+    Plaintext,
+    /// A server that the login's CA does not verify.
+    Untrusted,
+}
+
+/// Performs a TLS handshake with `node`, to find out whether it still belongs to the cluster of the
+/// CA file `ca`. Sends no credentials.
+pub(crate) async fn probe_tls(node: &str, ca: &Path) -> TlsProbe {
+    let Ok(tls) = tls::load_client_config(ca, None) else { return TlsProbe::Consistent };
+    match timeout(CONNECT_TIMEOUT, pinned::uses_builtin_ca(node, Some(tls))).await {
+        Ok(Err(tls::TlsError::Connect(error))) => match error.kind() {
+            ErrorKind::Unsupported => TlsProbe::Plaintext,
+            ErrorKind::InvalidData => TlsProbe::Untrusted,
+            _ => TlsProbe::Consistent,
+        },
+        _ => TlsProbe::Consistent,
+    }
+}
+
 /// Returns a connector with this process's TLS configuration.
 pub(crate) fn configured_connector() -> Connector {
     Connector::new(client_security().tls, Arc::default())
@@ -234,11 +280,20 @@ pub(crate) struct ClusterEndpoints {
     pub(crate) nodes: Vec<String>,
     /// The request timeout from `--timeout`.
     pub(crate) timeout: Option<Duration>,
+    /// If set, [`Self::call`] sends requests to this member instead of the first available node.
+    member: Option<Box<v1::Member>>,
+    /// Whether the first node is not a member's advertised address. Set by [`Self::fetch_status`].
+    is_proxied: Arc<OnceLock<bool>>,
 }
 
 impl ClusterEndpoints {
     pub(crate) fn new(nodes: &[String], timeout: Option<Duration>) -> Result<Self> {
-        let cluster = ClusterEndpoints { nodes: nodes.to_vec(), timeout };
+        let cluster = ClusterEndpoints {
+            nodes: nodes.to_vec(),
+            timeout,
+            member: None,
+            is_proxied: Arc::default(),
+        };
         // Build a client and discard it, so that a malformed node address is reported before the
         // first request.
         cluster.client()?;
@@ -252,7 +307,19 @@ impl ClusterEndpoints {
 
     /// Returns a copy of these endpoints that sends requests only to `node`.
     pub(crate) fn with_only_node(&self, node: &str) -> Self {
-        ClusterEndpoints { nodes: vec![node.to_owned()], timeout: self.timeout }
+        ClusterEndpoints { nodes: vec![node.to_owned()], member: None, ..self.clone() }
+    }
+
+    /// Returns a copy of these endpoints whose [`Self::call`] goes to `member`, which must come
+    /// from [`Self::fetch_status`].
+    pub(crate) fn with_member(&self, member: &v1::Member) -> Self {
+        ClusterEndpoints { member: Some(Box::new(member.clone())), ..self.clone() }
+    }
+
+    /// Returns whether the cluster is reached through a proxy, so that the members' advertised
+    /// addresses may be unreachable. Known only after [`Self::fetch_status`].
+    pub(crate) fn is_proxied(&self) -> bool {
+        self.is_proxied.get() == Some(&true)
     }
 
     /// Returns a copy of these endpoints that tries the addresses in `others` before the existing
@@ -273,9 +340,21 @@ impl ClusterEndpoints {
         self.build_client(Client::builder().strict(), token)
     }
 
-    /// Returns a client that discovers other members and fails over to them.
-    pub(crate) fn failover_client(&self) -> Result<Client> {
-        self.build_client(Client::builder(), client_security().token)
+    /// Returns a client that retries until its timeout. It discovers the other members and fails
+    /// over to them, unless the cluster is reached through a proxy.
+    pub(crate) async fn failover_client(&self) -> Result<Client> {
+        let token = client_security().token;
+        match timeout(CONNECT_TIMEOUT, self.fetch_status()).await {
+            Ok(Ok(status)) if self.is_proxied() => {
+                // A saved login may have added advertised addresses to the list.
+                let mut proxies = self.clone();
+                let members = status.members;
+                proxies.nodes.retain(|node| !members.iter().any(|it| it.client_address == *node));
+                proxies.build_client(Client::builder().without_discovery(), token)
+            }
+            // If the status request failed, the caller's own request reports the problem.
+            _ => self.build_client(Client::builder(), token),
+        }
     }
 
     fn build_client(&self, client: ClientBuilder, token: Option<BearerToken>) -> Result<Client> {
@@ -289,11 +368,43 @@ impl ClusterEndpoints {
     ///
     /// The request is not sent to the next node if a failed attempt may already have changed the
     /// cluster.
-    pub(crate) async fn call<C: Call>(&self, message: C) -> Result<C::Response> {
+    pub(crate) async fn call<C: Call + Clone>(&self, message: C) -> Result<C::Response> {
         let is_read = C::IDEMPOTENCY == Idempotency::ReadOnly;
         let effect = if is_read { RequestKind::Read } else { RequestKind::Admin };
-        let result = self.client()?.admin().send(message).await;
+        let result = match &self.member {
+            Some(member) => self.call_member(member, message).await?,
+            None => self.client()?.admin().send(message).await,
+        };
         result.map_err(|error| Failure::from_client_error(error, effect))
+    }
+
+    /// Sends a request to `member`, directly or through a relay. If no connection can be
+    /// established on the more promising route, tries the other one.
+    async fn call_member<C: Call + Clone>(
+        &self,
+        member: &v1::Member,
+        message: C,
+    ) -> Result<Result<C::Response, ClientError>> {
+        let is_unreachable = |result: &Result<C::Response, ClientError>| {
+            result.as_ref().is_err_and(|error| error.code() == "unreachable")
+        };
+        let direct = || self.with_only_node(&member.client_address).client();
+        let relayed = self.client()?.admin().member(&member.node_id);
+        let (first, second) = match self.is_proxied() {
+            true => (relayed, direct().ok().map(|client| client.admin())),
+            false => (direct()?.admin(), Some(relayed)),
+        };
+        let result = first.send(message.clone()).await;
+        let Some(second) = second.filter(|_| is_unreachable(&result) && member.state == "up")
+        else {
+            return Ok(result);
+        };
+        // From behind a proxy, an advertised address may lead to an unrelated node.
+        let status = second.send(v1::StatusRequest {}).await;
+        if !status.is_ok_and(|status| status.node_id == member.node_id) {
+            return Ok(result);
+        }
+        Ok(second.send(message).await)
     }
 
     /// Returns the status of the first node that responds.
@@ -303,6 +414,10 @@ impl ClusterEndpoints {
     /// skipped if the node is not ready, because the node's member list may then be stale.
     pub(crate) async fn fetch_status(&self) -> Result<v1::NodeReport> {
         let status = self.call(v1::StatusRequest {}).await?;
+        if self.is_proxied.get().is_none() && !status.members.is_empty() {
+            let is_advertised = is_advertised(self.first_node(), &status.members).await;
+            self.is_proxied.get_or_init(|| !is_advertised);
+        }
         let is_serving = status.serving.as_ref().is_some_and(|serving| serving.ready);
         let login =
             CredentialStore::for_current_user().zip(client_security().ca).filter(|_| is_serving);
@@ -352,6 +467,13 @@ impl ClusterEndpoints {
         }
         false
     }
+}
+
+/// Returns whether `node` is, or resolves to, the advertised address of one of `members`.
+async fn is_advertised(node: &str, members: &[v1::Member]) -> bool {
+    let Ok(node) = validate_address(node, false) else { return false };
+    let mut addresses = lookup_host(node).await.into_iter().flatten();
+    addresses.any(|address| members.iter().any(|it| it.client_address == address.to_string()))
 }
 
 /// Builds a gRPC request with this process's token and the optional timeout.

@@ -133,7 +133,7 @@ pub(crate) struct GetArgs {
     #[arg(long)]
     one: bool,
     /// Write the value to a file instead of stdout.
-    #[arg(short, long = "out", value_name = "FILE")]
+    #[arg(long = "out", value_name = "FILE")]
     out: Option<PathBuf>,
     /// Do not add a trailing newline when stdout is a terminal.
     #[arg(long)]

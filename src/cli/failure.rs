@@ -30,6 +30,9 @@ pub(crate) struct Failure {
     pub(crate) message: String,
     /// Advice on what to do next, which is appended to `message`. May be empty.
     hint: &'static str,
+    /// Whether the node rejected the token, or the client rejected the node during the TLS
+    /// handshake.
+    is_credential_mismatch: bool,
 }
 
 impl Failure {
@@ -38,7 +41,7 @@ impl Failure {
         // grep.
         let message: String = message.into();
         let lines: Vec<&str> = message.lines().map(str::trim).filter(|l| !l.is_empty()).collect();
-        Failure { exit, message: lines.join("; "), hint: "" }
+        Failure { exit, message: lines.join("; "), hint: "", is_credential_mismatch: false }
     }
 
     /// Wraps an error that occurred while the command was waiting for the partition transfers of a
@@ -88,7 +91,19 @@ impl Failure {
         // The node's message may already end in "; safe to retry". Remove that suffix if `hint` is
         // not empty, so that the retry advice is not printed twice.
         let without_hint = message.strip_suffix("; safe to retry").filter(|_| !hint.is_empty());
-        Failure { hint, ..Failure::new(exit, without_hint.unwrap_or(&message)) }
+        let is_credential_mismatch = match error.code() {
+            "unreachable" => message.contains("certificate"),
+            code => code == "unauthenticated",
+        };
+        let failure = Failure::new(exit, without_hint.unwrap_or(&message));
+        Failure { hint, is_credential_mismatch, ..failure }
+    }
+
+    /// Explains how to remove the saved login that the command used, if it may be the cause.
+    pub(crate) fn with_saved_login_hint(self) -> Self {
+        let hint = "; the command used a saved login, which may have expired or belong to another \
+                    cluster: run `coterie login` again, or remove it with `coterie logout`";
+        if self.is_credential_mismatch { Failure { hint, ..self } } else { self }
     }
 }
 

@@ -1,92 +1,247 @@
 //! The `import` command, which writes the output of `export` to a keyspace.
+//!
+//! The input is imported in batches. The rows of a batch are written concurrently, and the next
+//! batch starts only when all of them are written. If the import stops, every line before the first
+//! unfinished row has therefore been imported, and `--from-line` can resume there.
 
-use std::io::BufRead;
+pub(super) mod decoder;
+
+use std::collections::{HashSet, VecDeque};
+use std::io::{self, BufRead};
+use std::mem;
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
-use bytes::Bytes;
-use coterie_client::{ClientError, Keyspace};
-use coterie_core::types::from_hex;
+use coterie_client::{ClientError, Keyspace, Outcome, StatusCode};
+use coterie_node::config::units::parse_duration;
 use coterie_node::context::env::{Env, SystemEnv};
-use futures_util::future::try_join_all;
-use serde::Deserialize;
-use serde::de::IgnoredAny;
+use futures_util::future::join_all;
 use serde_json::json;
+use tokio::sync::mpsc;
 
+use self::decoder::{DecodeError, Row, RowDecoder};
+use crate::cli::bulk::{DEFAULT_RETRY_TIME, Progress, StallBackoff, is_back_pressure};
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::data::KeyspaceArg;
-use crate::cli::failure::{Failure, RequestKind, Result};
-use crate::cli::output::OutputFormat;
+use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
+use crate::cli::output::{OutputFormat, format_count};
+use crate::cli::signal::StopSignals;
 
-/// Number of keys that `import` writes concurrently.
-const IMPORT_CONCURRENCY: usize = 128;
+/// Maximum number of rows in a batch, which is also the maximum number of writes in flight.
+const MAX_BATCH_ROWS: usize = 128;
+/// A batch ends when its values reach this size, so that large rows do not flood a node.
+const MAX_BATCH_BYTES: usize = 4 << 20;
 
-/// One line of `coterie export` output. Unknown fields are rejected, so that a misspelled field
-/// name such as `Value` is reported instead of being ignored.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ExportedRow {
-    key: String,
-    value: Option<String>,
-    /// The hex-encoded value, if it is not valid UTF-8.
-    value_hex: Option<String>,
-    expires_at_ms: Option<u64>,
-    /// Whether the value is a set. Only strong keyspaces need this flag, because they can contain
-    /// both sets and plain values.
-    #[serde(default)]
-    is_set: bool,
-    /// The `version` and `siblings` fields of an export are only informational. Import accepts and
-    /// ignores them.
-    #[serde(rename = "version")]
-    _version: Option<IgnoredAny>,
-    #[serde(rename = "siblings")]
-    _siblings: Option<IgnoredAny>,
+#[derive(Debug, clap::Args)]
+pub(crate) struct ImportArgs {
+    #[command(flatten)]
+    keyspace: KeyspaceArg,
+    /// Skip the lines before this one, to resume an interrupted import.
+    #[arg(long, value_name = "LINE", default_value_t = 1)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    from_line: u64,
+    /// Give up if the cluster is overloaded, rate-limited or unavailable, and accepts no row for
+    /// this long.
+    #[arg(long, value_name = "DURATION", default_value = DEFAULT_RETRY_TIME)]
+    #[arg(value_parser = parse_duration)]
+    retry_for: Duration,
 }
 
 /// Imports JSON Lines from stdin, using the write operation that fits the keyspace's merge
 /// strategy. Importing the same input again leaves the values unchanged.
 pub(crate) async fn run_import(
     cluster: &ClusterEndpoints,
-    target: KeyspaceArg,
+    args: ImportArgs,
     out: OutputFormat,
 ) -> Result<()> {
     let client = cluster.client()?;
-    let to_failure = |error| Failure::from_client_error(error, RequestKind::Write);
-    let name = if target.name.is_empty() { "default".to_owned() } else { target.name };
-    let all = client.admin().list_keyspaces().await.map_err(to_failure)?;
+    let name = if args.keyspace.name.is_empty() { "default" } else { &args.keyspace.name };
+    let all = client.admin().list_keyspaces().await;
+    let all = all.map_err(|error| Failure::from_client_error(error, RequestKind::Write))?;
     let existing = all.into_iter().find(|keyspace| keyspace.name == name);
     let missing =
         || Failure::invalid_usage(format!("keyspace {name:?} not found; create it first"));
-    let merge = existing.ok_or_else(missing)?.merge;
-    let keyspace = client.keyspace(&name);
-    let mut lines = std::io::stdin().lock().lines();
-    let mut count = 0;
-    loop {
-        let mut batch = Vec::new();
-        for line in lines.by_ref().take(IMPORT_CONCURRENCY) {
-            count += 1;
-            let line = line.map_err(Failure::with_action_context("read stdin"))?;
-            let invalid =
-                |reason: String| Failure::invalid_usage(format!("line {count}: {reason}"));
-            let (line, value) = ExportedRow::parse_exported_row(&line)
-                .map_err(|error| invalid(error.to_string()))?;
-            batch.push(import_row(&keyspace, &merge, line, value));
+    let mut importer = Importer {
+        merge: existing.ok_or_else(missing)?.merge,
+        keyspace: client.keyspace(name),
+        concurrency: MAX_BATCH_ROWS,
+        backoff: StallBackoff::new(args.retry_for),
+        progress: Progress::new("imported"),
+        next_line: args.from_line,
+        has_unknown_writes: false,
+    };
+    let mut signals = StopSignals::new()?;
+    // Read on a separate thread, so that a stalled input does not delay signals.
+    let (sender, batches) = mpsc::channel(1);
+    #[allow(clippy::disallowed_methods, reason = "a read from stdin cannot be canceled")]
+    std::thread::spawn(move || {
+        read_batches(RowDecoder::new(io::stdin().lock(), args.from_line), &sender)
+    });
+    let finished = tokio::select! { biased;
+        _ = signals.recv() => None,
+        result = importer.import_batches(batches) => Some(result),
+    };
+    let result = finished.unwrap_or_else(|| {
+        importer.has_unknown_writes = true;
+        Err(Failure::new(CliExitCode::Unknown, "interrupted"))
+    });
+    result.map_err(|failure| importer.describe_partial_import(&failure))?;
+    let keys = importer.progress.keys();
+    drop(importer);
+    out.print_result(|| json!({ "keys": keys }), || format!("imported {keys} keys"))
+}
+
+/// Rows with distinct keys, or the number and the error of a line that cannot be decoded.
+type Batch = Result<VecDeque<Row>, (u64, DecodeError)>;
+
+/// Sends the input in batches, until it ends, a line is invalid or the receiver is dropped.
+fn read_batches(mut decoder: RowDecoder<impl BufRead>, batches: &mpsc::Sender<Batch>) {
+    let mut rows = VecDeque::new();
+    let mut keys = HashSet::new();
+    let mut bytes = 0;
+    let error = loop {
+        let row = match decoder.next_row() {
+            Ok(Some(row)) => row,
+            Ok(None) => break None,
+            Err(error) => break Some((decoder.line(), error)),
+        };
+        // A repeated key starts a new batch, so that the later line is written last.
+        if rows.len() == MAX_BATCH_ROWS || bytes >= MAX_BATCH_BYTES || keys.contains(&row.key) {
+            if batches.blocking_send(Ok(mem::take(&mut rows))).is_err() {
+                return;
+            }
+            keys.clear();
+            bytes = 0;
         }
-        if batch.is_empty() {
-            return out
-                .print_result(|| json!({ "keys": count }), || format!("imported {count} keys"));
-        }
-        try_join_all(batch).await.map_err(to_failure)?;
+        keys.insert(row.key.clone());
+        bytes += row.value.len();
+        rows.push_back(row);
+    };
+    for batch in [Ok(rows)].into_iter().chain(error.map(Err)) {
+        let _ignored_if_stopped = batches.blocking_send(batch);
     }
 }
 
+/// Writes rows to a keyspace, and tracks how far the import has come.
+struct Importer {
+    keyspace: Keyspace,
+    /// The name of the keyspace's merge strategy.
+    merge: String,
+    /// The number of rows to write at once. It halves after a failure and grows after a success.
+    concurrency: usize,
+    backoff: StallBackoff,
+    progress: Progress,
+    /// The first line that is not known to be imported.
+    next_line: u64,
+    /// Whether a write that was not acknowledged may have been applied.
+    has_unknown_writes: bool,
+}
+
+impl Importer {
+    async fn import_batches(&mut self, mut batches: mpsc::Receiver<Batch>) -> Result<()> {
+        while let Some(batch) = batches.recv().await {
+            match batch {
+                Ok(rows) => self.import_rows(rows).await?,
+                Err((line, error)) => {
+                    self.next_line = self.next_line.max(line);
+                    let is_io = matches!(error, DecodeError::Read(_));
+                    let exit = if is_io { CliExitCode::Failed } else { CliExitCode::Usage };
+                    return Err(Failure::new(exit, format!("line {line}: {error}")));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes one batch, and retries the rows that fail for a temporary reason.
+    async fn import_rows(&mut self, mut pending: VecDeque<Row>) -> Result<()> {
+        let end_line = pending.back().map_or(self.next_line, |row| row.line + 1);
+        while !pending.is_empty() {
+            let mut failed = self.write_next_rows(&mut pending).await;
+            let first_unfinished = failed.first().map(|(row, _)| row).or(pending.front());
+            self.next_line = first_unfinished.map_or(end_line, |row| row.line);
+            self.progress.show(failed.first().map(|(_, error)| error));
+            if failed.is_empty() {
+                self.concurrency = (self.concurrency + 1).min(MAX_BATCH_ROWS);
+                continue;
+            }
+            self.concurrency = self.concurrency.div_ceil(2);
+            // A bad row is reported only when it is the first unfinished row, so that the import
+            // can be resumed exactly at its line. An increment with an unknown outcome must not be
+            // sent again, so it stops the import immediately.
+            let is_counter = self.merge == "counter";
+            let is_fatal = |(row, error): &(Row, ClientError)| {
+                (is_counter && error.outcome() == Outcome::Unknown)
+                    || (row.line == self.next_line && !is_temporary(error))
+            };
+            let fatal = failed.iter().position(is_fatal);
+            if fatal.is_some() || !self.backoff.wait().await {
+                let (row, error) = failed.swap_remove(fatal.unwrap_or(0));
+                // Keep only the message of the failure. Its advice is about a single request.
+                let Failure { exit, message, .. } =
+                    Failure::from_client_error(error, RequestKind::Write);
+                return Err(Failure::new(exit, format!("line {}: {message}", row.line)));
+            }
+            failed.into_iter().rev().for_each(|(row, _)| pending.push_front(row));
+        }
+        Ok(())
+    }
+
+    /// Takes rows from the front of `pending` and writes them concurrently. Returns those that
+    /// failed, in the order of the input.
+    async fn write_next_rows(&mut self, pending: &mut VecDeque<Row>) -> Vec<(Row, ClientError)> {
+        let rows: Vec<Row> = pending.drain(..self.concurrency.min(pending.len())).collect();
+        let writes = rows.iter().map(|row| import_row(&self.keyspace, &self.merge, row));
+        let results = join_all(writes).await;
+        let mut failed = Vec::new();
+        for (row, result) in rows.into_iter().zip(results) {
+            match result {
+                Ok(()) => {
+                    self.backoff.reset();
+                    self.progress.record_key(row.key.len() + row.value.len());
+                }
+                Err(error) => {
+                    self.has_unknown_writes |= error.outcome() == Outcome::Unknown;
+                    failed.push((row, error));
+                }
+            }
+        }
+        failed
+    }
+
+    /// Adds to the failure that stopped the import what was written and how to resume.
+    fn describe_partial_import(&self, failure: &Failure) -> Failure {
+        let keys = self.progress.keys();
+        let imported = format!("imported {} before stopping", format_count(keys, "key"));
+        let effect = match (keys, self.has_unknown_writes) {
+            (0, false) => "nothing was changed".to_owned(),
+            (_, false) => imported,
+            (_, true) => format!("{imported}, and more may have been written"),
+        };
+        // The exit code for "unavailable" promises that nothing was changed.
+        let exit = match failure.exit {
+            CliExitCode::Unavailable if keys > 0 || self.has_unknown_writes => CliExitCode::Unknown,
+            exit => exit,
+        };
+        let line = self.next_line;
+        Failure::new(exit, format!("{failure}; {effect}; resume with --from-line {line}"))
+    }
+}
+
+/// Returns whether a row that failed with `error` may succeed later.
+fn is_temporary(error: &ClientError) -> bool {
+    use StatusCode::{Aborted, DeadlineExceeded, Unavailable};
+    is_back_pressure(error)
+        || error.outcome() == Outcome::Unknown
+        || matches!(
+            error,
+            ClientError::NoResponse { .. }
+                | ClientError::Rejected { status: Aborted | DeadlineExceeded | Unavailable, .. }
+        )
+}
+
 /// Writes one exported row. Rows that have already expired are skipped.
-async fn import_row(
-    keyspace: &Keyspace,
-    merge: &str,
-    ExportedRow { key, expires_at_ms, is_set, .. }: ExportedRow,
-    value: Bytes,
-) -> Result<(), ClientError> {
+async fn import_row(keyspace: &Keyspace, merge: &str, row: &Row) -> Result<(), ClientError> {
+    let Row { key, value, expires_at_ms, is_set, .. } = row;
     let invalid = |expected: &str| {
         ClientError::invalid_argument(
             "value",
@@ -95,7 +250,7 @@ async fn import_row(
     };
     let elements = || -> Result<Vec<String>, ClientError> {
         let expected = r#"a JSON array of strings, such as "value":"[\"a\",\"b\"]""#;
-        serde_json::from_slice(&value).map_err(|_| invalid(expected))
+        row.set_elements().ok_or_else(|| invalid(expected))
     };
     let ttl_ms =
         expires_at_ms.map(|expiry_ms| expiry_ms.saturating_sub(SystemEnv::new().wall_ms()));
@@ -105,84 +260,34 @@ async fn import_row(
     match merge {
         "counter" => {
             // A counter cannot be set directly, so add the difference from its current value.
-            let number = |value: &Bytes| std::str::from_utf8(value).ok()?.parse::<i64>().ok();
-            let total = number(&value).ok_or_else(|| invalid("an integer"))?;
-            let current = keyspace.get(&key).await?.and_then(|found| number(&found.bytes));
+            let number = |value: &[u8]| std::str::from_utf8(value).ok()?.parse::<i64>().ok();
+            let total = number(value).ok_or_else(|| invalid("an integer"))?;
+            let current = keyspace.get(key).await?.and_then(|found| number(&found.bytes));
             if current == Some(total) {
                 return Ok(());
             }
             let delta = total
                 .checked_sub(current.unwrap_or(0))
                 .ok_or_else(|| invalid("reachable from the current total without overflow"))?;
-            keyspace.increment(&key, delta).await.map(drop)
+            keyspace.increment(key, delta).await.map(drop)
         }
-        "set" => keyspace.update_set(&key).insert(elements()?).await.map(drop),
-        _ if is_set => {
+        "set" => keyspace.update_set(key).insert(elements()?).await.map(drop),
+        _ if *is_set => {
             // Delete the key and insert the elements in one transaction, so that the imported set
             // replaces any existing elements.
-            let replace = keyspace.transact().delete(&key).insert(&key, elements()?);
-            replace.expires_at_ms(&key, expires_at_ms).await.map(drop)
+            let replace = keyspace.transact().delete(key).insert(key, elements()?);
+            replace.expires_at_ms(key, *expires_at_ms).await.map(drop)
         }
         _ => {
             // In a siblings keyspace, read the key's context first and pass it to the put. The
             // imported value then replaces the existing siblings instead of becoming another
             // sibling.
             let context = match merge {
-                "siblings" => keyspace.get(&key).await?.and_then(|found| found.receipt.context),
+                "siblings" => keyspace.get(key).await?.and_then(|found| found.receipt.context),
                 _ => None,
             };
-            let put = keyspace.put(&key, value).ttl(ttl_ms.map(Duration::from_millis));
+            let put = keyspace.put(key, value.clone()).ttl(ttl_ms.map(Duration::from_millis));
             put.context(context.unwrap_or_default()).await.map(drop)
-        }
-    }
-}
-
-impl ExportedRow {
-    /// Parses a line and decodes its value.
-    fn parse_exported_row(text: &str) -> anyhow::Result<(ExportedRow, Bytes)> {
-        // `serde_json` parses one input line at a time, so its errors always refer to "line 1".
-        // Remove that text, because the caller adds the real line number.
-        let describe =
-            |error: serde_json::Error| anyhow!(error.to_string().replace(" at line 1 ", " at "));
-        let line: ExportedRow = serde_json::from_str(text).map_err(describe)?;
-        let value: Bytes = match (&line.value, &line.value_hex) {
-            (Some(text), None) => text.clone().into(),
-            (None, Some(digits)) => from_hex(digits)
-                .ok_or_else(|| anyhow!("value_hex of {:?} is not hexadecimal", line.key))?
-                .into(),
-            (None, None) => bail!("missing field `value` or `value_hex`"),
-            (Some(_), Some(_)) => {
-                bail!("the row has both `value` and `value_hex`; keep only one of them");
-            }
-        };
-        Ok((line, value))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn import_line_requires_exactly_one_value() {
-        for (line, expected) in [
-            (r#"{"key":"k","value":""}"#, Ok("")),
-            (r#"{"key":"k","value_hex":"76"}"#, Ok("v")),
-            (r#"{"key":"k","value":"v","version":"1-2","siblings":2,"expires_at_ms":3}"#, Ok("v")),
-            (r#"{"key":"k","version":"1-2"}"#, Err("missing field `value` or `value_hex`")),
-            (r#"{"key":"k","value":null}"#, Err("missing field `value`")),
-            (r#"{"key":"k","Value":"v"}"#, Err("unknown field `Value`")),
-            (r#"{"value":"v"}"#, Err("missing field `key` at column")),
-            (r#"{"key":"k","value":"v","value_hex":"76"}"#, Err("both")),
-            (r#"{"key":"k","value_hex":"7"}"#, Err("not hexadecimal")),
-        ] {
-            match (ExportedRow::parse_exported_row(line), expected) {
-                (Ok((_, value)), Ok(expected)) => assert_eq!(value, expected, "{line}"),
-                (Err(error), Err(expected)) => {
-                    assert!(error.to_string().contains(expected), "{line}: {error}")
-                }
-                (read, _) => panic!("{line}: {read:?}"),
-            }
         }
     }
 }

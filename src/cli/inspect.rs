@@ -53,6 +53,7 @@ fn format_inspect_response(response: &v1::InspectResponse) -> String {
     }
     let separator = if summary.len() > MAX_SUMMARY_WIDTH { ";\n" } else { "; " };
     let summary = summary.replace("; ", separator);
-    let location = format!("key {key:?} in keyspace {keyspace} ({mode}), partition {partition}");
+    let unit = if mode == "strong" { "shard" } else { "partition" };
+    let location = format!("key {key:?} in keyspace {keyspace} ({mode}), {unit} {partition}");
     format!("{summary}\n{location}\n\n{table}\n{notes}")
 }

@@ -1,15 +1,20 @@
 //! `coterie keyspace`: list, describe, create, alter and drop.
 
 use std::io::IsTerminal;
+use std::time::Duration;
 
 use coterie_node::config::units::{format_size, parse_size};
 use coterie_proto::v1;
 use serde_json::json;
 
+use crate::cli::bulk::StallBackoff;
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::groups;
 use crate::cli::output::{self, OutputFormat, columns};
+
+/// How long to wait for a node to list a keyspace that another client has just created.
+const MAX_KEYSPACE_LIST_LAG: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum KeyspaceCommand {
@@ -23,14 +28,23 @@ pub(crate) enum KeyspaceCommand {
         /// How a quorum keyspace resolves concurrent writes. Cannot be changed later.
         #[arg(long, value_enum, default_value_t)]
         merge: MergeArg,
+        /// Divide a strong keyspace into this many Raft groups, a power of two up to 1024. With 1,
+        /// a transaction can use any keys. Cannot be changed later [default: 16, or more on a large
+        /// cluster].
+        #[arg(long, value_name = "COUNT")]
+        shards: Option<u32>,
         #[command(flatten)]
         settings: KeyspaceSettingArgs,
+        /// Succeed if the keyspace already exists with the same mode, merge strategy and, if given,
+        /// number of shards. Its other settings are left unchanged.
+        #[arg(long)]
+        if_not_exists: bool,
     },
     /// List all keyspaces.
     List,
     /// Show a keyspace's settings and consistency guarantee.
     Describe(NameArg),
-    /// Change a keyspace's rate limits, or N, R and W of a quorum keyspace.
+    /// Change a keyspace's N or rate limits, or R and W of a quorum keyspace.
     Alter {
         /// The keyspace name.
         name: String,
@@ -58,7 +72,7 @@ pub(crate) enum ModeArg {
     /// Leaderless replication for high availability, with tunable N, R and W.
     #[default]
     Quorum,
-    /// Linearizable reads and writes, with one Raft group per partition.
+    /// Linearizable reads and writes, with one Raft group per shard.
     Strong,
 }
 
@@ -104,7 +118,7 @@ pub(crate) async fn run(
     out: OutputFormat,
 ) -> Result<()> {
     let (verb, response) = match command {
-        KeyspaceCommand::Create { name, mode, merge, settings } => {
+        KeyspaceCommand::Create { name, mode, merge, shards, settings, if_not_exists } => {
             let request = v1::CreateKeyspaceRequest {
                 name,
                 mode: value_name(&mode),
@@ -114,19 +128,24 @@ pub(crate) async fn run(
                 limit_operations_per_second: settings.operations,
                 limit_bytes_per_second: settings.bytes,
                 merge: value_name(&merge),
+                shards,
             };
-            let created = cluster.call(request).await?;
-            // Wait until each partition's Raft group has elected a leader, so that the strong
+            let result = match if_not_exists {
+                true => create_if_not_exists(cluster, request).await?,
+                false => ("created", cluster.call(request).await?),
+            };
+            // Wait until each shard's Raft group has elected a leader, so that the strong
             // keyspace is usable when this command returns.
             if mode == ModeArg::Strong
-                && let Err(reason) = groups::wait_for_leaders(cluster).await
+                && let Some(keyspace) = &result.1.keyspace
+                && let Err(reason) = groups::wait_for_leaders(cluster, keyspace).await
             {
-                let consequence = "writes to a partition wait until it has elected a leader";
+                let consequence = "writes to a shard wait until it has elected a leader";
                 output::print_diagnostic(format!(
-                    "note: the keyspace was created, but {reason}; {consequence}"
+                    "note: the keyspace exists, but {reason}; {consequence}"
                 ));
             }
-            ("created", created)
+            result
         }
         KeyspaceCommand::Alter { name, settings } => {
             let request = v1::AlterKeyspaceRequest {
@@ -137,7 +156,14 @@ pub(crate) async fn run(
                 limit_operations_per_second: settings.operations,
                 limit_bytes_per_second: settings.bytes,
             };
-            ("altered", cluster.call(request).await?)
+            let response = cluster.call(request).await?;
+            if settings.n.is_some() && out == OutputFormat::Table {
+                output::print_diagnostic(
+                    "note: replicas are added or removed in the background; run `coterie cluster \
+                     transfers --watch` to wait for them",
+                );
+            }
+            ("altered", response)
         }
         KeyspaceCommand::List => {
             let all = cluster.call(v1::ListKeyspacesRequest {}).await?;
@@ -156,6 +182,48 @@ pub(crate) async fn run(
         || json!(keyspace),
         || format!("{verb} {}", format_keyspace_summary(&keyspace)),
     )
+}
+
+/// Creates a keyspace unless it exists. Returns the verb that describes the result, and the
+/// keyspace.
+async fn create_if_not_exists(
+    cluster: &ClusterEndpoints,
+    request: v1::CreateKeyspaceRequest,
+) -> Result<(&'static str, v1::KeyspaceResponse)> {
+    // Try to create the keyspace first, because only the system group knows for certain whether it
+    // exists. A node's own list may lag.
+    let rejection = match cluster.call(request.clone()).await {
+        Ok(created) => return Ok(("created", created)),
+        Err(failure) => failure,
+    };
+    let v1::CreateKeyspaceRequest { name, mode, merge, shards, .. } = request;
+    if !rejection.message.contains(&format!("keyspace {name:?} already exists")) {
+        return Err(rejection);
+    }
+    let mut backoff = StallBackoff::new(MAX_KEYSPACE_LIST_LAG);
+    let existing = loop {
+        let all = cluster.call(v1::ListKeyspacesRequest {}).await?.keyspaces;
+        match all.into_iter().find(|keyspace| keyspace.name == name) {
+            Some(existing) => break existing,
+            None if backoff.wait().await => {}
+            None => return Err(rejection),
+        }
+    };
+    if existing.mode != mode || existing.merge != merge {
+        return Err(Failure::from_message(format!(
+            "keyspace {name:?} already exists with --mode {} --merge {}, which cannot be changed \
+             to --mode {mode} --merge {merge}; choose another name",
+            existing.mode, existing.merge
+        )));
+    }
+    if let Some(requested) = shards.filter(|_| shards != existing.shards) {
+        return Err(Failure::from_message(format!(
+            "keyspace {name:?} already exists with {} shards, which cannot be changed to --shards \
+             {requested}; choose another name",
+            existing.shards.unwrap_or_default()
+        )));
+    }
+    Ok(("kept existing", v1::KeyspaceResponse { keyspace: Some(existing) }))
 }
 
 async fn drop_keyspace(
@@ -221,8 +289,14 @@ pub(crate) fn find_unique<T>(
 }
 
 fn format_keyspaces_table(keyspaces: &[v1::Keyspace]) -> String {
-    columns!(keyspaces, keyspace => "NAME" name, ">ID" id, "MODE" mode, ">N" replication_factor,
+    columns!(keyspaces, keyspace => "NAME" name, ">ID" id, "MODE" mode,
+        ">SHARDS" (format_shards(keyspace.shards)), ">N" replication_factor,
         ">R" read_quorum, ">W" write_quorum, "NOTES" (notes(keyspace)))
+}
+
+/// Formats a number of shards for a table. A quorum keyspace has none.
+pub(crate) fn format_shards(shards: Option<u32>) -> String {
+    shards.map_or_else(|| "-".to_owned(), |shards| shards.to_string())
 }
 
 /// Formats the NOTES column of `coterie keyspace list`. It shows `weak` if R + W <= N, the merge
@@ -248,7 +322,9 @@ fn merge_and_limit_notes(keyspace: &v1::Keyspace) -> impl Iterator<Item = String
 fn format_keyspace_summary(keyspace: &v1::Keyspace) -> String {
     let v1::Keyspace { name, mode, replication_factor, read_quorum, write_quorum, .. } = keyspace;
     let text = format!("{name}: {mode}, N={replication_factor} R={read_quorum} W={write_quorum}");
-    [text].into_iter().chain(merge_and_limit_notes(keyspace)).collect::<Vec<_>>().join(", ")
+    let shards = keyspace.shards.map(|shards| output::format_count(shards as usize, "shard"));
+    let parts = [text].into_iter().chain(shards).chain(merge_and_limit_notes(keyspace));
+    parts.collect::<Vec<_>>().join(", ")
 }
 
 fn describe_keyspace_with_guarantee(keyspace: &v1::Keyspace) -> String {
@@ -285,14 +361,14 @@ mod tests {
     #[test]
     fn table_has_one_row_per_keyspace() {
         let text = format_keyspaces_table(&[
-            sample_keyspace("a", "strong", false),
+            v1::Keyspace { shards: Some(16), ..sample_keyspace("a", "strong", false) },
             sample_keyspace("b", "quorum", true),
         ]);
         let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
         let expected = [
-            "NAME  ID  MODE    N  R  W  NOTES",
-            "a      4  strong  3  1  2",
-            "b      4  quorum  3  1  2  weak",
+            "NAME  ID  MODE    SHARDS  N  R  W  NOTES",
+            "a      4  strong      16  3  1  2",
+            "b      4  quorum       -  3  1  2  weak",
         ];
         assert_eq!(lines, expected);
     }
@@ -331,6 +407,7 @@ mod tests {
             "id": 4,
             "mode": "quorum",
             "merge": "lww",
+            "shards": null,
             "replication_factor": 3,
             "read_quorum": 1,
             "write_quorum": 2,

@@ -44,7 +44,7 @@ pub(crate) async fn run(cluster: &ClusterEndpoints, args: LockArgs) -> Result<()
     // other than Linux it is empty and only the PID remains.
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let holder = format!("{}:{}", host.trim(), std::process::id());
-    let lock = cluster.failover_client()?.keyspace(keyspace.name).lock(&name);
+    let lock = cluster.failover_client().await?.keyspace(keyspace.name).lock(&name);
     let acquired = lock.holder(holder).ttl(ttl).wait(wait).await;
     let lock = acquired.map_err(|error| Failure::from_client_error(error, RequestKind::Write))?;
     let result = run_command_under_lock(&command, &lock).await;

@@ -21,7 +21,8 @@ use serde_json::json;
 
 use crate::cli::build_current_thread_runtime;
 use crate::cli::connection::{
-    ClusterEndpoints, SecurityArgs, fetch_ca_certs, format_file_flags, init_security,
+    ClusterEndpoints, SecurityArgs, TlsProbe, fetch_ca_certs, format_file_flags, init_security,
+    probe_tls,
 };
 use crate::cli::credentials::{CredentialStore, SavedLogin};
 use crate::cli::failure::{Failure, RequestKind, Result};
@@ -67,6 +68,28 @@ pub(crate) fn find_saved_login(nodes: &[String], security: &SecurityArgs) -> Res
         }
     }
     Ok(SavedLogin::default())
+}
+
+/// Checks a saved login against the server at `node`, if that is a loopback address. Such addresses
+/// are routinely reused by other clusters, for example by `coterie dev`.
+///
+/// Returns the login to use. It is empty if the server has no TLS, so that no credentials are sent
+/// to it. It lists no nodes if the server belongs to another secure cluster, so that a command meant
+/// for that server does not fail over to the login's cluster.
+pub(crate) fn check_local_login(node: &str, login: SavedLogin) -> Result<SavedLogin> {
+    // `validate_address` accepts only loopback addresses for plaintext secrets.
+    let (Some(ca), Ok(node)) = (&login.ca, validate_address(node, true)) else { return Ok(login) };
+    Ok(match build_current_thread_runtime()?.block_on(probe_tls(&node, ca)) {
+        TlsProbe::Consistent => login,
+        TlsProbe::Untrusted => SavedLogin { nodes: Vec::new(), ..login },
+        TlsProbe::Plaintext => {
+            output::print_diagnostic(format_args!(
+                "note: ignoring the saved login for {node}, because that node does not use TLS; \
+                 remove the login with `coterie logout {node}`"
+            ));
+            SavedLogin::default()
+        }
+    })
 }
 
 /// Exchanges a login code for a token, and saves the token locally for use with any member of the
@@ -123,8 +146,8 @@ pub(crate) async fn log_in(
     let file = path.to_string_lossy();
     let node = cluster.first_node();
     let text = format!(
-        "logged in as {user}; token saved to {file}\nTo use this cluster, pass --node {node} or \
-         set COTERIE_NODE={node}"
+        "logged in as {user}; token saved to {file}\nTo use this cluster, set \
+         COTERIE_NODE={node}, or pass --node {node} to contact only that node"
     );
     out.print_result(|| json!({ "user": user, "credentials": file }), || text)
 }
@@ -183,6 +206,12 @@ pub(crate) async fn create_join_token(
 ) -> Result<()> {
     let created = cluster.call(v1::CreateJoinTokenRequest { nodes }).await?;
     out.print_result(|| json!(created), || created.token.clone())
+}
+
+/// Runs `coterie cluster ca`.
+pub(crate) async fn print_ca(cluster: &ClusterEndpoints, out: OutputFormat) -> Result<()> {
+    let bundle = cluster.call(v1::GetCaRequest {}).await?;
+    out.print_result(|| json!(bundle), || bundle.certificates.trim_end().to_owned())
 }
 
 /// Runs `coterie cluster rotate-ca`.
@@ -297,7 +326,10 @@ fn setup_instructions(node: &Node) -> String {
 /// full access.
 fn node_credentials(node: &Node) -> SecurityArgs {
     match node.tls.node_name() {
-        Some(_) => SecurityArgs::for_data_dir(&node.config.data_dir),
+        Some(_) => {
+            let key_file = node.config.encryption_key_file.as_deref();
+            SecurityArgs::for_data_dir(&node.config.data_dir, key_file)
+        }
         None => SecurityArgs::from_tls_options(&node.config.tls),
     }
 }

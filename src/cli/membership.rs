@@ -95,7 +95,8 @@ pub(crate) enum MembershipCommand {
     },
 }
 
-/// Printed after a node is removed from a cluster that uses the built-in CA.
+/// Printed after a failed node is removed from a cluster that uses the built-in CA. A node that
+/// leaves cleanly is routine, and gets no such note.
 const ROTATE_CA_NOTE: &str = "note: if the node's machine may be compromised, run `coterie cluster \
     rotate-ca` after it has left, so that clients also stop trusting its certificate. Then check \
     `coterie cluster members`, `coterie user list` and `coterie token list` for anything that it \
@@ -149,10 +150,10 @@ pub(crate) async fn run(
     // Choose the nodes to poll for progress now, before the change is submitted. The change may
     // remove the node that this command is connected to.
     let poll_nodes = if wait { nodes_to_poll(cluster, &change).await? } else { cluster.clone() };
-    let is_join = !change.join.is_empty();
+    let removes_node = !change.remove.is_empty();
     let committed = cluster.call(ChangeRing(change)).await?;
     let epoch = committed.epoch;
-    if !is_join && cluster.uses_builtin_ca().await {
+    if removes_node && cluster.uses_builtin_ca().await {
         output::print_diagnostic(ROTATE_CA_NOTE);
     }
     if wait {
@@ -176,10 +177,14 @@ async fn nodes_to_poll(
     let leaving =
         change.leave.iter().chain(change.replace.iter().map(|replacement| &replacement.old));
     let is_leaving = |member: &v1::Member| leaving.clone().any(|node| has_name_or_id(member, node));
+    let mut staying = members.iter().filter(|member| !is_leaving(member) && member.state == "up");
+    // A proxy may choose another node for each connection, including one that is leaving.
+    if cluster.is_proxied() && members.iter().any(is_leaving) {
+        return Ok(staying.next().map_or_else(|| cluster.clone(), |it| cluster.with_member(it)));
+    }
     if !members.iter().any(|member| member.is_self && is_leaving(member)) {
         return Ok(cluster.clone());
     }
-    let staying = members.iter().filter(|member| !is_leaving(member) && member.state == "up");
     cluster.with_preferred_nodes(staying.map(|member| member.client_address.clone()).collect())
 }
 
@@ -254,7 +259,8 @@ async fn wait_for_transfers(
     let snapshot = loop {
         let snapshot = RingSnapshot::fetch(cluster).await?;
         if snapshot.are_transfers_complete(&conditions) {
-            break snapshot;
+            // The last leaving member may have been removed after the member list was read.
+            break RingSnapshot { members: cluster.fetch_status().await?.members, ..snapshot };
         }
         let transfers = &snapshot.transfers;
         let missing = snapshot.describe_nodes_not_on_ring(&conditions.nodes);

@@ -7,21 +7,25 @@
 mod access;
 mod backup;
 pub mod bench;
+mod bulk;
 mod config_file;
 mod connection;
 mod credentials;
 mod data;
 mod dev;
 mod engine;
+mod events;
 mod failure;
 mod groups;
 mod help;
 mod import;
 mod inspect;
+mod keyboard;
 mod keyspace;
 mod lock;
 mod logging;
 mod login;
+mod man;
 mod membership;
 mod operator;
 mod output;
@@ -37,23 +41,31 @@ mod status;
 mod watch;
 
 use std::ffi::{OsStr, OsString};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use coterie_client::low_level::validate_address;
 use coterie_node::config::units::parse_duration;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cli::connection::{ClusterEndpoints, SecurityArgs};
 use crate::cli::failure::{Failure, Result};
 use crate::cli::groups::view::parse_group;
+#[doc(hidden)]
+pub use crate::cli::import::decoder::decode_import_file;
 use crate::cli::output::OutputFormat;
+
+/// The output of `--version`, after the name.
+const VERSION: &str =
+    concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("COTERIE_BUILD_COMMIT"), ")");
 
 /// The parsed command line.
 #[derive(Debug, Parser)]
-#[command(name = "coterie", version, about, after_help = failure::EXIT_CODES)]
+#[command(name = "coterie", version = VERSION, about, after_help = failure::EXIT_CODES)]
 #[command(propagate_version = true)]
 struct Cli {
     #[command(flatten)]
@@ -66,7 +78,8 @@ struct Cli {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Client options")]
 struct ClientArgs {
-    /// Connect to these nodes. If one is unreachable or not serving, the next is tried.
+    /// Connect to these nodes. If one is unreachable or not serving, the next is tried. Without
+    /// this flag, the other nodes of a saved login are tried too.
     #[arg(
         id = "client-nodes",
         long = "node",
@@ -76,6 +89,9 @@ struct ClientArgs {
     )]
     #[arg(value_delimiter = ',', default_value = "127.0.0.1:7400")]
     nodes: Vec<String>,
+    /// Whether the command line names the nodes, so that no others may be contacted.
+    #[arg(skip)]
+    has_explicit_nodes: bool,
     #[command(flatten)]
     security: SecurityArgs,
     /// Request timeout, such as 500ms [default: the node's timeout, or 5s if the node is
@@ -83,7 +99,7 @@ struct ClientArgs {
     #[arg(long, global = true, value_name = "DURATION", value_parser = positive_duration)]
     timeout: Option<Duration>,
     /// Output format.
-    #[arg(long, global = true, value_enum, default_value_t)]
+    #[arg(short, long, global = true, value_enum, default_value_t)]
     output: OutputFormat,
 }
 
@@ -98,7 +114,12 @@ fn positive_duration(text: &str) -> anyhow::Result<Duration> {
 /// Creates a multi-threaded runtime with `threads` workers, or with one worker per core if
 /// `threads` is `None`.
 fn build_multi_thread_runtime(threads: Option<usize>) -> Result<Runtime> {
+    // Tokio's blocking pool grows whenever its threads wake up late, and does not shrink while jobs
+    // keep arriving. Each thread holds memory, so the default limit of 512 is too high. This limit
+    // is twice the number of concurrent disk reads, which leaves threads for WAL commits.
+    const MAX_BLOCKING_THREADS: usize = 128;
     let mut runtime = Builder::new_multi_thread();
+    runtime.max_blocking_threads(MAX_BLOCKING_THREADS);
     if let Some(threads) = threads {
         runtime.worker_threads(threads);
     }
@@ -133,13 +154,15 @@ enum Command {
         #[arg(short, long)]
         verbose: bool,
     },
-    /// Show the live load of each node and keyspace.
+    /// Show the live load of each node and keyspace. Press q to quit.
     Top {
         /// Exit after this many updates. The display updates every two seconds.
         #[arg(short = 'n', long, value_name = "COUNT")]
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
         count: Option<u64>,
     },
+    /// Show recent events: node failures, ring changes, keyspace changes and backups.
+    Events(events::EventsArgs),
     /// Show partition ownership, or the replicas of one key.
     Ring {
         /// Show the preference list of this key.
@@ -152,7 +175,7 @@ enum Command {
     Inspect(inspect::InspectArgs),
     /// Show or change the settings of running nodes.
     Config(settings::ConfigArgs),
-    /// Run anti-entropy repair on all nodes now, and wait for it to finish.
+    /// Compare and repair the replicas on all nodes now, and wait for the result.
     Repair(repair::RepairArgs),
     /// Drain or resume a node, or edit its deny list.
     #[command(subcommand)]
@@ -165,7 +188,7 @@ enum Command {
     /// Export a keyspace to stdout as JSON Lines.
     Export(scan::ExportArgs),
     /// Import the output of `export` from stdin into an existing keyspace.
-    Import(data::KeyspaceArg),
+    Import(import::ImportArgs),
     /// Manage cluster membership, upgrades and security.
     #[command(subcommand)]
     Cluster(ClusterCommand),
@@ -207,19 +230,31 @@ enum Command {
         /// The shell to generate the script for.
         shell: clap_complete::Shell,
     },
+    /// Generate a manual page for each command.
+    Man {
+        /// Write the pages to this directory. It is created if necessary.
+        directory: PathBuf,
+    },
 }
 
 #[derive(Debug, Subcommand)]
 enum RaftCommand {
     /// Show the leader, term, log indexes and replicas of each group.
     Status {
-        /// Show the replicas of this group: a partition number, or `system`.
-        #[arg(value_name = "PARTITION", value_parser = parse_group)]
-        group: Option<u32>,
+        /// Show the groups of a keyspace, or the replicas of one group, such as `orders/3` or
+        /// `system`.
+        #[arg(value_parser = parse_group)]
+        group: Option<String>,
     },
+    /// Set the time of groups back if it is in the future, after most clocks were ahead. Versions
+    /// and fencing tokens keep increasing.
+    ResetTime,
     /// Force recovery of groups that have permanently lost their majority. Acknowledged writes may
     /// be lost. Shows the plan and prompts first.
     Recover {
+        /// Recover only this keyspace or group, and the system group if necessary [default: all].
+        #[arg(value_parser = parse_group)]
+        group: Option<String>,
         /// Skip the confirmation prompt.
         #[arg(long)]
         yes: bool,
@@ -231,9 +266,10 @@ enum LeaderCommand {
     /// Transfer leadership of a Raft group. Automatic leader balancing does not undo the transfer
     /// for at least five minutes.
     Transfer {
-        /// A partition number, or `system`.
-        #[arg(value_name = "PARTITION", value_parser = parse_group)]
-        group: u32,
+        /// A group, such as `orders/3` or `system`, or a keyspace to transfer all its groups of
+        /// which the node is a voter.
+        #[arg(value_parser = parse_group)]
+        group: String,
         /// The name or ID of the new leader. It must be a voter in the group.
         node: String,
     },
@@ -251,10 +287,10 @@ enum NodeCommand {
         /// The node name or ID [default: the contacted node].
         node: Option<String>,
     },
-    /// Block a user, token or node on the contacted node only. Takes effect immediately and works
+    /// Block a user, token or node on one node only. Takes effect immediately and works
     /// without a majority.
     Deny(access::DenyArgs),
-    /// Unblock a user, token or node on the contacted node.
+    /// Unblock a user, token or node on one node.
     Allow(access::DenyArgs),
 }
 
@@ -272,6 +308,8 @@ enum ClusterCommand {
         #[arg(value_parser = clap::value_parser!(u32).range(1..=1000))]
         nodes: u32,
     },
+    /// Print the CA certificates that clients should trust, in PEM format.
+    Ca,
     /// Rotate the CA that signs node certificates. Clients have one week to fetch the new CA.
     RotateCa,
     /// Finalize an upgrade by switching to the newest protocol version that all nodes support.
@@ -316,13 +354,16 @@ fn parse_command_line<W: Into<OsString> + Clone>(
     if let Some(message) = find_empty_argument(&matches) {
         return Err(command.error(ErrorKind::InvalidValue, message));
     }
-    Cli::from_arg_matches(&matches)
+    let mut cli = Cli::from_arg_matches(&matches)?;
+    cli.client.has_explicit_nodes =
+        matches.value_source("client-nodes") == Some(ValueSource::CommandLine);
+    Ok(cli)
 }
 
 /// Arguments for which an empty string is rejected. If it were accepted, it would be treated as an
 /// omitted argument, and the command could then apply to all keyspaces, keys or tokens.
 const NON_EMPTY_ARGS: [&str; 8] =
-    ["keyspace", "watched_keyspace", "prefix", "user", "id", "backup", "destination", "into"];
+    ["keyspace", "member", "prefix", "user", "id", "backup", "destination", "into"];
 
 /// Returns an error message if one of [`NON_EMPTY_ARGS`] was passed as an empty string, typically
 /// from an unset shell variable.
@@ -335,7 +376,6 @@ fn find_empty_argument(matches: &ArgMatches) -> Option<String> {
     let Some(name) = NON_EMPTY_ARGS.into_iter().find(is_empty) else {
         return find_empty_argument(matches);
     };
-    let name = name.trim_start_matches("watched_");
     Some(format!("the {name} argument is empty; provide a value or omit the argument"))
 }
 
@@ -345,7 +385,7 @@ fn find_unused_option(cli: &clap::Command, matches: &ArgMatches) -> Option<Strin
     let command = matches.subcommand_name()?;
     let is_unused = |arg: &&Arg| match command {
         "dev" | "engine" => arg.is_global_set() && arg.get_long() != Some("output"),
-        "serve" | "completions" => arg.is_global_set(),
+        "serve" | "completions" | "man" => arg.is_global_set(),
         _ => false,
     };
     let is_explicit =
@@ -370,23 +410,20 @@ fn run(cli: Cli) -> Result<()> {
     | Command::Logout { node: Some(node) } = &command
     {
         client.nodes = vec![node.clone()];
+        client.has_explicit_nodes = true;
     }
-    match command {
-        // These commands do not load client credentials here. `serve`, `completions` and `engine`
-        // are not clients, `login` sets up TLS itself, and `dev` may have to create its
-        // certificates first.
+    let uses_saved_login = match command {
+        // These commands do not load client credentials here. `login` sets up TLS itself, `dev` may
+        // have to create its certificates first, and the others are not clients.
         Command::Serve(_)
         | Command::Dev(_)
         | Command::Completions { .. }
+        | Command::Man { .. }
         | Command::Login(_)
-        | Command::Engine(_) => {}
-        _ => {
-            client.security.check_node_certificate()?;
-            let login = login::find_saved_login(&client.nodes, &client.security)?;
-            connection::init_security(&client.security, login)?;
-        }
-    }
-    match command {
+        | Command::Engine(_) => false,
+        _ => load_credentials(&mut client, &command)?,
+    };
+    let result = match command {
         Command::Serve(args) => serve::run(&args),
         Command::Dev(args) => dev::run(args, client.output),
         Command::Engine(command) => engine::run(command, client.output),
@@ -394,8 +431,32 @@ fn run(cli: Cli) -> Result<()> {
             bench::args::run(args, &client.nodes, client.timeout, client.output)
         }
         Command::Completions { shell } => print_completions(shell),
+        Command::Man { directory } => man::write_pages(cli_definition(), &directory),
         command => run_client_command(&client, command),
+    };
+    result.map_err(|error| if uses_saved_login { error.with_saved_login_hint() } else { error })
+}
+
+/// Loads the credentials of a client command, and adds the nodes of a saved login to
+/// `client.nodes` as fallbacks. Returns whether the command uses a saved login.
+fn load_credentials(client: &mut ClientArgs, command: &Command) -> Result<bool> {
+    let security = &client.security;
+    security.check_node_certificate()?;
+    let mut login = login::find_saved_login(&client.nodes, security)?;
+    if security.ca.is_none() && security.as_node.is_none() {
+        // `logout` needs the login even if it is stale.
+        if security.cert.is_none() && !matches!(command, Command::Logout { .. }) {
+            login = login::check_local_login(&client.nodes[0], login)?;
+        }
+        // `bench` spreads its load over all listed nodes, so more nodes would change its results.
+        if !client.has_explicit_nodes && !matches!(command, Command::Bench(_)) {
+            let is_usable = |node: &&String| validate_address(node, login.ca.is_none()).is_ok();
+            client.nodes.extend(login.nodes.iter().filter(is_usable).cloned());
+        }
     }
+    let uses_saved_login = !login.token.is_empty() && security.as_node.is_none();
+    connection::init_security(security, login)?;
+    Ok(uses_saved_login)
 }
 
 /// Runs a client command on a single-threaded runtime.
@@ -411,6 +472,7 @@ fn run_client_command(client: &ClientArgs, command: Command) -> Result<()> {
             Command::Ring { key, keyspace } => {
                 operator::show_ring(&cluster, key, keyspace, out).await
             }
+            Command::Events(args) => events::run(&cluster, args, out).await,
             Command::Inspect(args) => inspect::run(&cluster, args, out).await,
             Command::Config(args) => settings::run(&cluster, args, out).await,
             Command::Repair(args) => repair::run(&cluster, args, out).await,
@@ -440,6 +502,7 @@ fn run_client_command(client: &ClientArgs, command: Command) -> Result<()> {
                 ClusterCommand::Token { nodes } => {
                     login::create_join_token(&cluster, nodes, out).await
                 }
+                ClusterCommand::Ca => login::print_ca(&cluster, out).await,
                 ClusterCommand::RotateCa => login::rotate_ca(&cluster, out).await,
                 ClusterCommand::Finalize => operator::finalize_upgrade(&cluster, out).await,
                 ClusterCommand::Secure { yes } => {
@@ -455,14 +518,16 @@ fn run_client_command(client: &ClientArgs, command: Command) -> Result<()> {
             Command::Token(command) => access::run_token_command(&cluster, command, out).await,
             Command::Raft(command) => match command {
                 RaftCommand::Status { group } => {
-                    groups::show_raft_status(&cluster, group, out).await
+                    groups::show_raft_status(&cluster, group.as_deref(), out).await
                 }
-                RaftCommand::Recover { yes } => {
-                    groups::recovery::run_forced_recovery(&cluster, yes, out).await
+                RaftCommand::ResetTime => groups::reset_time(&cluster, out).await,
+                RaftCommand::Recover { group, yes } => {
+                    groups::recovery::run_forced_recovery(&cluster, group.as_deref(), yes, out)
+                        .await
                 }
             },
             Command::Leader(LeaderCommand::Transfer { group, node }) => {
-                groups::transfer_leadership(&cluster, group, node, out).await
+                groups::transfer_leadership(&cluster, &group, &node, out).await
             }
             Command::Top { count } => status::run_top(&cluster, count, out).await,
             Command::Status { verbose } => status::run_status(&cluster, verbose, out).await,
@@ -471,7 +536,8 @@ fn run_client_command(client: &ClientArgs, command: Command) -> Result<()> {
             | Command::Dev(_)
             | Command::Engine(_)
             | Command::Bench(_)
-            | Command::Completions { .. } => Ok(()),
+            | Command::Completions { .. }
+            | Command::Man { .. } => Ok(()),
         };
         result?;
         cluster.refresh_ca_certs().await;
@@ -490,16 +556,28 @@ mod tests {
     use super::*;
 
     #[test]
+    fn every_command_has_a_manual_page_with_examples() {
+        let directory = tempfile::tempdir().unwrap();
+        man::write_pages(cli_definition(), directory.path()).unwrap();
+        let read = |name: &str| std::fs::read_to_string(directory.path().join(name)).unwrap();
+        assert!(read("coterie.1").contains(".SH \"EXIT CODES\""));
+        assert!(read("coterie-backup-create.1").contains("\ncoterie backup create /backups\n"));
+        for command in cli_definition().get_subcommands() {
+            assert!(read(&format!("coterie-{}.1", command.get_name())).contains(".SH EXAMPLES"));
+        }
+    }
+
+    #[test]
     fn clap_definition_is_valid() {
         cli_definition().debug_assert();
     }
 
-    const VALID_COMMAND_LINES: [&str; 83] = [
+    const VALID_COMMAND_LINES: &[&str] = &[
         "put k v",
         "put k -",
         "put k --w 2 --sloppy",
         "put k -5 --sloppy=false",
-        "get k --level one --output json",
+        "get k --level one -o json --out file",
         "get k -r 2 --raw --node a:1,b:2 --node c:3",
         "--node a:1 delete k --timeout 500ms",
         "put k -- -ks",
@@ -521,6 +599,7 @@ mod tests {
         "backup schedule /backups --drop",
         "restore /backups -k orders --into orders-2",
         "restore /backups --users",
+        "restore --abort -k orders",
         "export -k orders --prefix user:",
         "import -k orders",
         "cluster plan --join n4 --leave n1 --replace n2=n5",
@@ -540,26 +619,30 @@ mod tests {
         "update-set k -a a -r b --context 01 -k tags",
         "append k v -k orders",
         "cas k --expect-absent v -k orders",
-        "watch orders",
-        "watch orders k --output json",
-        "watch orders --prefix user: --json",
-        "watch orders --from 01ab",
+        "watch -k orders",
+        "watch -k orders k --output json",
+        "watch -k orders --prefix user: --json",
+        "watch -k orders --from 01ab",
         "lock deploy -k orders --ttl 10s --wait 0s -- make -j deploy",
         "cluster members",
         "cluster finalize",
         "cluster token --nodes 5",
+        "cluster ca",
         "cluster rotate-ca",
         "--as-node data token create admin --login",
-        "keyspace create orders --mode strong -n 3",
+        "keyspace create orders --mode strong -n 3 --if-not-exists",
         "keyspace alter cache -r 1 -w 1",
         "keyspace list --output json",
         "keyspace describe orders",
         "keyspace drop orders --yes",
         "raft status",
         "raft status system",
-        "raft status 17",
+        "raft status orders",
+        "raft status orders/17",
+        "raft recover orders",
         "raft recover --yes",
-        "leader transfer 17 node-2",
+        "raft reset-time",
+        "leader transfer orders/17 node-2",
         "login a:1 --code coterie_1 --ca-fingerprint \
          ab12ab12ab12ab12ab12ab12ab12ab12ab12ab12ab12ab12ab12ab12ab12ab12",
         "logout",
@@ -603,11 +686,14 @@ mod tests {
             "update-set k",
             "keyspace create k --mode weak",
             "watch",
-            "watch orders k --prefix k",
+            "watch orders",
+            "get k -o file",
+            "watch -k orders k --prefix k",
             "lock deploy",
             "lock deploy make",
-            "raft status x",
-            "leader transfer 1",
+            "raft status 17",
+            "raft status orders/x",
+            "leader transfer orders/1",
             "cluster transfers --for n4",
             "ring -k orders",
             "user grant alice",
@@ -632,7 +718,7 @@ mod tests {
             "restore /backups --name ",
             "backup create /backups -k ",
             "scan -k orders --prefix ",
-            "watch orders --prefix ",
+            "watch -k orders --prefix ",
             "put k v -k ",
             "token drop ",
         ];

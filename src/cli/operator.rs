@@ -17,7 +17,7 @@ pub(crate) async fn list_members(cluster: &ClusterEndpoints, out: OutputFormat) 
         let message = format!("{} has no member list: {reason}", status.name);
         return Err(Failure::new(CliExitCode::Unavailable, message));
     }
-    let request = v1::GroupsRequest { group: Some(SYSTEM_GROUP) };
+    let request = v1::GroupsRequest { group: Some(SYSTEM_GROUP.to_owned()) };
     let system = cluster.call(request).await?.groups.pop().unwrap_or_default();
     let member = |member: &v1::Member| {
         let mut value = json!(member);
@@ -50,20 +50,8 @@ pub(crate) async fn drain_or_resume(
     resume: bool,
     out: OutputFormat,
 ) -> Result<()> {
-    let mut member = cluster.with_only_node(cluster.first_node());
-    if let Some(node) = node {
-        let members = cluster.fetch_status().await?.members;
-        let found = members.iter().find(|member| has_name_or_id(member, &node));
-        let unknown = || {
-            Failure::invalid_usage(format!(
-                "the cluster has no member with name or ID {node:?}; run `coterie status` to list \
-                 the members"
-            ))
-        };
-        member = cluster.with_only_node(&found.ok_or_else(unknown)?.client_address);
-    }
+    let (member, address) = select_node(cluster, node.as_deref()).await?;
     let drained = member.call(v1::DrainNodeRequest { resume }).await?;
-    let address = member.first_node();
     let v1::DrainNodeResponse { leaders_left, requests_left } = drained;
     if leaders_left > 0 || requests_left > 0 {
         return Err(Failure::from_message(format!(
@@ -78,6 +66,25 @@ pub(crate) async fn drain_or_resume(
         ),
         false => out.print_result(|| json!(drained), || format!("{address} is drained")),
     }
+}
+
+/// Returns the endpoints and the address of the member with the name or ID `node`, or of the first
+/// listed node if `node` is `None`. Requests to these endpoints never fail over to another node.
+pub(crate) async fn select_node(
+    cluster: &ClusterEndpoints,
+    node: Option<&str>,
+) -> Result<(ClusterEndpoints, String)> {
+    let Some(node) = node else {
+        return Ok((cluster.with_only_node(cluster.first_node()), cluster.first_node().to_owned()));
+    };
+    let members = cluster.fetch_status().await?.members;
+    let member = members.iter().find(|member| has_name_or_id(member, node)).ok_or_else(|| {
+        Failure::invalid_usage(format!(
+            "the cluster has no member with name or ID {node:?}; run `coterie status` to list the \
+             members"
+        ))
+    })?;
+    Ok((cluster.with_member(member), member.client_address.clone()))
 }
 
 /// Returns whether `node` is the name or the ID of `member`.
@@ -165,27 +172,27 @@ fn format_ring(ring: &v1::RingResponse) -> String {
     let summary = v1::RingSummary { moving: 0, ..ring.summary.clone().unwrap_or_default() };
     let total: u32 = ring.members.iter().map(|member| member.partitions).sum();
     let max_partitions = ring.members.iter().map(|member| member.partitions).max().unwrap_or(0);
-    let leads = |member: &v1::Member| {
-        let led = |p: &&v1::Partition| p.leader == member.node_id;
-        ring.partitions.iter().filter(led).count()
-    };
     let share = |member: &v1::Member| {
         let percent = 100.0 * f64::from(member.partitions) / f64::from(total.max(1));
         format!("{percent:.1} %")
     };
     let members = columns!(sorted_by_name(&ring.members), member => "NAME" name, "ID" node_id,
         "STATE" state, "ZONE" (or_dash(&member.zone)), ">VNODES" vnodes, ">PARTITIONS" partitions,
-        ">LEADS" (leads(member)), ">SHARE" (share(member)), "" (bar(member.partitions, max_partitions)));
+        ">SHARE" (share(member)), "" (bar(member.partitions, max_partitions)));
     format!("{}\n\n{members}", format_ring_summary_line(&summary))
 }
 
 /// Formats the output of `coterie ring KEY`.
 fn format_key_owners(owners: &v1::OwnersResponse) -> String {
-    let v1::OwnersResponse { key, token, partition, owners } = owners;
+    let v1::OwnersResponse { key, token, partition, group, owners } = owners;
+    let location = match group {
+        Some(group) => format!("shard {group}"),
+        None => format!("partition {partition}"),
+    };
     let mut rank = 0_u32;
     let owners = columns!(owners, owner => ">#" ({ rank += 1; rank }), "ROLE" role, "NAME" name,
         "ID" node_id, "STATE" state, "CLIENT ADDRESS" client_address);
-    format!("key {key:?}: token {token:016x}, partition {partition}\n\n{owners}")
+    format!("key {key:?}: token {token:016x}, {location}\n\n{owners}")
 }
 
 /// Draws one bar of the `coterie ring` chart, scaled so that `max_partitions` fills [`BAR_WIDTH`]
@@ -256,10 +263,8 @@ mod tests {
     #[test]
     fn ring_output_shows_partition_shares_with_bar_chart() {
         let members = vec![sample_member("a", "up", 30), sample_member("b", "down", 10)];
-        let led = |leader: &str| v1::Partition { leader: leader.into(), ..Default::default() };
-        let partitions = vec![led("a-id"), led(""), led("a-id")];
-        let text = format_ring(&v1::RingResponse { members, partitions, summary: None });
-        assert!(text.contains("     30      2  ") && text.contains("     10      0  "), "{text}");
+        let text = format_ring(&v1::RingResponse { members, ..Default::default() });
+        assert!(text.contains("     30  ") && text.contains("     10  "), "{text}");
         assert!(text.contains("75.0 %") && text.contains("25.0 %"), "{text}");
         assert!(text.contains(&bar(30, 30)), "{text}");
         assert_eq!(bar(30, 30).chars().count(), BAR_WIDTH);
@@ -279,6 +284,7 @@ mod tests {
             key: "k".into(),
             token: 255,
             partition: 7,
+            group: None,
             owners: vec![owner("a", "primary"), owner("b", "fallback")],
         });
         assert!(text.starts_with("key \"k\": token 00000000000000ff, partition 7\n"), "{text}");

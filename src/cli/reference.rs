@@ -20,6 +20,7 @@ use coterie_proto::v1::DESCRIPTORS;
 use prost::Message;
 use prost_types::field_descriptor_proto::Label;
 use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet};
+use serde_json::Value;
 
 /// Separates the hand-written introduction of a page from the generated part.
 const MARKER: &str = "<!-- Generated below: COTERIE_GOLDEN=update cargo test --lib reference -->\n";
@@ -174,8 +175,141 @@ fn errors_page_explains_every_code() {
 
 #[test]
 fn http_page_is_current() {
-    let index = include_str!("../api/http/index.txt");
-    check_page("http.md", &format!("\n```text\n{index}```\n"));
+    let document = coterie_api::openapi_document();
+    let mut page = format!("\n{}\n", text(&document["info"]["description"]));
+    for tag in items(&document["tags"]) {
+        let _ = writeln!(page, "\n## {}", text(&tag["description"]));
+        // The operations on `/kv/{key}` repeat those on `/v1/{keyspace}/{key}`.
+        for (path, item) in entries(&document["paths"]).filter(|(path, _)| *path != "/kv/{key}") {
+            for (method, operation) in entries(item).filter(|(_, it)| it["tags"][0] == tag["name"])
+            {
+                let _ = writeln!(page, "\n### `{} {path}`", method.to_uppercase());
+                write_operation(&mut page, operation);
+            }
+        }
+    }
+    page.push_str("\n## Error responses\n");
+    let errors = entries(&document["components"]["responses"]);
+    write_responses(&mut page, errors.map(|(name, it)| (name.trim_start_matches("Error"), it)));
+    page.push_str("\n## Response headers\n\n| Header | Description |\n|---|---|\n");
+    let operations = entries(&document["paths"]).flat_map(|(_, item)| entries(item));
+    let responses = operations.flat_map(|(_, operation)| entries(&operation["responses"]));
+    let responses = responses.chain(entries(&document["components"]["responses"]));
+    let headers: BTreeMap<_, _> = responses.flat_map(|(_, it)| entries(&it["headers"])).collect();
+    for (name, header) in headers {
+        let _ = writeln!(page, "| `{name}` | {} |", cell(text(&header["description"])));
+    }
+    page.push_str("\n## Schemas\n\nA field that is marked as optional may be absent.\n");
+    for (name, schema) in entries(&document["components"]["schemas"]) {
+        write_schema(&mut page, "###", name, schema);
+    }
+    check_page("http.md", &page);
+}
+
+fn write_operation(page: &mut String, operation: &Value) {
+    let about = format!("{}\n\n{}", text(&operation["summary"]), text(&operation["description"]));
+    let _ = writeln!(page, "\n{}", about.trim());
+    if operation["parameters"].is_array() {
+        page.push_str("\n| Parameter | In | Type | Description |\n|---|---|---|---|\n");
+    }
+    for parameter in items(&operation["parameters"]) {
+        let _ = writeln!(
+            page,
+            "| `{}` | {} | {}{} | {} |",
+            text(&parameter["name"]),
+            text(&parameter["in"]),
+            schema_type(&parameter["schema"]),
+            if parameter["required"] == true { ", required" } else { "" },
+            cell(text(&parameter["description"])),
+        );
+    }
+    if let Some(body) = operation.get("requestBody") {
+        let _ = writeln!(page, "\nRequest body: {}.", body_types(body).join(", or "));
+    }
+    let (errors, own): (Vec<_>, Vec<_>) = entries(&operation["responses"]).partition(|(_, it)| {
+        it["$ref"].is_string() || text(&it["description"]).starts_with("The request failed")
+    });
+    write_responses(page, own.into_iter().map(|(status, it)| (status.as_str(), it)));
+    if !errors.is_empty() {
+        let statuses: Vec<&str> = errors.iter().map(|(status, _)| status.as_str()).collect();
+        let _ = writeln!(page, "\n[Error responses](#error-responses): {}.", statuses.join(", "));
+    }
+}
+
+fn write_responses<'a>(page: &mut String, responses: impl Iterator<Item = (&'a str, &'a Value)>) {
+    page.push_str("\n| Status | Body | Description |\n|---|---|---|\n");
+    for (status, response) in responses {
+        let about = cell(text(&response["description"]));
+        let _ = writeln!(page, "| {status} | {} | {about} |", body_types(response).join("<br>"));
+    }
+}
+
+/// Describes each media type of a request or response body.
+fn body_types(body: &Value) -> Vec<String> {
+    let describe = |(media_type, media): (&String, &Value)| match &media["schema"] {
+        schema if schema["$ref"].is_null() => format!("`{media_type}`"),
+        schema if media_type == "application/json" => schema_type(schema),
+        schema => format!("`{media_type}`: {}", schema_type(schema)),
+    };
+    entries(&body["content"]).map(describe).collect()
+}
+
+fn write_schema(page: &mut String, level: &str, name: &str, schema: &Value) {
+    let _ = writeln!(page, "\n{level} {name}");
+    if let Some(about) = schema["description"].as_str() {
+        let _ = writeln!(page, "\n{}", cell(about));
+    }
+    if schema["anyOf"].is_array() {
+        let _ = writeln!(page, "\nEither {}.", schema_type(schema));
+    }
+    for variant in items(&schema["oneOf"]) {
+        write_schema(page, "####", text(&variant["title"]), variant);
+    }
+    if schema["properties"].is_object() {
+        page.push_str("\n| Field | Type | Description |\n|---|---|---|\n");
+    }
+    for (field, property) in entries(&schema["properties"]) {
+        let is_required = items(&schema["required"]).any(|required| required == field);
+        let optional = if is_required { "" } else { ", optional" };
+        let mut described = std::iter::once(property).chain(items(&property["oneOf"]));
+        let about = described.find_map(|it| it["description"].as_str()).unwrap_or_default();
+        let kind = schema_type(property);
+        let _ = writeln!(page, "| `{field}` | {kind}{optional} | {} |", cell(about));
+    }
+}
+
+/// Describes the type of a JSON schema in a few words.
+fn schema_type(schema: &Value) -> String {
+    if let Some(reference) = schema["$ref"].as_str() {
+        return type_link(reference.trim_start_matches("#/components/schemas/"));
+    }
+    let values = items(&schema["enum"]).map(|value| format!("`{}`", text(value)));
+    let choices = items(&schema["oneOf"]).chain(items(&schema["anyOf"])).map(schema_type);
+    let mut names: Vec<String> = values.chain(choices).collect();
+    if names.is_empty() {
+        let kinds = schema["type"].as_str().into_iter().chain(items(&schema["type"]).map(text));
+        names.extend(kinds.map(|kind| match kind {
+            "array" => format!("array of {}", schema_type(&schema["items"])),
+            "object" if schema["additionalProperties"].is_object() => {
+                format!("map from string to {}", schema_type(&schema["additionalProperties"]))
+            }
+            _ => kind.to_owned(),
+        }));
+    }
+    names.sort_by_key(|name| name == "null");
+    names.join(" or ")
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn items(array: &Value) -> impl Iterator<Item = &Value> {
+    array.as_array().into_iter().flatten()
+}
+
+fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    object.as_object().into_iter().flatten()
 }
 
 // Field numbers from `descriptor.proto`. Source locations use them to address a declaration.

@@ -1,5 +1,6 @@
-//! `coterie repair`: runs anti-entropy on every node and reports the results.
+//! `coterie repair`: repairs the replicas on every node and reports the results.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coterie_proto::v1;
@@ -16,12 +17,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RepairArgs {
-    /// Repair only this partition [default: all partitions].
-    #[arg(long, value_name = "PARTITION")]
+    /// Repair only this partition, or this shard of a strong keyspace [default: all].
+    #[arg(long, visible_alias = "shard", value_name = "PARTITION")]
     partition: Option<u32>,
-    /// Repair only this quorum keyspace [default: all quorum keyspaces].
+    /// Repair only this keyspace [default: all keyspaces].
     #[arg(long, short, value_name = "NAME")]
     keyspace: Option<String>,
+    /// If a shard cannot be repaired from another replica, continue with its leader's rows.
+    ///
+    /// Rows that the leader has lost are then lost permanently. Requires the admin permission on
+    /// the keyspace.
+    #[arg(long, requires = "keyspace")]
+    accept_loss: bool,
 }
 
 /// A node's name and the result of its repair: the final counts, or the failure.
@@ -39,7 +46,7 @@ pub(crate) async fn run(
     let time_limit = cluster.timeout.take().unwrap_or(Duration::MAX);
     let repairs = status.members.iter().map(async |member| {
         let timed_out = "--timeout expired before the repair finished; it continues on the nodes";
-        let repair = repair_node(cluster.with_only_node(&member.client_address), &args);
+        let repair = repair_node(cluster.with_member(member), &args);
         let outcome = timeout(time_limit, repair)
             .await
             .unwrap_or_else(|_| Err(Failure::from_message(timed_out)));
@@ -48,9 +55,10 @@ pub(crate) async fn run(
     let reports = join_all(repairs).await;
     out.print_result(
         || json!({ "nodes": json_array(&reports, repair_result_json) }),
-        || format_results_table(&reports),
+        || format_results(&reports),
     )?;
-    let unfinished: Vec<String> = reports.iter().filter_map(repair_error_message).collect();
+    let mut unfinished: Vec<String> = reports.iter().filter_map(repair_error_message).collect();
+    unfinished.extend(reports.iter().flat_map(shard_error_messages));
     match unfinished.is_empty() {
         true => Ok(()),
         false => Err(Failure::new(CliExitCode::Failed, unfinished.join("\n"))),
@@ -61,13 +69,32 @@ pub(crate) async fn run(
 async fn repair_node(node: ClusterEndpoints, args: &RepairArgs) -> Result<v1::RepairResponse> {
     let keyspace = args.keyspace.clone();
     let partition = args.partition;
-    let mut progress = node.call(v1::RepairRequest { keyspace, partition, run: None }).await?;
+    let accept_loss = args.accept_loss;
+    let request = v1::RepairRequest { keyspace, partition, accept_loss, run: None };
+    let mut progress = node.call(request).await?;
     while !progress.done {
         sleep(POLL_INTERVAL).await;
         progress =
             node.call(v1::RepairRequest { run: Some(progress.run), ..Default::default() }).await?;
     }
     Ok(progress)
+}
+
+/// Formats the table for quorum keyspaces, and one for strong keyspaces if any shard was checked.
+fn format_results(reports: &[NodeRepairResult]) -> String {
+    let shards: Vec<(&String, &v1::RepairResponse)> = reports
+        .iter()
+        .filter_map(|(name, result)| Some((name, result.as_ref().ok().filter(|it| it.shards > 0)?)))
+        .collect();
+    let partitions = format_results_table(reports);
+    if shards.is_empty() {
+        return partitions;
+    }
+    let list = |names: &[String]| if names.is_empty() { "-".to_owned() } else { names.join(",") };
+    let shards = columns!(&shards, row => "NODE" (row.0), ">SHARDS" (row.1.shards),
+        ">VERIFIED" (row.1.shards_verified), ">FAILED" (row.1.shard_failures.len()),
+        "REBUILT" (list(&row.1.shards_rebuilt)), "LOSS ACCEPTED" (list(&row.1.shards_accepted)));
+    format!("Quorum keyspaces:\n{}\n\nStrong keyspaces:\n{shards}", partitions.trim_end())
 }
 
 fn format_results_table(reports: &[NodeRepairResult]) -> String {
@@ -86,7 +113,8 @@ fn repair_result_json(result: &NodeRepairResult) -> Value {
     match outcome {
         Err(failure) => json!({ "name": name, "error": failure.message }),
         Ok(response) => {
-            fields!(response => pairs compared failed rows_differing rows_sent rows_fetched,
+            fields!(response => pairs compared failed rows_differing rows_sent rows_fetched
+            shards shards_verified shards_rebuilt shards_accepted shard_failures,
             "name": name,
             "failures": response.failures)
         }
@@ -108,6 +136,19 @@ fn repair_error_message(result: &NodeRepairResult) -> Option<String> {
             Some(format!("{failed} of {pairs} replica comparisons failed on {name}: {reasons}"))
         }
     }
+}
+
+/// Returns one error message for each reason why shards could not be verified on a node.
+fn shard_error_messages(result: &NodeRepairResult) -> Vec<String> {
+    let (name, outcome) = result;
+    let mut by_reason = BTreeMap::<&str, Vec<&str>>::new();
+    for failure in outcome.iter().flat_map(|response| &response.shard_failures) {
+        by_reason.entry(&failure.reason).or_default().push(&failure.shard);
+    }
+    let message = |(reason, shards): (&str, Vec<&str>)| {
+        format!("cannot verify {} on {name}: {reason}", shards.join(", "))
+    };
+    by_reason.into_iter().map(message).collect()
 }
 
 #[cfg(test)]

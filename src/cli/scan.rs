@@ -2,9 +2,14 @@
 //!
 //! `export` is a complete scan with JSON output.
 
+use std::io::{IsTerminal, stdout};
+use std::time::Duration;
+
 use coterie_client::{Level, Row};
+use coterie_node::config::units::parse_duration;
 use serde_json::Value;
 
+use crate::cli::bulk::{DEFAULT_RETRY_TIME, Progress, StallBackoff, is_back_pressure};
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::data::KeyspaceArg;
 use crate::cli::failure::{Failure, RequestKind, Result};
@@ -27,9 +32,6 @@ pub(crate) struct ScanArgs {
     /// Print one JSON object per line. Same as --output json.
     #[arg(long)]
     json: bool,
-    /// Resume from the cursor printed by an interrupted scan.
-    #[arg(long, value_name = "CURSOR")]
-    cursor: Option<String>,
     /// Consistency level, for quorum keyspaces only: one, quorum or all.
     #[arg(long)]
     level: Option<Level>,
@@ -42,41 +44,66 @@ pub(crate) struct ExportArgs {
     /// Include only keys with this prefix.
     #[arg(short, long, default_value = "", hide_default_value = true)]
     prefix: String,
+    /// Resume from the cursor printed by an interrupted scan or export.
+    #[arg(long, value_name = "CURSOR")]
+    cursor: Option<String>,
+    /// Give up if the cluster is overloaded or rate-limited, and returns no key for this long.
+    #[arg(long, value_name = "DURATION", default_value = DEFAULT_RETRY_TIME)]
+    #[arg(value_parser = parse_duration)]
+    retry_for: Duration,
 }
 
 /// Runs `coterie export`, which prints the matching keys and their values as JSON Lines.
 pub(crate) async fn run_export(cluster: &ClusterEndpoints, filter: ExportArgs) -> Result<()> {
-    let limit = None;
-    let cursor = None;
-    let level = None;
-    let args = ScanArgs { filter, limit, keys_only: false, json: true, cursor, level };
-    run_scan(cluster, args, OutputFormat::Json).await
+    let args = ScanArgs { filter, limit: None, keys_only: false, json: true, level: None };
+    // Progress would be mixed with the rows if they were printed to the terminal too.
+    let progress = (!stdout().is_terminal()).then(|| Progress::new("exported"));
+    print_rows(cluster, args, OutputFormat::Json, progress).await
 }
 
-/// Lists keys and prints each page as it arrives.
+/// Runs `coterie scan`.
 pub(crate) async fn run_scan(
     cluster: &ClusterEndpoints,
     args: ScanArgs,
     out: OutputFormat,
 ) -> Result<()> {
+    print_rows(cluster, args, out, None).await
+}
+
+/// Lists keys and prints each page as it arrives.
+async fn print_rows(
+    cluster: &ClusterEndpoints,
+    args: ScanArgs,
+    out: OutputFormat,
+    mut progress: Option<Progress>,
+) -> Result<()> {
     let out = if args.json { OutputFormat::Json } else { out };
     let mut remaining = args.limit.unwrap_or(u64::MAX);
-    let mut cursor = args.cursor;
+    let mut cursor = args.filter.cursor;
+    let mut backoff = StallBackoff::new(args.filter.retry_for);
     let mut conflicts = 0;
     let keyspace = cluster.client()?.keyspace(args.filter.keyspace.name);
     loop {
         let limit = u32::try_from(remaining).unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
         let list =
             keyspace.list().prefix(args.filter.prefix.as_str()).limit(limit).level(args.level);
-        let page = list.keys_only(args.keys_only).cursor(cursor.clone()).await;
-        let page = page.map_err(|error| {
-            if let Some(cursor) = &cursor {
-                output::print_diagnostic(format_args!(
-                    "interrupted; resume with --cursor {cursor}"
-                ));
+        let page = match list.keys_only(args.keys_only).cursor(cursor.clone()).await {
+            Ok(page) => page,
+            Err(error) if is_back_pressure(&error) && backoff.wait().await => {
+                progress.iter_mut().for_each(|progress| progress.show(Some(&error)));
+                continue;
             }
-            Failure::from_client_error(error, RequestKind::Read)
-        })?;
+            Err(error) => {
+                drop(progress);
+                if let Some(cursor) = &cursor {
+                    output::print_diagnostic(format_args!(
+                        "interrupted; resume with --cursor {cursor}"
+                    ));
+                }
+                return Err(Failure::from_client_error(error, RequestKind::Read));
+            }
+        };
+        backoff.reset();
         conflicts += page.rows.iter().filter(|row| row.siblings > 1).count();
         let line = |row: &Row| match out {
             OutputFormat::Json => format!("{}\n", row_to_json(row)),
@@ -84,12 +111,19 @@ pub(crate) async fn run_scan(
         };
         let lines: String = page.rows.iter().map(line).collect();
         let pipe_open = output::try_write_stdout(lines.as_bytes())?;
+        if let Some(progress) = &mut progress {
+            for row in &page.rows {
+                progress.record_key(row.key.len() + row.value.as_deref().map_or(0, <[u8]>::len));
+            }
+            progress.show(None);
+        }
         remaining = remaining.saturating_sub(page.rows.len() as u64);
         cursor = page.cursor;
         if remaining == 0 || cursor.is_none() || !pipe_open {
             break;
         }
     }
+    drop(progress);
     if conflicts > 0 {
         let hint = "but only one value is shown for each; use `coterie get` to see all";
         output::print_diagnostic(format_args!("note: {conflicts} keys have siblings, {hint}"));

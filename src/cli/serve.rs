@@ -209,11 +209,23 @@ fn describe_listen_addresses(config: &Config) -> String {
 /// Prints a message once the node is ready to serve requests. The future then stays pending
 /// forever, so that it does not end the caller's `select!`.
 async fn print_message_when_ready(name: &str, node: &Node) -> Infallible {
-    while !node.cluster().readiness().ready {
+    let cluster = node.cluster();
+    while !cluster.readiness().ready && !cluster.is_waiting_for_expected_nodes() {
         tokio::time::sleep(READY_POLL_INTERVAL).await;
     }
+    // A cluster that waits for more nodes cannot become ready until they have a join token.
+    let is_forming = cluster.is_waiting_for_expected_nodes();
+    if is_forming {
+        print_line_best_effort(format!("{name} is waiting for the other nodes to join"));
+        write_join_token_and_print_next_steps(node).await;
+        while !cluster.readiness().ready {
+            tokio::time::sleep(READY_POLL_INTERVAL).await;
+        }
+    }
     print_line_best_effort(format!("{name} is ready"));
-    write_join_token_and_print_next_steps(node).await;
+    if !is_forming {
+        write_join_token_and_print_next_steps(node).await;
+    }
     pending().await
 }
 
@@ -389,7 +401,7 @@ mod tests {
         let loaded =
             load_config_from_args("--memory 512MiB --engine-cache-size 1GiB").expect("loads");
         let storage = loaded.config.storage;
-        assert_eq!((storage.max_memtable_bytes, storage.engine_cache_bytes), (16 << 20, 1 << 30));
+        assert_eq!((storage.max_memtable_bytes, storage.engine_cache_bytes), (12 << 20, 1 << 30));
         let end = "but memory is 512MiB; lower their sizes or raise --memory";
         assert!(loaded.warnings[0].ends_with(end), "{:?}", loaded.warnings);
     }

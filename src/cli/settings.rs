@@ -68,9 +68,9 @@ pub(crate) async fn run(
         .await
 }
 
-/// Returns the nodes that the command applies to. Each entry is a node's name (or address) and an
-/// endpoint list that contains only that node. Requests must not fail over to another node, because
-/// each node has its own settings.
+/// Returns the nodes that the command applies to. Each entry is a node's name (or address) and the
+/// endpoints that reach only that node. Requests must not fail over to another node, because each
+/// node has its own settings.
 async fn resolve_target_nodes(
     cluster: &ClusterEndpoints,
     args: &ConfigArgs,
@@ -95,7 +95,7 @@ async fn resolve_target_nodes(
         )),
         _ => Ok(members
             .into_iter()
-            .map(|member| (member.name, cluster.with_only_node(&member.client_address)))
+            .map(|member| (member.name.clone(), cluster.with_member(&member)))
             .collect()),
     }
 }

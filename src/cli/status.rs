@@ -10,15 +10,19 @@ use coterie_node::config::units::{human_count, human_latency, human_millis, huma
 use coterie_node::overview::join_names;
 use coterie_node::overview::load::SAMPLE_INTERVAL;
 use coterie_proto::v1::{
-    self, DegradedPartitions, KeyspaceReport, Load, Member, NodeReport, Overview, Task,
+    self, DegradedPartitions, DegradedShards, KeyspaceReport, Load, Member, NodeReport, Overview,
+    Task,
 };
 use serde_json::{Value, json};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
+use crate::cli::keyboard::Keyboard;
+use crate::cli::keyspace::format_shards;
 use crate::cli::operator::or_dash;
 use crate::cli::output::{self, OutputFormat, columns};
+use crate::cli::signal::StopSignals;
 
 /// The column at which text is wrapped.
 const WIDTH: usize = 100;
@@ -67,7 +71,7 @@ pub(crate) async fn run_status(
     } else {
         out.print_result(|| overview_json(&overview), || format_cluster_status(&overview, false))?;
     }
-    let outage = (!overview.is_fully_available()).then_some("some partitions are unavailable");
+    let outage = (!overview.is_fully_available()).then_some("some keys are unavailable");
     let problem = local::unavailability_reason(&report).or(outage.map(str::to_owned));
     problem.map_or(Ok(()), |reason| Err(Failure::new(CliExitCode::Unavailable, reason)))
 }
@@ -79,13 +83,34 @@ pub(crate) async fn run_top(
     count: Option<u64>,
     out: OutputFormat,
 ) -> Result<()> {
-    let admin = cluster.failover_client()?.admin();
+    // Leave the keyboard alone if the output is piped, because a pager may be reading it.
+    if !stdout().is_terminal() {
+        return draw_top_frames(cluster, count, out).await;
+    }
+    // Handle signals, so that the terminal's settings are restored before the process exits.
+    let mut signals = StopSignals::with_terminal_signals()?;
+    let keyboard = Keyboard::open();
+    tokio::select! { biased;
+        _ = signals.recv() => Ok(()),
+        () = keyboard.wait_for_quit() => Ok(()),
+        result = draw_top_frames(cluster, count, out) => result,
+    }
+}
+
+async fn draw_top_frames(
+    cluster: &ClusterEndpoints,
+    count: Option<u64>,
+    out: OutputFormat,
+) -> Result<()> {
+    let admin = cluster.failover_client().await?.admin();
     let mut ticks = interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for frame in 0..count.unwrap_or(u64::MAX) {
         ticks.tick().await;
-        let mut request =
-            pin!(admin.send(v1::OverviewRequest { history: out == OutputFormat::Table }));
+        let mut request = pin!(admin.send(v1::OverviewRequest {
+            history: out == OutputFormat::Table,
+            ..Default::default()
+        }));
         let overview = match timeout(SAMPLE_INTERVAL, &mut request).await {
             Ok(result) => result,
             Err(_elapsed) => {
@@ -138,8 +163,10 @@ fn with_json_field(mut object: Value, name: &str, field: Value) -> Value {
 /// Returns the overview as JSON, without the free-text fields, whose wording is not stable.
 fn overview_json(overview: &Overview) -> Value {
     let mut json = json!(overview);
-    for finding in json["findings"].as_array_mut().into_iter().flatten() {
-        remove_json_fields(finding, &["text", "remedy"]);
+    for list in ["findings", "recommendations"] {
+        for finding in json[list].as_array_mut().into_iter().flatten() {
+            remove_json_fields(finding, &["text", "remedy"]);
+        }
     }
     let nodes = json["nodes"].as_array_mut().into_iter().flatten();
     for report in nodes.filter_map(|node| node.get_mut("report")) {
@@ -161,6 +188,7 @@ fn format_cluster_status(overview: &Overview, verbose: bool) -> String {
         overview,
         if verbose { usize::MAX } else { MAX_DEGRADED_GROUPS },
     ));
+    text.push_str(&format_fault_tolerance(overview));
     let nodes = columns!(&overview.nodes, node => "NODE" name, "STATE" (format_node_state(node)),
         "ZONE" (or_dash(&node.zone)),
         "VERSION" (report_cell(node, |report| report.binary_version.clone())),
@@ -170,9 +198,26 @@ fn format_cluster_status(overview: &Overview, verbose: bool) -> String {
         ">DISK FREE" (report_cell(node, |report| size_or_dash(report.disk_free_bytes, ""))),
         ">REQ/S" (load_cell(node, |load| human_count(request_rate(load)))));
     let keyspaces = columns!(&overview.keyspaces, keyspace => "KEYSPACE" name, "KIND" (format_keyspace_kind(keyspace)),
-        ">REPLICAS" replicas, ">KEYS" (human_count(keyspace.keys as f64)),
+        ">SHARDS" (format_shards(keyspace.shards)), ">REPLICAS" replicas,
+        ">KEYS" (human_count(keyspace.keys as f64)),
         ">DATA" (human_size(keyspace.data_bytes)), ">REQ/S" (human_count(request_rate(&load_or_default(&keyspace.load)))));
-    text + &format_status_tables(overview, &nodes, &keyspaces)
+    text.push_str(&format_status_tables(overview, &nodes, &keyspaces));
+    text + &format_recommendations(overview, if verbose { usize::MAX } else { MAX_FINDINGS })
+}
+
+/// Formats up to `max_shown` recommendations, each with its remedy.
+fn format_recommendations(overview: &Overview, max_shown: usize) -> String {
+    const LABEL: &str = "Recommendation: ";
+    let mut text = String::new();
+    for recommendation in overview.recommendations.iter().take(max_shown) {
+        text.push('\n');
+        text.push_str(&word_wrap(LABEL, &recommendation.text));
+        text.push_str(&word_wrap(&" ".repeat(LABEL.len()), &recommendation.remedy));
+    }
+    match overview.recommendations.len().saturating_sub(max_shown) {
+        0 => text,
+        more => text + &format!("\nand {more} more: see `coterie status --verbose`\n"),
+    }
 }
 
 /// Formats one screen of `coterie top`.
@@ -244,18 +289,67 @@ fn format_quorum_availability(overview: &Overview, max_degraded: usize) -> Strin
     let partitions = quorums.partitions;
     let mut summary = quorums.summary() + ".";
     summary[..1].make_ascii_uppercase();
+    let summary = word_wrap("", &summary).trim_end().to_owned();
     let summary = if quorums.is_fully_available() { style(summary) } else { style(summary).red() };
     let mut text = format!("{summary}\n");
     for degraded in overview.degraded.iter().take(max_degraded) {
         text.push_str(&word_wrap("  ", &format_degraded_partitions(degraded, partitions)));
     }
     let omitted = overview.degraded.iter().skip(max_degraded);
-    match omitted.map(|degraded| degraded.partitions.len()).sum::<usize>() {
-        more if more > 0 && max_degraded > 0 => {
-            text + &format!("  {more} more are missing other nodes\n")
-        }
-        _ => text,
+    let more: usize = omitted.map(|degraded| degraded.partitions.len()).sum();
+    if more > 0 && max_degraded > 0 {
+        text.push_str(&format!("  {more} more are missing other nodes\n"));
     }
+    for degraded in overview.degraded_shards.iter().take(max_degraded) {
+        text.push_str(&word_wrap("  ", &format_degraded_shards(degraded)));
+    }
+    let omitted = overview.degraded_shards.iter().skip(max_degraded);
+    let more: u32 = omitted.map(|degraded| degraded.count).sum();
+    if more > 0 && max_degraded > 0 {
+        text.push_str(&format!("  {more} more shards are missing other nodes\n"));
+    }
+    text
+}
+
+fn format_degraded_shards(degraded: &DegradedShards) -> String {
+    let DegradedShards { missing, count, examples, available } = degraded;
+    let missing = if missing.is_empty() { "a leader".to_owned() } else { join_names(missing) };
+    let effect = if *available { "still available" } else { "unavailable" };
+    let more = if *count as usize > examples.len() { ", …" } else { "" };
+    let shards = output::format_count(*count as usize, "shard");
+    format!("{shards} without {missing}: {effect} ({}{more})", examples.join(", "))
+}
+
+/// Formats the sentence that states which further failures the cluster survives.
+fn format_fault_tolerance(overview: &Overview) -> String {
+    let Some((tolerance, quorums)) =
+        overview.fault_tolerance.as_ref().zip(overview.quorums.as_ref())
+    else {
+        return String::new();
+    };
+    let more = if overview.is_degraded() { " more" } else { "" };
+    let nodes = match tolerance.nodes {
+        0 => return format!("Losing one{more} node can make partitions unavailable.\n"),
+        1 => format!("any one{more} node"),
+        count => format!("any {count}{more} nodes"),
+    };
+    let critical = tolerance.zones.iter().filter(|loss| loss.causes_outage());
+    let critical: Vec<String> = critical
+        .map(|loss| {
+            let count = loss.unavailable_partitions;
+            let shards = match loss.unavailable_shards {
+                0 => String::new(),
+                count => format!(", {count} of {} shards", quorums.shards),
+            };
+            format!("zone {} ({count} of {} partitions{shards})", loss.zone, quorums.partitions)
+        })
+        .collect();
+    let zones = match critical.as_slice() {
+        _ if tolerance.zones.is_empty() => String::new(),
+        [] => ", or of any one zone".to_owned(),
+        critical => format!(", but not of {}", critical.join(" or ")),
+    };
+    word_wrap("", &format!("The cluster survives the loss of {nodes}{zones}."))
 }
 
 fn format_degraded_partitions(degraded: &DegradedPartitions, total_partitions: u32) -> String {

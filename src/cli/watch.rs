@@ -12,8 +12,8 @@ use crate::cli::signal::StopSignals;
 #[derive(Debug, clap::Args)]
 pub(crate) struct WatchArgs {
     /// The keyspace to watch. Must be a strong keyspace.
-    #[arg(value_name = "KEYSPACE")]
-    watched_keyspace: String,
+    #[arg(short, long, value_name = "NAME")]
+    keyspace: String,
     /// Watch only this key [default: all keys].
     #[arg(conflicts_with = "prefix")]
     key: Option<String>,
@@ -36,8 +36,7 @@ pub(crate) async fn run_watch(
 ) -> Result<()> {
     let out = if args.json { OutputFormat::Json } else { out };
     let mut signals = StopSignals::new()?;
-    let mut watch =
-        cluster.client()?.keyspace(args.watched_keyspace).watch().resume_from(args.from);
+    let mut watch = cluster.client()?.keyspace(args.keyspace).watch().resume_from(args.from);
     if let Some(key) = args.key {
         watch = watch.key(key);
     } else if let Some(prefix) = args.prefix {

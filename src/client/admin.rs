@@ -14,6 +14,7 @@ use crate::transport::{Call, calls};
 calls! { "coterie.v1.Admin":
     StatusRequest => v1::NodeReport, Status reads;
     OverviewRequest => v1::Overview, Overview reads;
+    EventsRequest => v1::EventsResponse, Events reads;
     RingRequest => v1::RingResponse, Ring reads;
     OwnersRequest => v1::OwnersResponse, Owners reads;
     InspectRequest => v1::InspectResponse, Inspect reads;
@@ -21,6 +22,7 @@ calls! { "coterie.v1.Admin":
     ChangeSettingRequest => v1::ChangeSettingResponse, ChangeSetting idempotent;
     RingChange => v1::RingPlan, PlanRing reads;
     CreateJoinTokenRequest => v1::CreateJoinTokenResponse, CreateJoinToken;
+    GetCaRequest => v1::GetCaResponse, GetCa reads;
     RotateCaRequest => v1::RotateCaResponse, RotateCa;
     TransfersRequest => v1::TransfersResponse, Transfers reads;
     FinalizeUpgradeRequest => v1::FinalizeUpgradeResponse, FinalizeUpgrade;
@@ -29,6 +31,7 @@ calls! { "coterie.v1.Admin":
     GroupsRequest => v1::GroupsResponse, Groups reads;
     TransferLeaderRequest => v1::TransferLeaderResponse, TransferLeader;
     RecoverGroupsRequest => v1::RecoverGroupsResponse, RecoverGroups;
+    ResetGroupTimeRequest => v1::ResetGroupTimeResponse, ResetGroupTime;
     ListKeyspacesRequest => v1::ListKeyspacesResponse, ListKeyspaces reads;
     CreateKeyspaceRequest => v1::KeyspaceResponse, CreateKeyspace;
     AlterKeyspaceRequest => v1::KeyspaceResponse, AlterKeyspace;
@@ -81,9 +84,8 @@ impl Admin {
     ///
     /// The request types are defined in the `coterie-proto` crate.
     ///
-    /// Some requests, such as [`v1::DenyRequest`], apply only to the node that receives them. To
-    /// choose that node, use a [strict](crate::ClientBuilder::strict) client that is
-    /// configured with only that node's address.
+    /// Some requests, such as [`v1::DenyRequest`], apply only to the node that receives them. Use
+    /// [`Admin::member`] to choose that node.
     ///
     /// # Errors
     /// Returns a [`ClientError`](crate::ClientError) if the node rejects the request, or if no node
@@ -103,6 +105,28 @@ impl Admin {
     /// ```
     pub async fn send<C: Call>(&self, request: C) -> Result<C::Response> {
         self.core.call_any_node(request).await
+    }
+
+    /// Returns a handle that sends its requests to the member with this name or ID.
+    ///
+    /// The client does not have to be able to reach the member, because one of the client's nodes
+    /// relays the connection. That requires the `observe` permission. The member authenticates and
+    /// authorizes each request as on a direct connection. Requests fail fast, as in a
+    /// [strict](crate::ClientBuilder::strict) client.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use coterie_proto::v1::DrainNodeRequest;
+    ///
+    /// # use coterie_client::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// client.admin().member("node-2").send(DrainNodeRequest { resume: false }).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn member(&self, name_or_id: impl Into<String>) -> Admin {
+        Admin { core: Arc::new(self.core.relayed_to(name_or_id.into())) }
     }
 
     /// Creates a keyspace with the cluster's default replication factor and quorums.
@@ -126,7 +150,40 @@ impl Admin {
     pub async fn create_keyspace(&self, name: &str, mode: Mode) -> Result<v1::Keyspace> {
         let name = name.to_owned();
         let mode = mode.name().to_owned();
-        let request = v1::CreateKeyspaceRequest { name, mode, ..Default::default() };
+        self.send_create_request(v1::CreateKeyspaceRequest { name, mode, ..Default::default() })
+            .await
+    }
+
+    /// Creates a strong keyspace with a given number of shards, which must be a power of two up to
+    /// 1024. With one shard, a transaction can use any keys.
+    ///
+    /// # Errors
+    /// As for [`Admin::create_keyspace`], and if the number of shards is invalid.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let created = client.admin().create_strong_keyspace("config", 1).await?;
+    /// assert_eq!(created.shards, Some(1));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn create_strong_keyspace(&self, name: &str, shards: u32) -> Result<v1::Keyspace> {
+        let request = v1::CreateKeyspaceRequest {
+            name: name.to_owned(),
+            mode: Mode::Strong.name().to_owned(),
+            shards: Some(shards),
+            ..Default::default()
+        };
+        self.send_create_request(request).await
+    }
+
+    async fn send_create_request(
+        &self,
+        request: v1::CreateKeyspaceRequest,
+    ) -> Result<v1::Keyspace> {
         let keyspace = self.core.call_any_node(request).await?.keyspace.unwrap_or_default();
         self.core.keyspace_cache.insert(&keyspace);
         Ok(keyspace)

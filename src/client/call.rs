@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coterie_primitives::DEFAULT_KEYSPACE_NAME;
-use coterie_primitives::error_code::{NOT_SERVING, UNKNOWN_KEYSPACE};
-use coterie_primitives::placement::tagged_token_of;
+use coterie_primitives::error_code::UNKNOWN_KEYSPACE;
+use coterie_primitives::placement::{PartitionCount, tagged_token_of};
 use coterie_proto::v1;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
@@ -18,8 +18,8 @@ use crate::error::{AttemptError, ClientError, ErrorSource, Outcome, Result, Stat
 use crate::messages::{EncodedRequest, RawResponse};
 use crate::options::Mode;
 use crate::pipeline::NodeResponse;
-use crate::retry::{Idempotency, RetryDecision, RetryPolicy, RetryState, backoff_delay};
-use crate::routing::{PartitionId, RoutingTable};
+use crate::retry::{Idempotency, RetryDecision, RetryPolicy, RetryState};
+use crate::routing::{RoutingTable, ShardId};
 use crate::session::{SessionTicket, Sessions};
 use crate::transport::{BearerToken, Call, Connection, ErasedCall, is_loopback};
 
@@ -35,8 +35,8 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CallOptions {
     pub(crate) idempotency: Idempotency,
-    /// The partition that the request is for, if known. Its Raft leader is the first node tried.
-    pub(crate) partition: Option<PartitionId>,
+    /// The shard that the request is for, if known. Its Raft leader is the first node tried.
+    pub(crate) shard: Option<ShardId>,
     /// Whether the client knows that the keyspace exists, although some nodes may not have learned
     /// of it yet. If set, an `unknown_keyspace` error is treated as temporary, and the call is
     /// retried.
@@ -46,9 +46,9 @@ pub(crate) struct CallOptions {
 
 impl CallOptions {
     /// Returns the options for a call that any node can serve, because the call is not tied to a
-    /// partition.
+    /// shard.
     pub(crate) fn for_any_node(idempotency: Idempotency, deadline: Deadline) -> CallOptions {
-        CallOptions { idempotency, partition: None, keyspace_exists: false, deadline }
+        CallOptions { idempotency, shard: None, keyspace_exists: false, deadline }
     }
 }
 
@@ -64,6 +64,8 @@ pub(crate) struct ClientCore {
     tls: Option<Arc<ClientConfig>>,
     /// The bearer token. It is sent only over TLS or loopback connections.
     token: Option<BearerToken>,
+    /// The name or ID of the member to which the nodes relay all connections, if any.
+    relay_to: Option<String>,
     /// One connection for each node address that has been used.
     connections: Mutex<BTreeMap<Arc<str>, Arc<Connection>>>,
     sessions: Sessions,
@@ -81,6 +83,15 @@ impl ClientCore {
     ) -> ClientCore {
         let routing = Mutex::new(RoutingTable::new(nodes, retry_policy));
         ClientCore { tls, token, timeout, retry_policy, routing, ..ClientCore::default() }
+    }
+
+    /// Returns a strict client whose connections are relayed to `member` by this client's nodes.
+    pub(crate) fn relayed_to(&self, member: String) -> ClientCore {
+        let nodes = self.routing.lock().addresses();
+        let tls = self.tls.clone();
+        let core =
+            ClientCore::new(nodes, tls, self.token.clone(), self.timeout, RetryPolicy::Strict);
+        ClientCore { relay_to: Some(member), ..core }
     }
 
     /// Returns the deadline of a call that starts now. `timeout` is the call's own timeout. If it
@@ -117,8 +128,10 @@ impl ClientCore {
     /// Refreshes the member list if necessary, sends the call and returns the undecoded response.
     /// This function is not generic over the call type, so that it is compiled only once.
     async fn call_raw(&self, call: &mut dyn ErasedCall, route: CallOptions) -> Result<RawResponse> {
-        if self.retry_policy == RetryPolicy::UntilDeadline {
-            self.refresh_members_if_stale(route.deadline).await?;
+        let discovers_members = self.retry_policy == RetryPolicy::UntilDeadline;
+        if discovers_members && self.routing.lock().needs_refresh(now()) {
+            // Rare steps are boxed, because every call allocates and copies its whole future.
+            Box::pin(self.refresh_members_if_stale(route.deadline)).await?;
         }
         Ok(self.send_with_retries(call, route).await?.0)
     }
@@ -137,9 +150,11 @@ impl ClientCore {
         let mut ticket = self.acquire_session_ticket(&route).await?;
         let mut request = call.encode_with_session(ticket_to_proto_session(&ticket));
         loop {
-            let address =
-                self.routing.lock().choose_node(route.partition, &retry.attempts_by_node, now());
-            let nodes = self.routing.lock().node_count();
+            let (address, nodes) = {
+                let mut routing = self.routing.lock();
+                let address = routing.choose_node(route.shard, &retry.attempts_by_node, now());
+                (address, routing.node_count())
+            };
             let timeout =
                 retry.attempt_timeout(deadline.remaining(), deadline.is_sent_to_node, nodes);
             let error = match self
@@ -147,20 +162,27 @@ impl ClientCore {
                 .await
             {
                 Ok((leader, reply)) => {
-                    let leader = leader.as_deref().filter(|leader| !leader.is_empty());
-                    self.routing.lock().on_response(&address, route.partition, leader);
+                    let leader = leader.as_deref().and_then(|leader| str::from_utf8(leader).ok());
+                    let leader = leader.filter(|leader| !leader.is_empty());
+                    self.routing.lock().on_response(&address, route.shard, leader);
                     return Ok((reply, address));
                 }
                 Err(error) => error,
             };
             // Record the failure for routing, then decide whether to retry.
-            self.routing.lock().on_failure(&address, route.partition, &error, now());
+            self.routing.lock().on_failure(&address, route.shard, &error, now());
             let nodes = self.routing.lock().node_count();
             let next = retry.on_failure(&address, &error, nodes, random_u64());
             // If the error shows that the session is unusable, abandon the session, so that later
             // calls also get a new one.
-            let stale_ticket = ticket.take_if(|_| retry.is_session_unusable(&error));
-            stale_ticket.into_iter().for_each(SessionTicket::abandon_session);
+            if let Some(stale) = ticket.take_if(|_| retry.is_session_unusable(&error)) {
+                self.sessions.abandon(stale, error.session_start_ms);
+                // The keyspace may have been recreated with another number of shards, so that one
+                // session's writes reach different groups. Look it up again for the next call.
+                if let Some(shard) = route.shard {
+                    self.keyspace_cache.remove_by_id(shard.keyspace);
+                }
+            }
             let (RetryDecision::Retry { delay } | RetryDecision::RenewSession { delay }) = next
             else {
                 return Err(retry.into_error(error));
@@ -182,18 +204,18 @@ impl ClientCore {
     /// Reserves a sequence number for a write to a strong keyspace. Returns `None` for any other
     /// call.
     ///
-    /// The sequence number belongs to the client's session with the partition's Raft group. The
-    /// group uses the number to deduplicate retries. This function waits if the session already has
-    /// the maximum number of writes in flight.
+    /// The sequence number belongs to one of the client's sessions with the shard's Raft group. The
+    /// group uses the number to deduplicate retries. This function waits if the client already has
+    /// the maximum number of writes in flight to the shard.
     async fn acquire_session_ticket(&self, route: &CallOptions) -> Result<Option<SessionTicket>> {
-        let (Idempotency::Session, Some(partition)) = (route.idempotency, route.partition) else {
+        let (Idempotency::Session, Some(shard)) = (route.idempotency, route.shard) else {
             return Ok(None);
         };
-        let acquire = timeout_at(route.deadline.at.into(), self.sessions.acquire_ticket(partition));
+        let acquire = timeout_at(route.deadline.at.into(), self.sessions.acquire_ticket(shard));
         acquire.await.map(Some).map_err(|_elapsed| {
             let message = format!(
-                "timed out waiting for earlier writes to partition {} to complete",
-                partition.0
+                "timed out waiting for earlier writes to shard {} to complete",
+                shard.number
             );
             ClientError::timed_out_before_send("window_full", message)
         })
@@ -214,7 +236,7 @@ impl ClientCore {
             let connection = || {
                 let is_private = self.tls.is_some() || is_loopback(address);
                 let token = self.token.clone().filter(|_| is_private);
-                Arc::new(Connection::new(address, self.tls.clone(), token))
+                Arc::new(Connection::new(address, self.tls.clone(), token, self.relay_to.clone()))
             };
             connections.entry(address.clone()).or_insert_with(connection).clone()
         };
@@ -237,17 +259,17 @@ impl ClientCore {
         Err(AttemptError { source, message, ..error })
     }
 
-    /// Refreshes the member list and the partition count if they are stale.
+    /// Refreshes the member list if it is stale.
     ///
     /// # Errors
-    /// Fails only if the client has no cached partition count yet and fetching it fails.
+    /// Fails only if the client has no cached member list yet and fetching it fails.
     pub(crate) async fn refresh_members_if_stale(&self, deadline: Deadline) -> Result<()> {
         if !self.routing.lock().needs_refresh(now()) {
             return Ok(());
         }
-        // The cached member list and partition count are still usable, so the refresh is best
-        // effort. Skip it if another task is already refreshing them.
-        if self.routing.lock().partitioning.is_some() {
+        // The cached member list is still usable, so the refresh is best effort. Skip it if another
+        // task is already refreshing the list.
+        if self.routing.lock().has_members {
             let Ok(_guard) = self.refresh_lock.try_lock() else { return Ok(()) };
             let refresh_deadline = deadline.capped_at(REFRESH_TIMEOUT);
             // If the refresh fails, keep the cached member list. A later failure of any call
@@ -256,8 +278,7 @@ impl ClientCore {
             self.routing.lock().mark_refreshed(now());
             return Ok(());
         }
-        // The partition count is not known yet, so the call cannot proceed. One task fetches the
-        // count together with the member list. Meanwhile, the other tasks wait for the lock.
+        // The members are not known yet. One task fetches them while the others wait for the lock.
         let lock = timeout_at(deadline.at.into(), self.refresh_lock.lock()).await;
         let message = "timed out while fetching the cluster's member list";
         let _guard =
@@ -266,35 +287,6 @@ impl ClientCore {
             self.fetch_members(deadline).await?;
         }
         Ok(())
-    }
-
-    /// Returns the partition of a key in a strong keyspace.
-    ///
-    /// The partition depends on the cluster's partition count, so this function retries until a
-    /// node reports that count or the deadline passes.
-    pub(crate) async fn partition_of(&self, key: &str, deadline: Deadline) -> Result<PartitionId> {
-        let mut attempts = 0;
-        loop {
-            self.refresh_members_if_stale(deadline).await?;
-            if let Some(partitioning) = self.routing.lock().partitioning {
-                let token = tagged_token_of(key.as_bytes());
-                return Ok(PartitionId(partitioning.partition_for_token(token)));
-            }
-            attempts += 1;
-            let is_last = self.retry_policy == RetryPolicy::Strict
-                && attempts as usize >= self.routing.lock().node_count();
-            if is_last || !sleep_before_retry(backoff_delay(attempts, random_u64()), deadline).await
-            {
-                let status = StatusCode::Unavailable;
-                let code = NOT_SERVING.to_owned();
-                let message =
-                    "cannot route the request: none of the reachable nodes has joined a cluster \
-                     yet"
-                    .to_owned();
-                let outcome = Outcome::NotAttempted;
-                return Err(ClientError::Rejected { status, code, message, outcome });
-            }
-        }
     }
 
     async fn fetch_members(&self, deadline: Deadline) -> Result<()> {
@@ -312,6 +304,7 @@ fn ticket_to_proto_session(ticket: &Option<SessionTicket>) -> Option<v1::Session
     let tag = &ticket.as_ref()?.sequence_id;
     Some(v1::Session {
         client: tag.client.to_string(),
+        started_ms: tag.started_ms,
         sequence: tag.sequence,
         acknowledged: tag.acknowledged,
     })
@@ -367,9 +360,13 @@ impl ClientCore {
         name: &str,
         deadline: Deadline,
     ) -> Result<KeyspaceInfo> {
-        if let Some(info) = self.keyspace_cache.get(name) {
-            return Ok(info);
+        match self.keyspace_cache.get(name) {
+            Some(info) => Ok(info),
+            None => Box::pin(self.fetch_keyspace(name, deadline)).await,
         }
+    }
+
+    async fn fetch_keyspace(&self, name: &str, deadline: Deadline) -> Result<KeyspaceInfo> {
         let lookups = self.routing.lock().node_count().min(MAX_KEYSPACE_LOOKUPS);
         for _ in 0..lookups {
             let route = CallOptions::for_any_node(Idempotency::ReadOnly, deadline);
@@ -393,20 +390,30 @@ const PROPAGATION_TIME: Duration = Duration::from_secs(5);
 /// Maximum number of cached keyspaces.
 const MAX_CACHED_KEYSPACES: usize = 4096;
 
-/// Caches the mode (quorum or strong) of each keyspace, which determines how requests are routed
-/// and retried.
+/// Caches the properties of each keyspace that determine how requests are routed and retried.
 #[derive(Debug, Default)]
 pub(crate) struct KeyspaceCache {
-    /// The mode of each keyspace, and when it was cached.
-    entries: Mutex<BTreeMap<String, (Mode, Instant)>>,
+    /// The properties of each keyspace, and when they were cached.
+    entries: Mutex<BTreeMap<String, (KeyspaceInfo, Instant)>>,
 }
 
 /// The cached properties of a keyspace that the client uses to route and retry requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct KeyspaceInfo {
+    id: u32,
     pub(crate) mode: Mode,
+    /// Maps keys to shards. `None` for a quorum keyspace.
+    shards: Option<PartitionCount>,
     /// Whether the keyspace was cached so recently that some nodes may not know it yet.
     pub(crate) is_new: bool,
+}
+
+impl KeyspaceInfo {
+    /// Returns the shard of a key, or `None` in a quorum keyspace.
+    pub(crate) fn shard_of(&self, key: &str) -> Option<ShardId> {
+        let number = self.shards?.partition_for_token(tagged_token_of(key.as_bytes()));
+        Some(ShardId { keyspace: self.id, number })
+    }
 }
 
 impl KeyspaceCache {
@@ -417,7 +424,17 @@ impl KeyspaceCache {
         if entries.len() >= MAX_CACHED_KEYSPACES {
             entries.clear();
         }
-        entries.insert(keyspace.name.clone(), (mode, now()));
+        // Writes to a strong keyspace need a shard to get a session. Any shard is correct, because
+        // the nodes route each request themselves.
+        let shards = keyspace.shards.and_then(PartitionCount::new).or(PartitionCount::new(1));
+        let shards = shards.filter(|_| mode == Mode::Strong);
+        let info = KeyspaceInfo { id: keyspace.id, mode, shards, is_new: true };
+        entries.insert(keyspace.name.clone(), (info, now()));
+    }
+
+    /// Evicts the keyspace with this ID.
+    fn remove_by_id(&self, id: u32) {
+        self.entries.lock().retain(|_, (info, _)| info.id != id);
     }
 
     /// Evicts a keyspace that may have been dropped or recreated.
@@ -427,9 +444,9 @@ impl KeyspaceCache {
 
     pub(crate) fn get(&self, name: &str) -> Option<KeyspaceInfo> {
         if name.is_empty() || name == DEFAULT_KEYSPACE_NAME {
-            return Some(KeyspaceInfo { mode: Mode::Quorum, is_new: false });
+            return Some(KeyspaceInfo { id: 0, mode: Mode::Quorum, shards: None, is_new: false });
         }
-        let (mode, cached_at) = *self.entries.lock().get(name)?;
-        Some(KeyspaceInfo { mode, is_new: now().duration_since(cached_at) < PROPAGATION_TIME })
+        let (info, cached_at) = *self.entries.lock().get(name)?;
+        Some(KeyspaceInfo { is_new: now().duration_since(cached_at) < PROPAGATION_TIME, ..info })
     }
 }

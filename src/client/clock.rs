@@ -1,6 +1,6 @@
 //! The client's sources of time and randomness, and call deadlines.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 #[allow(clippy::disallowed_methods, reason = "the client runs outside a node, so it has no Env")]
 pub(crate) fn now() -> Instant {
@@ -10,6 +10,13 @@ pub(crate) fn now() -> Instant {
 #[allow(clippy::disallowed_methods, reason = "the client runs outside a node, so it has no Env")]
 pub(crate) fn random_u64() -> u64 {
     rand::random()
+}
+
+/// Returns the wall clock time in Unix milliseconds, or 0 if the clock is set before 1970.
+#[allow(clippy::disallowed_methods, reason = "the client runs outside a node, so it has no Env")]
+pub(crate) fn wall_ms() -> u64 {
+    let elapsed = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// How long the client waits for a response to a request that carries no timeout.

@@ -10,6 +10,7 @@ use coterie_proto::CODE_TRAILER;
 use coterie_proto::LEADER_HEADER;
 use coterie_proto::OUTCOME_TRAILER;
 use coterie_proto::RETRY_AFTER_TRAILER;
+use coterie_proto::SESSION_START_TRAILER;
 use coterie_proto::v1;
 use tonic::{Code, ConnectError, Status};
 
@@ -52,7 +53,8 @@ pub enum ClientError {
         /// Whether any attempt of the call may have taken effect.
         outcome: Outcome,
     },
-    /// A watch cannot resume, because the changes after its resume token are no longer retained.
+    /// A watch cannot resume, because the changes after its resume token are no longer retained,
+    /// or because the token is from another cluster or from before a restore of the keyspace.
     /// List the keys and start a new watch without a resume token.
     #[error("{message}")]
     WatchLost {
@@ -266,7 +268,7 @@ pub struct AttemptError {
     pub(crate) error_code: String,
     /// The outcome of this attempt, if the node reported one.
     pub outcome: Option<Outcome>,
-    /// The client address of the partition's leader, if the node reported it.
+    /// The client address of the shard's leader, if the node reported it.
     pub leader: Option<String>,
     /// A human-readable description.
     pub message: String,
@@ -275,11 +277,14 @@ pub struct AttemptError {
     pub condition: Option<(u32, Option<CurrentValue>)>,
     /// The delay that the node requested before a retry.
     pub(crate) retry_after: Option<Duration>,
+    /// The start time that the node suggested for a new session, in Unix milliseconds.
+    pub(crate) session_start_ms: Option<u64>,
 }
 
 impl AttemptError {
     /// Converts a gRPC status and its trailers into the error of one attempt.
     pub fn from_status(status: &Status) -> AttemptError {
+        let status = find_relay_denial(status).unwrap_or(status);
         let error_code = trailer_value(status, CODE_TRAILER).unwrap_or_default();
         let outcome = trailer_value(status, OUTCOME_TRAILER).and_then(|name| Outcome::named(&name));
         let source = classify_error_source(status, outcome.is_some() || !error_code.is_empty());
@@ -290,7 +295,19 @@ impl AttemptError {
         let retry_after = retry_after.map(Duration::from_millis);
         let code = status.code();
         let message = root_cause_message(status);
-        AttemptError { source, code, error_code, outcome, leader, message, condition, retry_after }
+        let session_start_ms =
+            trailer_value(status, SESSION_START_TRAILER).and_then(|ms| ms.parse().ok());
+        AttemptError {
+            source,
+            code,
+            error_code,
+            outcome,
+            leader,
+            message,
+            condition,
+            retry_after,
+            session_start_ms,
+        }
     }
 
     /// Returns the error for an attempt that timed out.
@@ -312,6 +329,13 @@ impl AttemptError {
         let may_differ = matches!(self.code, Code::Unavailable | Code::ResourceExhausted);
         may_differ && self.outcome == Some(Outcome::NotAttempted)
     }
+}
+
+/// If a connection failed because the relaying node denied the caller, returns that node's error.
+fn find_relay_denial(status: &Status) -> Option<&Status> {
+    std::iter::successors(status.source(), |&error| error.source())
+        .filter_map(|error| error.downcast_ref::<Status>())
+        .find(|cause| matches!(cause.code(), Code::PermissionDenied | Code::Unauthenticated))
 }
 
 /// Determines whether a gRPC status was returned by a node, or was created locally because a

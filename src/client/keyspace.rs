@@ -33,7 +33,7 @@ pub(crate) struct PendingCall<R> {
     /// to a strong keyspace, because the Raft group deduplicates their retries.
     pub(crate) idempotency: Idempotency,
     /// Whether the read may be served by any replica. If `false`, a read from a strong keyspace is
-    /// routed to the partition's leader.
+    /// routed to the shard's leader.
     pub(crate) any_replica: bool,
     pub(crate) timeout: Option<Duration>,
 }
@@ -85,10 +85,7 @@ impl<C: Call> PendingCall<C> {
         let deadline = core.deadline_from_timeout(timeout);
         let info = core.lookup_keyspace(&name, deadline).await?;
         // Only strong keyspaces have a leader to route to.
-        let partition = match info.mode {
-            Mode::Strong if !any_replica => Some(core.partition_of(request.key(), deadline).await?),
-            _ => None,
-        };
+        let shard = info.shard_of(request.key()).filter(|_| !any_replica);
         // Every write to a strong keyspace is sent in a session. The Raft group uses the session to
         // deduplicate retries, so the write is safe to retry.
         let idempotency = match (info.mode, idempotency) {
@@ -97,7 +94,7 @@ impl<C: Call> PendingCall<C> {
             }
             _ => idempotency,
         };
-        let route = CallOptions { idempotency, partition, keyspace_exists: info.is_new, deadline };
+        let route = CallOptions { idempotency, shard, keyspace_exists: info.is_new, deadline };
         let result = core.call(request, route).await;
         // These error codes suggest that the keyspace was dropped, or recreated with another mode.
         // Evict it from the cache, so that the next call looks it up again.
@@ -178,7 +175,7 @@ macro_rules! call_option {
     (consistency) => {
         /// Sets the read consistency. Defaults to linearizable. Strong keyspaces only.
         ///
-        /// Stale reads are spread over all nodes. Other single-key reads go to the partition's
+        /// Stale reads are spread over all nodes. Other single-key reads go to the shard's
         /// leader.
         pub fn consistency(mut self, consistency: impl Into<Option<Consistency>>) -> Self {
             let (level, ms) = $crate::keyspace::consistency_to_proto(consistency.into());

@@ -7,10 +7,6 @@
 //!
 //! * The holder of an expired lease cannot write again, no matter how long the holder was paused.
 //! * A key that another client has overwritten is removed from the lease.
-//!
-//! A transaction specifies the expiry as an absolute time on the Raft group's clock. The client
-//! estimates the current time on that clock by adding the locally elapsed time to the timestamp of
-//! the lease's last write.
 
 use std::iter::once;
 use std::sync::Arc;
@@ -25,7 +21,6 @@ use crate::clock::{now, random_u64};
 use crate::error::{ClientError, CurrentValue, Result};
 use crate::keyspace::Keyspace;
 use crate::lock::{LockGuard, RENEWALS_PER_TTL, revision_and_granted_ttl};
-use crate::revision::Revision;
 use crate::write::Condition;
 
 /// Maximum timeout of one lease write. Without this cap, a write that hangs could use up the whole
@@ -37,7 +32,7 @@ impl Keyspace {
     /// the last renewal. Strong keyspaces only.
     ///
     /// The lease itself is stored under a key that starts with `name`. All keys of the lease must
-    /// be in the same partition as that key, so give them the same hash tag (the part in braces) as
+    /// be in the same shard as that key, so give them the same hash tag (the part in braces) as
     /// `name`. For example, use `web:{7}` for the name and `web:{7}:address` for a key.
     ///
     /// # Errors
@@ -63,13 +58,12 @@ impl Keyspace {
         let sent_at = now();
         let put = self.put(&marker, "lease").ttl(ttl).only_if(Condition::Absent);
         let receipt = put.timeout(ttl.min(WRITE_TIMEOUT)).await?;
-        let (token, granted_ttl) = revision_and_granted_ttl(&receipt);
+        let (token, granted_ttl) = revision_and_granted_ttl(&receipt, ttl);
         // Measure the TTL from before the request was sent, so that the client considers the lease
         // expired no later than the cluster does.
-        let valid_until = watch::Sender::new(sent_at + granted_ttl.min(ttl));
+        let valid_until = watch::Sender::new(sent_at + granted_ttl);
         let names = Vec::new();
-        let group_ms = Revision(token).wall_ms();
-        let keys = Mutex::new(LeaseKeys { names, version: receipt.version, sent_at, group_ms });
+        let keys = Mutex::new(LeaseKeys { names, version: receipt.version });
         let state = LeaseState {
             keyspace: self.clone(),
             marker,
@@ -193,10 +187,6 @@ struct LeaseKeys {
     /// The version of the lease's last write. All keys of the lease have this version, including
     /// the marker key.
     version: String,
-    /// When the last write was sent.
-    sent_at: Instant,
-    /// The Raft group's time at the last write, in Unix milliseconds.
-    group_ms: u64,
 }
 
 /// The kind of change that a lease transaction makes: renew the lease, put a key, or revoke the
@@ -229,12 +219,6 @@ impl LeaseState {
             if remaining.is_zero() {
                 return Err(self.mark_lost());
             }
-            // The new expiry is the Raft group's current time plus the TTL. Estimate the group's
-            // current time as its time at the last write plus the local time that has elapsed since
-            // then.
-            let extension = sent_at.saturating_duration_since(keys.sent_at) + self.ttl;
-            let extension_ms = u64::try_from(extension.as_millis()).unwrap_or(u64::MAX);
-            let expires_at_ms = keys.group_ms.saturating_add(extension_ms);
             let mut transaction = self.keyspace.transact().timeout(remaining.min(WRITE_TIMEOUT));
             // Add exactly two operations per key, starting with the marker key.
             // `LeaseKeys::update_after_version_conflict` relies on this order to map a failed
@@ -243,28 +227,25 @@ impl LeaseState {
                 transaction = transaction.check(name, Condition::Version(keys.version.clone()));
                 transaction = match change {
                     LeaseWrite::Revocation => transaction.delete(name),
-                    LeaseWrite::Renewal | LeaseWrite::Put(..) => {
-                        transaction.expires_at_ms(name, expires_at_ms)
-                    }
+                    LeaseWrite::Renewal | LeaseWrite::Put(..) => transaction.ttl(name, self.ttl),
                 };
             }
             if let LeaseWrite::Put(key, value) = change {
                 // A transaction has a limit on the number of operations, and a renewal uses two
-                // operations per key. The first `expires_at_ms` below is only padding, so that the
+                // operations per key. The first `ttl` below is only padding, so that the
                 // new key uses at least as many operations in this put as it will in a renewal. If
                 // the new key would make the lease too large to renew, this put therefore fails,
                 // and not a later renewal.
-                transaction = transaction.expires_at_ms(key, expires_at_ms);
-                transaction = transaction.put(key, value.clone()).expires_at_ms(key, expires_at_ms);
+                transaction = transaction.ttl(key, self.ttl);
+                transaction = transaction.put(key, value.clone()).ttl(key, self.ttl);
             }
             match transaction.await {
                 Ok(result) => {
-                    let receipt = Receipt { expires_at_ms: Some(expires_at_ms), ..result.receipt };
-                    let (revision, granted_ttl) = revision_and_granted_ttl(&receipt);
-                    self.valid_until.send_replace(sent_at + granted_ttl.min(self.ttl));
+                    let expires_at_ms = result.results.last().and_then(|last| last.expires_at_ms);
+                    let receipt = Receipt { expires_at_ms, ..result.receipt };
+                    let (_, granted_ttl) = revision_and_granted_ttl(&receipt, self.ttl);
+                    self.valid_until.send_replace(sent_at + granted_ttl);
                     keys.version.clone_from(&receipt.version);
-                    keys.sent_at = sent_at;
-                    keys.group_ms = Revision(revision).wall_ms();
                     if let LeaseWrite::Put(key, _) = change
                         && !keys.names.contains(key)
                     {
@@ -325,7 +306,7 @@ mod tests {
     #[test]
     fn version_conflict_updates_lease_version_or_removes_overwritten_key() {
         let names = ["a", "b"].map(str::to_owned).to_vec();
-        let mut keys = LeaseKeys { names, version: "1".to_owned(), sent_at: now(), group_ms: 0 };
+        let mut keys = LeaseKeys { names, version: "1".to_owned() };
         let with_version =
             |version: &str| Some(CurrentValue { value: None, version: version.to_owned() });
         assert!(keys.update_after_version_conflict(0, with_version("2")));

@@ -1,6 +1,6 @@
 //! The Rust client for a Coterie cluster.
 //!
-//! The client discovers the cluster's nodes, routes requests for strong keyspaces to the partition
+//! The client discovers the cluster's nodes, routes requests for strong keyspaces to the shard
 //! leader, and retries failed requests when that is safe. It requires a Tokio runtime.
 //!
 //! Create a [`Client`] with [`Client::builder`]. Then use a [`Keyspace`] for reads, writes,
@@ -77,6 +77,7 @@ mod messages;
 mod options;
 mod pipeline;
 mod read;
+mod relay;
 mod retry;
 mod revision;
 mod routing;
@@ -196,6 +197,7 @@ pub struct ClientBuilder {
     token: Option<Result<BearerToken, ClientError>>,
     timeout: Option<Duration>,
     retry_policy: RetryPolicy,
+    seeds_only: bool,
 }
 
 impl ClientBuilder {
@@ -258,6 +260,16 @@ impl ClientBuilder {
         self
     }
 
+    /// Makes the client use only the configured nodes, and never the addresses that members
+    /// advertise. Use this if the client reaches the cluster through a proxy or a load balancer.
+    ///
+    /// Unlike a [strict](Self::strict) client, it still retries until the call times out.
+    #[must_use]
+    pub fn without_discovery(mut self) -> Self {
+        self.seeds_only = true;
+        self
+    }
+
     /// Creates the client. Connections are established lazily.
     ///
     /// # Errors
@@ -305,8 +317,8 @@ impl ClientBuilder {
                 "at least one node address is required",
             ));
         }
-        Ok(Client {
-            core: Arc::new(ClientCore::new(nodes, tls, token, self.timeout, self.retry_policy)),
-        })
+        let core = ClientCore::new(nodes, tls, token, self.timeout, self.retry_policy);
+        core.routing.lock().seeds_only = self.seeds_only;
+        Ok(Client { core: Arc::new(core) })
     }
 }

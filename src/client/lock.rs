@@ -3,7 +3,7 @@
 //! A lock is a value with a TTL, written on the condition that the key is absent. The holder renews
 //! the value before it expires and deletes it on release. If the holder crashes, the value expires.
 //!
-//! The Raft log of the key's partition decides who holds the lock. The holder measures the TTL on
+//! The Raft log of the key's shard decides who holds the lock. The holder measures the TTL on
 //! its own monotonic clock, starting before it sends the request. The holder therefore considers
 //! the lock lost before another client can acquire it, provided that the holder's clock and the
 //! cluster's clocks run at about the same rate.
@@ -30,7 +30,7 @@ const DEFAULT_TTL: Duration = Duration::from_secs(10);
 /// Default time to wait for a lock.
 const DEFAULT_WAIT: Duration = Duration::from_secs(60);
 /// Minimum timeout of a request to acquire a lock, even if the caller's wait time is shorter. The
-/// request needs this time because the partition may have to elect a leader first.
+/// request needs this time because the shard may have to elect a leader first.
 const MIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of times that a lock or lease is renewed per TTL. With three renewals per TTL, the lock
 /// or lease survives one failed renewal.
@@ -171,8 +171,8 @@ impl Lock {
         let sent_at = now();
         let put = self.keyspace.put(&self.key, self.holder.clone()).ttl(self.ttl).only_if(expect);
         let (revision, granted_ttl) =
-            revision_and_granted_ttl(&put.timeout(request_timeout).await?);
-        Ok((revision, sent_at + granted_ttl.min(self.ttl)))
+            revision_and_granted_ttl(&put.timeout(request_timeout).await?, self.ttl);
+        Ok((revision, sent_at + granted_ttl))
     }
 
     /// Waits until the key is absent or the deadline passes.
@@ -248,21 +248,16 @@ impl IntoFuture for Lock {
     }
 }
 
-/// Returns the revision (numeric version) of a write and the TTL that the write was actually
-/// granted.
+/// Returns the revision (numeric version) of a write that requested `ttl`, and for how long after
+/// sending the request the client may rely on the value.
 ///
-/// A revision contains the time of the write on the Raft group's clock. The granted TTL is the
-/// value's expiry time minus the time of the write. It can be shorter than the requested TTL if a
-/// node with a fast clock has advanced the group's clock.
-pub(super) fn revision_and_granted_ttl(receipt: &Receipt) -> (u64, Duration) {
+/// The Raft group starts the TTL when its leader proposes the write, which is after the request was
+/// sent. If the version is not a revision, nothing is guaranteed, and the duration is zero.
+pub(super) fn revision_and_granted_ttl(receipt: &Receipt, ttl: Duration) -> (u64, Duration) {
+    // The TTL and its start time are both truncated to milliseconds.
+    let granted_ttl = ttl.saturating_sub(Duration::from_millis(2));
     let revision = Revision::parse(&receipt.version);
-    // If the version cannot be parsed as a revision, use the maximum revision, which makes the
-    // granted TTL zero.
-    let revision = revision.unwrap_or(Revision(u64::MAX));
-    // The write time in the revision and the expiry time are both truncated to milliseconds.
-    // Subtract one more millisecond, so that the TTL is never overestimated.
-    let ttl_ms = receipt.expires_at_ms.unwrap_or(0).saturating_sub(revision.wall_ms() + 1);
-    (revision.0, Duration::from_millis(ttl_ms))
+    revision.map_or((u64::MAX, Duration::ZERO), |revision| (revision.0, granted_ttl))
 }
 
 /// A held lock, which is renewed in the background.
@@ -373,24 +368,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn granted_ttl_is_computed_from_raft_group_clock() {
-        let revision: u64 = (5000 << 16) + 3;
-        let version = format!("{revision:016x}-0000000000000000");
-        let ttl_ms = |version: String, expires_at_ms: Option<u64>| {
-            revision_and_granted_ttl(&Receipt { version, expires_at_ms, ..Receipt::default() })
-                .1
-                .as_millis()
+    fn granted_ttl_does_not_depend_on_the_time_in_the_revision() {
+        let revision: u64 = (9_000_000 << 16) + 3;
+        let granted = |version: String| {
+            let receipt = Receipt { version, expires_at_ms: Some(7000), ..Receipt::default() };
+            revision_and_granted_ttl(&receipt, Duration::from_secs(2))
         };
-        assert_eq!(ttl_ms(version.clone(), Some(7000)), 1999);
-        assert_eq!(ttl_ms(version.clone(), Some(5000)), 0, "expires immediately");
-        assert_eq!(ttl_ms(version.clone(), Some(4000)), 0, "the group's clock is ahead");
-        assert_eq!(ttl_ms(version.clone(), None), 0);
-        assert_eq!(ttl_ms("v7".to_owned(), Some(7000)), 0, "not a revision");
+        let version = format!("{revision:016x}-0000000000000000");
+        assert_eq!(granted(version), (revision, Duration::from_millis(1998)));
+        assert_eq!(granted("v7".to_owned()).1, Duration::ZERO, "not a revision");
         let quorum_version = format!("{revision:016x}-0000000000000001");
-        assert_eq!(ttl_ms(quorum_version, Some(7000)), 0, "not from a strong keyspace");
-        assert_eq!(
-            revision_and_granted_ttl(&Receipt { version, ..Receipt::default() }).0,
-            revision
-        );
+        assert_eq!(granted(quorum_version).1, Duration::ZERO, "not from a strong keyspace");
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 pub enum Mode {
     /// Leaderless replication with tunable N, R and W.
     Quorum,
-    /// Linearizable: each partition's replicas run Raft.
+    /// Linearizable: each shard's replicas run Raft.
     Strong,
 }
 

@@ -42,9 +42,9 @@ const PATH: &str = "/coterie.v1.Kv/Pipeline";
 /// calls go into the next message.
 const TARGET_MESSAGE_BYTES: usize = 256 << 10;
 
-/// The result of a successful attempt. The first element is the address of the partition's leader,
+/// The result of a successful attempt. The first element is the address of the shard's leader,
 /// if the node reported it, and the second is the undecoded response.
-pub(crate) type NodeResponse = (Option<String>, RawResponse);
+pub(crate) type NodeResponse = (Option<Bytes>, RawResponse);
 
 /// A `PipelineRequest` whose requests are already encoded.
 #[derive(Clone, PartialEq, Message)]
@@ -81,8 +81,8 @@ struct RawPipelineResponse {
 struct RawCallResult {
     #[prost(uint64, tag = "1")]
     number: u64,
-    #[prost(btree_map = "string, string", tag = "2")]
-    metadata: BTreeMap<String, String>,
+    #[prost(message, repeated, tag = "2")]
+    metadata: Vec<RawMetadataEntry>,
     /// The encoded response, copied into a `Vec`. A `Bytes` slice would share the buffer of the
     /// whole batch of results, so that buffer could not be freed until the caller dropped this one
     /// response.
@@ -92,15 +92,25 @@ struct RawCallResult {
     error: Option<v1::CallError>,
 }
 
+/// An entry of the map `PipelinedResult.metadata`. Decoding it does not allocate.
+#[derive(Clone, PartialEq, Message)]
+struct RawMetadataEntry {
+    #[prost(bytes = "bytes", tag = "1")]
+    name: Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    value: Bytes,
+}
+
 impl RawCallResult {
-    fn into_response(mut self) -> Result<NodeResponse, Status> {
-        match self.error {
-            Some(error) => Err(error.into_status(self.metadata)),
-            None => {
-                let response = strip_field_header(self.response.into());
-                Ok((self.metadata.remove(LEADER_HEADER), RawResponse::Message(response)))
-            }
+    fn into_response(self) -> Result<NodeResponse, Status> {
+        let mut metadata = self.metadata.into_iter();
+        if let Some(error) = self.error {
+            let text = |bytes: Bytes| String::from_utf8_lossy(&bytes).into_owned();
+            let trailers = metadata.map(|entry| (text(entry.name), text(entry.value)));
+            return Err(error.into_status(trailers));
         }
+        let leader = metadata.find(|entry| entry.name == LEADER_HEADER).map(|entry| entry.value);
+        Ok((leader, RawResponse::Message(strip_field_header(self.response.into()))))
     }
 }
 
@@ -174,7 +184,7 @@ impl Pipeline {
             |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).max(1);
         let timeout_ms = timeout.map_or(0, to_ms);
         let (caller, result) = oneshot::channel();
-        let _guard = {
+        let guard = {
             let mut table = self.table.lock();
             if table.is_closed {
                 return None;
@@ -186,7 +196,10 @@ impl Pipeline {
             PendingCallGuard { pipeline: self, number }
         };
         self.wake_sender.notify_one();
-        Some(match result.await {
+        let result = result.await;
+        // A completed call has already been removed from the table.
+        mem::forget(guard);
+        Some(match result {
             Ok(Ok(result)) => {
                 result.into_response().map_err(|status| AttemptError::from_status(&status))
             }

@@ -1,6 +1,6 @@
 //! The numeric form of a version in a strong keyspace.
 
-use coterie_primitives::version::{COUNTER_BITS, VersionParts};
+use coterie_primitives::version::VersionParts;
 
 /// A number that orders the changes within one Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -11,10 +11,5 @@ impl Revision {
     pub(crate) fn parse(version: &str) -> Option<Revision> {
         let parts = VersionParts::parse(version)?;
         (parts.incarnation == 0).then_some(Revision(parts.timestamp))
-    }
-
-    /// Returns the time of the change on the Raft group's clock, in Unix milliseconds.
-    pub(crate) fn wall_ms(self) -> u64 {
-        self.0 >> COUNTER_BITS
     }
 }

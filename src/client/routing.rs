@@ -1,4 +1,4 @@
-//! Chooses the node for a request. A request goes to the partition's leader if the leader is known.
+//! Chooses the node for a request. A request goes to the shard's leader if the leader is known.
 //! Otherwise, nodes are chosen in round-robin order.
 //!
 //! Routing does no I/O. It learns from the results of calls: member lists, the leaders named in
@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use coterie_primitives::backoff::BackoffPolicy;
 use coterie_primitives::error_code::NOT_SERVING;
-use coterie_primitives::placement::PartitionCount;
 use coterie_proto::v1;
 
 use crate::error::{AttemptError, ErrorSource, Outcome};
@@ -27,12 +26,19 @@ const MAX_MEMBERS_AGE: Duration = Duration::from_secs(30);
 /// Age after which the member list is refreshed if there is a sign that it is out of date: a node
 /// has failed, or a response has named a leader that is not in the list.
 const MIN_MEMBERS_AGE: Duration = Duration::from_secs(2);
+/// Maximum number of cached leaders. The cache is cleared when it is full, because it may hold the
+/// shards of dropped keyspaces.
+const MAX_CACHED_LEADERS: usize = 65_536;
 /// Maximum number of known nodes, far above any real cluster size.
 const MAX_NODES: usize = 1024;
 
-/// The number of a partition.
+/// Identifies a shard of a strong keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct PartitionId(pub(crate) u16);
+pub(crate) struct ShardId {
+    /// The ID of the keyspace.
+    pub(crate) keyspace: u32,
+    pub(crate) number: u16,
+}
 
 /// A node to which the client can send requests, with its failure count and backoff.
 #[derive(Clone, Debug)]
@@ -56,7 +62,7 @@ impl KnownNode {
     }
 }
 
-/// The known nodes and partition leaders.
+/// The known nodes and shard leaders.
 #[derive(Debug, Default)]
 pub(crate) struct RoutingTable {
     /// The nodes that requests can be sent to: the seed nodes and the discovered members. Never
@@ -65,12 +71,14 @@ pub(crate) struct RoutingTable {
     /// The client's retry policy. With `RetryPolicy::Strict`, only the seed nodes are used, in the
     /// configured order.
     retry_policy: RetryPolicy,
+    /// Whether discovered members are ignored even if the retry policy is not strict.
+    pub(crate) seeds_only: bool,
     /// A counter that selects the next node in round-robin order, modulo the number of nodes.
     next_index: usize,
-    /// The last known leader of each partition, identified by its address or its node ID.
-    leaders: BTreeMap<PartitionId, Arc<str>>,
-    /// Maps keys to partitions. `None` until a node has reported the cluster's partition count.
-    pub(crate) partitioning: Option<PartitionCount>,
+    /// The last known leader of each shard, identified by its address or its node ID.
+    leaders: BTreeMap<ShardId, Arc<str>>,
+    /// Whether a node that belongs to a cluster has reported the member list.
+    pub(crate) has_members: bool,
     refreshed_at: Option<Instant>,
     /// Whether the member list may be out of date, because a node has failed or a response has
     /// named a leader that is not in the list.
@@ -87,6 +95,11 @@ impl RoutingTable {
         RoutingTable { nodes: nodes.collect(), retry_policy, ..RoutingTable::default() }
     }
 
+    /// Returns the addresses of the known nodes, starting with the seed nodes.
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        self.nodes.iter().map(|node| node.address.to_string()).collect()
+    }
+
     pub(crate) fn node_count(&self) -> usize {
         self.nodes.len()
     }
@@ -94,7 +107,7 @@ impl RoutingTable {
     /// Returns whether the member list should be refreshed.
     pub(crate) fn needs_refresh(&self, now: Instant) -> bool {
         let max_age = if self.members_may_be_stale { MIN_MEMBERS_AGE } else { MAX_MEMBERS_AGE };
-        let refreshed_at = self.refreshed_at.filter(|_| self.partitioning.is_some());
+        let refreshed_at = self.refreshed_at.filter(|_| self.has_members);
         refreshed_at
             .is_none_or(|refreshed_at| now.saturating_duration_since(refreshed_at) > max_age)
     }
@@ -108,17 +121,17 @@ impl RoutingTable {
 
     /// Chooses the node for the next attempt.
     ///
-    /// Returns the leader of `partition` if it is known and not in backoff. Otherwise, prefers
+    /// Returns the leader of `shard` if it is known and not in backoff. Otherwise, prefers
     /// nodes that are not in backoff. Among those, it picks the node that this call has tried least
     /// often according to `attempts`, and breaks ties in round-robin order.
     pub(crate) fn choose_node(
         &mut self,
-        partition: Option<PartitionId>,
+        shard: Option<ShardId>,
         attempts: &BTreeMap<Arc<str>, u32>,
         now: Instant,
     ) -> Arc<str> {
         let in_backoff = |node: &KnownNode| node.backoff_until.is_some_and(|until| until > now);
-        let leader = partition.and_then(|partition| self.cached_leader(partition));
+        let leader = shard.and_then(|shard| self.cached_leader(shard));
         if let Some(leader) = leader.filter(|leader| !in_backoff(leader)) {
             return leader.address.clone();
         }
@@ -135,20 +148,21 @@ impl RoutingTable {
         best.expect("invariant: a client has at least one node").1.address.clone()
     }
 
-    fn cached_leader(&self, partition: PartitionId) -> Option<&KnownNode> {
-        let name = self.leaders.get(&partition)?;
+    fn cached_leader(&self, shard: ShardId) -> Option<&KnownNode> {
+        let name = self.leaders.get(&shard)?;
         self.nodes.iter().find(|node| node.has_address_or_id(name))
     }
 
-    /// Updates the node list and the partition count from a status response. `from` is the address
+    /// Updates the node list from a status response. `from` is the address
     /// of the node that sent the response.
     pub(crate) fn update_members(&mut self, from: &str, status: &v1::NodeReport, now: Instant) {
         self.mark_refreshed(now);
-        match PartitionCount::new(status.ring.as_ref().map_or(0, |ring| ring.partitions)) {
-            Some(partitioning) => self.partitioning = Some(partitioning),
+        if status.ring.as_ref().is_some_and(|ring| ring.partitions > 0) {
+            self.has_members = true;
+        } else {
             // The responding node reports no ring, so it has not joined a cluster yet. Put it in
             // backoff, so that other nodes are preferred.
-            None => self.start_backoff(from, now),
+            self.start_backoff(from, now);
         }
         if let Some(node) = self.nodes.iter_mut().find(|node| *node.address == *from) {
             node.id = Some(status.node_id.as_str().into());
@@ -181,26 +195,27 @@ impl RoutingTable {
     /// Adds a discovered node, unless its address is unusable, the table is full, or the client is
     /// restricted to its seed nodes.
     fn add_node(&mut self, address: &str, id: Option<Arc<str>>) {
-        let may_grow =
-            self.retry_policy == RetryPolicy::UntilDeadline && self.nodes.len() < MAX_NODES;
+        let may_grow = self.retry_policy == RetryPolicy::UntilDeadline
+            && !self.seeds_only
+            && self.nodes.len() < MAX_NODES;
         if is_connectable_address(address) && may_grow {
             self.nodes.push(KnownNode::new(address.into(), id, false));
         }
     }
 
-    /// Records a successful response, which may name the partition's leader by address or ID.
+    /// Records a successful response, which may name the shard's leader by address or ID.
     pub(crate) fn on_response(
         &mut self,
         address: &str,
-        partition: Option<PartitionId>,
+        shard: Option<ShardId>,
         leader: Option<&str>,
     ) {
         if let Some(node) = self.nodes.iter_mut().find(|node| *node.address == *address) {
             node.failures = 0;
             node.backoff_until = None;
         }
-        if let (Some(partition), Some(leader)) = (partition, leader) {
-            self.set_leader(partition, leader);
+        if let (Some(shard), Some(leader)) = (shard, leader) {
+            self.set_leader(shard, leader);
         }
     }
 
@@ -208,7 +223,7 @@ impl RoutingTable {
     pub(crate) fn on_failure(
         &mut self,
         address: &str,
-        partition: Option<PartitionId>,
+        shard: Option<ShardId>,
         error: &AttemptError,
         now: Instant,
     ) {
@@ -220,17 +235,16 @@ impl RoutingTable {
         } else {
             self.start_backoff(address, now);
         }
-        let Some(partition) = partition else { return };
-        let was_leader =
-            self.cached_leader(partition).is_some_and(|node| *node.address == *address);
+        let Some(shard) = shard else { return };
+        let was_leader = self.cached_leader(shard).is_some_and(|node| *node.address == *address);
         // If the failed attempt went to the cached leader, that node may no longer be the leader,
         // so remove it from the cache. The exception is `Outcome::Failed`, such as a failed write
         // condition, which shows that a working leader processed the request.
         if was_leader && error.outcome != Some(Outcome::Failed) {
-            self.leaders.remove(&partition);
+            self.leaders.remove(&shard);
         }
         if let Some(leader) = &error.leader {
-            self.set_leader(partition, leader);
+            self.set_leader(shard, leader);
         }
     }
 
@@ -245,15 +259,18 @@ impl RoutingTable {
         }
     }
 
-    /// Caches the leader of `partition`, given as an address or a node ID. If the leader is not a
+    /// Caches the leader of `shard`, given as an address or a node ID. If the leader is not a
     /// known node, tries to add it and marks the member list as possibly stale.
-    fn set_leader(&mut self, partition: PartitionId, leader: &str) {
+    fn set_leader(&mut self, shard: ShardId, leader: &str) {
         if !self.nodes.iter().any(|node| node.has_address_or_id(leader)) {
             self.members_may_be_stale = true;
             self.add_node(leader, None);
         }
-        if self.leaders.get(&partition).is_none_or(|known| **known != *leader) {
-            self.leaders.insert(partition, leader.into());
+        if self.leaders.get(&shard).is_none_or(|known| **known != *leader) {
+            if self.leaders.len() >= MAX_CACHED_LEADERS {
+                self.leaders.clear();
+            }
+            self.leaders.insert(shard, leader.into());
         }
     }
 }

@@ -8,18 +8,28 @@
 //!
 //! A session can have at most [`SESSION_WINDOW`] unacknowledged sequence numbers. A single session
 //! would be correct, but would limit the client's concurrency, so the client uses a separate
-//! session, with a random ID, for each partition.
+//! session, with a random ID, for each shard. If that session's window is full, the client opens
+//! more sessions for the shard, up to [`MAX_SESSIONS_PER_SHARD`].
+//!
+//! Each session also has a start time, which lets a Raft group reject a retry after it has
+//! forgotten the session. If a group does not accept the start time, it suggests another one. The
+//! client then corrects its clock by the difference, so a wrong clock costs only one round trip.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use coterie_primitives::SESSION_WINDOW;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::clock::random_u64;
-use crate::routing::PartitionId;
+use crate::clock::{random_u64, wall_ms};
+use crate::routing::ShardId;
+
+/// Maximum number of sessions per shard. It allows 1,024 writes in flight to one shard, which is as
+/// many as one pipeline stream carries.
+const MAX_SESSIONS_PER_SHARD: usize = 16;
 
 /// The ID of a session. It is random and is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +45,8 @@ impl fmt::Display for ClientId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SessionTag {
     pub(crate) client: ClientId,
+    /// The start time of the session, in Unix milliseconds.
+    pub(crate) started_ms: u64,
     /// The write's sequence number, starting at 1.
     pub(crate) sequence: u64,
     /// The highest sequence number whose response the client no longer needs.
@@ -47,14 +59,15 @@ pub(crate) struct SessionTag {
 struct SequenceWindow {
     /// The ID of the session.
     client: ClientId,
+    started_ms: u64,
     next_sequence: u64,
     /// Sequence numbers of unfinished writes.
     in_flight: BTreeSet<u64>,
 }
 
 impl SequenceWindow {
-    fn new(client: ClientId) -> SequenceWindow {
-        SequenceWindow { client, next_sequence: 1, in_flight: BTreeSet::new() }
+    fn new(client: ClientId, started_ms: u64) -> SequenceWindow {
+        SequenceWindow { client, started_ms, next_sequence: 1, in_flight: BTreeSet::new() }
     }
 
     /// Returns the highest sequence number such that its write and all earlier writes have
@@ -74,87 +87,100 @@ impl SequenceWindow {
         self.in_flight.insert(sequence);
         let client = self.client;
         let acknowledged = self.highest_acknowledged();
-        Some(SessionTag { client, sequence, acknowledged })
+        Some(SessionTag { client, started_ms: self.started_ms, sequence, acknowledged })
     }
 
-    /// Marks a write as finished. Writes from a previous session are ignored.
+    /// Marks a write as finished. Writes from another session are ignored.
     fn mark_finished(&mut self, sequence_id: SessionTag) {
         if sequence_id.client == self.client {
             self.in_flight.remove(&sequence_id.sequence);
         }
     }
-
-    /// Replaces the window with an empty one for the session `new`. Does nothing if the current
-    /// session is no longer `old`, because another write has already replaced that session.
-    fn replace_session(&mut self, old: ClientId, new: ClientId) {
-        if self.client == old {
-            *self = SequenceWindow::new(new);
-        }
-    }
 }
 
-/// The client's session for one partition. Tasks wait on `space_available` while the session has
-/// the maximum number of unacknowledged writes.
-#[derive(Debug)]
-struct PartitionSession {
-    window: Mutex<SequenceWindow>,
+/// The client's sessions for one shard. Tasks wait on `space_available` while all possible sessions
+/// have the maximum number of unacknowledged writes.
+#[derive(Debug, Default)]
+struct ShardSessions {
+    windows: Mutex<Vec<SequenceWindow>>,
     space_available: Notify,
 }
 
-impl PartitionSession {
-    fn new() -> PartitionSession {
-        PartitionSession {
-            window: Mutex::new(SequenceWindow::new(ClientId(random_u64()))),
-            space_available: Notify::new(),
-        }
-    }
-
-    /// Applies `modify` to the window, and wakes one task that is waiting for space in it.
-    fn update_window(&self, modify: impl FnOnce(&mut SequenceWindow)) {
-        modify(&mut self.window.lock());
+impl ShardSessions {
+    /// Applies `modify` to the windows, and wakes one task that is waiting for space in them.
+    fn update_windows(&self, modify: impl FnOnce(&mut Vec<SequenceWindow>)) {
+        modify(&mut self.windows.lock());
         self.space_available.notify_one();
     }
 
-    /// Waits until the session's window has space for another unacknowledged write, and allocates a
-    /// sequence number for that write.
-    async fn allocate_sequence_number(&self) -> SessionTag {
+    /// Allocates a sequence number in the oldest session that has space, or in a new session that
+    /// starts at `started_ms()`. Returns `None` if neither is possible.
+    fn try_allocate_sequence_number(&self, started_ms: impl Fn() -> u64) -> Option<SessionTag> {
+        let mut windows = self.windows.lock();
+        let allocated = windows.iter_mut().find_map(SequenceWindow::try_allocate_sequence_number);
+        if allocated.is_some() || windows.len() == MAX_SESSIONS_PER_SHARD {
+            return allocated;
+        }
+        windows.push(SequenceWindow::new(ClientId(random_u64()), started_ms()));
+        windows.last_mut()?.try_allocate_sequence_number()
+    }
+
+    /// Waits until there is space for another unacknowledged write, and allocates a sequence number
+    /// for that write.
+    async fn allocate_sequence_number(&self, started_ms: impl Fn() -> u64) -> SessionTag {
+        if let Some(sequence_id) = self.try_allocate_sequence_number(&started_ms) {
+            return sequence_id;
+        }
         loop {
-            let space_available = self.space_available.notified();
-            let (allocated, has_more) = {
-                let mut window = self.window.lock();
-                (window.try_allocate_sequence_number(), window.has_space())
-            };
-            if has_more {
-                // Each notification wakes only one task. The window still has space, so wake the
-                // next task that is waiting for a sequence number.
+            self.space_available.notified().await;
+            if let Some(sequence_id) = self.try_allocate_sequence_number(&started_ms) {
+                // Each notification wakes only one task, but there may be space for more.
                 self.space_available.notify_one();
-            }
-            match allocated {
-                Some(sequence_id) => return sequence_id,
-                None => space_available.await,
+                return sequence_id;
             }
         }
     }
 }
 
-/// A client's sessions, at most one per partition.
+/// A client's sessions, by shard.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
-    sessions: Mutex<BTreeMap<PartitionId, Arc<PartitionSession>>>,
+    /// The correction that is added to the wall clock to get a start time. The addition wraps, so
+    /// that the correction can be negative.
+    clock_offset_ms: AtomicU64,
+    sessions: Mutex<BTreeMap<ShardId, Arc<ShardSessions>>>,
 }
 
 impl Sessions {
-    /// Allocates a sequence number for a write to `partition`. Waits while that partition's session
-    /// has the maximum number of unacknowledged writes.
-    pub(crate) async fn acquire_ticket(&self, partition: PartitionId) -> SessionTicket {
-        let session = self
-            .sessions
-            .lock()
-            .entry(partition)
-            .or_insert_with(|| PartitionSession::new().into())
-            .clone();
-        let sequence_id = session.allocate_sequence_number().await;
+    /// Allocates a sequence number for a write to `shard`. Waits while that shard has the maximum
+    /// number of unacknowledged writes.
+    pub(crate) async fn acquire_ticket(&self, shard: ShardId) -> SessionTicket {
+        let session = Arc::clone(self.sessions.lock().entry(shard).or_default());
+        let sequence_id = session.allocate_sequence_number(|| self.start_time_ms()).await;
         SessionTicket { session, sequence_id }
+    }
+
+    /// Abandons the session that issued `ticket`, so that later writes to the same shard start a
+    /// new session with a new ID. `suggested_start_ms` is a start time that the shard accepts.
+    ///
+    /// The shard's other sessions are abandoned too. They are used less often, so they have
+    /// probably expired as well, and a call that tried them one by one could run out of renewals.
+    pub(crate) fn abandon(&self, ticket: SessionTicket, suggested_start_ms: Option<u64>) {
+        if let Some(start_ms) = suggested_start_ms {
+            self.clock_offset_ms.store(start_ms.wrapping_sub(wall_ms()), Ordering::Relaxed);
+        }
+        let started_ms = suggested_start_ms.unwrap_or_else(|| self.start_time_ms());
+        ticket.session.update_windows(|windows| {
+            // Another write may already have replaced the session.
+            if windows.iter().any(|window| window.client == ticket.sequence_id.client) {
+                *windows = vec![SequenceWindow::new(ClientId(random_u64()), started_ms)];
+            }
+        });
+    }
+
+    /// Returns the start time for a session that starts now. It is never 0, which means "unset".
+    fn start_time_ms(&self) -> u64 {
+        wall_ms().wrapping_add(self.clock_offset_ms.load(Ordering::Relaxed)).max(1)
     }
 }
 
@@ -162,35 +188,32 @@ impl Sessions {
 /// finished, so that the client can acknowledge its sequence number to the Raft group.
 #[derive(Debug)]
 pub(crate) struct SessionTicket {
-    session: Arc<PartitionSession>,
+    session: Arc<ShardSessions>,
     pub(crate) sequence_id: SessionTag,
-}
-
-impl SessionTicket {
-    /// Abandons the session that issued this ticket, so that later writes to the same partition
-    /// start a new session with a new ID.
-    pub(crate) fn abandon_session(self) {
-        self.session.update_window(|window| {
-            window.replace_session(self.sequence_id.client, ClientId(random_u64()))
-        });
-    }
 }
 
 impl Drop for SessionTicket {
     fn drop(&mut self) {
-        self.session.update_window(|window| window.mark_finished(self.sequence_id));
+        self.session.update_windows(|windows| {
+            windows.iter_mut().for_each(|window| window.mark_finished(self.sequence_id));
+        });
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::pin::pin;
     use std::task::{Context, Poll, Waker};
+
+    use futures_util::FutureExt;
 
     use super::*;
 
+    const SHARD: ShardId = ShardId { keyspace: 1, number: 7 };
     const A: ClientId = ClientId(1);
-    const B: ClientId = ClientId(2);
+
+    fn acquire(sessions: &Sessions) -> SessionTicket {
+        sessions.acquire_ticket(SHARD).now_or_never().expect("a session has space")
+    }
 
     /// Returns the client ID, the sequence number and the highest acknowledged sequence number of a
     /// tag.
@@ -202,7 +225,7 @@ mod tests {
 
     #[test]
     fn sequence_numbers_stay_within_window() {
-        let mut session = SequenceWindow::new(A);
+        let mut session = SequenceWindow::new(A, 10);
         let allocated: Vec<SessionTag> =
             std::iter::from_fn(|| session.try_allocate_sequence_number()).collect();
         assert_eq!(allocated.len() as u64, SESSION_WINDOW);
@@ -226,27 +249,40 @@ mod tests {
 
     #[test]
     fn session_is_renewed_once_and_ignores_writes_from_old_session() {
-        let mut session = SequenceWindow::new(A);
-        let old = session.try_allocate_sequence_number().unwrap();
-        session.replace_session(A, B);
-        session.replace_session(A, ClientId(3));
-        session.mark_finished(old);
-        assert_eq!(session, SequenceWindow::new(B));
+        let sessions = Sessions::default();
+        let [first, second, third] = [(); 3].map(|()| acquire(&sessions));
+        let old = first.sequence_id.client;
+        sessions.abandon(first, Some(20));
+        let renewed = [(); 3].map(|()| acquire(&sessions));
+        sessions.abandon(second, Some(30));
+        drop(third);
+        let client = renewed[0].sequence_id.client;
+        assert_ne!(client, old);
+        let expected = SessionTag { client, started_ms: 20, sequence: 4, acknowledged: 0 };
+        assert_eq!(acquire(&sessions).sequence_id, expected);
+    }
+
+    #[test]
+    fn second_session_is_used_only_while_the_first_is_full() {
+        let sessions = Sessions::default();
+        let mut held: Vec<_> = (0..SESSION_WINDOW).map(|_| acquire(&sessions)).collect();
+        let first = held[0].sequence_id.client;
+        assert!(held.iter().all(|ticket| ticket.sequence_id.client == first));
+        let overflow = acquire(&sessions).sequence_id;
+        assert_ne!(overflow.client, first);
+        assert_eq!(overflow.sequence, 1);
+        held.remove(0);
+        assert_eq!(acquire(&sessions).sequence_id.client, first);
     }
 
     #[test]
     fn writes_waiting_for_window_space_proceed_when_earlier_writes_finish() {
         let sessions = Sessions::default();
         let mut cx = Context::from_waker(Waker::noop());
-        let mut acquire = || match pin!(sessions.acquire_ticket(PartitionId(7))).poll(&mut cx) {
-            Poll::Ready(ticket) => ticket,
-            Poll::Pending => panic!("the window has space"),
-        };
-        let mut held: Vec<SessionTicket> = (0..SESSION_WINDOW).map(|_| acquire()).collect();
-        let mut waiting = [
-            Box::pin(sessions.acquire_ticket(PartitionId(7))),
-            Box::pin(sessions.acquire_ticket(PartitionId(7))),
-        ];
+        let max_writes = SESSION_WINDOW as usize * MAX_SESSIONS_PER_SHARD;
+        let mut held: Vec<SessionTicket> = (0..max_writes).map(|_| acquire(&sessions)).collect();
+        let mut waiting =
+            [Box::pin(sessions.acquire_ticket(SHARD)), Box::pin(sessions.acquire_ticket(SHARD))];
         assert!(waiting.iter_mut().all(|waiting| waiting.as_mut().poll(&mut cx).is_pending()));
         held.drain(..2);
         let tickets: Vec<SessionTicket> = waiting

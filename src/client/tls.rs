@@ -23,7 +23,9 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
-use tonic::codegen::Service;
+use tonic::codegen::{Service, StdError};
+
+use crate::relay::{Relay, RelayedStream};
 
 /// The PEM files of a client certificate and its private key.
 #[derive(Clone, Debug)]
@@ -104,8 +106,11 @@ fn read_file(path: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(path).map_err(|error| TlsError::Read { path: path.into(), error })
 }
 
+/// A direct or relayed connection.
+type ByteStream = Either<TcpStream, Box<RelayedStream>>;
+
 /// A plaintext or TLS connection.
-type MaybeTlsStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+type MaybeTlsStream = Either<ByteStream, Box<TlsStream<ByteStream>>>;
 
 /// Creates the connections of a gRPC channel. The channel's connect timeout covers both the TCP
 /// connection and the TLS handshake.
@@ -113,6 +118,8 @@ type MaybeTlsStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 pub(crate) struct Connector {
     tls: Option<Arc<ClientConfig>>,
     connect_count: Arc<AtomicUsize>,
+    /// If set, connections go through this relay. TLS still ends at the member.
+    relay: Option<Relay>,
 }
 
 impl Connector {
@@ -120,13 +127,23 @@ impl Connector {
     ///
     /// The connector counts the connections that it establishes in `connect_count`. While that
     /// count is 0, the caller knows that no request can have been sent.
-    pub(crate) fn new(tls: Option<Arc<ClientConfig>>, connect_count: Arc<AtomicUsize>) -> Self {
-        Connector { tls, connect_count }
+    pub(crate) fn new(
+        tls: Option<Arc<ClientConfig>>,
+        connect_count: Arc<AtomicUsize>,
+        relay: Option<Relay>,
+    ) -> Self {
+        Connector { tls, connect_count, relay }
     }
 
-    async fn connect(&self, address: &str) -> io::Result<MaybeTlsStream> {
-        let stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
+    async fn connect(&self, address: &str) -> Result<MaybeTlsStream, StdError> {
+        let stream = match &self.relay {
+            Some(relay) => Either::Right(Box::new(relay.connect().await?)),
+            None => {
+                let stream = TcpStream::connect(address).await?;
+                stream.set_nodelay(true)?;
+                Either::Left(stream)
+            }
+        };
         let Some(config) = &self.tls else { return Ok(Either::Left(stream)) };
         let name = ServerName::try_from(NODE_NAME).expect("invariant: the name is a DNS name");
         match TlsConnector::from(Arc::clone(config)).connect(name, stream).await {
@@ -135,18 +152,19 @@ impl Connector {
             Err(error) if is_plaintext_response(&error) => Err(io::Error::other(
                 "server does not support TLS; check the address, and that the server was started \
                  with a certificate",
-            )),
-            Err(error) => Err(error),
+            )
+            .into()),
+            Err(error) => Err(error.into()),
         }
     }
 }
 
 impl Service<Uri> for Connector {
     type Response = TokioIo<MaybeTlsStream>;
-    type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
+    type Error = StdError;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, StdError>> + Send>>;
 
-    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), StdError>> {
         Poll::Ready(Ok(()))
     }
 

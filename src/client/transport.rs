@@ -25,12 +25,16 @@ use crate::messages::{
     EncodedRequest, PassthroughCodec, RawResponse, RawStream, strip_field_header,
 };
 use crate::pipeline::{MAX_RESPONSE_BYTES, NodeResponse, Pipeline};
+use crate::relay::Relay;
 use crate::retry::Idempotency;
 use crate::tls::Connector;
 
 /// How long to wait for a connection to a node to be established before the client tries another
 /// node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same limit for a relayed connection. It includes the time that the relaying node waits for
+/// its own connection to the member.
+const RELAYED_CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long a connection with outstanding requests can be idle before the client sends a keep-alive
 /// ping. A node that is busy with a slow call still responds to pings.
@@ -68,14 +72,15 @@ struct PipelineStreams {
 
 impl Connection {
     /// Creates a connection that is established on first use and re-established after a failure.
+    ///
+    /// If `relay_to` names a member, the node at `address` relays the connection to that member.
     pub(crate) fn new(
         address: &str,
         tls: Option<Arc<ClientConfig>>,
         token: Option<BearerToken>,
+        relay_to: Option<String>,
     ) -> Connection {
-        let connect_count = Arc::new(AtomicUsize::new(0));
-        let connector = Connector::new(tls, connect_count.clone());
-        let channel = Endpoint::from_shared(format!("http://{address}"))
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .expect("invariant: the address was validated or is a socket address")
             .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
@@ -83,8 +88,22 @@ impl Connection {
             // When a response arrives for a call that was canceled, the client resets that HTTP/2
             // stream. By default, too many such resets close the whole connection, so remove that
             // limit.
-            .http2_max_local_error_reset_streams(None)
-            .connect_with_connector_lazy(connector);
+            .http2_max_local_error_reset_streams(None);
+        let relay = relay_to.map(|node| {
+            let connector = Connector::new(tls.clone(), Arc::default(), None);
+            let mut request = Request::new(());
+            add_token(&mut request, token.as_ref());
+            let loopback_only = token.is_some() && tls.is_none();
+            Relay {
+                channel: endpoint.connect_with_connector_lazy(connector),
+                metadata: request.into_parts().0,
+                first_request: v1::RelayRequest { node, loopback_only, data: Bytes::new() },
+            }
+        });
+        let timeout = if relay.is_some() { RELAYED_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
+        let connect_count = Arc::new(AtomicUsize::new(0));
+        let connector = Connector::new(tls, connect_count.clone(), relay);
+        let channel = endpoint.connect_timeout(timeout).connect_with_connector_lazy(connector);
         let unary_only_at_connect_count = AtomicUsize::new(0);
         let streams = Mutex::default();
         Connection { channel, token, connect_count, unary_only_at_connect_count, streams }
@@ -116,7 +135,9 @@ impl Connection {
                 None => {}
             }
         }
-        self.send_unary(request, timeout).await.map_err(|status| AttemptError::from_status(&status))
+        // Boxed, so that the future of a pipelined call does not include this much larger one.
+        let response = Box::pin(self.send_unary(request, timeout)).await;
+        response.map_err(|status| AttemptError::from_status(&status))
     }
 
     /// Returns the open pipeline stream, opening one if necessary. Returns `None` if the node does
@@ -173,8 +194,8 @@ impl Connection {
     }
 }
 
-fn leader_from_metadata(metadata: &MetadataMap) -> Option<String> {
-    metadata.get(LEADER_HEADER).and_then(|leader| leader.to_str().ok()).map(str::to_owned)
+fn leader_from_metadata(metadata: &MetadataMap) -> Option<Bytes> {
+    metadata.get(LEADER_HEADER).map(|leader| Bytes::copy_from_slice(leader.as_encoded_bytes()))
 }
 
 /// A token as the value of an `authorization` header. `Debug` output redacts it.
@@ -266,7 +287,7 @@ pub trait Call: Send + Sync + 'static {
     #[doc(hidden)]
     const IS_SLOW: bool = false;
 
-    /// Returns the key that determines the partition to which the request is routed. For a
+    /// Returns the key that determines the shard to which the request is routed. For a
     /// transaction, this is the key of the first operation.
     #[doc(hidden)]
     fn key(&self) -> &str {

@@ -171,12 +171,11 @@ impl WatchStream {
     fn handle_response(&mut self, response: v1::WatchResponse) -> Result<ChangeBatch, ClientError> {
         let v1::WatchResponse { kind, token } = response;
         let events = match kind {
-            Some(Kind::Lost(v1::WatchLost { partition, position, oldest })) => {
+            Some(Kind::Lost(v1::WatchLost { reason, .. })) => {
                 self.stream = None;
                 let message = format!(
-                    "the watch cannot resume: changes in partition {partition} between positions \
-                     {position} and {oldest} are no longer retained; list the keys and start a \
-                     new watch without a resume token"
+                    "the watch cannot resume: {reason}; list the keys and start a new watch \
+                     without a resume token"
                 );
                 return Err(ClientError::WatchLost { message });
             }

@@ -183,7 +183,7 @@ impl Keyspace {
 
     /// Starts a transaction, whose operations are applied atomically. Strong keyspaces only.
     ///
-    /// All keys must be in the same partition, so give them the same hash tag, as in
+    /// All keys must be in the same shard, so give them the same hash tag, as in
     /// `cart:{42}:items` and `cart:{42}:total`.
     ///
     /// # Errors
@@ -497,6 +497,12 @@ impl Transaction {
         expires_at_ms: impl Into<Option<u64>>,
     ) -> Self {
         self.push_operation(key, Action::ExpiresAtMs(expires_at_ms.into().unwrap_or_default()))
+    }
+
+    /// Sets the TTL of a key, with millisecond precision. Unlike [`Transaction::expires_at_ms`], it
+    /// does not depend on this machine's clock.
+    pub fn ttl(self, key: impl Into<String>, ttl: std::time::Duration) -> Self {
+        self.push_operation(key, Action::TtlMs(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)))
     }
 
     fn push_operation(mut self, key: impl Into<String>, action: Action) -> Self {

@@ -17,10 +17,16 @@
 //!
 //! In a two-node cluster, the nodes cannot determine which clock is wrong, so each keeps its own
 //! time.
+//!
+//! The corrected time is a best effort: a node that knows fewer than two peers uses its own clock.
+//! Decisions that cannot be undone, such as expiring a lock, use [`ConfirmedTime`] instead.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use smallvec::SmallVec;
+
+use crate::plant;
 use crate::types::{Moment, NodeId};
 
 /// The length of a window in which a peer's clock readings are sampled. The peer's clock offset is
@@ -30,6 +36,26 @@ const WINDOW: Duration = Duration::from_secs(3);
 /// Maximum age of a peer's clock readings. Older readings are discarded as inaccurate, because they
 /// are stored relative to the local monotonic clock, which drifts over time.
 const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
+
+/// The largest error that truncating readings to milliseconds adds to the bounds on a peer's clock.
+const ROUNDING_ERROR_MS: i64 = 3;
+
+/// One clock offset for each member, in milliseconds. Requests with a TTL compute the confirmed
+/// time, so the list is stored inline unless the cluster is large.
+type MemberOffsets = SmallVec<[i64; 16]>;
+
+/// Bounds on the current time that a minority of wrong clocks cannot move in the unsafe direction.
+///
+/// A TTL that starts at `ttl_start_ms` and ends when `reached_ms` passes its expiry time is never
+/// shortened by such a minority, except by the round-trip time within which clocks can be compared.
+/// If all clocks agree, both fields equal the local wall clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConfirmedTime {
+    /// A time that a majority of the clocks has reached, in Unix milliseconds.
+    pub reached_ms: u64,
+    /// A time that a majority of the clocks has not passed, in Unix milliseconds.
+    pub ttl_start_ms: u64,
+}
 
 /// The clock readings that a node sends to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,6 +124,19 @@ impl PeerClockBounds {
     fn upper_bound_ms(&self) -> i64 {
         self.upper_ms[0].min(self.upper_ms[1])
     }
+
+    /// Returns an early and a late estimate of the peer's clock offset, or `None` if no round trip
+    /// has been measured yet.
+    ///
+    /// Both are the offset within the bounds that is closest to `local`, so network delay does not
+    /// make synchronized clocks disagree. They differ only if the bounds contradict each other,
+    /// which means that the peer's clock has just been stepped.
+    fn estimates_near(&self, local: i64) -> Option<(i64, i64)> {
+        let upper = Some(self.upper_bound_ms()).filter(|upper| *upper < i64::MAX)?;
+        let upper = upper.saturating_add(ROUNDING_ERROR_MS);
+        let lower = self.lower_bound_ms().saturating_sub(ROUNDING_ERROR_MS);
+        Some((local.max(lower).min(upper), local.min(upper).max(lower)))
+    }
 }
 
 impl PeerClocks {
@@ -133,7 +172,7 @@ impl PeerClocks {
         let rtt = reading.echo.filter(|echo| *echo <= now).map(|value| now.since(value));
         let rtt_ms =
             rtt.map_or(i64::MAX, |value| i64::try_from(value.as_millis()).unwrap_or(i64::MAX));
-        let upper_ms = lower_ms.saturating_add(rtt_ms);
+        let upper_ms = if rtt.is_some() { lower_ms.saturating_add(rtt_ms) } else { i64::MAX };
         let lower_ms = [lower_ms; 2];
         let upper_ms = [upper_ms; 2];
         let new = PeerClockBounds { lower_ms, upper_ms, window_start: now, last: None };
@@ -211,6 +250,42 @@ impl PeerClocks {
     /// milliseconds.
     pub fn corrected_time_ms(&self, wall_ms: u64, now: Moment) -> u64 {
         wall_ms.saturating_add_signed(self.local_skew_ms(wall_ms, now).saturating_neg())
+    }
+
+    /// Returns the time that the clocks of the cluster's members confirm. The members are the local
+    /// node and `other_members`.
+    ///
+    /// Returns `None` if fewer than half of the members' clocks are known, because all of them
+    /// could then belong to a wrong minority. If exactly half are known, all of them are used.
+    pub fn confirmed_time(
+        &self,
+        other_members: &BTreeSet<NodeId>,
+        wall_ms: u64,
+        now: Moment,
+    ) -> Option<ConfirmedTime> {
+        plant!(
+            OwnClockTrusted,
+            return Some(ConfirmedTime { reached_ms: wall_ms, ttl_start_ms: wall_ms })
+        );
+        let local = offset_from_monotonic_ms(wall_ms, now);
+        let known = other_members.iter().filter_map(|member| self.peers.get(member));
+        let estimates = known.filter_map(|peer| peer.estimates_near(local));
+        let (mut early, mut late): (MemberOffsets, MemberOffsets) =
+            estimates.chain([(local, local)]).unzip();
+        let members = other_members.len() + 1;
+        if 2 * early.len() < members {
+            return None;
+        }
+        // Any `required` clocks include a correct one. The earliest of the `required` latest clocks
+        // is therefore not ahead of the true time, and vice versa.
+        let required = early.len().min(members / 2 + 1);
+        early.sort_unstable();
+        late.sort_unstable();
+        let to_wall_ms = |offset: i64| wall_ms.saturating_add_signed(offset.saturating_sub(local));
+        Some(ConfirmedTime {
+            reached_ms: to_wall_ms(early[early.len() - required]),
+            ttl_start_ms: to_wall_ms(late[required - 1]),
+        })
     }
 }
 
@@ -299,6 +374,42 @@ mod tests {
             0,
             "two peers form a majority"
         );
+    }
+
+    #[test]
+    fn minority_of_wrong_clocks_does_not_shorten_confirmed_ttl() {
+        const FAR: i64 = 90_000;
+        let confirmed = |members: u64, peer_errors_ms: &[i64], local_error_ms: i64| {
+            let others = (0..members - 1).map(NodeId).collect();
+            let wall_ms = START_MS.saturating_add_signed(local_error_ms);
+            let clocks = peer_clocks_with_errors(peer_errors_ms);
+            let time = clocks.confirmed_time(&others, wall_ms, moment_at_ms(0))?;
+            // Round to seconds, which hides the allowance for truncated readings.
+            let error_s = |ms: u64| ((ms + 500) / 1000).cast_signed() - 1000;
+            Some((error_s(time.reached_ms), error_s(time.ttl_start_ms)))
+        };
+        assert_eq!(confirmed(1, &[], FAR), Some((90, 90)), "a single node has only its own clock");
+        assert_eq!(confirmed(3, &[], FAR), None);
+        assert_eq!(confirmed(5, &[FAR], FAR), None);
+        assert_eq!(confirmed(3, &[0, 0], FAR), Some((0, 0)));
+        assert_eq!(confirmed(3, &[0, -FAR], 0), Some((0, 0)));
+        assert_eq!(confirmed(5, &[0, FAR, 0, 0], FAR), Some((0, 0)));
+        assert_eq!(confirmed(3, &[0], FAR), Some((0, 90)), "either clock may be the wrong one");
+        assert_eq!(confirmed(2, &[0], -FAR), Some((-90, 0)));
+        assert_eq!(confirmed(4, &[0], 0), Some((0, 0)), "half of the clocks are not a minority");
+        assert_eq!(confirmed(2, &[0, FAR, FAR], 0), Some((0, 0)), "non-members are ignored");
+    }
+
+    #[test]
+    fn network_delay_does_not_move_confirmed_time() {
+        let mut clocks = PeerClocks::new(Duration::from_millis(500));
+        let others = BTreeSet::from([NodeId(0), NodeId(1)]);
+        for peer in &others {
+            clocks.on_reading(*peer, new_reading(START_MS + 400, 0), moment_at_ms(900));
+        }
+        let wall_ms = START_MS + 900;
+        let expected = ConfirmedTime { reached_ms: wall_ms, ttl_start_ms: wall_ms };
+        assert_eq!(clocks.confirmed_time(&others, wall_ms, moment_at_ms(900)), Some(expected));
     }
 
     #[test]

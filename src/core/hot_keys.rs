@@ -10,8 +10,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use crate::types::{Key, KeyspaceId, Moment};
 
 /// The number of keys that a sketch tracks. This is enough to detect any key that gets more than
@@ -53,8 +51,7 @@ impl SpaceSavingSketch {
             entry.count += 1;
             return;
         }
-        // Copy the key, because it may be a slice that keeps an entire request buffer alive.
-        let key = Key(Bytes::copy_from_slice(key.as_bytes()));
+        let key = key.clone();
         if self.tracked.len() < MAX_TRACKED {
             self.tracked.push(KeyCount { keyspace, key, count: 1, error: 0 });
         } else if let Some(coldest) = self.tracked.iter_mut().min_by_key(|entry| entry.count) {

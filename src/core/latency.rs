@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::quorum::level::ReplicaList;
 use crate::types::{Moment, NodeId};
 
 /// A latency estimate that has not been updated for this long is stale, and the replica is probed
@@ -122,7 +123,15 @@ impl LatencyTracker {
         node: impl Fn(&T) -> NodeId,
         now: Moment,
     ) {
-        replicas.sort_by_cached_key(|replica| self.rank_replica(node(replica), now));
+        // Rank each replica exactly once, because ranking may start a probe.
+        let mut ranks: ReplicaList<u32> =
+            replicas.iter().map(|replica| self.rank_replica(node(replica), now)).collect();
+        // An insertion sort. Unlike `sort_by_cached_key`, it does not allocate.
+        for next in 1..replicas.len() {
+            let position = ranks[..next].partition_point(|rank| *rank <= ranks[next]);
+            ranks[position..=next].rotate_right(1);
+            replicas[position..=next].rotate_right(1);
+        }
     }
 
     fn rank_replica(&mut self, node: NodeId, now: Moment) -> u32 {
@@ -214,6 +223,17 @@ mod tests {
         let mut latencies = tracker_with_slow_replica(ms(80));
         assert_eq!(sorted_replicas(&mut latencies, moment_at_ms(1)), [FAST, SLOW]);
         assert_eq!(sorted_replicas(&mut latencies, moment_at_ms(6_000)), [SLOW, FAST]);
+    }
+
+    #[test]
+    fn replicas_of_equal_rank_keep_their_order() {
+        let mut latencies = LatencyTracker::default();
+        for (node, latency_ms) in [(1, 80), (2, 1), (3, 20), (4, 80), (5, 2)] {
+            latencies.on_response(NodeId(node), ms(latency_ms), moment_at_ms(0));
+        }
+        let mut replicas = [1, 2, 3, 4, 5].map(NodeId);
+        latencies.sort_by_latency(&mut replicas, |node| *node, moment_at_ms(1));
+        assert_eq!(replicas, [2, 5, 3, 1, 4].map(NodeId));
     }
 
     #[test]

@@ -67,7 +67,10 @@ pub mod clock_skew;
 pub mod compatibility;
 pub mod consistency;
 pub mod digest;
+pub mod disk_stall;
 pub mod exchange;
+#[cfg(feature = "testing")]
+pub mod fuzzing;
 pub mod group;
 pub mod hints;
 pub mod hlc;

@@ -15,6 +15,7 @@ mod replica;
 use bytes::Bytes;
 
 use crate::clock_skew::ClockReading;
+use crate::raft::liveness::NodeHeartbeat;
 use crate::trace::TraceParent;
 pub use group::{
     ChunkRoute, ForwardRejection, ForwardReply, GroupMessage, GroupResponse, SnapshotChunk,
@@ -64,6 +65,8 @@ pub enum Message {
     ListReply(ListReply),
     /// A Raft message between two replicas of a group.
     Group(GroupMessage),
+    /// Replaces the Raft heartbeats of all idle groups that two nodes share.
+    NodeHeartbeat(Box<NodeHeartbeat>),
     /// A client request forwarded to a Raft group.
     Forward(Forward),
     /// The response to a forwarded request, or the reason why it was rejected.
@@ -80,6 +83,11 @@ pub enum Message {
     Report(OpaqueMessage),
     /// A node's status report, for the cluster overview.
     ReportReply(OpaqueMessage),
+    /// Requests the revision of the users, roles and tokens that the receiver enforces. The body is
+    /// empty.
+    AccessRevision(OpaqueMessage),
+    /// The revision of the users, roles and tokens that a node enforces, as a big-endian `u64`.
+    AccessRevisionReply(OpaqueMessage),
     /// Carries the distributed tracing context for the request with this ID, and is sent just
     /// before that request. The receiver records its span as a child of the given span.
     Trace(RequestId, TraceParent),
@@ -107,6 +115,7 @@ impl Message {
             | Message::ListReply(ListReply { request, .. })
             | Message::ForwardReply(ForwardReply { request, .. })
             | Message::BackupTaskReply(OpaqueMessage { request, .. })
+            | Message::AccessRevisionReply(OpaqueMessage { request, .. })
             | Message::ReportReply(OpaqueMessage { request, .. }) => Some(*request),
             _ => None,
         }

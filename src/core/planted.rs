@@ -35,6 +35,14 @@ pub enum PlantedBug {
     CorruptSourceCounted,
     /// Bug: a Raft replica keeps running after it has found that its rows are corrupt.
     CorruptReplicaKept,
+    /// Bug: a Raft replica counts as intact although its rows do not match its digest.
+    ScanMismatchIgnored,
+    /// Bug: the scan that verifies a Raft replica ignores writes to rows that it has already read.
+    ScanIgnoresConcurrentWrites,
+    /// Bug: Raft replicas are assumed to have the same digest.
+    ReplicaDigestsNotCompared,
+    /// Bug: a corrupt Raft replica is rebuilt from a replica that is not known to be intact.
+    RebuiltFromCorruptReplica,
     /// Bug: an old owner sends a partition's rows to a new owner before the old owner has learned
     /// that the partition is moving.
     UnfencedSource,
@@ -89,6 +97,16 @@ pub enum PlantedBug {
     LeaveAbandonsLongRequests,
     /// Bug: a write counts replicas that have a newer version toward its quorum.
     SupersededWriteCounts,
+    /// Bug: a superseded write gets a new timestamp before enough replicas have replied to rule out
+    /// that a quorum read has returned it.
+    ReadableWriteRetried,
+    /// Bug: a coordinator fetches the newest version of a key, but does not write above it.
+    FetchedVersionIgnored,
+    /// Bug: a node whose disk has stalled keeps leading its Raft groups.
+    StalledLeaderKept,
+    /// Bug: a node whose disk has stalled transfers leadership although too few healthy voters are
+    /// left to elect a successor.
+    StalledLeaderLeavesWithoutQuorum,
     /// Bug: a replica assumes that an incoming row is the newest for its key without checking the
     /// storage engine.
     EngineLookupSkipped,
@@ -98,6 +116,11 @@ pub enum PlantedBug {
     ReadsUnchecked,
     /// Bug: the WAL writes plaintext records although an encryption key is configured.
     PlaintextWal,
+    /// Bug: a keyspace serves clients although its restore is incomplete.
+    RestoringKeyspaceServed,
+    /// Bug: a restore writes to a strong keyspace unconditionally, so a delayed transaction can
+    /// overwrite what a client wrote after the restore completed.
+    RestoreUnfenced,
 
     // The remaining bugs affect Raft and the state machine of strong keyspaces.
     /// Bug: a leader commits entries that are durable only on itself.
@@ -122,6 +145,18 @@ pub enum PlantedBug {
     ChangeWhileUncommitted,
     /// Bug: in a joint configuration, a majority of the new voters is sufficient.
     SingleQuorumInJoint,
+    /// Bug: several voters are added or removed at once, without joint consensus.
+    JointConsensusSkipped,
+    /// Bug: after N is lowered, a shard keeps only voters whose nodes are down.
+    GroupShrinksOntoDownNodes,
+    /// Bug: a shard's new replicas become voters before they have caught up as learners.
+    ShardVotersPromotedEarly,
+    /// Bug: keys are routed as if their keyspace had half as many shards.
+    RoutedByWrongShardCount,
+    /// Bug: shards keep their replicas when the replication factor of their keyspace changes.
+    FactorChangeIgnored,
+    /// Bug: a node keeps its replicas of a keyspace that was dropped.
+    DroppedGroupKept,
     /// Bug: a follower truncates its log at the first entry it receives, even if it already has
     /// that entry.
     TruncateOnOverlap,
@@ -134,6 +169,17 @@ pub enum PlantedBug {
     /// Bug: heartbeats send the leader's commit index to a follower even if the two logs are not
     /// known to match up to that index.
     CommitBeyondMatched,
+    /// Bug: a quiet follower keeps its election timer suspended after its leader has failed.
+    QuietFollowerNeverWakes,
+    /// Bug: a leader's lease does not expire while its group is quiet.
+    QuietLeaderKeepsLease,
+    /// Bug: a quiet replica assumes that it is up to date, without confirmation from a quorum.
+    QuietReplicaClaimsFreshness,
+    /// Bug: a node keeps reporting a replica as idle after the replica has changed or stopped.
+    IdleReportNotWithdrawn,
+    /// Bug: a follower that has lost its connection to the leader votes before the leader's lease
+    /// has expired.
+    VoteBeforeLeaseExpiry,
     /// Bug: learners count toward quorums.
     LearnerCounts,
     /// Bug: a replica forgets its vote when it restarts. Planted in the code that drives the Raft
@@ -142,6 +188,8 @@ pub enum PlantedBug {
     /// Bug: sessions deduplicate a command when it is proposed, but not when it is applied. If a
     /// command is proposed twice, it is therefore executed twice. Planted in the state machine.
     DedupeOnlyBeforePropose,
+    /// Bug: a retry opens its session again after the group has forgotten the session.
+    SessionWatermarkIgnored,
     /// Bug: Raft replica IDs are reused. A new replica gets the ID of a removed one, and a replica
     /// that has lost its state keeps its ID. Planted in the code that assigns replicas to nodes.
     ReusedReplicaId,
@@ -154,6 +202,22 @@ pub enum PlantedBug {
     /// Bug: a new leader's first entry advances the Raft group's logical time so far that values
     /// expire early. Planted in the state machine.
     TimeJumpsOnElection,
+    /// Bug: a node treats its own wall clock as confirmed, without comparing it with the clocks of
+    /// the other members.
+    OwnClockTrusted,
+    /// Bug: a snapshot is merged into the replica's rows instead of replacing them.
+    SnapshotMerged,
+    /// Bug: a snapshot omits the deletion of a key that it has already sent, if the tombstone is
+    /// removed during the transfer.
+    RemovedTombstoneNotSent,
+    /// Bug: a condition treats a key whose tombstone was removed as never written.
+    RemovedTombstoneForgotten,
+    /// Bug: a forced recovery resets the watermark, although the survivor has removed tombstones.
+    RecoveryResetsWatermark,
+    /// Bug: a backup is incremental although tombstones since its base have been removed.
+    IncrementalBehindWatermark,
+    /// Bug: a leader removes the tombstones that a backup has asked it to keep.
+    BackupHoldIgnored,
     /// Bug: a value keeps its old expiry when its TTL is extended.
     RenewalIgnored,
     /// Bug: an operation does not see the effects of earlier operations in the same command, so

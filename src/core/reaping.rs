@@ -96,6 +96,38 @@ pub fn write_cutoff_timestamp_at(wall_ms: u64, reap_after: Duration) -> Timestam
     }
 }
 
+/// The smallest advance of the reap fence that counts as a jump of the clock.
+const MIN_FENCE_JUMP: Duration = Duration::from_secs(600);
+
+/// Returns the next reap fence, given the `current` one and the time since that was last raised or
+/// the node started.
+///
+/// The fence normally follows `wall_ms`. After a jump, it advances at only twice the speed of the
+/// monotonic clock, because the node cannot distinguish a long downtime from clocks that are all
+/// far ahead, and a fence in the future would permanently reject writes. Clocks that are corrected
+/// within `reap_after` therefore do no harm, once the node has a fence.
+pub fn next_fence(
+    current: Timestamp,
+    elapsed: Duration,
+    wall_ms: u64,
+    reap_after: Duration,
+) -> Timestamp {
+    let target = write_cutoff_timestamp_at(wall_ms, reap_after);
+    let advance = Duration::from_millis(target.wall_ms().saturating_sub(current.wall_ms()));
+    let is_jump = advance > MIN_FENCE_JUMP.max(reap_after / FENCE_STEPS * 2);
+    if !is_jump {
+        return target;
+    }
+    if current == Timestamp::default() {
+        // There is no earlier fence to compare the clock with. Wait for one step, so that a brief
+        // start with a wrong clock does not set the first fence.
+        return if elapsed >= reap_after / FENCE_STEPS { target } else { current };
+    }
+    let lead_ms = u64::try_from(reap_after.saturating_add(elapsed * 2).as_millis());
+    let limit_ms = current.wall_ms().saturating_add(lead_ms.unwrap_or(u64::MAX));
+    write_cutoff_timestamp_at(limit_ms.min(wall_ms), reap_after)
+}
+
 /// Returns a tombstone that hides the stale row `record`, which is left over from an earlier period
 /// in which this node owned the partition.
 ///

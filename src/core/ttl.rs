@@ -1,10 +1,10 @@
 //! TTL limits, and the conversion of a TTL to an expiry time.
 //!
-//! The coordinator converts a TTL to an absolute expiry time once, when it timestamps the write.
-//! The expiry time is stored in the record, so all replicas agree on it, no matter how late they
-//! receive the record. To serve a read, a node compares the expiry time with its own wall clock.
-//! The effective TTL can therefore be off by the clock skew between two nodes. Near the expiry
-//! time, two nodes may return different results.
+//! A TTL is converted to an absolute expiry time once: by the coordinator in a quorum keyspace, and
+//! by the state machine in a strong one. The expiry time is stored in the record, so all replicas
+//! agree on it, no matter how late they receive the record. To serve a read in a quorum keyspace, a
+//! node compares the expiry time with its own estimate of the time. Near the expiry time, two nodes
+//! may therefore return different results.
 
 use std::time::Duration;
 
@@ -34,11 +34,18 @@ pub struct TtlOutOfRange {
 /// # Errors
 /// Fails if the TTL is outside the allowed range.
 pub fn expiry_from_ttl(wall_ms: u64, ttl: Duration) -> Result<Expiry, TtlOutOfRange> {
+    Ok(Expiry(wall_ms.saturating_add(ttl_to_ms(ttl)?)))
+}
+
+/// Validates a TTL and truncates it to milliseconds.
+///
+/// # Errors
+/// Fails if the TTL is outside the allowed range.
+pub fn ttl_to_ms(ttl: Duration) -> Result<u64, TtlOutOfRange> {
     if !(MIN_TTL..=MAX_TTL).contains(&ttl) {
         return Err(TtlOutOfRange { ttl });
     }
-    let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-    Ok(Expiry(wall_ms.saturating_add(ttl_ms)))
+    Ok(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]

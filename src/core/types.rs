@@ -3,7 +3,9 @@
 //! Everything here is a plain value with no I/O, clock or randomness. Every other layer imports
 //! this module, and it imports nothing from the rest of the crate.
 
+mod group_id;
 mod hash;
+mod small_bytes;
 #[cfg(any(test, feature = "testing"))]
 pub mod tampering;
 
@@ -17,8 +19,10 @@ use bytes::Bytes;
 use coterie_primitives::version::{self, VersionParts};
 use serde::{Deserialize, Serialize};
 
+pub use self::group_id::{GroupId, MAX_SHARDS, ParseGroupIdError};
 pub use self::hash::Sha256;
 pub use self::hash::{from_hex, hex, random_bytes};
+pub use self::small_bytes::SmallBytes;
 
 /// Maximum size of a row's key and value, including all siblings.
 ///
@@ -68,7 +72,7 @@ display_as_number! { ReplicaId Term LogIndex }
 macro_rules! hex_ids {
     ($($(#[$doc:meta])* $name:ident;)*) => {$(
         $(#[$doc])*
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(pub u64);
 
         impl fmt::Display for $name {
@@ -200,36 +204,6 @@ impl KeyspaceId {
     }
 }
 
-/// Identifies a Raft group. A partition's group has the same number as the partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct GroupId(pub u16);
-
-impl GroupId {
-    /// The system group, the Raft group that stores cluster metadata such as membership, the ring
-    /// and keyspace definitions. Its ID cannot collide with that of a partition's group, because
-    /// there are at most 32768 partitions.
-    pub const SYSTEM: GroupId = GroupId(u16::MAX);
-
-    /// Returns the ID of the group that replicates `partition`.
-    pub fn from_partition(partition: PartitionId) -> GroupId {
-        GroupId(partition.0)
-    }
-
-    /// Returns the partition in which the group's rows are stored.
-    pub fn partition(self) -> PartitionId {
-        PartitionId(self.0)
-    }
-}
-
-impl fmt::Display for GroupId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match *self {
-            GroupId::SYSTEM => f.write_str("system"),
-            GroupId(number) => write!(f, "{number}"),
-        }
-    }
-}
-
 /// Identifies one replica of a Raft group.
 ///
 /// IDs are never reused, so a replica that has lost its persisted vote rejoins under a new ID.
@@ -257,25 +231,46 @@ impl LogIndex {
 pub struct Lsn(pub u64);
 
 /// A user key. The API requires UTF-8, but keys are treated as bytes internally.
-#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Key(pub Bytes);
+///
+/// Cloning a key never allocates, and a key never keeps the buffer that it was parsed from in
+/// memory. See [`SmallBytes`].
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Key(pub SmallBytes);
 
 impl Key {
+    /// Creates a key with a copy of `bytes`. Allocates only if the key is too long to store inline.
+    #[inline]
+    pub fn new(bytes: &[u8]) -> Key {
+        Key(SmallBytes::new(bytes))
+    }
+
     /// Returns the key as a byte slice.
+    #[inline]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
+    }
+
+    /// Copies the key into a new [`Bytes`].
+    pub fn to_bytes(&self) -> Bytes {
+        Bytes::copy_from_slice(&self.0)
     }
 }
 
 impl From<&str> for Key {
     fn from(text: &str) -> Self {
-        Key(Bytes::copy_from_slice(text.as_bytes()))
+        Key::new(text.as_bytes())
     }
 }
 
 impl From<String> for Key {
     fn from(text: String) -> Self {
-        Key(Bytes::from(text))
+        Key::new(text.as_bytes())
+    }
+}
+
+impl From<Bytes> for Key {
+    fn from(bytes: Bytes) -> Self {
+        Key::new(&bytes)
     }
 }
 
@@ -293,7 +288,9 @@ impl fmt::Debug for Key {
 
 /// A hybrid logical clock reading: 48 bits of Unix milliseconds, 16 bits of counter
 /// (Kulkarni et al., "Logical Physical Clocks", 2014).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct Timestamp(pub u64);
 
 impl Timestamp {
@@ -317,7 +314,7 @@ impl Timestamp {
 }
 
 /// The version of a write. Writes to the same key are ordered by timestamp, then by incarnation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Version {
     /// The timestamp assigned to the write.
     pub timestamp: Timestamp,
@@ -378,8 +375,8 @@ impl Revision {
         Revision(usable.max(self.0.saturating_add(1)))
     }
 
-    /// Returns the wall-clock time encoded in this revision, in Unix milliseconds. A Raft group
-    /// uses the time of its latest revision as its clock.
+    /// Returns the wall-clock time encoded in this revision, in Unix milliseconds. It can be ahead
+    /// of the Raft group's time, because that time can be reset and revisions cannot.
     pub fn wall_ms(self) -> u64 {
         Timestamp(self.0).wall_ms()
     }

@@ -16,7 +16,11 @@ use tokio::time::Sleep;
 use tonic::Status;
 
 use crate::budget::{ByteBudget, ByteReservation};
-use crate::connections::{ConnectionState, RequestGuard};
+use crate::connections::{ConnectionState, RequestGuard, UnauthenticatedCharge};
+
+/// Estimated memory of a request that a handler is serving: its task, its headers, and the encoding
+/// and decoding buffers of gRPC.
+const REQUEST_OVERHEAD_BYTES: usize = 32 << 10;
 
 /// The limits on the HTTP request bodies that are received on one listening port.
 pub struct BodyLimits {
@@ -70,6 +74,10 @@ impl LimitExemption {
     /// Removes the limits on the request body.
     pub(crate) fn grant(&self) {
         self.0.store(true, Ordering::Relaxed);
+    }
+
+    fn is_granted(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
     }
 }
 
@@ -157,9 +165,7 @@ impl LimitedBody {
     /// Lifts the limits if the exemption has been granted. Returns whether the body is now
     /// unlimited.
     fn lift_limits_if_exempt(&mut self) -> bool {
-        if !self.unlimited
-            && self.exemption.as_ref().is_some_and(|exemption| exemption.0.load(Ordering::Relaxed))
-        {
+        if !self.unlimited && self.exemption.as_ref().is_some_and(LimitExemption::is_granted) {
             self.lift_limits();
         }
         self.unlimited
@@ -248,6 +254,16 @@ pub type ServiceFuture =
 /// error.
 pub type ResponseLimits = (Arc<ByteBudget>, Option<fn(usize) -> Status>);
 
+/// The memory budget that a response counts against.
+enum ResponseAccount {
+    /// A budget for authenticated clients.
+    Budget(ResponseLimits),
+    /// The port's budget for unauthenticated clients. The charge covers the request itself.
+    Unauthenticated { _request: Option<UnauthenticatedCharge> },
+    /// No budget, because the sender limits its own buffers.
+    Exempt,
+}
+
 /// A future that resolves to the response to a request, and marks the request's connection as busy
 /// in the meantime.
 pub struct ResponseFuture {
@@ -255,18 +271,48 @@ pub struct ResponseFuture {
     /// A guard that marks the connection as busy. When the response is ready, the guard is moved
     /// into the response body and this field becomes `None`.
     request: Option<RequestGuard>,
-    limits: Option<ResponseLimits>,
+    account: ResponseAccount,
+    /// If this is granted before the response is ready, the response counts against no budget.
+    exemption: Option<LimitExemption>,
 }
 
 impl ResponseFuture {
-    /// Wraps the service's response future. If `limits` is `None`, the response body does not count
-    /// against any memory budget.
+    /// Wraps the response to an authenticated request. Its body counts against `limits`.
     pub fn new(
         reply: ServiceFuture,
         connection: &Arc<ConnectionState>,
-        limits: Option<ResponseLimits>,
+        limits: ResponseLimits,
     ) -> ResponseFuture {
-        ResponseFuture { reply, request: Some(RequestGuard::new(connection)), limits }
+        ResponseFuture::with_account(reply, connection, ResponseAccount::Budget(limits))
+    }
+
+    /// Wraps the response to a request that is served without authentication. The request and its
+    /// response count against the port's budget for unauthenticated clients, unless the handler
+    /// grants `exemption` before it responds.
+    pub fn unauthenticated(
+        reply: ServiceFuture,
+        connection: &Arc<ConnectionState>,
+        exemption: Option<LimitExemption>,
+    ) -> ResponseFuture {
+        let _request = Some(UnauthenticatedCharge::new(connection, REQUEST_OVERHEAD_BYTES));
+        let account = ResponseAccount::Unauthenticated { _request };
+        ResponseFuture { exemption, ..ResponseFuture::with_account(reply, connection, account) }
+    }
+
+    /// Wraps an error response that is ready at once. Its body counts against the port's budget for
+    /// unauthenticated clients.
+    pub fn rejection(reply: ServiceFuture, connection: &Arc<ConnectionState>) -> ResponseFuture {
+        let account = ResponseAccount::Unauthenticated { _request: None };
+        ResponseFuture::with_account(reply, connection, account)
+    }
+
+    fn with_account(
+        reply: ServiceFuture,
+        connection: &Arc<ConnectionState>,
+        account: ResponseAccount,
+    ) -> ResponseFuture {
+        let request = Some(RequestGuard::new(connection));
+        ResponseFuture { reply, request, account, exemption: None }
     }
 }
 
@@ -278,8 +324,10 @@ impl Future for ResponseFuture {
         let request =
             self.request.take().expect("invariant: a future is not polled after completion");
         let is_grpc = is_grpc(response.headers());
-        let limits = self.limits.take();
-        Poll::Ready(Ok(response.map(|body| ResponseBody { body, request, limits, is_grpc })))
+        let account = std::mem::replace(&mut self.account, ResponseAccount::Exempt);
+        let is_exempt = self.exemption.as_ref().is_some_and(LimitExemption::is_granted);
+        let account = if is_exempt { ResponseAccount::Exempt } else { account };
+        Poll::Ready(Ok(response.map(|body| ResponseBody { body, request, account, is_grpc })))
     }
 }
 
@@ -292,7 +340,7 @@ impl Future for ResponseFuture {
 pub struct ResponseBody {
     body: tonic::body::Body,
     request: RequestGuard,
-    limits: Option<ResponseLimits>,
+    account: ResponseAccount,
     is_grpc: bool,
 }
 
@@ -305,12 +353,19 @@ impl Body for ResponseBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        let Some((budget, reject)) = &self.limits else { return Poll::Ready(frame) };
         let data = match frame.map(|frame| frame.map(Frame::into_data)) {
             Some(Ok(Ok(data))) => data,
             Some(Ok(Err(other))) => return Poll::Ready(Some(Ok(other))),
             Some(Err(error)) => return Poll::Ready(Some(Err(error))),
             None => return Poll::Ready(None),
+        };
+        let (budget, reject) = match &self.account {
+            ResponseAccount::Budget(limits) => limits,
+            ResponseAccount::Unauthenticated { .. } => {
+                let data = self.request.track_unauthenticated_response_chunk(data);
+                return Poll::Ready(Some(Ok(Frame::data(data))));
+            }
+            ResponseAccount::Exempt => return Poll::Ready(Some(Ok(Frame::data(data)))),
         };
         if let Some(reject) = reject.filter(|_| self.is_grpc)
             && !budget.admit_message(data.len())

@@ -36,6 +36,11 @@ impl ByteBudget {
         Arc::new(ByteBudget { max_bytes, used: AtomicUsize::new(0), rejected: AtomicU64::new(0) })
     }
 
+    /// Creates a budget that never rejects a message, for memory that is limited elsewhere.
+    pub fn unlimited() -> Arc<ByteBudget> {
+        ByteBudget::new(usize::MAX)
+    }
+
     /// Returns the total number of bytes currently reserved. Small messages and forced reservations
     /// can raise it above `max_bytes`.
     pub fn used_bytes(&self) -> usize {
@@ -95,7 +100,8 @@ impl ByteReservation {
         self.release(self.bytes);
     }
 
-    pub(crate) fn bytes(&self) -> usize {
+    /// Returns the number of reserved bytes.
+    pub fn bytes(&self) -> usize {
         self.bytes
     }
 

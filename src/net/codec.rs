@@ -1,159 +1,122 @@
-//! Converts between peer messages and protobuf frames. A frame is one protobuf message that carries
-//! a batch of peer messages.
+//! Converts between peer messages and frames. A frame carries a batch of messages, in order.
 //!
-//! Every [`Message`] has a wire encoding. A frame is either decoded completely or rejected with an
-//! error that names the invalid field.
+//! # Format
 //!
-//! The most common messages have compact encodings: write acknowledgments are a packed list of
-//! request IDs, and Raft heartbeats are stored in columns, with one packed list per field.
+//! A frame is a protobuf message, because it is sent over gRPC. The peer messages in it are not:
+//! they are written directly into one reused buffer, and read directly from the received one,
+//! without intermediate structs. The buffer holds a list of [`Message`]s, in this encoding:
 //!
-//! Decoded keys and values are `Bytes` slices of the frame's buffer, and keep the whole buffer in
-//! memory. Code that retains one for long should copy it. The decoder itself copies Raft commands,
-//! because the Raft log always retains them.
+//! | Value | Encoding |
+//! |---|---|
+//! | Struct, tuple | Its fields, in the order in which this module lists them |
+//! | Enum, `Option`, `Result`, `bool` | One byte that identifies the variant, then its fields |
+//! | Unsigned integer, `Duration` in microseconds | A varint (unsigned LEB128) |
+//! | Random ID, timestamp, signed integer | 8 bytes, little-endian |
+//! | List, set, map | The number of items as a varint, then the items |
+//! | Key, value | The length as a varint, then the bytes |
 //!
-//! A frame preserves order only among messages of the same kind. In particular, heartbeats and
-//! heartbeat replies can overtake other Raft messages, which is safe because Raft tolerates
-//! reordering.
+//! The bytes of a large value are in [`Frame::large_values`] instead, which saves a copy.
+//!
+//! There are no field names or defaults. To change a message, add a variant with a new tag, and
+//! send it only when the cluster's active protocol version includes it.
+//!
+//! # Memory
+//!
+//! Decoded values are `Bytes` slices of the frame's buffer, and keep the whole buffer in memory.
+//! Code that retains one for long should copy it. The decoder itself copies keys, and also Raft
+//! commands, because the Raft log always retains them.
 
+use bytes::BytesMut;
 use coterie_core::clock_skew::ClockReading;
-use coterie_core::message::{Message, RequestId, WriteAck, WriteReply};
+use coterie_core::message::{Message, OpaqueMessage, VersionRank, WriteAck, WriteReply};
 use coterie_core::trace::TraceParent;
-use coterie_core::types::Moment;
 
-pub(crate) use crate::codec::convert::ConversionError;
-use crate::codec::convert::{Result, Wire, missing};
-use crate::proto as wire;
+use crate::codec::groups::require_start_in_last_chunk;
+pub use crate::codec::wire::FrameDecodeError;
+use crate::codec::wire::{Reader, Result, Wire, Writer, wire_enum, wire_structs};
+use crate::proto::Frame;
 
-mod convert;
 mod forward;
 mod groups;
 mod replica;
 #[cfg(test)]
 mod tests;
+mod wire;
 
-/// Encodes messages into one frame. Messages of the same kind, such as all writes, keep their
-/// relative order.
-pub(crate) fn encode(messages: impl Iterator<Item = Message>) -> wire::Frame {
-    let mut frame = wire::Frame::default();
-    messages.for_each(|message| encode_message(message, &mut frame));
-    frame
+/// An encoder releases its buffer after a frame that is larger than this, so that one burst does
+/// not occupy memory for as long as the connection is open.
+const MAX_REUSED_FRAME_BYTES: usize = 64 << 10;
+
+/// Encodes the frames of one stream. If each frame is dropped before the next one is encoded, they
+/// all use the same buffer.
+#[derive(Debug, Default)]
+pub struct FrameEncoder {
+    writer: Writer,
 }
 
-fn encode_message(message: Message, frame: &mut wire::Frame) {
-    match message {
-        Message::ClockReading(ClockReading { wall_ms, sent_at, echo }) => {
-            frame.wall_ms = Some(wall_ms);
-            frame.sent_us = sent_at.0;
-            frame.returned_us = echo.map(|value| value.0);
+impl FrameEncoder {
+    /// Encodes `messages` into one frame.
+    pub fn encode(&mut self, messages: &[Message]) -> Frame {
+        self.writer.write_list(messages.iter());
+        let Writer { buffer, large_values } = &mut self.writer;
+        let messages = buffer.split().freeze();
+        if messages.len() > MAX_REUSED_FRAME_BYTES {
+            *buffer = BytesMut::new();
         }
-        Message::Write(write) => frame.writes.push(write.into_wire()),
-        Message::WriteReply(WriteReply { request, outcome }) => match outcome {
-            Ok(stored) if stored == WriteAck::default() => frame.acknowledged.push(request.0),
-            Ok(stored) => frame.write_conflicts.push((request, stored).into_wire()),
-            Err(rejection) => frame.write_rejections.push((request, rejection).into_wire()),
-        },
-        Message::CrdtUpdate(update) => frame.crdt_updates.push(update.into_wire()),
-        Message::CrdtUpdateReply(reply) => frame.crdt_update_replies.push(reply.into_wire()),
-        Message::Read(read) => frame.reads.push(read.into_wire()),
-        Message::ReadReply(reply) => frame.read_replies.push(reply.into_wire()),
-        Message::Scan(scan) => frame.scans.push(scan.into_wire()),
-        Message::ScanReply(reply) => frame.scan_replies.push(reply.into_wire()),
-        Message::TreeRequest(request) => frame.tree_requests.push(request.into_wire()),
-        Message::TreeReply(reply) => frame.tree_replies.push(reply.into_wire()),
-        Message::List(list) => frame.lists.push(list.into_wire()),
-        Message::ListReply(reply) => frame.list_replies.push(reply.into_wire()),
-        Message::Group(message) => groups::encode(message, frame),
-        Message::Forward(forward) => frame.forwards.push(forward.into_wire()),
-        Message::ForwardReply(reply) => frame.forward_replies.push(reply.into_wire()),
-        Message::Snapshot(chunk) => frame.snapshots.push(chunk.into_wire()),
-        Message::SnapshotReply(reply) => frame.snapshot_replies.push(reply.into_wire()),
-        Message::BackupTask(task) => frame.backup_tasks.push(task.into_wire()),
-        Message::BackupTaskReply(reply) => frame.backup_task_replies.push(reply.into_wire()),
-        Message::Report(request) => frame.reports.push(request.into_wire()),
-        Message::ReportReply(reply) => frame.report_replies.push(reply.into_wire()),
-        Message::Trace(RequestId(request), TraceParent { trace, span: span_id, .. }) => {
-            let [trace_id_high, trace_id_low] = trace;
-            frame.traces.push(wire::Trace { request, trace_id_high, trace_id_low, span_id });
-        }
+        Frame { hello: None, messages, large_values: std::mem::take(large_values) }
     }
 }
 
-/// Decodes a frame into its messages. Replies are placed before requests in the result so that they
-/// are processed first, because operations on this node are already waiting for them.
+/// Decodes a frame into its messages, in the order in which they were encoded.
 ///
 /// # Errors
 ///
-/// Returns a [`ConversionError`] naming the first invalid field. The whole frame is then discarded.
-pub(crate) fn decode(frame: wire::Frame) -> Result<Vec<Message>> {
+/// Returns an error that names the first invalid field. The whole frame is then discarded.
+pub fn decode(frame: &Frame) -> Result<Vec<Message>> {
     if frame.hello.is_some() {
-        return Err(ConversionError::UnexpectedHello);
+        return Err(FrameDecodeError::UnexpectedHello);
     }
-    if frame.snapshots.iter().any(|chunk| chunk.last && chunk.start.is_none()) {
-        return Err(missing("SnapshotChunk.start"));
-    }
-    // Preallocate space for reads, writes and their replies, which make up most of a large frame.
-    // `decode_and_append` reserves space for the other kinds of message.
-    let replies = frame.acknowledged.len() + frame.read_replies.len();
-    let requests = frame.reads.len() + frame.writes.len();
-    let mut messages = Vec::with_capacity(replies + requests);
-    let sent_at = Moment(frame.sent_us);
-    let echo = frame.returned_us.map(Moment);
-    let time = |wall_ms| Message::ClockReading(ClockReading { wall_ms, sent_at, echo });
-    messages.extend(frame.wall_ms.map(time));
-    let out = &mut messages;
-    let write_reply = |request, outcome| Message::WriteReply(WriteReply { request, outcome });
-    decode_and_append(out, frame.acknowledged, |request| {
-        write_reply(request, Ok(WriteAck::default()))
-    })?;
-    groups::decode_heartbeat_replies(frame.group_heartbeat_replies.unwrap_or_default(), out)?;
-    groups::decode_heartbeats(frame.group_heartbeats.unwrap_or_default(), out)?;
-    decode_and_append(out, frame.write_conflicts, |(request, stored)| {
-        write_reply(request, Ok(stored))
-    })?;
-    decode_and_append(out, frame.write_rejections, |(request, rejection)| {
-        write_reply(request, Err(rejection))
-    })?;
-    decode_and_append(out, frame.crdt_update_replies, Message::CrdtUpdateReply)?;
-    decode_and_append(out, frame.read_replies, Message::ReadReply)?;
-    decode_and_append(out, frame.scan_replies, Message::ScanReply)?;
-    decode_and_append(out, frame.tree_replies, Message::TreeReply)?;
-    decode_and_append(out, frame.list_replies, Message::ListReply)?;
-    decode_and_append(out, frame.forward_replies, Message::ForwardReply)?;
-    decode_and_append(out, frame.snapshot_replies, Message::SnapshotReply)?;
-    decode_and_append(out, frame.backup_task_replies, Message::BackupTaskReply)?;
-    decode_and_append(out, frame.report_replies, Message::ReportReply)?;
-    groups::decode(frame.group_messages, out)?;
-    // A trace context identifies the trace that a request belongs to. It must be delivered before
-    // that request, so trace contexts come before the requests below.
-    out.extend(frame.traces.into_iter().map(|context| {
-        let trace = [context.trace_id_high, context.trace_id_low];
-        Message::Trace(
-            RequestId(context.request),
-            TraceParent { trace, span: context.span_id, sampled: true },
-        )
-    }));
-    decode_and_append(out, frame.reads, Message::Read)?;
-    decode_and_append(out, frame.writes, Message::Write)?;
-    decode_and_append(out, frame.crdt_updates, Message::CrdtUpdate)?;
-    decode_and_append(out, frame.forwards, Message::Forward)?;
-    decode_and_append(out, frame.lists, Message::List)?;
-    decode_and_append(out, frame.scans, Message::Scan)?;
-    decode_and_append(out, frame.snapshots, Message::Snapshot)?;
-    decode_and_append(out, frame.tree_requests, Message::TreeRequest)?;
-    decode_and_append(out, frame.backup_tasks, Message::BackupTask)?;
-    decode_and_append(out, frame.reports, Message::Report)?;
-    Ok(messages)
+    let mut reader = Reader::new(frame);
+    let messages = Wire::read(&mut reader, "Frame.messages")?;
+    if reader.is_at_end() { Ok(messages) } else { Err(FrameDecodeError::TrailingData) }
 }
 
-/// Decodes each protobuf value in `from`, wraps it with `message`, and appends it to `messages`.
-fn decode_and_append<T: Wire<F>, F>(
-    messages: &mut Vec<Message>,
-    from: Vec<F>,
-    message: impl Fn(T) -> Message,
-) -> Result<()> {
-    messages.reserve(from.len());
-    for encoded in from {
-        messages.push(message(T::from_wire(encoded, "Frame")?));
-    }
-    Ok(())
+wire_enum! { Message {
+    1 => (Message::ClockReading(reading)) reading;
+    2 => (Message::Write(write)) write;
+    // Nearly all write replies are plain acknowledgments, so those have a shorter form.
+    3 => (Message::WriteReply(WriteReply {
+        request,
+        outcome: Ok(WriteAck { conflict: None, rank: VersionRank::Newest }),
+    })) request;
+    4 => (Message::WriteReply(reply)) reply;
+    5 => (Message::CrdtUpdate(update)) update;
+    6 => (Message::CrdtUpdateReply(reply)) reply;
+    7 => (Message::Read(read)) read;
+    8 => (Message::ReadReply(reply)) reply;
+    9 => (Message::Scan(scan)) scan;
+    10 => (Message::ScanReply(reply)) reply;
+    11 => (Message::TreeRequest(request)) request;
+    12 => (Message::TreeReply(reply)) reply;
+    13 => (Message::List(list)) list;
+    14 => (Message::ListReply(reply)) reply;
+    15 => (Message::Group(message)) message;
+    16 => (Message::NodeHeartbeat(heartbeat)) heartbeat;
+    17 => (Message::Forward(forward)) forward;
+    18 => (Message::ForwardReply(reply)) reply;
+    19 => (Message::Snapshot(chunk)) chunk then require_start_in_last_chunk;
+    20 => (Message::SnapshotReply(reply)) reply;
+    21 => (Message::BackupTask(task)) task;
+    22 => (Message::BackupTaskReply(reply)) reply;
+    23 => (Message::Report(request)) request;
+    24 => (Message::ReportReply(reply)) reply;
+    25 => (Message::AccessRevision(request)) request;
+    26 => (Message::AccessRevisionReply(reply)) reply;
+    27 => (Message::Trace(request, TraceParent { trace: [high, low], span, sampled }))
+        request, high, low, span, sampled;
+} }
+
+wire_structs! {
+    ClockReading { wall_ms, sent_at, echo }
+    OpaqueMessage { request, body }
 }

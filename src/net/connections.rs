@@ -2,19 +2,33 @@
 //!
 //! * A connection is closed if it sends nothing for 10 seconds after connecting, has no request for
 //!   5 minutes, or leaves a response unread for 30 to 60 seconds.
-//! * At the connection limit, the oldest idle connections are evicted, starting with those that
-//!   never sent a request.
-//! * If no connection is idle, a few spare connections are accepted above the limit. They serve
+//! * At the connection limit, unauthenticated connections are evicted first, even if they are busy.
+//!   The oldest idle connections are evicted next.
+//! * If no connection can be evicted, a few spare connections are accepted above the limit. They serve
 //!   only operator requests and health checks: for any other request, the handler first checks
 //!   [`ConnectionState::is_within_connection_limit`].
 //! * While the node is draining, a connection that has had a request is closed as soon as it is
 //!   idle.
 //!
+//! # Unauthenticated clients
+//!
+//! A connection is unauthenticated until its handler calls [`ConnectionState::mark_authenticated`].
+//! The unauthenticated clients of a port share one budget, whatever their protocol or route:
+//!
+//! * **Time.** A connection is closed if it has not authenticated within 30 seconds.
+//! * **Connections.** At most 128 connections stay unauthenticated for more than a few seconds.
+//! * **Memory.** Their input, requests and unread responses may use 8 MiB in total.
+//!
+//! When the budget is exhausted, the port evicts connections instead of rejecting new requests.
+//! Otherwise an attacker who holds the budget would lock out health checks and logins.
+//!
 //! Timeouts are measured with a counter that the accept loop increments once per second, so that
 //! requests never have to read the system clock.
 
 pub mod port;
+pub mod stream;
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -22,9 +36,9 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 
-use crate::budget::{ByteBudget, ByteReservation};
+use crate::budget::ByteBudget;
 use crate::tls::peer_certificate::PeerCertificate;
 
 /// How long a connection may be idle, in seconds.
@@ -36,6 +50,25 @@ const MAX_UNREAD_SECONDS: u64 = 30;
 /// `limit / EVICTION_BATCH_DIVISOR`. Each eviction scans all connections, so evicting in batches
 /// avoids one scan per new connection during a flood.
 const EVICTION_BATCH_DIVISOR: usize = 64;
+/// How long a connection may stay unauthenticated, in seconds. This leaves time for a TLS handshake
+/// and a login or an enrollment on an overloaded node.
+const MAX_UNAUTHENTICATED_SECONDS: u64 = 30;
+/// Maximum number of unauthenticated connections per port, not counting new ones.
+const MAX_UNAUTHENTICATED_CONNECTIONS: usize = 128;
+/// How long a connection counts as new, in seconds. New connections may use any free capacity of
+/// the port, so that a large connection pool can connect all at once.
+const NEW_CONNECTION_SECONDS: u64 = 3;
+/// Maximum memory per port for the input, requests and responses of unauthenticated clients.
+const MAX_UNAUTHENTICATED_BYTES: usize = 8 << 20;
+/// A connection's fair share of [`MAX_UNAUTHENTICATED_BYTES`]. It is enough for a health check or a
+/// login. Connections that use more are evicted before any others.
+const FAIR_SHARE_BYTES: usize = MAX_UNAUTHENTICATED_BYTES / MAX_UNAUTHENTICATED_CONNECTIONS;
+/// The fair share of an authenticated connection, for its requests to public endpoints. It is
+/// larger, so that a flood does not evict a proxy that has several such requests in flight.
+const AUTHENTICATED_FAIR_SHARE_BYTES: usize = 16 * FAIR_SHARE_BYTES;
+/// Maximum number of evicted unauthenticated connections that may finish their requests. Others
+/// are closed at once, so that they cannot occupy all spare connections.
+const MAX_GRACEFUL_EVICTIONS: usize = 16;
 
 /// Tracks the open connections of one listening port, and enforces its connection limit and
 /// timeouts.
@@ -45,7 +78,7 @@ pub struct PortConnections {
     /// and health checks.
     pub max: usize,
     /// The limit on the memory used by partially received requests and by responses that clients
-    /// have not read yet.
+    /// have not read yet. Unauthenticated clients have a separate limit.
     pub pending: Arc<ByteBudget>,
     /// The port's open connections, by sequence number. A connection is removed as soon as it is
     /// evicted, even if its socket has not closed yet.
@@ -55,6 +88,11 @@ pub struct PortConnections {
     /// The number of connections that this node has closed because of eviction, a timeout or
     /// draining.
     closed: AtomicU64,
+    /// The sum of [`ConnectionState::unauthenticated_bytes`] over all connections, including
+    /// evicted ones that have not released their memory yet.
+    unauthenticated_bytes: AtomicUsize,
+    /// One permit for each evicted unauthenticated connection that is finishing its requests.
+    graceful_evictions: Semaphore,
     /// Seconds since the port was opened.
     seconds: AtomicU64,
     /// Whether the node is draining. If it is, connections are closed once they are idle, so that
@@ -74,6 +112,14 @@ pub struct ConnectionState {
     /// Whether the connection is within the port's connection limit, as opposed to being a spare
     /// connection above it.
     admitted: AtomicBool,
+    /// When the connection was accepted, in seconds since the port was opened.
+    accepted_at: u64,
+    is_authenticated: AtomicBool,
+    /// The memory that this connection uses of the budget for unauthenticated clients.
+    unauthenticated_bytes: AtomicUsize,
+    /// The part of `unauthenticated_bytes` that estimates what the protocol library has buffered.
+    /// See [`ConnectionState::charge_buffers`].
+    buffered_bytes: AtomicUsize,
     /// Whether the connection has ever had a request.
     had_request: AtomicBool,
     /// The number of requests in flight on this connection.
@@ -87,6 +133,8 @@ pub struct ConnectionState {
     unread: [AtomicUsize; 2],
     close_requested: Notify,
     is_closing: AtomicBool,
+    /// Whether the connection must close without finishing its requests.
+    is_aborted: AtomicBool,
     peer: OnceLock<RemoteIdentity>,
 }
 
@@ -105,6 +153,8 @@ impl PortConnections {
             open: Mutex::default(),
             accepted: AtomicU64::new(0),
             closed: AtomicU64::new(0),
+            unauthenticated_bytes: AtomicUsize::new(0),
+            graceful_evictions: Semaphore::new(MAX_GRACEFUL_EVICTIONS),
             seconds: AtomicU64::new(0),
             draining: AtomicBool::new(false),
         })
@@ -122,12 +172,12 @@ impl PortConnections {
         self.closed.load(Ordering::Relaxed)
     }
 
-    /// Registers a new connection, evicting idle ones if the port is at its limit.
+    /// Registers a new connection, evicting others if the port is at its limit.
     fn register(self: &Arc<Self>) -> ConnectionGuard {
         let mut open = self.open.lock();
         if open.len() >= self.max {
             let excess = open.len() - self.max;
-            self.evict_idle(&mut open, excess + 1 + self.max / EVICTION_BATCH_DIVISOR);
+            self.evict(&mut open, excess + 1 + self.max / EVICTION_BATCH_DIVISOR);
         }
         let admitted = open.len() < self.max;
         let number = self.accepted.fetch_add(1, Ordering::Relaxed);
@@ -135,31 +185,76 @@ impl PortConnections {
             number,
             connections: Arc::clone(self),
             admitted: AtomicBool::new(admitted),
+            accepted_at: self.seconds.load(Ordering::Relaxed),
+            is_authenticated: AtomicBool::new(false),
+            unauthenticated_bytes: AtomicUsize::new(0),
+            buffered_bytes: AtomicUsize::new(0),
             had_request: AtomicBool::new(false),
             requests: AtomicUsize::new(0),
             last_active: AtomicU64::new(self.seconds.load(Ordering::Relaxed)),
             unread: Default::default(),
             close_requested: Notify::new(),
             is_closing: AtomicBool::new(false),
+            is_aborted: AtomicBool::new(false),
             peer: OnceLock::new(),
         });
         open.insert(number, Arc::clone(&state));
         ConnectionGuard(state)
     }
 
-    /// Closes up to `count` of the oldest idle connections, starting with those that never sent a
-    /// request.
-    fn evict_idle(&self, open: &mut ConnectionMap, count: usize) {
-        let age = |state: &Arc<ConnectionState>| {
-            let had_request = state.had_request.load(Ordering::Relaxed);
-            (had_request, state.last_active.load(Ordering::Relaxed), state.number)
-        };
-        let mut idle: Vec<_> = open.values().filter(|state| state.is_idle()).map(age).collect();
-        if count < idle.len() {
-            idle.select_nth_unstable(count);
+    /// Closes up to `count` connections: first the oldest unauthenticated ones, and then those that
+    /// have been idle the longest.
+    fn evict(&self, open: &mut ConnectionMap, count: usize) {
+        if count == 0 {
+            return;
         }
-        let oldest = idle.iter().take(count);
-        oldest.filter_map(|(.., number)| open.remove(number)).for_each(|state| state.close());
+        // The age of an unauthenticated connection ignores its activity, which an attacker
+        // controls.
+        let rank = |state: &Arc<ConnectionState>| match state.is_authenticated() {
+            false => Some((None, state.number)),
+            true if state.is_idle() => {
+                Some((Some(state.last_active.load(Ordering::Relaxed)), state.number))
+            }
+            true => None,
+        };
+        let mut candidates: Vec<_> = open.values().filter_map(rank).collect();
+        if count < candidates.len() {
+            candidates.select_nth_unstable(count);
+        }
+        let oldest = candidates.iter().take(count);
+        oldest.filter_map(|(_, number)| open.remove(number)).for_each(|state| state.close());
+    }
+
+    /// Aborts connections until unauthenticated clients are within their memory budget.
+    ///
+    /// Connections above their fair share are aborted first, starting with the largest. Then the
+    /// oldest ones follow, and authenticated connections come last.
+    fn reclaim_unauthenticated_memory(&self) {
+        let mut open = self.open.lock();
+        let usage = open.values().map(|state| (state, state.unauthenticated_bytes()));
+        let mut users: Vec<_> = usage.filter(|(_, bytes)| *bytes > 0).collect();
+        // Do not use the port's total, because evicted connections will soon release their part.
+        let mut total: usize = users.iter().map(|(_, bytes)| bytes).sum();
+        if total <= MAX_UNAUTHENTICATED_BYTES {
+            return;
+        }
+        users.sort_by_cached_key(|(state, bytes)| {
+            let fair_share = match state.is_authenticated() {
+                true => AUTHENTICATED_FAIR_SHARE_BYTES,
+                false => FAIR_SHARE_BYTES,
+            };
+            let excess = bytes.saturating_sub(fair_share);
+            (Reverse(excess), state.is_authenticated(), state.number)
+        });
+        let mut victims = Vec::new();
+        for (state, bytes) in users {
+            if total <= MAX_UNAUTHENTICATED_BYTES {
+                break;
+            }
+            total -= bytes;
+            victims.push(state.number);
+        }
+        victims.iter().filter_map(|number| open.remove(number)).for_each(|state| state.abort());
     }
 
     /// Advances the port's count of elapsed seconds by one, and closes the connections that have
@@ -169,6 +264,11 @@ impl PortConnections {
         let now = self.seconds.load(Ordering::Relaxed) + 1;
         let period_starts = now.is_multiple_of(MAX_UNREAD_SECONDS);
         let draining = self.draining.load(Ordering::Relaxed);
+        let is_lingering = |state: &ConnectionState| {
+            !state.is_authenticated() && now - state.accepted_at > NEW_CONNECTION_SECONDS
+        };
+        let lingering = open.values().filter(|state| is_lingering(state)).count();
+        self.evict(&mut open, lingering.saturating_sub(MAX_UNAUTHENTICATED_CONNECTIONS));
         open.retain(|_, state| {
             let idle_since = state.last_active.load(Ordering::Relaxed);
             // While the node is draining, close an idle connection only if it has already had a
@@ -182,16 +282,16 @@ impl PortConnections {
             // client reads it. If a counter is not zero when its next period starts, a chunk has
             // been unread for at least one full period.
             let unread = state.unread[unread_counter_index(now)].load(Ordering::Relaxed) > 0;
-            let should_close = idle || (period_starts && unread);
+            let missed_login =
+                !state.is_authenticated() && now - state.accepted_at > MAX_UNAUTHENTICATED_SECONDS;
+            let should_close = idle || missed_login || (period_starts && unread);
             if should_close {
                 state.close();
             }
             !should_close
         });
         let excess = open.len().saturating_sub(self.max);
-        if excess > 0 {
-            self.evict_idle(&mut open, excess);
-        }
+        self.evict(&mut open, excess);
         self.seconds.store(now, Ordering::Relaxed);
     }
 }
@@ -214,6 +314,58 @@ impl ConnectionState {
         self.admitted.load(Ordering::Relaxed)
     }
 
+    /// Records that the client has proved its identity, or does not have to. The connection is then
+    /// no longer subject to the time and connection limits for unauthenticated clients.
+    pub fn mark_authenticated(&self) {
+        self.is_authenticated.store(true, Ordering::Relaxed);
+        self.release_buffers();
+    }
+
+    /// Returns whether [`Self::mark_authenticated`] has been called. This only selects resource
+    /// limits. Each request must still be authorized.
+    pub fn is_authenticated(&self) -> bool {
+        self.is_authenticated.load(Ordering::Relaxed)
+    }
+
+    fn unauthenticated_bytes(&self) -> usize {
+        self.unauthenticated_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Charges `bytes` to the budget for unauthenticated clients. If that exceeds the budget, some
+    /// connections are aborted, possibly including this one.
+    fn charge(&self, bytes: usize) {
+        let port = &self.connections;
+        let total = port.unauthenticated_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let own = self.unauthenticated_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        if self.is_closing() {
+            // The port no longer tracks this connection, so it cannot choose to abort it.
+            if own > FAIR_SHARE_BYTES && !self.is_authenticated() {
+                self.abort();
+            }
+        } else if total > MAX_UNAUTHENTICATED_BYTES {
+            port.reclaim_unauthenticated_memory();
+        }
+    }
+
+    fn release(&self, bytes: usize) {
+        self.unauthenticated_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.connections.unauthenticated_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    /// Charges memory that the protocol library may hold for an unauthenticated connection, such as
+    /// unparsed input and unsent headers. The library does not report when it frees that memory, so
+    /// the charge lasts until the connection authenticates, closes, or has sent all its responses.
+    fn charge_buffers(&self, bytes: usize) {
+        if !self.is_authenticated() {
+            self.charge(bytes);
+            self.buffered_bytes.fetch_add(bytes, Ordering::AcqRel);
+        }
+    }
+
+    fn release_buffers(&self) {
+        self.release(self.buffered_bytes.swap(0, Ordering::AcqRel));
+    }
+
     /// Returns the remote address and certificate, if known.
     pub fn remote_identity(&self) -> RemoteIdentity {
         self.peer.get().cloned().unwrap_or_default()
@@ -232,9 +384,20 @@ impl ConnectionState {
 
     /// Asks the connection's task to close the connection. Does not wait for it to close.
     fn close(&self) {
-        self.connections.closed.fetch_add(1, Ordering::Relaxed);
-        self.is_closing.store(true, Ordering::Relaxed);
+        if !self.is_closing.swap(true, Ordering::Relaxed) {
+            self.connections.closed.fetch_add(1, Ordering::Relaxed);
+        }
         self.close_requested.notify_one();
+    }
+
+    /// Like [`Self::close`], but requests in flight are not allowed to finish.
+    fn abort(&self) {
+        self.is_aborted.store(true, Ordering::Relaxed);
+        self.close();
+    }
+
+    fn is_aborted(&self) -> bool {
+        self.is_aborted.load(Ordering::Relaxed)
     }
 
     fn record_activity(&self) {
@@ -248,6 +411,32 @@ struct ConnectionGuard(Arc<ConnectionState>);
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.0.connections.open.lock().remove(&self.0.number);
+    }
+}
+
+impl Drop for ConnectionState {
+    fn drop(&mut self) {
+        self.release_buffers();
+    }
+}
+
+/// Memory that is charged to the budget for unauthenticated clients until this value is dropped.
+#[derive(Debug)]
+pub(crate) struct UnauthenticatedCharge {
+    connection: Arc<ConnectionState>,
+    bytes: usize,
+}
+
+impl UnauthenticatedCharge {
+    pub(crate) fn new(connection: &Arc<ConnectionState>, bytes: usize) -> UnauthenticatedCharge {
+        connection.charge(bytes);
+        UnauthenticatedCharge { connection: Arc::clone(connection), bytes }
+    }
+}
+
+impl Drop for UnauthenticatedCharge {
+    fn drop(&mut self) {
+        self.connection.release(self.bytes);
     }
 }
 
@@ -268,17 +457,22 @@ impl RequestGuard {
     /// Wraps a chunk of a response body to track it. The chunk is charged to `budget` and counts as
     /// unread on this connection until hyper has written or dropped it.
     pub fn track_response_chunk(&self, chunk: Bytes, budget: &Arc<ByteBudget>) -> Bytes {
+        let mut reservation = budget.new_reservation();
+        reservation.force_grow(chunk.len());
+        self.track_chunk(chunk, reservation)
+    }
+
+    /// Like [`Self::track_response_chunk`], but charges the budget for unauthenticated clients.
+    pub fn track_unauthenticated_response_chunk(&self, chunk: Bytes) -> Bytes {
+        let charge = UnauthenticatedCharge::new(&self.0, chunk.len());
+        self.track_chunk(chunk, charge)
+    }
+
+    fn track_chunk(&self, chunk: Bytes, charge: impl Send + 'static) -> Bytes {
         let connection = Arc::clone(&self.0);
         let period = unread_counter_index(connection.connections.seconds.load(Ordering::Relaxed));
         connection.unread[period].fetch_add(1, Ordering::Relaxed);
-        let mut reservation = budget.new_reservation();
-        reservation.force_grow(chunk.len());
-        Bytes::from_owner(UnreadResponseChunk {
-            chunk,
-            connection,
-            period,
-            _reservation: reservation,
-        })
+        Bytes::from_owner(UnreadResponseChunk { chunk, connection, period, _charge: charge })
     }
 }
 
@@ -291,21 +485,22 @@ impl Drop for RequestGuard {
 
 /// A chunk of a response body that has not been written to the socket yet. It counts against the
 /// memory budget and keeps its connection from being idle.
-struct UnreadResponseChunk {
+struct UnreadResponseChunk<C> {
     chunk: Bytes,
     connection: Arc<ConnectionState>,
     /// The index of the counter in `connection.unread` that this chunk incremented.
     period: usize,
-    _reservation: ByteReservation,
+    /// Releases the chunk's share of a memory budget on drop.
+    _charge: C,
 }
 
-impl AsRef<[u8]> for UnreadResponseChunk {
+impl<C> AsRef<[u8]> for UnreadResponseChunk<C> {
     fn as_ref(&self) -> &[u8] {
         &self.chunk
     }
 }
 
-impl Drop for UnreadResponseChunk {
+impl<C> Drop for UnreadResponseChunk<C> {
     fn drop(&mut self) {
         self.connection.unread[self.period].fetch_sub(1, Ordering::Relaxed);
     }

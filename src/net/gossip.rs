@@ -38,7 +38,7 @@ pub use self::sealer::GossipSealer;
 use self::socket::EncryptedGossipTransport;
 use crate::transport::{DiscoveredNode, Discovery, DiscoveryHealth, NodeMetadata};
 
-mod decompression;
+pub(crate) mod decompression;
 mod driver;
 mod liveness;
 mod sealer;

@@ -14,8 +14,8 @@
 //! # Main modules
 //!
 //! * [`transport`] defines the traits for messaging and discovery.
-//! * [`peer`] implements messaging, with the send queues of [`outbox`] and the protobuf types of
-//!   [`proto`].
+//! * [`peer`] implements messaging, with the send queues of [`outbox`], the encoding of [`codec`]
+//!   and the gRPC service of [`proto`].
 //! * [`gossip`] implements discovery.
 //! * [`tls`] loads certificates, verifies peers and implements the built-in CA.
 //! * [`connections`], [`budget`] and [`bodies`] limit the connections and the memory that clients
@@ -27,9 +27,13 @@
 
 pub mod bodies;
 pub mod budget;
-mod codec;
+pub mod codec;
 pub mod connections;
+#[cfg(feature = "testing")]
+pub mod fuzzing;
 pub mod gossip;
+#[cfg(feature = "testing")]
+pub mod in_memory;
 pub mod outbox;
 pub mod peer;
 pub mod proto;

@@ -18,6 +18,7 @@ mod options;
 pub mod peer_certificate;
 pub mod pinned;
 pub mod public;
+pub mod sealed_keys;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
@@ -54,6 +55,7 @@ use self::ca::{NodeDnsName, server_name};
 pub use self::error::TlsError;
 pub use self::options::{TlsMode, TlsOptions};
 use self::peer_certificate::{MemberKeys, PeerCertificate};
+use self::sealed_keys::{KeySealer, unseal_keys};
 
 /// The first byte of a TLS connection (RFC 8446, section 5.1). No plaintext request starts with
 /// this byte.
@@ -307,7 +309,7 @@ fn load_configs(options: &TlsOptions) -> Result<Option<Arc<TlsConfigs>>, TlsErro
     };
     // Read the certificate before the CA file. A renewal writes the CA file first, so if the
     // certificate that is read here is new, the CA file is new too.
-    let local = load_certificate_and_key(cert, key)?;
+    let local = load_certificate_and_key(cert, key, options.key_sealer.as_ref())?;
     let roots = load_root_certificates(ca)?;
     verify_chain(&roots, &local.0, UnixTime::now()).map_err(|cause| TlsError::Untrusted {
         cert: cert.clone(),
@@ -414,8 +416,17 @@ pub fn load_client_config(
     ca: &Path,
     client_auth: Option<(&Path, &Path)>,
 ) -> Result<Arc<ClientConfig>, TlsError> {
+    load_client_config_with_sealer(ca, client_auth, None)
+}
+
+/// Like [`load_client_config`], but decrypts a private key that is encrypted at rest.
+pub fn load_client_config_with_sealer(
+    ca: &Path,
+    client_auth: Option<(&Path, &Path)>,
+    sealer: Option<&KeySealer>,
+) -> Result<Arc<ClientConfig>, TlsError> {
     let client_auth =
-        client_auth.map(|(cert, key)| load_certificate_and_key(cert, key)).transpose()?;
+        client_auth.map(|(cert, key)| load_certificate_and_key(cert, key, sealer)).transpose()?;
     client_config(&load_root_certificates(ca)?, client_auth.as_ref())
         .map_err(TlsError::ClientKeyMismatch)
 }
@@ -429,8 +440,15 @@ fn load_root_certificates(path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
     Ok(Arc::new(roots))
 }
 
-fn load_certificate_and_key(cert: &Path, key: &Path) -> Result<CertificateAndKey, TlsError> {
-    let private_key = PrivateKeyDer::from_pem_slice(&read_file(key)?);
+fn load_certificate_and_key(
+    cert: &Path,
+    key: &Path,
+    sealer: Option<&KeySealer>,
+) -> Result<CertificateAndKey, TlsError> {
+    let text = unseal_keys(&String::from_utf8_lossy(&read_file(key)?), sealer);
+    let text = text
+        .map_err(|error| TlsError::Read { path: key.to_owned(), cause: io::Error::other(error) })?;
+    let private_key = PrivateKeyDer::from_pem_slice(text.as_bytes());
     let private_key =
         private_key.map_err(|cause| TlsError::NoPrivateKey { path: key.to_owned(), cause })?;
     Ok((load_certificates(cert)?, private_key))
@@ -516,7 +534,8 @@ impl Connector {
             Err(error) if !is_plaintext_response(&error) => Err(error),
             Err(_) if self.allow_plaintext => Ok(Either::Left(open().await?)),
             // Replace rustls's misleading "corrupt message" error.
-            Err(_) => Err(io::Error::other(
+            Err(_) => Err(io::Error::new(
+                io::ErrorKind::Unsupported,
                 "server does not support TLS; check the address, and that the server was started \
                  with a certificate",
             )),

@@ -113,8 +113,8 @@ pub struct PeerStats {
 
 /// Receives messages and connection events from the transport. Methods must not block.
 pub trait Inbox: Send + Sync {
-    /// Handles the messages that arrived in one frame. Messages of the same type and traffic class
-    /// are in the order in which they were sent.
+    /// Handles the messages that arrived in one frame. Messages of the same traffic class are
+    /// in the order in which they were sent.
     fn on_messages(&self, from: NodeId, messages: Vec<Message>);
 
     /// Called when a stream to the peer opens.
@@ -169,6 +169,10 @@ pub struct NodeMetadata {
     /// Whether the node has been drained for maintenance. A drained node should not serve clients
     /// or lead Raft groups.
     pub drained: bool,
+    /// Whether the node's disk has stalled or is persistently slow. Such a node should not lead
+    /// Raft groups.
+    #[serde(default)]
+    pub disk_stalled: bool,
 }
 
 /// A node as seen by gossip.

@@ -23,11 +23,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::group::session_expiry::SessionPolicy;
 use coterie_core::names;
 use coterie_core::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::system::replication::Replication;
 use coterie_core::watch::history::HistoryLimits;
 use coterie_net::tls::TlsOptions;
+use coterie_net::tls::key_dir::KeyDir;
 use coterie_storage::StorageOptions;
 
 pub use self::error::{ConfigError, ParseError};
@@ -78,6 +80,9 @@ with_defaults! {
         pub encryption_key_file: Option<PathBuf> = None,
         /// The key file for encrypting backups. If `None`, backups are stored in plaintext.
         pub backup_key_file: Option<PathBuf> = None,
+        /// The directories and bucket prefixes under which backups may be accessed. If empty, any
+        /// destination outside the data directory is allowed.
+        pub backup_destinations: Vec<String> = Vec::new(),
         /// The listen address for clients (gRPC, HTTP and RESP).
         pub listen: SocketAddr = SocketAddr::from((Ipv4Addr::LOCALHOST, 7400)),
         /// The advertised client address. Defaults to `listen`.
@@ -92,6 +97,12 @@ with_defaults! {
         /// The name of the node that bootstraps a new cluster if none of the seed nodes belongs to
         /// a cluster yet.
         pub bootstrap_node: Option<String> = None,
+        /// The number of nodes that a new cluster waits for before it serves keys. Used only by the
+        /// bootstrap node.
+        pub expected_nodes: u32 = 1,
+        /// The host names under which a node without TLS may be addressed, in addition to those
+        /// that public DNS cannot resolve.
+        pub allowed_hosts: Vec<String> = Vec::new(),
         /// The node's failure domain, such as a rack or an availability zone. Empty if none is
         /// configured.
         pub zone: String = String::new(),
@@ -165,6 +176,11 @@ with_defaults! {
         /// Must exceed the hint window (`HintLimits::window`). Otherwise, a hint that is delivered
         /// after the tombstone has been reaped could resurrect the deleted value.
         pub reap_after: Duration = Duration::from_secs(6 * 3600),
+        /// The minimum age of a tombstone in a strong keyspace before it is removed.
+        pub tombstone_retention: Duration = Duration::from_secs(60),
+        /// How long after a backup a strong keyspace keeps the tombstones that the next incremental
+        /// backup needs. The default suffices for daily backups.
+        pub backup_tombstone_retention: Duration = Duration::from_secs(26 * 3600),
     }
 
     /// Options for Raft log compaction, snapshots and reads. Only `lease_reads` must match across
@@ -176,6 +192,11 @@ with_defaults! {
         /// The number of entries retained by a compaction, so that slightly lagging followers do
         /// not need a snapshot.
         pub retained_log_entries: u64 = 64,
+        /// The maximum total size of the applied entries in the Raft logs of all groups.
+        pub max_log_bytes: usize = 64 << 20,
+        /// The maximum size of the applied entries that one leader retains for a lagging follower,
+        /// regardless of `max_log_entries`.
+        pub max_catch_up_bytes: usize = 32 << 20,
         /// The target size of a snapshot chunk, in bytes of rows.
         pub snapshot_chunk_bytes: usize = 256 << 10,
         /// The target maximum size of a WAL record that holds the rows written by a Raft group.
@@ -189,6 +210,8 @@ with_defaults! {
         /// node until the lease expires. A node with leases disabled could restart and vote for a
         /// new leader while the old leader's lease is still valid.
         pub lease_reads: bool = false,
+        /// When a leader expires client sessions.
+        pub sessions: SessionPolicy = SessionPolicy::DEFAULT,
         /// Limits on the recent changes that this node keeps in memory for watches.
         pub watch_history: HistoryLimits =
             HistoryLimits { max_events: 65_536, max_bytes: 32 << 20 },
@@ -234,6 +257,9 @@ with_defaults! {
         /// How to handle a Redis `MULTI` transaction that cannot run atomically, for example
         /// because its keys span several partitions.
         pub multi: MultiPolicy = MultiPolicy::Each,
+        /// Which of a connection's pipelined commands take effect in the order in which they were
+        /// sent.
+        pub pipeline_order: PipelineOrder = PipelineOrder::Partition,
     }
 
     /// Limits on hinted handoff.
@@ -250,6 +276,11 @@ with_defaults! {
 }
 
 impl Config {
+    /// Returns the directory that holds this node's certificate and private keys.
+    pub(crate) fn key_dir(&self) -> KeyDir {
+        KeyDir::new(&self.data_dir).with_sealer(self.tls.key_sealer.clone())
+    }
+
     /// Returns the IP addresses at which this node is reachable, for inclusion in its certificate.
     pub(crate) fn certificate_addresses(&self) -> Vec<IpAddr> {
         let certificate_addresses =
@@ -346,6 +377,18 @@ pub enum MultiPolicy {
 }
 
 names!(MultiPolicy: Each = "each", Reject = "reject");
+
+/// Which of the pipelined commands of a Redis connection take effect in the order in which they
+/// were sent. Replies are always in that order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PipelineOrder {
+    /// Commands for the same partition are in order. Different partitions run concurrently.
+    Partition,
+    /// All commands are in order. A command for another partition waits for all earlier commands.
+    Strict,
+}
+
+names!(PipelineOrder: Partition = "partition", Strict = "strict");
 
 /// Whether a cluster change, such as adding a node to the ring, starts automatically or on an
 /// operator's command.

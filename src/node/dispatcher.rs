@@ -25,6 +25,7 @@ use crate::partitions::copying::PartitionCopier;
 use crate::partitions::scans::{self, ScanService};
 use crate::partitions::tombstone_gc::TombstoneGc;
 use crate::partitions::transfers::TransferReceiver;
+use crate::partitions::verifier::ReplicaVerifier;
 use crate::peers::calls::PeerCalls;
 use crate::peers::deferred_requests::DeferredRequests;
 use crate::peers::pending::RequestKind;
@@ -37,7 +38,7 @@ use crate::replica::KeyLookup;
 use crate::replica::committer::{CommitListener, CommittedWrite, ReplyTo};
 use crate::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
 use crate::topology::members::MembershipTracker;
-use crate::topology::{Topology, TopologyCell};
+use crate::topology::{AccessKind, Topology, TopologyCell};
 
 /// How often the node checks whether requests that are waiting for a newer topology have timed out.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -57,6 +58,8 @@ pub struct ClusterComponents {
     /// Whether the node is joining its cluster for the first time. Cleared once it has been
     /// admitted and the partition moves for its join have finished.
     pub(crate) is_joining: AtomicBool,
+    /// Whether a readiness check has found this node connected to a quorum since it started.
+    pub(crate) has_reached_quorum: AtomicBool,
     /// Whether the node has caught up with all changes to user permissions that were committed
     /// before the node started. Until it has, its copy of the permissions may be stale.
     pub(crate) permissions_current: AtomicBool,
@@ -75,11 +78,20 @@ pub struct ClusterComponents {
     /// Rebuilds this node's partitions after data loss by copying their rows from other replicas.
     pub(crate) refill: Arc<PartitionCopier>,
     pub(crate) anti_entropy: Arc<AntiEntropy>,
+    pub(crate) verifier: Arc<ReplicaVerifier>,
     /// Purges (reaps) old tombstones.
     pub(crate) reaper: Arc<TombstoneGc>,
     pub(crate) transfers: Arc<TransferReceiver>,
     pub(crate) backups: Arc<BackupWorker>,
     pub(crate) groups: GroupHandles,
+}
+
+/// The node's topology and clock when a batch of peer messages arrived. Reading them once serves
+/// all messages of the batch.
+struct Arrival {
+    /// A snapshot for routing. The local replica checks each request against the current topology.
+    topology: Arc<Topology>,
+    now: Moment,
 }
 
 /// A callback that builds this node's status report in response to a peer's encoded request. It
@@ -146,16 +158,17 @@ impl Inbox for Dispatcher {
         {
             tracer.on_messages(from, &messages);
         }
+        let arrival = attached.new_arrival();
         for message in messages {
             if is_non_member {
-                attached.on_non_member_message(from, message);
+                attached.on_non_member_message(from, message, &arrival);
                 continue;
             }
             if is_from_system_leader(&message) {
-                attached.member_filter.record_leader_contact(attached.ownership.replica.env.now());
+                attached.member_filter.record_leader_contact(arrival.now);
             }
             let Message::Report(OpaqueMessage { request, body }) = message else {
-                attached.on_message(from, message);
+                attached.on_message(from, message, &arrival);
                 continue;
             };
             if let Some(body) = self.reporter.get().and_then(|report| report(&body)) {
@@ -194,7 +207,8 @@ impl CommitListener for Dispatcher {
                     tracer.on_local_write_done(request, outcome.as_ref().err());
                 }
                 let stored = outcome.map(|committed| committed.stored);
-                attached.coordinator.on_write_reply(local_id, request, stored);
+                let now = attached.ownership.env.now();
+                attached.coordinator.on_write_reply(local_id, request, stored, now);
             }
             ReplyTo::Peer(peer, request, _) => {
                 attached.send_write_reply(peer, request, outcome.map(|committed| committed.stored));
@@ -214,6 +228,10 @@ impl CommitListener for Dispatcher {
 }
 
 impl ClusterComponents {
+    fn new_arrival(&self) -> Arrival {
+        Arrival { topology: self.topology.load(), now: self.ownership.env.now() }
+    }
+
     /// Returns whether this node is out of contact with the leader of the system Raft group: it is
     /// not the leader, and has not received a message from the leader recently. Its cluster
     /// metadata may then be stale.
@@ -249,26 +267,26 @@ impl ClusterComponents {
     /// Handles a message from a node that is not a cluster member. Only message types that
     /// [`accept_policy_for_message`] allows from non-members are processed, and all others are
     /// rejected.
-    fn on_non_member_message(&self, from: NodeId, message: Message) {
+    fn on_non_member_message(&self, from: NodeId, message: Message, arrival: &Arrival) {
         let is_allowed = match accept_policy_for_message(from, &message) {
             NonMemberAcceptPolicy::Always => true,
             NonMemberAcceptPolicy::IfEnrolled => self.transport.has_registered_key(from),
             NonMemberAcceptPolicy::Never => false,
         };
         if is_allowed {
-            return self.on_message(from, message);
+            return self.on_message(from, message, arrival);
         }
         // Nodes send clock readings and trace contexts to any connected peer, even if they are not
         // members yet. Drop those messages without logging or counting a rejection.
         if !matches!(message, Message::ClockReading(_) | Message::Trace(..)) {
             self.ownership.replica.metrics.non_member_messages_rejected.inc();
-            self.member_filter.log_rejection(from, self.ownership.replica.env.now());
+            self.member_filter.log_rejection(from, arrival.now);
             self.send_rejection(from, &message, ReplicaRejection::NotServing);
         }
     }
 
     /// Routes a message from a peer to the component that handles it.
-    fn on_message(&self, from: NodeId, message: Message) {
+    fn on_message(&self, from: NodeId, message: Message, arrival: &Arrival) {
         if let Some((RequestKind::Call, _)) =
             message.replied_request_id().and_then(RequestKind::split_request_id)
         {
@@ -279,17 +297,20 @@ impl ClusterComponents {
                 self.ownership.replica.clock.on_peer_clock_reading(&*self.transport, from, reading);
             }
             Message::Write(_) | Message::CrdtUpdate(_) | Message::Read(_) => {
-                self.on_replica_request(from, message);
+                self.on_replica_request(from, message, arrival);
             }
             Message::WriteReply(WriteReply { request, outcome }) => {
-                self.coordinator.on_write_reply(from, request, outcome);
+                self.coordinator.on_write_reply(from, request, outcome, arrival.now);
             }
-            Message::ReadReply(reply) => self.coordinator.on_read_reply(from, reply),
+            Message::ReadReply(reply) => self.coordinator.on_read_reply(from, reply, arrival.now),
             Message::TreeRequest(request) => self.anti_entropy.serve_tree_request(from, request),
             Message::Scan(scan) => self.scans.serve_scan_request(from, scan),
             Message::List(list) => self.lists.serve_page_request(from, list),
             Message::Group(message) => {
                 self.groups.gateway.push_event(DriverEvent::Message(from, message))
+            }
+            Message::NodeHeartbeat(heartbeat) => {
+                self.groups.gateway.push_event(DriverEvent::NodeHeartbeat(from, heartbeat))
             }
             Message::Forward(forward) => self.on_forward(from, forward),
             Message::Snapshot(chunk) => {
@@ -297,6 +318,15 @@ impl ClusterComponents {
             }
             Message::SnapshotReply(reply) => {
                 self.groups.gateway.push_event(DriverEvent::SnapshotReply(reply))
+            }
+            Message::AccessRevision(OpaqueMessage { request, .. }) => {
+                let state = self.groups.gateway.durable_system_state();
+                let revision = state.map_or(0, |state| state.access().revision());
+                let body = revision.to_be_bytes().to_vec().into();
+                self.send_reply(
+                    from,
+                    Message::AccessRevisionReply(OpaqueMessage { request, body }),
+                );
             }
             Message::BackupTask(task) => self.on_backup_task(from, task),
             // Trace contexts were already passed to the tracer in `Dispatcher::on_messages`, if
@@ -310,6 +340,7 @@ impl ClusterComponents {
             | Message::ListReply(_)
             | Message::ForwardReply(_)
             | Message::BackupTaskReply(_)
+            | Message::AccessRevisionReply(_)
             | Message::ReportReply(_) => {}
             // Report requests were already handled in `Dispatcher::on_messages`.
             Message::Report(_) => {}
@@ -355,28 +386,70 @@ impl ClusterComponents {
     /// Serves or rejects a replica request. The request may refer to a keyspace or a ring version
     /// (epoch) that this node does not know yet. In that case the request is deferred until the
     /// node's topology is updated.
-    fn on_replica_request(&self, from: NodeId, message: Message) {
-        let topology = self.topology.load();
-        let outcome = match &message {
-            Message::Write(write) => self.on_write(from, write, &topology),
-            Message::CrdtUpdate(update) => self.on_crdt_update(from, update, &topology),
-            Message::Read(read) => self.on_read(from, read, &topology),
+    fn on_replica_request(&self, from: NodeId, message: Message, arrival: &Arrival) {
+        let topology = &arrival.topology;
+        if self.needs_newer_topology(&message, topology) {
+            return self.defer_request(from, message, topology);
+        }
+        let outcome = match message {
+            // The write is consumed, so that its row moves to the commit queue without a clone.
+            Message::Write(write) => {
+                let request = write.request;
+                if let Err(reason) = self.on_write(from, write, topology) {
+                    self.send_write_reply(from, request, Err(reason.into_rejection()));
+                }
+                return;
+            }
+            Message::CrdtUpdate(ref update) => self.on_crdt_update(from, update, topology),
+            Message::Read(ref read) => self.on_read(from, read, arrival),
             _ => Ok(()),
         };
-        match outcome {
-            Ok(()) => {}
-            Err(RejectReason::Rejected(rejection)) => {
-                self.send_rejection(from, &message, rejection)
+        if let Err(reason) = outcome {
+            self.send_rejection(from, &message, reason.into_rejection());
+        }
+    }
+
+    /// Returns whether a replica request refers to a keyspace that `topology` does not have yet, or
+    /// was routed with a newer ring that may assign its key to this node.
+    fn needs_newer_topology(&self, message: &Message, topology: &Topology) -> bool {
+        let check = |access, keyspace, key: &Key, epoch| {
+            topology.check_keyspace_accessible(keyspace)?;
+            if epoch <= topology.epoch {
+                return Ok(());
             }
-            Err(RejectReason::TopologyBehind) => match self.deferred.defer(from, message) {
-                Err(message) => self.send_rejection(from, &message, ReplicaRejection::NotServing),
-                // If the topology changed just before the request was deferred, the change
-                // notification did not cover this request. Retry the deferred requests now.
-                Ok(()) if !Arc::ptr_eq(&topology, &self.topology.load()) => {
-                    self.retry_deferred_requests()
-                }
-                Ok(()) => {}
-            },
+            let partition_key = (keyspace, topology.ring.partition_of(key));
+            topology.check_can_serve_request(self.ownership.local_id, access, partition_key, epoch)
+        };
+        let checked = match message {
+            // A fallback node stores a hint for a key that it does not own.
+            Message::Write(Write { row, hint_for: Some(_), .. }) => {
+                topology.check_keyspace_accessible(row.keyspace)
+            }
+            Message::Write(Write { row, epoch, .. }) => {
+                check(AccessKind::Write, row.keyspace, &row.key, *epoch)
+            }
+            Message::CrdtUpdate(CrdtUpdate { keyspace, key, epoch, .. }) => {
+                check(AccessKind::Write, *keyspace, key, *epoch)
+            }
+            Message::Read(Read { keyspace, key, epoch, .. }) => {
+                check(AccessKind::Read, *keyspace, key, *epoch)
+            }
+            _ => Ok(()),
+        };
+        checked == Err(RejectReason::TopologyBehind)
+    }
+
+    /// Defers a request until this node has a newer topology than `topology`. Rejects the request
+    /// if too many are deferred.
+    fn defer_request(&self, from: NodeId, message: Message, topology: &Arc<Topology>) {
+        match self.deferred.defer(from, message) {
+            Err(message) => self.send_rejection(from, &message, ReplicaRejection::NotServing),
+            // If the topology changed just before the request was deferred, the change
+            // notification did not cover this request. Retry the deferred requests now.
+            Ok(()) if !Arc::ptr_eq(topology, &self.topology.load()) => {
+                self.retry_deferred_requests()
+            }
+            Ok(()) => {}
         }
     }
 
@@ -412,7 +485,7 @@ impl ClusterComponents {
 
     fn retry_deferred_requests(&self) {
         for (from, message) in self.deferred.take_all() {
-            self.on_message(from, message);
+            self.on_message(from, message, &self.new_arrival());
         }
     }
 
@@ -421,13 +494,13 @@ impl ClusterComponents {
     fn on_write(
         &self,
         from: NodeId,
-        write: &Write,
+        write: Write,
         topology: &Topology,
     ) -> Result<(), RejectReason> {
         topology.check_keyspace_accessible(write.row.keyspace)?;
         validate_key(&write.row.key)?;
         let partition = topology.ring.partition_of(&write.row.key);
-        let Write { request, row, epoch, hint_for, seen, class, time_left } = write.clone();
+        let Write { request, row, epoch, hint_for, seen, class, time_left } = write;
         let reply_to = ReplyTo::Peer(from, request, seen);
         let Some(target) = hint_for else {
             return self.ownership.write(row, partition, epoch, class, time_left, reply_to);
@@ -475,7 +548,8 @@ impl ClusterComponents {
     }
 
     /// Serves a peer's read from the local replica.
-    fn on_read(&self, from: NodeId, read: &Read, topology: &Topology) -> Result<(), RejectReason> {
+    fn on_read(&self, from: NodeId, read: &Read, arrival: &Arrival) -> Result<(), RejectReason> {
+        let topology = &arrival.topology;
         let Read { request, keyspace, epoch, mode, time_left, .. } = *read;
         topology.check_keyspace_accessible(keyspace)?;
         if time_left.is_zero() {
@@ -483,16 +557,20 @@ impl ClusterComponents {
         }
         let partition = topology.ring.partition_of(&read.key);
         let key = read.key.clone();
-        let deadline = self.ownership.replica.env.now() + time_left;
+        let deadline = arrival.now + time_left;
         let lookup = KeyLookup { keyspace, partition, key, want: mode, epoch, deadline };
-        let calls = Arc::clone(&self.calls);
-        let respond = move |found: Result<ReplicaReadResult, RejectReason>| {
-            let reply = ReadReply { request, outcome: found.map_err(RejectReason::into_rejection) };
-            calls.send_reply(from, TrafficClass::Client, Message::ReadReply(reply));
+        let reply = move |found: Result<ReplicaReadResult, RejectReason>| {
+            let outcome = found.map_err(RejectReason::into_rejection);
+            Message::ReadReply(ReadReply { request, outcome })
         };
         match self.ownership.read(&lookup)? {
-            Some(found) => respond(Ok(found)),
-            None => self.ownership.queue_read(lookup, respond),
+            Some(found) => self.send_reply(from, reply(Ok(found))),
+            None => {
+                let calls = Arc::clone(&self.calls);
+                self.ownership.queue_read(lookup, move |found| {
+                    calls.send_reply(from, TrafficClass::Client, reply(found));
+                });
+            }
         }
         Ok(())
     }

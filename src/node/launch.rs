@@ -8,6 +8,7 @@ mod activities;
 pub mod assembly;
 mod enrollment;
 mod gossip_keys;
+pub mod key_sealing;
 pub mod migration;
 mod removal_check;
 
@@ -33,6 +34,7 @@ use coterie_storage::data_keys;
 use coterie_storage::disk::DiskFiles;
 use coterie_storage::encryption::RandomSource;
 use coterie_storage::engine_dir::EngineDir;
+use coterie_storage::files::Files;
 use coterie_storage::identity::NodeIdentity;
 use coterie_storage::prerelease;
 use futures_util::future::join_all;
@@ -89,6 +91,7 @@ pub async fn launch_node(mut config: Config) -> Result<Arc<Node>, StartError> {
     let random_env = Arc::clone(&env);
     let (files, identity) =
         run_blocking_step(move || lock_data_dir(&lock_config, &random_env)).await?;
+    config.tls.key_sealer = files.cipher().cloned().map(key_sealing::new_key_sealer);
     // Obtain the node certificate before writing any data, because the certificate determines the
     // ID of a new node.
     enrollment::ensure_certificate(&mut config, identity.as_ref(), &*env).await?;
@@ -104,7 +107,7 @@ pub async fn launch_node(mut config: Config) -> Result<Arc<Node>, StartError> {
     let recent_callers = Arc::<RecentCallers>::default();
     let introducer =
         NodeIntroducer { node: Arc::downgrade(&node), recent_callers: Arc::clone(&recent_callers) };
-    let server = PeerServer::new(Arc::new(introducer), Arc::clone(&node.clients.pending));
+    let server = PeerServer::new(Arc::new(introducer));
     let mut stop = node.tasks.stop_signal();
     let peer_server = Arc::clone(&server);
     let tls = Arc::clone(&node.tls);

@@ -61,6 +61,7 @@ use crate::context::audit::AuditLog;
 use crate::context::start_error::StartError;
 use crate::context::tasks::NodeTasks;
 use crate::dispatcher::Dispatcher;
+use crate::overview::events::EventLog;
 use crate::partitions::sizes::SizeEstimator;
 use crate::replica::LocalNode;
 use crate::replica::local::NodeResources;
@@ -112,6 +113,7 @@ pub(crate) struct SharedComponents {
     clients: Arc<PortConnections>,
     dispatcher: Arc<Dispatcher>,
     sizes: Arc<SizeEstimator>,
+    events: Arc<EventLog>,
     cluster: Arc<ClusterService>,
 }
 
@@ -138,6 +140,7 @@ impl Node {
             cluster: Arc::new(ClusterService::new(&config, &local, &tls, &dispatcher)),
             tasks: Arc::new(NodeTasks::new()),
             sizes: Arc::default(),
+            events: Arc::default(),
             config,
             local,
             tls,

@@ -100,6 +100,8 @@ metrics! {
     reads_offloaded: Counter, "Row reads offloaded to the blocking pool";
     keyspace_keys: Family<Label<String>, IntGauge>, "Approximate number of live keys on this node";
     keyspace_bytes: Family<Label<String>, IntGauge>, "Approximate bytes of live keys and values";
+    keyspace_tombstones: Family<Label<String>, IntGauge>,
+        "Approximate number of tombstones and expired values on this node";
     transfer_rows: Counter, "Rows received in partition transfers";
     transfer_bytes: Counter, "Bytes received in partition transfers";
     partitions_dropped: Counter, "Partitions deleted locally after moving to other nodes";
@@ -111,6 +113,7 @@ metrics! {
     read_repairs: Counter, "Stale replicas repaired by reads";
     groups: IntGauge, "Raft groups with a replica on this node";
     groups_led: IntGauge, "Raft groups led by this node";
+    groups_quiet: IntGauge, "Idle Raft groups on this node that have suspended their timers";
     groups_leaderless: IntGauge, "Raft groups on this node with no known leader";
     groups_stopped: Counter, "Raft groups stopped on this node by an unrecoverable error";
     groups_recovered: Counter,
@@ -118,10 +121,17 @@ metrics! {
     group_requests_waiting: IntGauge, "Requests waiting for a Raft group on this node";
     group_snapshots_sent: Counter, "Raft snapshot transfers started";
     group_snapshots_installed: Counter, "Raft snapshots installed";
+    group_scans: Counter, "Completed scans that verify a replica's rows against its digest";
+    group_comparisons: Counter, "Comparisons of a local replica's digest with the other replicas";
+    group_digest_mismatches: Counter, "Local replicas found corrupt or different from the others";
+    group_rebuilds: Counter, "Local replicas rebuilt after a digest mismatch";
+    groups_corrupt: IntGauge, "Local replicas with a digest mismatch that are not repaired yet";
     watches_open: IntGauge, "Open client watches";
     watches_waiting: IntGauge, "Watches waiting on a local Raft group, counted once per group";
     watch_events: Counter, "Events delivered to watches";
     watches_lost: Counter, "Watches ended because the history they needed was discarded";
+    sessions: IntGauge, "Client sessions in this node's replicas of strong keyspaces";
+    session_bytes: IntGauge, "Estimated memory use of client sessions in bytes";
     watch_history_events: IntGauge, "Events in the watch history";
     watch_history_bytes: IntGauge, "Size of the watch history in bytes";
     wal_commits: Counter, "WAL group commits";
@@ -146,8 +156,12 @@ metrics! {
     corrupt_rows: Counter, "Stored rows that failed checksum verification";
     disk_free_bytes: IntGauge, "Free bytes on the file system of the data directory";
     disk_full: IntGauge, "1 if this node is rejecting writes because its disk is full";
+    disk_stalled: IntGauge, "1 if WAL commits on this node hang or are persistently slow";
     storage_failed: IntGauge, "1 if the WAL or the storage engine has failed and needs a restart";
     writes_rejected: Counter, "Replica writes rejected by this node";
+    write_version_fetches: Counter,
+        "Writes that first fetched the key's newest version, because a replica was unavailable or \
+         the partition was moving";
     writes_superseded: Counter,
         "Writes retried with a new timestamp because a replica had a newer version, from a \
          concurrent write or a fast clock";
@@ -184,7 +198,7 @@ metrics! {
     anti_entropy_divergent_rows: Family<Label<u32>, IntGauge>,
         "Rows that differed in the last comparison, by partition";
     backup_age_seconds: Family<Label<String>, IntGauge>,
-        "Seconds since the scheduled time of the last successful backup, by destination";
+        "Seconds since the last scheduled backup completed, by destination";
     backup_failures: Counter, "Failed attempts at a scheduled backup on this node";
     backup_bytes: Counter, "Backup bytes written by this node";
     audit_lines: Counter, "Lines written to the audit log";
@@ -201,6 +215,7 @@ metrics! {
     members_up: IntGauge, "Cluster members that gossip considers alive";
     partitions_moving: IntGauge, "Partitions that have not finished moving to their new owners";
     partitions_without_quorum: IntGauge, "Partitions that are unreadable or unwritable at QUORUM";
+    shards_without_quorum: IntGauge, "Shards of strong keyspaces that cannot have a leader";
     ring_epoch: IntGauge, "The ring epoch known to this node";
 }
 

@@ -215,8 +215,15 @@ impl Placement {
         default_quorum_size(default, self.replication.factor, self.ring.replicas_per_partition())
     }
 
+    /// Returns whether the partitions on `ring` have fewer than N replicas. While nodes join, this
+    /// can be true of a partition's current ring although it is false of the target ring.
+    pub(crate) fn is_under_replicated_on(&self, ring: &Ring) -> bool {
+        ring.replicas_per_partition() < self.replication_for_ring(ring).factor
+    }
+
+    /// Returns whether partitions have fewer than N replicas even when all moves are complete.
     pub(crate) fn is_under_replicated(&self) -> bool {
-        self.ring.replicas_per_partition() < self.replication.factor
+        self.is_under_replicated_on(&self.ring)
     }
 }
 
@@ -233,6 +240,9 @@ pub struct Topology {
     pub(crate) up: BTreeSet<NodeId>,
     /// Drained nodes, possibly including this one. Leadership is never transferred to them.
     pub drained: BTreeSet<NodeId>,
+    /// Nodes that report a stalled disk, possibly including this one. Leadership is never
+    /// transferred to them.
+    pub(crate) stalled: BTreeSet<NodeId>,
     /// Whether `state` lists this node with its current incarnation (an ID that changes whenever
     /// the node's data directory is created or loses data). If so, `state` is recent enough to
     /// include every keyspace that was created before this node joined.
@@ -245,6 +255,17 @@ pub struct Topology {
 }
 
 impl Topology {
+    /// Returns the nodes that should not lead Raft groups or apply CRDT updates if another node
+    /// can: those that are drained or whose disk has stalled.
+    pub(crate) fn nodes_to_avoid(&self) -> BTreeSet<NodeId> {
+        &self.drained | &self.stalled
+    }
+
+    /// Returns whether several nodes are up, and the disks of all of them have stalled.
+    pub(crate) fn are_all_disks_stalled(&self) -> bool {
+        self.up.len() > 1 && self.up.is_subset(&self.stalled)
+    }
+
     /// Derives a topology from the system state.
     ///
     /// # Errors
@@ -288,6 +309,7 @@ impl Topology {
             members,
             up,
             drained: BTreeSet::new(),
+            stalled: BTreeSet::new(),
             is_registered,
             state: Arc::clone(state),
             placements,

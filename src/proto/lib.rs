@@ -45,12 +45,21 @@ pub mod v1 {
     pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/public.bin"));
 }
 
+/// Lists the fields, as `Message.field`, that the `serde::Serialize` implementations of the messages
+/// treat specially. The JSON schemas of the HTTP API are derived from these lists.
+pub mod json {
+    include!(concat!(env!("OUT_DIR"), "/json.rs"));
+}
+
 /// gRPC trailer that reports whether a failed request may have taken effect.
 pub const OUTCOME_TRAILER: &str = "coterie-outcome";
 /// gRPC trailer that carries the stable error code.
 pub const CODE_TRAILER: &str = "coterie-code";
 /// gRPC trailer that carries the time to wait before a retry, in milliseconds.
 pub const RETRY_AFTER_TRAILER: &str = "retry-after-ms";
+/// gRPC trailer of a `session_unknown` error that carries a start time for a new session, in Unix
+/// milliseconds.
+pub const SESSION_START_TRAILER: &str = "coterie-session-start";
 /// Name of the gRPC metadata entry and HTTP header that carry the leader's client address.
 pub const LEADER_HEADER: &str = "coterie-leader";
 /// Maximum number of calls in one `Kv/Pipeline` message. The same limit applies to the calls in

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::v1::{Activity, NodeReport, Overview, Quorums};
+use crate::v1::{Activity, NodeReport, Overview, Quorums, ZoneLoss};
 
 impl NodeReport {
     /// Returns whether the node serves requests.
@@ -18,32 +18,60 @@ impl NodeReport {
 }
 
 impl Overview {
-    /// Returns whether the responding node belongs to a cluster in which every partition is
-    /// readable and writable.
+    /// Returns whether the responding node belongs to a cluster in which every partition and shard
+    /// is readable and writable.
     pub fn is_fully_available(&self) -> bool {
         self.quorums.as_ref().is_some_and(Quorums::is_fully_available)
+    }
+
+    /// Returns whether any partition or shard lacks a replica or a leader.
+    pub fn is_degraded(&self) -> bool {
+        !self.degraded.is_empty() || !self.degraded_shards.is_empty()
+    }
+}
+
+impl ZoneLoss {
+    /// Returns whether losing the zone would make any keys unavailable.
+    pub fn causes_outage(&self) -> bool {
+        self.unavailable_partitions > 0 || self.unavailable_shards > 0
     }
 }
 
 impl Quorums {
-    /// Returns whether every partition is readable and writable.
+    /// Returns whether every partition and shard is readable and writable.
     pub fn is_fully_available(&self) -> bool {
-        self.readable.min(self.writable) == self.partitions
+        self.readable.min(self.writable) == self.partitions && self.available_shards == self.shards
     }
 
-    /// Describes how many partitions are readable and writable. The `Display` implementation also
+    /// Counts all partitions and shards as unavailable, for a cluster that accepts no requests.
+    pub fn mark_unavailable(&mut self) {
+        self.readable = 0;
+        self.writable = 0;
+        self.available_shards = 0;
+    }
+
+    /// Describes how many partitions and shards are available. The `Display` implementation also
     /// names the missing replicas.
     pub fn summary(&self) -> String {
-        let Quorums { partitions, readable, writable, .. } = *self;
-        if self.is_fully_available() {
-            return format!("all {partitions} partitions are readable and writable at QUORUM");
-        }
+        let Quorums { partitions, readable, writable, shards, available_shards, .. } = *self;
         let verb = |count| if count == 1 { "is" } else { "are" };
-        format!(
-            "{readable} of {partitions} partitions {} readable and {writable} {} writable at QUORUM",
-            verb(readable),
-            verb(writable)
-        )
+        let text = if readable.min(writable) == partitions {
+            format!("all {partitions} partitions are readable and writable at QUORUM")
+        } else {
+            format!(
+                "{readable} of {partitions} partitions {} readable and {writable} {} writable at \
+                 QUORUM",
+                verb(readable),
+                verb(writable)
+            )
+        };
+        match shards {
+            0 => text,
+            _ => format!(
+                "{text}; {available_shards} of {shards} shards {} available",
+                verb(available_shards)
+            ),
+        }
     }
 }
 

@@ -6,19 +6,30 @@
 //! commands never need them.
 
 use bytes::{Buf, Bytes, BytesMut};
+use coterie_core::types::SmallBytes;
+use smallvec::SmallVec;
 
-/// A command name followed by its arguments.
-pub(crate) type CommandArguments = Vec<Bytes>;
+/// A command name or an argument. Names, options and most keys are short enough to be stored
+/// inline.
+pub(crate) type Argument = SmallBytes;
+
+/// A command name followed by its arguments. `GET key` and `SET key value` are stored inline.
+pub(crate) type CommandArguments = SmallVec<[Argument; 3]>;
+
+/// Converts an argument to a value that can be stored or returned. A long argument is not copied.
+pub(crate) fn to_value(argument: &Argument) -> Bytes {
+    Bytes::from_owner(argument.clone())
+}
 
 /// Maximum size of a length line such as `$5\r\n`.
 const MAX_LINE_BYTES: usize = 32;
 
-/// Memory that each argument uses in addition to its bytes. It is estimated at twice the size of a
-/// `Bytes` handle: once for the handle and once for the allocator's overhead.
-const ARGUMENT_OVERHEAD_BYTES: usize = 2 * size_of::<Bytes>();
+/// Memory that each argument uses in addition to its bytes. It is estimated at twice the size of
+/// an [`Argument`]: once for the handle and once for the allocator's overhead.
+const ARGUMENT_OVERHEAD_BYTES: usize = 2 * size_of::<Argument>();
 
 /// Returns the memory that `arguments` use.
-pub(crate) fn memory_usage(arguments: &[Bytes]) -> usize {
+pub(crate) fn memory_usage(arguments: &[Argument]) -> usize {
     arguments.iter().map(|argument| argument.len() + ARGUMENT_OVERHEAD_BYTES).sum()
 }
 
@@ -48,6 +59,8 @@ pub(crate) struct CommandParser {
     remaining: usize,
     /// Memory used by `arguments`.
     bytes: usize,
+    /// Number of bytes of a discarded argument that are still to be received.
+    bytes_to_discard: usize,
 }
 
 impl CommandParser {
@@ -59,6 +72,28 @@ impl CommandParser {
     /// Returns the memory used by the partial command.
     pub(crate) fn partial_command_bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// Drops the partial command, and consumes the rest of it from `buffer` without storing it.
+    /// Returns whether the end of the command was reached. If not, call this again with more input.
+    ///
+    /// # Errors
+    /// Returns [`ProtocolError`] for invalid input.
+    pub(crate) fn discard_command(&mut self, buffer: &mut BytesMut) -> Result<bool, ProtocolError> {
+        self.arguments = CommandArguments::new();
+        self.bytes = 0;
+        loop {
+            let available = self.bytes_to_discard.min(buffer.len());
+            buffer.advance(available);
+            self.bytes_to_discard -= available;
+            if self.bytes_to_discard > 0 || self.remaining == 0 {
+                return Ok(self.bytes_to_discard == 0);
+            }
+            let Some((bytes, start)) = parse_length_line(buffer, b'$')? else { return Ok(false) };
+            let bytes = usize::try_from(bytes).map_err(|_| ProtocolError::InvalidLength)?;
+            self.bytes_to_discard = bytes.saturating_add(start + "\r\n".len());
+            self.remaining -= 1;
+        }
     }
 
     /// Consumes input from `buffer` and returns the next command, or `None` if more input is
@@ -111,7 +146,7 @@ impl CommandParser {
             }
             // Copy the argument, because a slice of the read buffer would keep the whole buffer
             // allocated.
-            self.arguments.push(Bytes::copy_from_slice(&buffer[start..end]));
+            self.arguments.push(Argument::new(&buffer[start..end]));
             buffer.advance(end + 2);
             self.remaining -= 1;
             self.bytes = total_bytes;
@@ -149,6 +184,12 @@ fn parse_length_line(buffer: &[u8], marker: u8) -> Result<Option<(i64, usize)>, 
     let number =
         number.and_then(|digits| digits.parse().ok()).ok_or(ProtocolError::InvalidLength)?;
     Ok(Some((number, digits + 2)))
+}
+
+/// Returns the command whose arguments are the words of `text`.
+#[cfg(test)]
+pub(crate) fn split_command(text: &str) -> CommandArguments {
+    text.split(' ').map(|word| Argument::new(word.as_bytes())).collect()
 }
 
 #[cfg(test)]
@@ -200,6 +241,23 @@ mod tests {
     }
 
     #[test]
+    fn parsing_resumes_after_a_discarded_command() {
+        let command = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$8\r\n*1\r\n$0\r\n\r\n";
+        let input = [&command[..], b"*1\r\n$4\r\nPING\r\n"].concat();
+        for received in "*3\r\n".len()..command.len() {
+            let mut parser = CommandParser::default();
+            let mut buffer = BytesMut::from(&input[..received]);
+            assert_eq!(parser.parse(&mut buffer, 1024), Ok(None));
+            let mut rest = input[received..].iter();
+            while !parser.discard_command(&mut buffer).unwrap() {
+                buffer.extend(rest.next().map(|byte| [*byte]).expect("more input"));
+            }
+            buffer.extend(rest);
+            assert_eq!(parser.parse(&mut buffer, 1024), Ok(Some(split_command("PING"))));
+        }
+    }
+
+    #[test]
     fn malformed_input_is_rejected() {
         let marker = |expected, got| Some(ProtocolError::UnexpectedMarker { expected, got });
         let length = Some(ProtocolError::InvalidLength);
@@ -230,21 +288,21 @@ mod tests {
     #[test]
     fn empty_lines_between_commands_are_skipped() {
         let buffer = b"\r\n*1\r\n$4\r\nPING\r\n\r\n*-1\r\n*1\r\n$4\r\nPING\r\n";
-        assert_eq!(
-            parse_chunks(buffer.chunks(1)),
-            (vec![vec![Bytes::from_static(b"PING")]; 2], None)
-        );
+        assert_eq!(parse_chunks(buffer.chunks(1)), (vec![split_command("PING"); 2], None));
     }
 
     proptest! {
         #[test]
         fn commands_round_trip_in_any_chunk_size(
-            commands in vec(vec(vec(any::<u8>(), 0..20), 1..5), 0..6),
+            commands in vec(vec(vec(any::<u8>(), 0..40), 1..5), 0..6),
             chunk_bytes in 1..40_usize,
         ) {
             let (parsed, error) = parse_chunks(encode_commands(&commands).chunks(chunk_bytes));
             prop_assert_eq!(error, None);
-            prop_assert_eq!(parsed, commands);
+            let to_vecs = |command: &CommandArguments| -> Vec<Vec<u8>> {
+                command.iter().map(|argument| argument.to_vec()).collect()
+            };
+            prop_assert_eq!(parsed.iter().map(to_vecs).collect::<Vec<_>>(), commands);
         }
 
         #[test]

@@ -2,13 +2,16 @@
 //! parses their key, number and time arguments.
 
 use std::collections::BTreeSet;
+use std::mem::take;
 
 use bytes::Bytes;
 use coterie_core::group::command::{Action, Precondition, SetUpdate};
 use coterie_core::group::reply::TxnOpResult;
 use coterie_core::group::value::decode_set_elements;
 use coterie_core::types::{Expiry, Key};
+use smallvec::smallvec;
 
+use crate::arguments::{Argument, to_value};
 use crate::plan::{CommandPlan, KeyOperations, PlanOrReply, PlannedCommand};
 use crate::reply::{OK, RespValue};
 
@@ -20,20 +23,20 @@ pub(crate) fn to_upper(argument: &[u8]) -> String {
     String::from_utf8_lossy(argument).to_ascii_uppercase()
 }
 
-pub(crate) fn parse_key(argument: &Bytes) -> Result<Key, RespValue> {
-    require_utf8(argument).map(Key)
+pub(crate) fn parse_key(argument: &Argument) -> Result<Key, RespValue> {
+    require_utf8(argument).cloned().map(Key)
 }
 
 /// Checks that a key or set member is valid UTF-8. Redis allows arbitrary bytes, but the gRPC and
 /// HTTP APIs could not represent such a key or member.
-fn require_utf8(argument: &Bytes) -> Result<Bytes, RespValue> {
+fn require_utf8(argument: &Argument) -> Result<&Argument, RespValue> {
     let problem = "ERR keys and set members must be valid UTF-8";
     std::str::from_utf8(argument).map_err(|_| RespValue::error(problem))?;
-    Ok(argument.clone())
+    Ok(argument)
 }
 
 /// Parses an integer in canonical form, without leading zeros or a plus sign.
-pub(crate) fn parse_integer(argument: &Bytes) -> Result<i64, RespValue> {
+pub(crate) fn parse_integer(argument: &Argument) -> Result<i64, RespValue> {
     let number = std::str::from_utf8(argument).ok().and_then(|value| value.parse::<i64>().ok());
     let number = number.filter(|number| number.to_string().as_bytes() == &**argument);
     number.ok_or_else(RespValue::not_an_integer_error)
@@ -54,21 +57,35 @@ fn invalid_expire_time_error(command: &str) -> RespValue {
 }
 
 /// Parses an option such as `EX 10` into an action that sets the expiry.
-fn parse_expiry(command: &str, unit: &str, time: &Bytes, now_ms: u64) -> Result<Action, RespValue> {
+fn parse_expiry(
+    command: &str,
+    unit: &str,
+    time: &Argument,
+    now_ms: u64,
+) -> Result<Action, RespValue> {
     let time = parse_integer(time)?;
     let expires_at = to_unix_ms(unit, time, now_ms).filter(|_| time > 0);
     let expires_at = expires_at.ok_or_else(|| invalid_expire_time_error(command))?;
-    Ok(Action::SetExpiry(Some(Expiry(expires_at.unsigned_abs()))))
+    Ok(expiry_action(unit, expires_at.unsigned_abs(), now_ms))
+}
+
+/// Returns the action for `expires_ms`, a result of [`to_unix_ms`]. A relative time stays relative,
+/// so that the TTL does not depend on this node's clock.
+fn expiry_action(unit: &str, expires_ms: u64, now_ms: u64) -> Action {
+    match unit.ends_with("AT") {
+        true => Action::SetExpiry(Some(Expiry(expires_ms))),
+        false => Action::SetTtl(expires_ms.saturating_sub(now_ms)),
+    }
 }
 
 /// Returns a plan that applies `action` to the key in the command's first argument. `reply`
 /// converts the action's result into the command's reply.
 fn plan_single_key_action(
-    arguments: &[Bytes],
+    arguments: &[Argument],
     action: Action,
     reply: impl Fn(&TxnOpResult) -> RespValue + Send + Sync + 'static,
 ) -> PlanOrReply {
-    Ok(CommandPlan::new(vec![(parse_key(&arguments[1])?, action)], reply).into())
+    Ok(CommandPlan::new(smallvec![(parse_key(&arguments[1])?, action)], reply).into())
 }
 
 fn reply_whether_key_existed(result: &TxnOpResult) -> RespValue {
@@ -76,7 +93,7 @@ fn reply_whether_key_existed(result: &TxnOpResult) -> RespValue {
 }
 
 /// Plans the commands `EXPIRE`, `PEXPIRE`, `EXPIREAT` and `PEXPIREAT`, which set a key's expiry.
-pub(crate) fn expire(arguments: &[Bytes], now_ms: u64) -> PlanOrReply {
+pub(crate) fn expire(arguments: &[Argument], now_ms: u64) -> PlanOrReply {
     let command = to_upper(&arguments[0]);
     let name = parse_key(&arguments[1])?;
     let flags: Vec<String> = arguments[3..].iter().map(|flag| to_upper(flag)).collect();
@@ -94,12 +111,14 @@ pub(crate) fn expire(arguments: &[Bytes], now_ms: u64) -> PlanOrReply {
         expires_ms.ok_or_else(|| invalid_expire_time_error(&command.to_ascii_lowercase()))?;
     // Treat a negative Unix time as 0. Like any other time in the past, it deletes the key.
     let expires_ms = u64::try_from(expires_ms).unwrap_or(0);
-    let action = if expires_ms > now_ms {
-        Action::SetExpiry(Some(Expiry(expires_ms)))
+    // The Raft group decides whether a Unix time has passed, because this node's clock may be wrong.
+    let earliest_ms = if command.ends_with("AT") { 0 } else { now_ms };
+    let action = if expires_ms > earliest_ms {
+        expiry_action(&command, expires_ms, now_ms)
     } else {
         Action::Delete
     };
-    let operations = vec![(name.clone(), action)];
+    let operations: KeyOperations = smallvec![(name.clone(), action)];
     if flags.is_empty() {
         return Ok(CommandPlan::new(operations, reply_whether_key_existed).into());
     }
@@ -122,25 +141,26 @@ pub(crate) fn expire(arguments: &[Bytes], now_ms: u64) -> PlanOrReply {
 }
 
 /// Plans the commands `TTL`, `PTTL`, `EXPIRETIME` and `PEXPIRETIME`, which read a key's expiry.
-pub(crate) fn ttl(arguments: &[Bytes], now_ms: u64) -> PlanOrReply {
+pub(crate) fn ttl(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     let command = to_upper(&arguments[0]);
     let is_absolute = command.ends_with("TIME");
     let in_ms = command.starts_with('P');
-    plan_single_key_action(arguments, Action::Read, move |current| match current.expires_at {
+    let operations = smallvec![(parse_key(&arguments[1])?, Action::Read)];
+    let plan = CommandPlan::new(operations, move |current| match current.expires_at {
         _ if !current.existed => RespValue::Integer(-2),
         None => RespValue::Integer(-1),
-        Some(Expiry(expires_ms)) => {
-            let ms = if is_absolute { expires_ms } else { expires_ms.saturating_sub(now_ms) };
+        Some(Expiry(ms)) => {
             let time = if in_ms { ms } else { ms.saturating_add(500) / 1000 };
             RespValue::Integer(i64::try_from(time).unwrap_or(i64::MAX))
         }
-    })
+    });
+    Ok(CommandPlan { is_expiry_relative: !is_absolute, ..plan }.into())
 }
 
 /// Plans the `PERSIST` command, which removes a key's expiry.
-pub(crate) fn persist(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+pub(crate) fn persist(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     let name = parse_key(&arguments[1])?;
-    let operations = vec![(name.clone(), Action::SetExpiry(None))];
+    let operations: KeyOperations = smallvec![(name.clone(), Action::SetExpiry(None))];
     // If the key has no expiry to remove, skip the write, so that watchers are not notified of a
     // change.
     let then = move |current: &TxnOpResult| match current.expires_at {
@@ -151,7 +171,7 @@ pub(crate) fn persist(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
 }
 
 /// Plans the `TYPE` command, which reports the type of a key's value.
-pub(crate) fn type_of(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+pub(crate) fn type_of(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     plan_single_key_action(arguments, Action::Read, |current| {
         match (current.existed, current.is_set) {
             (false, _) => RespValue::Simple("none"),
@@ -163,14 +183,17 @@ pub(crate) fn type_of(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
 
 /// Plans the commands `EXISTS`, `TOUCH`, `DEL` and `UNLINK`. The reply is the number of listed keys
 /// that existed at the moment each one was read or deleted.
-pub(crate) fn count_keys(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+pub(crate) fn count_keys(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     let deletes = matches!(&*to_upper(&arguments[0]), "DEL" | "UNLINK");
     let action = if deletes { Action::Delete } else { Action::Read };
-    let plan = |name: &Bytes| {
-        Ok(CommandPlan::new(vec![(parse_key(name)?, action.clone())], reply_whether_key_existed))
+    let plan = |name: &Argument| {
+        Ok(CommandPlan::new(
+            smallvec![(parse_key(name)?, action.clone())],
+            reply_whether_key_existed,
+        ))
     };
     let plans = arguments[1..].iter().map(plan).collect::<Result<_, RespValue>>()?;
-    let combine = |replies: Vec<RespValue>| {
+    let combine = |replies: &mut [RespValue]| {
         let number =
             |reply: &RespValue| if let RespValue::Integer(number) = reply { *number } else { 0 };
         RespValue::Integer(replies.iter().map(number).sum())
@@ -189,14 +212,14 @@ fn string_reply(current: &TxnOpResult) -> RespValue {
 }
 
 /// Plans the `GET` command.
-pub(crate) fn get(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+pub(crate) fn get(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     plan_single_key_action(arguments, Action::Read, string_reply)
 }
 
 /// Plans the `SET` command, with all of its options.
-pub(crate) fn set(arguments: &[Bytes], now_ms: u64) -> PlanOrReply {
+pub(crate) fn set(arguments: &[Argument], now_ms: u64) -> PlanOrReply {
     let name = parse_key(&arguments[1])?;
-    let value = arguments[2].clone();
+    let value = to_value(&arguments[2]);
     let mut expect = None;
     let mut expiry_option = None;
     let mut returns_previous = false;
@@ -222,7 +245,7 @@ pub(crate) fn set(arguments: &[Bytes], now_ms: u64) -> PlanOrReply {
     let set_expiry =
         expiry_option.map(|(unit, time)| parse_expiry("set", &unit, time, now_ms)).transpose()?;
     let put = if keeps_ttl { Action::Replace(value) } else { Action::Put(value) };
-    let mut operations: KeyOperations = vec![(name.clone(), put)];
+    let mut operations: KeyOperations = smallvec![(name.clone(), put)];
     operations.extend(set_expiry.map(|action| (name.clone(), action)));
     // With GET, the previous value is returned even if NX or XX prevents the write.
     if returns_previous {
@@ -245,27 +268,27 @@ pub(crate) fn set(arguments: &[Bytes], now_ms: u64) -> PlanOrReply {
 }
 
 /// Plans the commands `SETEX` and `PSETEX`, which write a value with a TTL.
-pub(crate) fn setex(arguments: &[Bytes], now_ms: u64) -> PlanOrReply {
+pub(crate) fn setex(arguments: &[Argument], now_ms: u64) -> PlanOrReply {
     let command = to_upper(&arguments[0]);
     let name = parse_key(&arguments[1])?;
     let unit = if command.starts_with('P') { "PX" } else { "EX" };
     let set_expiry = parse_expiry(&command.to_ascii_lowercase(), unit, &arguments[2], now_ms)?;
-    let put = (name.clone(), Action::Put(arguments[3].clone()));
-    Ok(CommandPlan::new(vec![put, (name, set_expiry)], |_| OK).into())
+    let put = (name.clone(), Action::Put(to_value(&arguments[3])));
+    Ok(CommandPlan::new(smallvec![put, (name, set_expiry)], |_| OK).into())
 }
 
 /// Plans the `GETSET` command, which writes a value and returns the previous one.
-pub(crate) fn getset(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
-    plan_single_key_action(arguments, Action::GetAndSet(arguments[2].clone()), string_reply)
+pub(crate) fn getset(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
+    plan_single_key_action(arguments, Action::GetAndSet(to_value(&arguments[2])), string_reply)
 }
 
 /// Plans the `GETDEL` command, which deletes a key and returns its value.
-pub(crate) fn getdel(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+pub(crate) fn getdel(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     plan_get_then_apply_action(arguments, Ok(Action::Delete))
 }
 
 /// Plans the `GETEX` command, which returns a key's value and optionally changes its expiry.
-pub(crate) fn getex(arguments: &[Bytes], now_ms: u64) -> PlanOrReply {
+pub(crate) fn getex(arguments: &[Argument], now_ms: u64) -> PlanOrReply {
     let option = arguments.get(2).map(|option| to_upper(option));
     let action = match (option.as_deref(), &arguments[2..]) {
         (None, _) => return get(arguments, now_ms),
@@ -284,7 +307,7 @@ pub(crate) fn getex(arguments: &[Bytes], now_ms: u64) -> PlanOrReply {
 /// `action` is an `Err` if the command's expiry time was invalid. That error is reported only if
 /// the key holds a string. Otherwise the reply is null or a `WRONGTYPE` error, as for `GET`.
 fn plan_get_then_apply_action(
-    arguments: &[Bytes],
+    arguments: &[Argument],
     action: Result<Action, RespValue>,
 ) -> PlanOrReply {
     let name = parse_key(&arguments[1])?;
@@ -296,7 +319,7 @@ fn plan_get_then_apply_action(
             Err(value)
         }
         value @ RespValue::Bulk(_) => {
-            let operations = vec![(target.clone(), action.clone()?)];
+            let operations = smallvec![(target.clone(), action.clone()?)];
             Ok(CommandPlan::new(operations, move |_| value.clone()))
         }
         other => Err(other),
@@ -305,25 +328,28 @@ fn plan_get_then_apply_action(
 }
 
 /// Plans the `MGET` command, which reads several keys.
-pub(crate) fn mget(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+pub(crate) fn mget(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     let reply = |current: &TxnOpResult| {
         if current.is_set { RespValue::Null } else { string_reply(current) }
     };
-    let plan = |name: &Bytes| Ok(CommandPlan::new(vec![(parse_key(name)?, Action::Read)], reply));
+    let plan =
+        |name: &Argument| Ok(CommandPlan::new(smallvec![(parse_key(name)?, Action::Read)], reply));
     let plans = arguments[1..].iter().map(plan).collect::<Result<_, RespValue>>()?;
-    Ok(PlannedCommand { plans, combine: RespValue::Array })
+    let combine =
+        |replies: &mut [RespValue]| RespValue::Array(replies.iter_mut().map(take).collect());
+    Ok(PlannedCommand { plans, combine })
 }
 
 /// Plans the `MSET` command, which writes several keys.
-pub(crate) fn mset(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+pub(crate) fn mset(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     let puts = parse_put_pairs("mset", &arguments[1..])?.into_iter();
-    let plans = puts.map(|put| CommandPlan::new(vec![put], |_| OK)).collect();
+    let plans = puts.map(|put| CommandPlan::new(smallvec![put], |_| OK)).collect();
     Ok(PlannedCommand { plans, combine: |_| OK })
 }
 
 /// Plans the commands `SETNX` and `MSETNX`. They set all given keys, or none of them if any already
 /// exists.
-pub(crate) fn setnx(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+pub(crate) fn setnx(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     let puts = parse_put_pairs("msetnx", &arguments[1..])?;
     let checks = puts.iter().map(|(name, _)| (name.clone(), Action::Check(Precondition::Absent)));
     let operations = checks.chain(puts.iter().cloned()).collect();
@@ -332,25 +358,25 @@ pub(crate) fn setnx(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
 }
 
 /// Parses alternating key and value arguments into put operations.
-fn parse_put_pairs(command: &str, pairs: &[Bytes]) -> Result<KeyOperations, RespValue> {
+fn parse_put_pairs(command: &str, pairs: &[Argument]) -> Result<KeyOperations, RespValue> {
     let (pairs, rest) = pairs.as_chunks::<2>();
     if !rest.is_empty() {
         return Err(RespValue::wrong_arity_error(command));
     }
-    let put = |[name, value]: &[Bytes; 2]| Ok((parse_key(name)?, Action::Put(value.clone())));
+    let put = |[name, value]: &[Argument; 2]| Ok((parse_key(name)?, Action::Put(to_value(value))));
     pairs.iter().map(put).collect()
 }
 
 /// Plans the `APPEND` command, which appends bytes to a key's value.
-pub(crate) fn append(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
-    let action = Action::Append(arguments[2].clone());
+pub(crate) fn append(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
+    let action = Action::Append(to_value(&arguments[2]));
     plan_single_key_action(arguments, action, |result| {
         RespValue::Integer(result.value_bytes as i64)
     })
 }
 
 /// Plans the `STRLEN` command, which returns the length of a key's value.
-pub(crate) fn strlen(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+pub(crate) fn strlen(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     plan_single_key_action(arguments, Action::Read, |current| match string_reply(current) {
         RespValue::Bulk(value) => RespValue::Integer(value.len() as i64),
         RespValue::Null => RespValue::Integer(0),
@@ -359,7 +385,7 @@ pub(crate) fn strlen(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
 }
 
 /// Plans the commands `GETRANGE` and `SUBSTR`, which return part of a string value.
-pub(crate) fn getrange(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+pub(crate) fn getrange(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     let first = parse_integer(&arguments[2])?;
     let last = parse_integer(&arguments[3])?;
     plan_single_key_action(arguments, Action::Read, move |current| match string_reply(current) {
@@ -382,7 +408,7 @@ fn substring(value: &Bytes, first: i64, last: i64) -> Bytes {
 }
 
 /// Plans the commands `INCR`, `DECR`, `INCRBY` and `DECRBY`.
-pub(crate) fn incr(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+pub(crate) fn incr(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     let by = arguments.get(2).map_or(Ok(1), parse_integer)?;
     let is_decrement = to_upper(&arguments[0]).starts_with("DECR");
     let by = if is_decrement { by.checked_neg() } else { Some(by) };
@@ -391,7 +417,7 @@ pub(crate) fn incr(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
 }
 
 /// Plans the `INCRBYFLOAT` command.
-pub(crate) fn incrbyfloat(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+pub(crate) fn incrbyfloat(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     let not_a_float = || RespValue::error("ERR value is not a valid float");
     let name = parse_key(&arguments[1])?;
     let by = parse_decimal(&arguments[2]).ok_or_else(not_a_float)?;
@@ -405,7 +431,7 @@ pub(crate) fn incrbyfloat(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
         let sum = current_value.checked_add(by);
         let sum = sum.ok_or_else(|| RespValue::error("ERR increment would produce Infinity"))?;
         let text = Bytes::from(format_decimal(sum));
-        let operations = vec![(target.clone(), Action::Replace(text.clone()))];
+        let operations = smallvec![(target.clone(), Action::Replace(text.clone()))];
         Ok(CommandPlan::new(operations, move |_| RespValue::Bulk(text.clone())))
     };
     Ok(CommandPlan::read_then_continue(name, then).into())
@@ -446,9 +472,9 @@ fn format_decimal(number: i128) -> String {
 }
 
 /// Plans the commands `SADD` and `SREM`, which add elements to a set or remove them.
-pub(crate) fn update_set(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
-    let elements =
-        arguments[2..].iter().map(require_utf8).collect::<Result<BTreeSet<Bytes>, RespValue>>()?;
+pub(crate) fn update_set(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
+    let elements = arguments[2..].iter().map(|element| require_utf8(element).map(to_value));
+    let elements = elements.collect::<Result<BTreeSet<Bytes>, RespValue>>()?;
     let update = match to_upper(&arguments[0]) == "SADD" {
         true => SetUpdate { add: elements, ..SetUpdate::default() },
         false => SetUpdate { remove: elements, ..SetUpdate::default() },
@@ -461,7 +487,7 @@ pub(crate) fn update_set(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
 /// Returns a plan that reads the set at the command's key. `reply` converts the set, which is
 /// stored as a JSON array, into the command's reply.
 fn plan_read_of_set(
-    arguments: &[Bytes],
+    arguments: &[Argument],
     reply: impl Fn(&Bytes) -> RespValue + Send + Sync + 'static,
 ) -> PlanOrReply {
     plan_single_key_action(arguments, Action::Read, move |current| match &current.previous {
@@ -471,24 +497,24 @@ fn plan_read_of_set(
 }
 
 /// Plans the `SMEMBERS` command, which returns the elements of a set.
-pub(crate) fn smembers(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+pub(crate) fn smembers(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     plan_read_of_set(arguments, |array| RespValue::Set(array.clone()))
 }
 
 /// Plans the `SCARD` command, which returns the number of elements in a set.
-pub(crate) fn scard(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+pub(crate) fn scard(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     plan_read_of_set(arguments, |array| RespValue::Integer(decode_set_elements(array).len() as i64))
 }
 
 /// Plans the commands `SISMEMBER` and `SMISMEMBER`, which test whether a set contains the given
 /// elements.
-pub(crate) fn sismember(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+pub(crate) fn sismember(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     let requested = arguments[2..].to_vec();
     let is_single = to_upper(&arguments[0]) == "SISMEMBER";
     plan_read_of_set(arguments, move |array| {
         let elements: Vec<_> = decode_set_elements(array).collect();
         let search =
-            |requested: &Bytes| elements.binary_search_by(|value| value.as_bytes().cmp(requested));
+            |requested: &[u8]| elements.binary_search_by(|value| value.as_bytes().cmp(requested));
         let mut replies =
             requested.iter().map(|value| RespValue::Integer(search(value).is_ok().into()));
         match replies.next() {
@@ -503,6 +529,14 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::arguments::split_command;
+
+    #[test]
+    fn absolute_expiry_is_not_compared_with_the_local_clock() {
+        let arguments = split_command("PEXPIREAT key 1000");
+        let Ok(planned) = expire(&arguments, 2000) else { panic!("the command is valid") };
+        assert_eq!(planned.plans[0].operations[0].1, Action::SetExpiry(Some(Expiry(1000))));
+    }
 
     #[test]
     fn decimal_addition_is_exact() {

@@ -3,23 +3,24 @@
 //! Commands that arrive together are executed as a batch, and their replies are sent in one write.
 //! No more commands are read until that write completes. A client that does not read its replies
 //! therefore stalls only its own connection.
+//!
+//! A command that does not fit in the node's memory budget is read and discarded, and its reply is
+//! `TRYAGAIN`. Closing the connection instead would leave the client without a reply.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use coterie_net::budget::{ByteBudget, ByteReservation};
+use coterie_net::budget::ByteReservation;
 use coterie_net::connections::RequestGuard;
 use coterie_net::connections::port::RedisClient;
-use coterie_net::tls::MaybeTlsStream;
-use coterie_node::frontend::admission::memory_budget_exhausted_error;
 use coterie_node::service::Node;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::arguments::{CommandArguments, CommandParser};
+use crate::arguments::{CommandArguments, CommandParser, ProtocolError, memory_usage};
 use crate::reply::RespValue;
 use crate::scan::ScanCursors;
-use crate::session::RedisSession;
+use crate::session::{MAX_SMALL_BYTES, RedisSession};
 
 /// Maximum number of pipelined commands that are executed as one batch.
 const MAX_BATCH_COMMANDS: usize = 128;
@@ -39,9 +40,17 @@ const TLS_REQUIRED_ERROR: &str = "ERR this node requires TLS; use rediss:// or r
 /// `None` means that the client has already disconnected.
 type CloseReason = Option<RespValue>;
 
+/// The result of reading from a client.
+enum Input {
+    /// A batch of complete commands.
+    Commands(Vec<CommandArguments>),
+    /// One command that was discarded, because it did not fit in the memory budget.
+    Discarded,
+}
+
 /// A client socket with its read buffer and parser state.
-struct RespConnection {
-    stream: MaybeTlsStream,
+struct RespConnection<S> {
+    stream: S,
     buffer: BytesMut,
     parser: CommandParser,
 }
@@ -52,20 +61,16 @@ pub struct RedisServer {
     /// The cursors of the `SCAN` commands in progress. All connections share them, because a client
     /// with a connection pool may continue a scan on another connection.
     cursors: Arc<ScanCursors>,
-    public_budget: Arc<ByteBudget>,
 }
 
 impl RedisServer {
     /// Creates a server for `node`.
-    ///
-    /// `public_budget` limits the memory for the buffered commands of unauthenticated clients, so
-    /// that they cannot use up the node's budget for authenticated clients.
-    pub fn new(node: Arc<Node>, public_budget: Arc<ByteBudget>) -> RedisServer {
-        RedisServer { node, cursors: Arc::default(), public_budget }
+    pub fn new(node: Arc<Node>) -> RedisServer {
+        RedisServer { node, cursors: Arc::default() }
     }
 
     /// Serves a client until it disconnects or the server closes the connection.
-    pub async fn serve(&self, client: RedisClient) {
+    pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(&self, client: RedisClient<S>) {
         let RedisClient { stream, connection, is_rejected, finish } = client;
         let node = &self.node;
         let cursors = Arc::clone(&self.cursors);
@@ -75,22 +80,22 @@ impl RedisServer {
         let client_budget = &node.clients.pending;
         let max_time = node.limits().max_request_timeout;
         loop {
-            let (budget, max_bytes) = match session.may_send_commands() && !is_rejected {
-                true => (client_budget, MAX_COMMAND_BYTES),
-                false => (&self.public_budget, MAX_UNAUTHENTICATED_BYTES),
-            };
             // The bytes of received commands count against the memory budget until the replies to
-            // those commands are sent.
-            let mut share = budget.new_reservation();
-            let held_bytes = session.transaction_memory_bytes();
+            // those commands are sent. The port limits the memory of unauthenticated clients.
+            let is_authenticated = !is_rejected && session.authenticate_connection();
+            let mut share = is_authenticated.then(|| client_budget.new_reservation());
+            if let Some(share) = &mut share {
+                share.force_grow(session.transaction_memory_bytes());
+            }
             let received = tokio::select! { biased;
-                received = socket.receive_commands(&mut share, held_bytes, budget, max_bytes, max_time) => received,
+                received = socket.receive_commands(share.as_mut(), max_time) => received,
                 () = finish.notified() => return,
             };
             let request = RequestGuard::new(&connection);
             let (replies, should_close) = match received {
                 Ok(_) if is_rejected => (encode_resp2(&RespValue::error(TLS_REQUIRED_ERROR)), true),
-                Ok(commands) => {
+                Ok(Input::Discarded) => (encode_resp2(&session.reject_discarded_command()), false),
+                Ok(Input::Commands(commands)) => {
                     // Count a batch of pipelined commands as two open requests instead of one. When
                     // a connection has several open requests, its task waits to collect more
                     // replies before it writes to the socket.
@@ -100,7 +105,11 @@ impl RedisServer {
                 Err(Some(error)) => (encode_resp2(&error), true),
                 Err(None) => return,
             };
-            let replies = request.track_response_chunk(Bytes::from(replies), client_budget);
+            let replies = Bytes::from(replies);
+            let replies = match !is_rejected && session.authenticate_connection() {
+                true => request.track_response_chunk(replies, client_budget),
+                false => request.track_unauthenticated_response_chunk(replies),
+            };
             if socket.send_replies(&replies).await.is_err() || should_close {
                 return;
             }
@@ -114,21 +123,11 @@ fn encode_resp2(value: &RespValue) -> Vec<u8> {
     out
 }
 
-/// Sets the client's reservation in the memory budget to `bytes`. Fails with an overload error if
-/// the budget does not have that much available.
-fn resize_memory_reservation(
-    share: &mut ByteReservation,
-    bytes: usize,
-    budget: &ByteBudget,
-) -> Result<(), CloseReason> {
-    share.release_all();
-    if bytes == 0 || share.try_grow(bytes) {
-        return Ok(());
-    }
-    Err(Some(memory_budget_exhausted_error(budget.max_bytes).into()))
+fn protocol_error_reply(error: ProtocolError) -> CloseReason {
+    Some(RespValue::error(format!("ERR {error}")))
 }
 
-impl RespConnection {
+impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
     async fn send_replies(&mut self, replies: &[u8]) -> std::io::Result<()> {
         self.stream.write_all(replies).await?;
         self.stream.flush().await
@@ -136,36 +135,46 @@ impl RespConnection {
 
     /// Reads the next batch of commands.
     ///
-    /// Once the first byte has arrived, a complete command must arrive within `max_time`, and the
-    /// buffered input must fit in the memory budget `budget`. The wait for the first byte has no
-    /// timeout here, because the listener closes idle connections.
+    /// Once the first byte has arrived, a complete command must arrive within `max_time`. The wait
+    /// for the first byte has no timeout here, because the listener closes idle connections.
     ///
-    /// `share` is the client's reservation in `budget`. It also covers `held_bytes`, the memory
-    /// that the client's pending transaction already uses. `max_bytes` is the maximum size of one
-    /// command.
+    /// `share` is the client's reservation in the memory budget, which grows by the size of the
+    /// input. It is `None` for an unauthenticated client, which may send only small commands.
     async fn receive_commands(
         &mut self,
-        share: &mut ByteReservation,
-        held_bytes: usize,
-        budget: &Arc<ByteBudget>,
-        max_bytes: usize,
+        mut share: Option<&mut ByteReservation>,
         max_time: Duration,
-    ) -> Result<Vec<CommandArguments>, CloseReason> {
-        resize_memory_reservation(share, held_bytes, budget)?;
+    ) -> Result<Input, CloseReason> {
+        let max_bytes = if share.is_some() { MAX_COMMAND_BYTES } else { MAX_UNAUTHENTICATED_BYTES };
         if self.buffer.is_empty() && !self.parser.has_partial_command() {
-            // Release the buffer, which may have grown large.
-            self.buffer = BytesMut::new();
+            // Release the buffer if it has grown beyond its initial size.
+            if self.buffer.try_reclaim(READ_SIZE_RANGE.0 + 1) {
+                self.buffer = BytesMut::new();
+            }
             self.read_into_buffer().await?;
         }
         let read_commands = async {
+            let mut reserved = 0;
             loop {
-                let partial_bytes = self.buffer.len() + self.parser.partial_command_bytes();
                 let commands = self.parse_commands(max_bytes)?;
-                if !commands.is_empty() {
-                    share.force_grow(partial_bytes);
-                    return Ok(commands);
+                let is_complete = !commands.is_empty();
+                let parsed: usize = commands.iter().map(|command| memory_usage(command)).sum();
+                let bytes = parsed + self.parser.partial_command_bytes() + self.buffer.len();
+                if let Some(share) = &mut share {
+                    let added = bytes.saturating_sub(reserved);
+                    // Never discard a small command. If it were `SELECT` or `MULTI`, the commands
+                    // after it would run in the wrong keyspace or outside of their transaction.
+                    if is_complete || bytes <= MAX_SMALL_BYTES {
+                        share.force_grow(added);
+                    } else if !share.try_grow(added) {
+                        share.release(reserved);
+                        return self.discard_command().await.map(|()| Input::Discarded);
+                    }
+                    reserved += added;
                 }
-                resize_memory_reservation(share, held_bytes + partial_bytes, budget)?;
+                if is_complete {
+                    return Ok(Input::Commands(commands));
+                }
                 self.read_into_buffer().await?;
             }
         };
@@ -175,6 +184,20 @@ impl RespConnection {
             )))
         };
         tokio::time::timeout(max_time, read_commands).await.unwrap_or_else(|_| timed_out())
+    }
+
+    /// Drops the partial command and reads to its end.
+    async fn discard_command(&mut self) -> Result<(), CloseReason> {
+        let mut is_done =
+            self.parser.discard_command(&mut self.buffer).map_err(protocol_error_reply)?;
+        // Release the buffer, which may have grown large.
+        self.buffer = BytesMut::from(&self.buffer[..]);
+        while !is_done {
+            self.read_into_buffer().await?;
+            is_done =
+                self.parser.discard_command(&mut self.buffer).map_err(protocol_error_reply)?;
+        }
+        Ok(())
     }
 
     /// Parses the complete commands in the read buffer.
@@ -187,7 +210,7 @@ impl RespConnection {
                 // Execute the commands that precede the invalid input first. The error is not lost,
                 // because the parser returns it again on the next call.
                 Err(_) if !commands.is_empty() => break,
-                Err(error) => return Err(Some(RespValue::error(format!("ERR {error}")))),
+                Err(error) => return Err(protocol_error_reply(error)),
             }
         }
         Ok(commands)

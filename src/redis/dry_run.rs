@@ -53,7 +53,7 @@ impl DryRun {
         };
         let changes = plan.operations.iter().filter(|(_, action)| !action.is_read_only());
         writes.extend(changes.cloned());
-        match (plan.then)(&result) {
+        match plan.continue_with(&result, || self.now_ms) {
             Ok(next) => self.run_plan(&next, writes),
             Err(reply) => reply,
         }
@@ -74,8 +74,9 @@ impl DryRun {
         // key.
         let newest = self.local_values.values().map(|stored| stored.modified).max();
         let revision = newest.unwrap_or_default().next(Timestamp::from_wall_ms(self.now_ms));
+        let max_value_bytes = self.max_value_bytes as u64;
         let Ok((reply, rows)) =
-            dry_run_transaction(&operations, &*self, revision, self.max_value_bytes as u64);
+            dry_run_transaction(&operations, &*self, revision, self.now_ms, max_value_bytes);
         for row in rows {
             let stored = StoredValue::from_record(&row.record);
             self.local_values.insert(
@@ -84,7 +85,7 @@ impl DryRun {
             );
         }
         match reply {
-            CommandReply::Written { results, .. } => Ok(results),
+            CommandReply::Written { results, .. } => Ok(results.into_vec()),
             CommandReply::Rejected(rejection) => Err(rejection),
         }
     }
@@ -96,6 +97,7 @@ mod tests {
     use coterie_core::types::{Expiry, Revision};
 
     use super::*;
+    use crate::arguments::split_command;
     use crate::plan::combine_replies;
     use crate::table::{CommandHandler, find_and_check_arity};
 
@@ -123,8 +125,7 @@ mod tests {
     }
 
     fn run_command(dry_run: &mut DryRun, text: &str) -> (RespValue, usize) {
-        let arguments: Vec<Bytes> =
-            text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
+        let arguments = split_command(text);
         let mut writes = KeyOperations::new();
         let Ok(CommandHandler::Node(prepare)) =
             find_and_check_arity(&arguments).map(|command| command.handler)
@@ -135,8 +136,9 @@ mod tests {
             Ok(job) => job,
             Err(reply) => return (reply, 0),
         };
-        let replies = job.plans.iter().map(|plan| dry_run.run_plan(plan, &mut writes)).collect();
-        (combine_replies(job.combine, replies), writes.len())
+        let mut replies: Vec<_> =
+            job.plans.iter().map(|plan| dry_run.run_plan(plan, &mut writes)).collect();
+        (combine_replies(job.combine, &mut replies), writes.len())
     }
 
     #[test]

@@ -1,9 +1,19 @@
 //! Executes a batch of Redis commands on the node.
 //!
-//! In a strong keyspace, the commands for one partition become one transaction, which is a single
-//! Raft log entry, so commands on the same key take effect in order. In a quorum keyspace, commands
-//! on the same key run sequentially. Commands for different partitions (in a quorum keyspace, for
-//! different keys) run concurrently.
+//! Commands for the same partition take effect in order. In a strong keyspace, they become one
+//! transaction, which is a single Raft log entry. In a quorum keyspace, they run one after another.
+//!
+//! If all commands for a shard of a strong keyspace are reads, they need no log entry and run
+//! concurrently. Each read reports the revision of the shard that it observed. If the revisions do
+//! not decrease, the replies are the same as if the reads had run in order. Otherwise the reads
+//! that are out of order run again, one after another.
+//!
+//! The partitions of a strong keyspace are its shards. With one shard, any keys can therefore be
+//! used together in a `MULTI` block or a multi-key command.
+//!
+//! Commands for different partitions run concurrently, unless `--redis-pipeline-order` is `strict`.
+//! In that case the batch is divided into *stages* that run one after another. A stage is a series
+//! of commands for the same partition, or one command that spans several partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +33,7 @@ use coterie_core::ring::Partitioning;
 use coterie_core::system::keyspace::Mode;
 use coterie_core::types::{Expiry, Key, KeyspaceId, MergeStrategy, PartitionId, Revision};
 use coterie_net::budget::ByteReservation;
-use coterie_node::config::MultiPolicy;
+use coterie_node::config::{MultiPolicy, PipelineOrder};
 use coterie_node::frontend::admission::{check_item_count, memory_budget_exhausted_error};
 use coterie_node::frontend::executor::Executor;
 use coterie_node::service::Node;
@@ -31,14 +41,15 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 
 use crate::dry_run::DryRun;
-use crate::plan::{
-    CombineRepliesFn, CommandPlan, KeyOperations, PlanOrReply, PlannedCommand, combine_replies,
-};
+use crate::plan::{CommandPlan, KeyOperations, PlanOrReply, combine_replies};
 use crate::reply::RespValue;
 
-/// Maximum number of partitions (or keys, in a quorum keyspace) that one connection accesses
-/// concurrently.
-const MAX_CONCURRENT_GROUPS: usize = 128;
+/// Maximum number of requests that one connection has in flight.
+const MAX_CONCURRENT_REQUESTS: usize = 128;
+
+/// Maximum number of reads that one connection has in flight if they go to fewer shards than this.
+/// Without it, a few connections with deep pipelines could fill the request queue of a shard.
+const MAX_CONCURRENT_SHARD_READS: usize = 16;
 
 /// Maximum number of times that a read-modify-write transaction is attempted if other clients keep
 /// modifying its keys.
@@ -52,18 +63,39 @@ pub(crate) struct CommandExecutor<'n> {
     pub(crate) keyspace: KeyspaceId,
     mode: Mode,
     partitioning: Partitioning,
-    now_ms: u64,
     /// The reservation that charges returned values to the node's memory budget for client data
     /// until their replies are sent.
     value_budget: &'n Mutex<ByteReservation>,
 }
 
-/// A command plan with its position in the batch. `index` is the plan's position among all plans of
-/// the batch, and `command` is the position of its command among all commands.
-struct IndexedPlan {
+/// A command plan with its position in the batch and, once it has run, its reply.
+struct ScheduledPlan<'p> {
+    plan: &'p CommandPlan,
+    /// The plan's position among all plans of the batch.
     index: usize,
+    /// The position of the plan's command among all commands of the batch.
     command: usize,
-    plan: CommandPlan,
+    stage: usize,
+    partition: PartitionId,
+    reply: RespValue,
+    /// The revision of the shard that the plan observed, if it ran as a read outside a transaction.
+    read_revision: Option<Revision>,
+}
+
+fn is_same_stage(a: &ScheduledPlan<'_>, b: &ScheduledPlan<'_>) -> bool {
+    a.stage == b.stage
+}
+
+fn is_same_partition(a: &ScheduledPlan<'_>, b: &ScheduledPlan<'_>) -> bool {
+    a.partition == b.partition
+}
+
+fn is_same_command(a: &ScheduledPlan<'_>, b: &ScheduledPlan<'_>) -> bool {
+    a.command == b.command
+}
+
+fn is_same_key(a: &ScheduledPlan<'_>, b: &ScheduledPlan<'_>) -> bool {
+    a.plan.operations[0].0 == b.plan.operations[0].0
 }
 
 impl<'n> CommandExecutor<'n> {
@@ -90,10 +122,14 @@ impl<'n> CommandExecutor<'n> {
             options,
             keyspace: target.keyspace_id(),
             mode: target.mode(),
-            partitioning: attached.topology.load().ring.partitioning(),
-            now_ms: node.local.clock.corrected_wall_ms(),
+            partitioning: target.partitioning(attached),
             value_budget,
         })
+    }
+
+    /// Returns the current Unix time in milliseconds.
+    fn now_ms(&self) -> u64 {
+        self.node.local.clock.expiry_check_ms()
     }
 
     /// Executes commands and returns one reply per command.
@@ -106,36 +142,15 @@ impl<'n> CommandExecutor<'n> {
     /// watched key has changed.
     pub(crate) async fn execute_commands(
         &self,
-        jobs: Vec<PlanOrReply>,
+        jobs: &[PlanOrReply],
         watched: Option<&[(Key, Action)]>,
     ) -> Result<Vec<RespValue>, RespValue> {
-        let mut combiners = Vec::with_capacity(jobs.len());
-        let mut replies = Vec::new();
-        let mut groups: BTreeMap<(PartitionId, Option<Key>), Vec<IndexedPlan>> = BTreeMap::new();
-        // A `MULTI` block and its watched keys must all be in one partition. Add an empty entry to
-        // `groups` for each watched key. If a watched key is in another partition, the
-        // `groups.len() > 1` check below then rejects the block.
-        for condition in watched.unwrap_or_default().chunks(1) {
-            groups.entry(self.plan_grouping_key(condition)).or_default();
-        }
-        // Sort the plans into `groups`: by partition in a strong keyspace, and by key in a quorum
-        // keyspace.
-        for (command, job) in jobs.into_iter().enumerate() {
-            combiners.push(job.map(|PlannedCommand { plans, combine }| {
-                let count = plans.len();
-                for plan in plans {
-                    let index = replies.len();
-                    let group = self.plan_grouping_key(&plan.operations);
-                    replies.push(RespValue::Null);
-                    groups.entry(group).or_default().push(IndexedPlan { index, command, plan });
-                }
-                (combine, count)
-            }));
-        }
+        let mut plans = self.schedule_plans(jobs);
         // A `MULTI` block is atomic only if it stays within one partition of a strong keyspace.
         // Reject any other block. As an exception, if the node runs with `--redis-multi=each` and
         // the client has watched no keys, the block runs anyway but is not atomic as a whole.
-        let is_split = groups.len() > 1 || self.mode == Mode::Quorum;
+        let conditions = watched.unwrap_or_default();
+        let is_split = self.mode == Mode::Quorum || self.spans_partitions(&plans, conditions);
         let may_split = self.node.config.redis.multi == MultiPolicy::Each;
         if is_split && watched.is_some_and(|watched| !may_split || !watched.is_empty()) {
             return Err(match self.mode {
@@ -147,108 +162,169 @@ impl<'n> CommandExecutor<'n> {
                 }
             });
         }
-        let execute_group = |group| self.execute_plan_group(group, watched);
-        let mut store_replies = |done: Vec<(usize, RespValue)>| {
-            done.into_iter().for_each(|(index, reply)| replies[index] = reply);
-        };
-        if groups.len() == 1
-            && let Some((_, group)) = groups.pop_first()
-        {
+        if plans.is_empty() && !conditions.is_empty() {
+            // A block without any key command still checks the watched keys.
+            self.execute_stage(&mut [], watched).await?;
+        }
+        plans.sort_unstable_by_key(|entry| (entry.stage, entry.partition, entry.index));
+        for stage in plans.chunk_by_mut(is_same_stage) {
+            self.execute_stage(stage, watched).await?;
+        }
+        Ok(collect_replies(jobs, plans))
+    }
+
+    /// Lists the plans of `jobs` in order, and assigns each to a partition and a stage.
+    fn schedule_plans<'p>(&self, jobs: &'p [PlanOrReply]) -> Vec<ScheduledPlan<'p>> {
+        let is_strict = self.node.config.redis.pipeline_order == PipelineOrder::Strict;
+        let mut plans = Vec::with_capacity(jobs.len());
+        let mut stage = 0;
+        let mut previous_start = 0;
+        for (command, job) in jobs.iter().flatten().enumerate() {
+            let start = plans.len();
+            plans.extend(job.plans.iter().zip(start..).map(|(plan, index)| ScheduledPlan {
+                plan,
+                index,
+                command,
+                stage,
+                partition: self.partitioning.partition_for_tagged_key(&plan.operations[0].0),
+                reply: RespValue::Null,
+                read_revision: None,
+            }));
+            // In strict order, a command joins the stage of the previous command only if both
+            // access the same single partition.
+            if is_strict && self.spans_partitions(&plans[previous_start..], &[]) {
+                stage += 1;
+                plans[start..].iter_mut().for_each(|entry| entry.stage = stage);
+            }
+            previous_start = start;
+        }
+        plans
+    }
+
+    /// Returns whether `plans` and the `watched` keys together access more than one partition.
+    fn spans_partitions(&self, plans: &[ScheduledPlan<'_>], watched: &[(Key, Action)]) -> bool {
+        let watched =
+            watched.iter().map(|(key, _)| self.partitioning.partition_for_tagged_key(key));
+        let mut partitions = plans.iter().map(|entry| entry.partition).chain(watched);
+        let first = partitions.next();
+        partitions.any(|partition| Some(partition) != first)
+    }
+
+    /// Executes the partitions of a stage concurrently. The plans must be sorted by partition.
+    async fn execute_stage(
+        &self,
+        stage: &mut [ScheduledPlan<'_>],
+        watched: Option<&[(Key, Action)]>,
+    ) -> Result<(), RespValue> {
+        if stage.len() <= 1 {
             // This is the usual case for a client that does not pipeline. There is nothing to run
             // concurrently, so avoid the allocations and wakeups of an executor.
-            store_replies(Box::pin(execute_group(group)).await?);
-        } else {
-            // The plans for one key are all in one group, so the groups need no ordering.
-            let mut executor = Executor::new(MAX_CONCURRENT_GROUPS, execute_group);
-            groups.into_values().for_each(|group| executor.submit(Vec::<Key>::new(), group));
-            while let Some(done) = executor.next_output().await {
-                store_replies(done?);
+            return self.execute_plan_group(stage, watched, 1).await;
+        }
+        let partitions = stage.chunk_by(is_same_partition).count();
+        let max_keys = (MAX_CONCURRENT_REQUESTS / partitions).max(1);
+        let execute_group = |group| self.execute_plan_group(group, watched, max_keys);
+        let max_requests = partitions.clamp(MAX_CONCURRENT_SHARD_READS, MAX_CONCURRENT_REQUESTS);
+        let mut executor = Executor::new(max_requests, execute_group);
+        for group in stage.chunk_by_mut(is_same_partition) {
+            if self.mode == Mode::Strong && are_independent_reads(group, watched) {
+                for readers in group.chunk_by_mut(is_same_key) {
+                    executor.submit(Vec::<Key>::new(), readers);
+                }
+            } else {
+                executor.submit(Vec::new(), group);
             }
         }
-        // A multi-key command may have several plans. Combine their replies into one reply per
-        // command.
-        let mut replies = replies.into_iter();
-        let reply = |job: Result<(CombineRepliesFn, usize), RespValue>| match job {
-            Ok((combine, count)) => {
-                combine_replies(combine, replies.by_ref().take(count).collect())
+        while let Some(outcome) = executor.next_output().await {
+            outcome?;
+        }
+        drop(executor);
+        // Concurrent reads reach the leader in order unless some are retried, so this rarely finds
+        // anything to repeat.
+        for group in stage.chunk_by_mut(is_same_partition) {
+            if let Some(first) = find_out_of_order_read(group.iter().map(|read| read.read_revision))
+            {
+                self.execute_read_only_plans(&mut group[first..]).await;
             }
-            Err(error) => error,
-        };
-        Ok(combiners.into_iter().map(reply).collect())
+        }
+        Ok(())
     }
 
-    /// Returns the map key that determines which plans are executed together. Its first element is
-    /// the partition of the first key in `operations`. Its second element is that key in a quorum
-    /// keyspace, and `None` in a strong keyspace.
-    fn plan_grouping_key(&self, operations: &[(Key, Action)]) -> (PartitionId, Option<Key>) {
-        let key = operations.first().map(|(key, _)| key.clone()).unwrap_or_default();
-        (
-            self.partitioning.partition_for_tagged_key(&key),
-            Some(key).filter(|_| self.mode == Mode::Quorum),
-        )
-    }
-
-    /// Executes plans that access the same partition (or, in a quorum keyspace, the same key).
-    /// Returns each plan's reply, paired with the plan's index in the batch.
+    /// Executes plans that access the same partition, in the order of their commands.
+    ///
+    /// In a quorum keyspace, a multi-key command accesses up to `max_keys` keys concurrently.
     async fn execute_plan_group(
         &self,
-        plans: Vec<IndexedPlan>,
+        plans: &mut [ScheduledPlan<'_>],
         watched: Option<&[(Key, Action)]>,
-    ) -> Result<Vec<(usize, RespValue)>, RespValue> {
-        // A multi-key read such as MGET must see a consistent snapshot, so it needs a transaction.
-        let has_multi_key_command = plans.windows(2).any(|pair| pair[0].command == pair[1].command);
-        let only_reads = plans.iter().all(|entry| entry.plan.is_read_only());
-        let replies = if watched.is_none() && !has_multi_key_command && only_reads {
-            self.execute_read_only_plans(&plans).await
+        max_keys: usize,
+    ) -> Result<(), RespValue> {
+        if are_independent_reads(plans, watched) {
+            self.execute_read_only_plans(plans).await;
         } else if self.mode == Mode::Strong {
-            self.execute_strong_keyspace_plans(&plans, watched).await?
+            self.execute_strong_keyspace_plans(plans, watched).await?;
         } else {
-            let mut replies = Vec::with_capacity(plans.len());
-            for entry in &plans {
-                replies.push(self.execute_quorum_plan(&entry.plan).await);
+            for command in plans.chunk_by_mut(is_same_command) {
+                match command {
+                    [entry] => entry.reply = self.execute_quorum_plan(entry.plan).await,
+                    _ => self.execute_quorum_command(command, max_keys).await,
+                }
             }
-            replies
-        };
-        Ok(plans.iter().map(|entry| entry.index).zip(replies).collect())
+        }
+        Ok(())
     }
 
-    /// Executes read-only plans and returns their replies.
-    ///
-    /// Each key is read only once, even if several plans need it. If the key were read twice
-    /// concurrently, the later command could return an older value than the earlier one.
-    async fn execute_read_only_plans(&self, plans: &[IndexedPlan]) -> Vec<RespValue> {
-        let mut readers: BTreeMap<&Key, Vec<usize>> = BTreeMap::new();
-        for (index, entry) in plans.iter().enumerate() {
-            for (key, _) in &entry.plan.operations {
-                readers.entry(key).or_default().push(index);
-            }
-        }
-        let mut replies = vec![RespValue::Null; plans.len()];
-        let reads = readers.into_iter().map(|(key, readers)| async move {
-            (readers, self.read_stored_value(key.clone()).await.map_err(reply_for_failed_read))
+    /// Executes the plans of one multi-key command in a quorum keyspace, up to `max_keys` at a
+    /// time. Plans for the same key run in order.
+    async fn execute_quorum_command(&self, plans: &mut [ScheduledPlan<'_>], max_keys: usize) {
+        let mut executor = Executor::new(max_keys, |(plan, reply)| async move {
+            let reply: &mut RespValue = reply;
+            *reply = self.execute_quorum_plan(plan).await;
         });
-        for (readers, found) in join_all(reads).await {
-            let value = found.as_ref().ok().and_then(|found| found.as_ref()?.value.as_ref());
-            let bytes = value.map_or(0, Bytes::len);
-            let result = found.map(|found| {
+        for ScheduledPlan { plan, reply, .. } in plans {
+            let keys = plan.operations.iter().map(|(key, _)| key.clone()).collect();
+            executor.submit(keys, (*plan, reply));
+        }
+        while executor.next_output().await.is_some() {}
+    }
+
+    /// Executes read-only plans one after another.
+    ///
+    /// Only consecutive plans for the same key share a read. Otherwise a later command could
+    /// observe an older state than an earlier one.
+    async fn execute_read_only_plans(&self, plans: &mut [ScheduledPlan<'_>]) {
+        for readers in plans.chunk_by_mut(is_same_key) {
+            let key = readers[0].plan.operations[0].0.clone();
+            let reply = self.call_node(key, Operation::Get { one: true }).await;
+            let read_revision = reply.as_ref().ok().and_then(|reply| reply.read_revision);
+            let found = reply.and_then(|reply| self.take_stored_value(reply));
+            let result = found.map_err(reply_for_failed_read).map(|found| {
                 machine::build_op_result(&Action::Read, found.clone(), found.as_ref())
             });
-            for (repeat, index) in readers.into_iter().enumerate() {
-                // The read has reserved memory for one copy of the value. Each further reply for
-                // the same key encodes another copy, so it needs its own reservation.
-                let reserved = if repeat > 0 {
-                    self.reserve_value_bytes(bytes).map_err(reply_for_failed_read)
-                } else {
-                    Ok(())
-                };
-                let reply = |result| plans[index].plan.reply_from_result(result);
-                replies[index] = match reserved {
-                    Ok(()) => result.as_ref().map_or_else(RespValue::clone, reply),
-                    Err(error) => error,
+            for (repeat, entry) in readers.iter_mut().enumerate() {
+                entry.read_revision = read_revision;
+                entry.reply = match &result {
+                    Ok(result) => self.reply_for_read(entry.plan, result, repeat > 0),
+                    Err(error) => error.clone(),
                 };
             }
         }
-        replies
+    }
+
+    /// Returns the reply of a read-only plan.
+    ///
+    /// The read has reserved memory for one copy of the value. Each further reply for the same key
+    /// (`is_repeat`) encodes another copy, so it needs its own reservation.
+    fn reply_for_read(
+        &self,
+        plan: &CommandPlan,
+        result: &TxnOpResult,
+        is_repeat: bool,
+    ) -> RespValue {
+        if is_repeat && let Err(error) = self.reserve_value_bytes(result.value_bytes as usize) {
+            return reply_for_failed_read(error);
+        }
+        plan.reply_from_result(result, || self.now_ms())
     }
 
     /// Executes one plan in a quorum keyspace and converts any error to a reply.
@@ -274,8 +350,12 @@ impl<'n> CommandExecutor<'n> {
             (Action::Delete, []) => Some(Operation::Delete),
             (Action::Put(value), []) => Some(Operation::Put { value: value.clone(), ttl: None }),
             (Action::Put(value), [(_, Action::SetExpiry(Some(Expiry(expires_ms))))]) => {
-                let ttl = Duration::from_millis(expires_ms.saturating_sub(self.now_ms).max(1));
+                let ttl = Duration::from_millis(expires_ms.saturating_sub(self.now_ms()).max(1));
                 Some(Operation::Put { value: value.clone(), ttl: Some(ttl) })
+            }
+            (Action::Put(value), [(_, Action::SetTtl(ttl_ms))]) => {
+                let ttl = Some(Duration::from_millis(*ttl_ms));
+                Some(Operation::Put { value: value.clone(), ttl })
             }
             (Action::Add(by), []) if merge == MergeStrategy::Counter => {
                 Some(Operation::Increment { by: *by })
@@ -303,34 +383,28 @@ impl<'n> CommandExecutor<'n> {
         if let Some(operation) = operation {
             let reply = self.call_node(key.clone(), operation).await?;
             result.count = match action {
-                Action::UpdateSet(_) => ActionOutcome::for_action(action, found.as_ref())
+                Action::UpdateSet(_) => ActionOutcome::for_action(action, found.as_ref(), 0)
                     .map_or(0, |change| change.count),
                 _ => reply.count,
             };
         }
-        Ok(plan.reply_from_result(&result))
+        Ok(plan.reply_from_result(&result, || self.now_ms()))
     }
 
     /// Executes the plans for one partition of a strong keyspace, in as few transactions as
     /// possible.
     async fn execute_strong_keyspace_plans(
         &self,
-        plans: &[IndexedPlan],
+        plans: &mut [ScheduledPlan<'_>],
         watched: Option<&[(Key, Action)]>,
-    ) -> Result<Vec<RespValue>, RespValue> {
+    ) -> Result<(), RespValue> {
         let is_transaction = watched.is_some();
         let watched = watched.unwrap_or_default();
-        let mut replies = Vec::with_capacity(plans.len());
-        let mut pending = vec![plans];
-        while let Some(plans) = pending.pop() {
-            let error = match self.execute_as_transaction(plans, watched).await {
-                Ok(done) => {
-                    replies.extend(done);
-                    continue;
-                }
-                Err(error) => error,
-            };
-            let commands: Vec<_> = plans.chunk_by(|a, b| a.command == b.command).collect();
+        let mut all = Some(plans);
+        let mut halves = Vec::new();
+        while let Some(plans) = all.take().or_else(|| halves.pop()) {
+            let Err(error) = self.execute_as_transaction(plans, watched).await else { continue };
+            let commands: Vec<_> = plans.chunk_by(is_same_command).collect();
             let half: usize = commands[..commands.len() / 2]
                 .iter()
                 .map(|command_plans| command_plans.len())
@@ -351,12 +425,16 @@ impl<'n> CommandExecutor<'n> {
                 | RequestError::Denied(_)
                     if !is_transaction && half > 0 =>
                 {
-                    pending.extend([&plans[half..], &plans[..half]]);
+                    let (first, second) = plans.split_at_mut(half);
+                    halves.extend([second, first]);
                 }
-                error => replies.extend(vec![RespValue::from(error); plans.len()]),
+                error => {
+                    let reply = RespValue::from(error);
+                    plans.iter_mut().for_each(|entry| entry.reply = reply.clone());
+                }
             }
         }
-        Ok(replies)
+        Ok(())
     }
 
     /// Executes the plans as one transaction.
@@ -367,23 +445,24 @@ impl<'n> CommandExecutor<'n> {
     /// rejected because one of them had a failed condition or found an unsuitable value.
     async fn execute_as_transaction(
         &self,
-        plans: &[IndexedPlan],
+        plans: &mut [ScheduledPlan<'_>],
         watched: &[(Key, Action)],
-    ) -> Result<Vec<RespValue>, RequestError> {
+    ) -> Result<(), RequestError> {
         if plans.iter().all(|entry| entry.plan.is_known_in_advance) {
-            let operations =
-                watched.iter().chain(plans.iter().flat_map(|entry| &entry.plan.operations));
-            match self.write_atomically(operations.cloned().collect()).await {
-                Ok(results) => {
-                    let mut results = results.into_iter().skip(watched.len());
-                    let reply = |IndexedPlan { plan, .. }: &IndexedPlan| {
-                        let results_of_plan: Vec<_> =
-                            results.by_ref().take(plan.operations.len()).collect();
-                        plan.reply_from_result(
-                            &results_of_plan.into_iter().next().unwrap_or_default(),
-                        )
-                    };
-                    return Ok(plans.iter().map(reply).collect());
+            let mut operations = KeyOperations::from(watched);
+            operations.reserve(plans.len());
+            plans.iter().for_each(|entry| operations.extend(entry.plan.operations.iter().cloned()));
+            match self.write_atomically(operations).await {
+                Ok(Reply { results, .. }) => {
+                    // The reply of a plan depends only on the result of its first operation.
+                    let missing = TxnOpResult::default();
+                    let mut first = watched.len();
+                    for ScheduledPlan { plan, reply, .. } in plans {
+                        let result = results.get(first).unwrap_or(&missing);
+                        *reply = plan.reply_from_result(result, || self.now_ms());
+                        first += plan.operations.len();
+                    }
+                    return Ok(());
                 }
                 // A command's own condition (such as NX) failed, so nothing was written. If it was
                 // the only plan, reply now. Otherwise fall through to the dry run, which determines
@@ -391,8 +470,9 @@ impl<'n> CommandExecutor<'n> {
                 Err(RequestError::ConditionFailed { operation_index, .. })
                     if operation_index >= watched.len() =>
                 {
-                    if let [IndexedPlan { plan, .. }] = plans {
-                        return Ok(vec![plan.on_condition_failed.clone()]);
+                    if let [entry] = plans {
+                        entry.reply = entry.plan.on_condition_failed.clone();
+                        return Ok(());
                     }
                 }
                 Err(RequestError::WrongValue { .. }) if plans.len() > 1 => {}
@@ -409,34 +489,34 @@ impl<'n> CommandExecutor<'n> {
     /// starts over, for at most `MAX_ATTEMPTS` attempts in total.
     async fn transact_with_dry_run(
         &self,
-        plans: &[IndexedPlan],
+        plans: &mut [ScheduledPlan<'_>],
         watched: &[(Key, Action)],
-    ) -> Result<Vec<RespValue>, RequestError> {
-        let keys =
-            plans.iter().flat_map(|entry| &entry.plan.operations).map(|(key, _)| key.clone());
-        let keys: Vec<Key> = keys.collect();
+    ) -> Result<(), RequestError> {
+        let operations = plans.iter().flat_map(|entry| &entry.plan.operations);
+        let keys: Vec<Key> = operations.map(|(key, _)| key.clone()).collect();
         check_item_count("operations", keys.len(), self.node.limits())?;
         let keys = BTreeSet::from_iter(keys);
         let mut attempts = 1;
         loop {
             let found = join_all(keys.iter().map(|key| self.read_stored_value(key.clone()))).await;
-            let mut operations = watched.to_vec();
+            let mut operations = KeyOperations::from(watched);
             let mut local_values = BTreeMap::new();
             for (key, found) in keys.iter().zip(found) {
                 let found = found?;
                 operations.push((key.clone(), action_requiring_unchanged_key(found.as_ref())));
                 local_values.extend(found.map(|found| (key.clone(), found)));
             }
-            let now_ms = self.now_ms;
+            let now_ms = self.now_ms();
             let max_value_bytes = self.node.limits().max_value_bytes;
             let mut dry_run =
                 DryRun { local_values, keyspace: self.keyspace, now_ms, max_value_bytes };
-            let replies =
-                plans.iter().map(|entry| dry_run.run_plan(&entry.plan, &mut operations)).collect();
+            for entry in &mut *plans {
+                entry.reply = dry_run.run_plan(entry.plan, &mut operations);
+            }
             if operations.len() == 1 {
                 // The only operation is the check of the single key that was read. Nothing needs to
                 // be written, and one read is atomic by itself, so skip the commit.
-                return Ok(replies);
+                return Ok(());
             }
             match self.write_atomically(operations).await {
                 // A key changed after it was read for the dry run, so retry. The checks for `WATCH`
@@ -447,7 +527,7 @@ impl<'n> CommandExecutor<'n> {
                 {
                     attempts += 1;
                 }
-                done => return done.map(|_| replies),
+                done => return done.map(drop),
             }
         }
     }
@@ -463,39 +543,46 @@ impl<'n> CommandExecutor<'n> {
                 .feature_not_available_error(KeyspaceFeature::StrongOnly("WATCH"))
                 .into());
         }
-        let Reply { value, receipt, .. } = self.call_node(key.clone(), Operation::Exists).await?;
+        let Reply { value, receipt, read_revision, .. } =
+            self.call_node(key.clone(), Operation::Exists).await?;
         let revision = receipt.version.and_then(Revision::from_version).unwrap_or_default();
         let condition = match value {
             Some(_) => Precondition::Revision(revision),
-            None => Precondition::AbsentSince(revision),
+            None => Precondition::AbsentSince(read_revision.unwrap_or_default()),
         };
         Ok((key, Action::Check(condition)))
     }
 
     /// Submits `operations` as one atomic write.
-    async fn write_atomically(
-        &self,
-        operations: KeyOperations,
-    ) -> Result<Vec<TxnOpResult>, RequestError> {
+    async fn write_atomically(&self, operations: KeyOperations) -> Result<Reply, RequestError> {
         check_item_count("operations", operations.len(), self.node.limits())?;
         let key = operations.first().map(|(key, _)| key.clone()).unwrap_or_default();
+        let is_read_only = operations.iter().all(|(_, action)| matches!(action, Action::Read));
         let operation = match &*operations {
             // Send a single put as a plain put, not as a transaction, because a transaction would
             // require the read permission in addition to the write permission.
             [(_, Action::Put(value))] => Operation::Put { value: value.clone(), ttl: None },
-            _ => Operation::Transact(operations),
+            _ => Operation::Transact(operations.into_vec()),
         };
-        let results = self.call_node(key, operation).await?.results;
-        // The write has already been applied, so the values that it returns are sent even if they
-        // exceed the memory budget.
-        let returned = results.iter().filter_map(|result| result.previous.as_ref());
-        self.value_budget.lock().force_grow(returned.map(Bytes::len).sum());
-        Ok(results)
+        let reply = self.call_node(key, operation).await?;
+        let returned = reply.results.iter().filter_map(|result| result.previous.as_ref());
+        let bytes = returned.map(Bytes::len).sum();
+        if is_read_only {
+            self.reserve_value_bytes(bytes)?;
+        } else {
+            // The write has already been applied, so it must not be reported as rejected.
+            self.value_budget.lock().force_grow(bytes);
+        }
+        Ok(reply)
     }
 
     /// Reads a key's value and revision.
     async fn read_stored_value(&self, key: Key) -> Result<Option<StoredValue>, RequestError> {
-        let reply = self.call_node(key, Operation::Get { one: true }).await?;
+        self.take_stored_value(self.call_node(key, Operation::Get { one: true }).await?)
+    }
+
+    /// Extracts the value from the reply to a read, and reserves its memory.
+    fn take_stored_value(&self, reply: Reply) -> Result<Option<StoredValue>, RequestError> {
         let Some(value) = reply.value else { return Ok(None) };
         self.reserve_value_bytes(value.len())?;
         let modified = reply.receipt.version.and_then(Revision::from_version).unwrap_or_default();
@@ -516,8 +603,12 @@ impl<'n> CommandExecutor<'n> {
     }
 
     /// Executes `operation` on `key` with this executor's request options.
-    async fn call_node(&self, key: Key, operation: Operation) -> Result<Reply, RequestError> {
-        self.node.kv().call(Request { key, operation, options: self.options.clone() }).await
+    fn call_node(
+        &self,
+        key: Key,
+        operation: Operation,
+    ) -> impl Future<Output = Result<Reply, RequestError>> + use<'n> {
+        self.node.kv().call(Request { key, operation, options: self.options.clone() })
     }
 
     fn feature_not_available_error(&self, feature: KeyspaceFeature) -> RequestError {
@@ -527,6 +618,40 @@ impl<'n> CommandExecutor<'n> {
             self.keyspace.merge_strategy(),
         )
     }
+}
+
+/// Returns whether the plans of one partition are reads that need no transaction. The keys of a
+/// multi-key command such as `MGET` do need one, because they must be read from the same snapshot.
+fn are_independent_reads(plans: &[ScheduledPlan<'_>], watched: Option<&[(Key, Action)]>) -> bool {
+    watched.is_none()
+        && plans.iter().all(|entry| entry.plan.is_read_only())
+        && !plans.windows(2).any(|pair| is_same_command(&pair[0], &pair[1]))
+}
+
+/// Returns the position of the first read that observed an older revision than an earlier read. A
+/// read without a revision, such as one that failed, is in order with any other.
+fn find_out_of_order_read(mut revisions: impl Iterator<Item = Option<Revision>>) -> Option<usize> {
+    let mut newest = None;
+    revisions.position(|revision| {
+        newest = newest.max(revision);
+        revision.is_some() && revision < newest
+    })
+}
+
+/// Returns the reply of each job. The replies of a multi-key command's plans are combined into one.
+fn collect_replies(jobs: &[PlanOrReply], plans: Vec<ScheduledPlan<'_>>) -> Vec<RespValue> {
+    let mut replies = vec![RespValue::Null; plans.len()];
+    plans.into_iter().for_each(|entry| replies[entry.index] = entry.reply);
+    let mut start = 0;
+    let reply = |job: &PlanOrReply| match job {
+        Ok(command) => {
+            let own = &mut replies[start..][..command.plans.len()];
+            start += own.len();
+            combine_replies(command.combine, own)
+        }
+        Err(reply) => reply.clone(),
+    };
+    jobs.iter().map(reply).collect()
 }
 
 /// Returns the reply for a failed read. If the outcome is unknown, the reply has the prefix
@@ -544,4 +669,25 @@ fn action_requiring_unchanged_key(found: Option<&StoredValue>) -> Action {
     Action::Check(
         found.map_or(Precondition::Absent, |found| Precondition::Revision(found.modified)),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn read_of_an_older_revision_is_out_of_order() {
+        let cases: [(&[Option<u64>], Option<usize>); 6] = [
+            (&[], None),
+            (&[None, None], None),
+            (&[Some(1), Some(1), None, Some(2)], None),
+            (&[Some(2), Some(1), Some(3)], Some(1)),
+            (&[Some(2), None, Some(1)], Some(2)),
+            (&[Some(1), Some(3), Some(2), Some(1)], Some(2)),
+        ];
+        for (revisions, expected) in cases {
+            let found = find_out_of_order_read(revisions.iter().map(|read| read.map(Revision)));
+            assert_eq!(found, expected, "{revisions:?}");
+        }
+    }
 }

@@ -26,6 +26,8 @@ mod commands;
 mod connection;
 mod dry_run;
 mod execution;
+#[cfg(feature = "testing")]
+pub mod fuzzing;
 mod plan;
 mod reply;
 mod scan;

@@ -1,15 +1,18 @@
 //! Execution plans for the Redis commands that access keys. A plan lists the operations to run and
 //! defines how the command's reply is derived from their results.
 
-use bytes::Bytes;
+use std::mem::take;
+
 use coterie_core::group::command::Action;
 use coterie_core::group::reply::TxnOpResult;
-use coterie_core::types::Key;
+use coterie_core::types::{Expiry, Key};
+use smallvec::{SmallVec, smallvec};
 
+use crate::arguments::Argument;
 use crate::reply::RespValue;
 
-/// A list of operations, each a key and the action to apply to it.
-pub(crate) type KeyOperations = Vec<(Key, Action)>;
+/// A list of operations, each a key and the action to apply to it. Most commands have only one.
+pub(crate) type KeyOperations = SmallVec<[(Key, Action); 1]>;
 
 /// The plan for executing a Redis command on one partition. A plan consists of operations that run
 /// atomically, and a function that turns their result into either the reply or a follow-up plan.
@@ -24,6 +27,10 @@ pub(crate) struct CommandPlan {
     pub(crate) then: Box<PlanContinuation>,
     /// The reply if a condition in `operations` fails.
     pub(crate) on_condition_failed: RespValue,
+    /// Whether `then` receives the remaining TTL in place of the expiry time. The remaining TTL is
+    /// computed when the result arrives. At any earlier time, it could exceed the TTL that a
+    /// preceding command of the same pipeline sets.
+    pub(crate) is_expiry_relative: bool,
 }
 
 /// A function that takes the result of a plan's first operation, and returns `Ok` with a follow-up
@@ -45,6 +52,7 @@ impl CommandPlan {
             is_known_in_advance: true,
             then,
             on_condition_failed: RespValue::Null,
+            is_expiry_relative: false,
         }
     }
 
@@ -54,13 +62,14 @@ impl CommandPlan {
         key: Key,
         then: impl Fn(&TxnOpResult) -> Result<CommandPlan, RespValue> + Send + Sync + 'static,
     ) -> CommandPlan {
-        let operations = vec![(key, Action::Read)];
+        let operations = smallvec![(key, Action::Read)];
         let then = Box::new(then);
         CommandPlan {
             operations,
             is_known_in_advance: false,
             then,
             on_condition_failed: RespValue::Null,
+            is_expiry_relative: false,
         }
     }
 
@@ -71,14 +80,31 @@ impl CommandPlan {
 
     /// Computes the reply from `result`, the result of the plan's first operation. Use it only for
     /// a plan that has no follow-up plan.
-    pub(crate) fn reply_from_result(&self, result: &TxnOpResult) -> RespValue {
-        (self.then)(result).err().unwrap_or(RespValue::Null)
+    pub(crate) fn reply_from_result(
+        &self,
+        result: &TxnOpResult,
+        now_ms: impl FnOnce() -> u64,
+    ) -> RespValue {
+        self.continue_with(result, now_ms).err().unwrap_or(RespValue::Null)
+    }
+
+    /// Passes `result` to `then`. `now_ms` returns the current Unix time in milliseconds.
+    pub(crate) fn continue_with(
+        &self,
+        result: &TxnOpResult,
+        now_ms: impl FnOnce() -> u64,
+    ) -> Result<CommandPlan, RespValue> {
+        let Some(expiry) = result.expires_at.filter(|_| self.is_expiry_relative) else {
+            return (self.then)(result);
+        };
+        let expires_at = Some(Expiry(expiry.0.saturating_sub(now_ms())));
+        (self.then)(&TxnOpResult { expires_at, ..result.clone() })
     }
 }
 
 /// A function that parses a Redis command and plans its execution. It takes the command's
 /// arguments, starting with the command name, and the current time in Unix milliseconds.
-pub(crate) type PlanCommandFn = fn(&[Bytes], u64) -> PlanOrReply;
+pub(crate) type PlanCommandFn = fn(&[Argument], u64) -> PlanOrReply;
 
 /// The result of parsing a Redis command.
 ///
@@ -89,26 +115,23 @@ pub(crate) type PlanOrReply = Result<PlannedCommand, RespValue>;
 /// A parsed command: its plans, each confined to one partition, and a function that combines their
 /// replies.
 pub(crate) struct PlannedCommand {
-    pub(crate) plans: Vec<CommandPlan>,
+    pub(crate) plans: SmallVec<[CommandPlan; 1]>,
     pub(crate) combine: CombineRepliesFn,
 }
 
 /// A function that combines the replies of a command's plans into the command's reply.
-pub(crate) type CombineRepliesFn = fn(Vec<RespValue>) -> RespValue;
+pub(crate) type CombineRepliesFn = fn(&mut [RespValue]) -> RespValue;
 
 impl From<CommandPlan> for PlannedCommand {
     fn from(plan: CommandPlan) -> PlannedCommand {
-        PlannedCommand {
-            plans: vec![plan],
-            combine: |mut replies| replies.pop().unwrap_or(RespValue::Null),
-        }
+        PlannedCommand { plans: smallvec![plan], combine: |replies| take(&mut replies[0]) }
     }
 }
 
 /// Combines the replies of a command's plans. Returns the first error if any plan failed.
-pub(crate) fn combine_replies(combine: CombineRepliesFn, mut replies: Vec<RespValue>) -> RespValue {
+pub(crate) fn combine_replies(combine: CombineRepliesFn, replies: &mut [RespValue]) -> RespValue {
     match replies.iter().position(|reply| matches!(reply, RespValue::Error(_))) {
-        Some(index) => replies.swap_remove(index),
+        Some(index) => take(&mut replies[index]),
         None => combine(replies),
     }
 }

@@ -12,13 +12,14 @@ use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::quorum::Outcome;
 
 /// A RESP value.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum RespValue {
     /// A simple string, such as `OK`.
     Simple(&'static str),
     Bulk(Bytes),
     Integer(i64),
     /// The null bulk string.
+    #[default]
     Null,
     /// The null array, which only RESP2 distinguishes from the null bulk string.
     NullArray,
@@ -84,6 +85,17 @@ impl RespValue {
     /// Returns the error for an unknown subcommand.
     pub(crate) fn unknown_subcommand_error(command: &str, name: &str) -> RespValue {
         RespValue::error(format!("ERR unknown subcommand '{name:.64}' of {command}"))
+    }
+
+    /// Returns the total size of the stored values in this reply.
+    pub(crate) fn value_bytes(&self) -> usize {
+        match self {
+            RespValue::Bulk(bytes) | RespValue::Set(bytes) => bytes.len(),
+            RespValue::Array(values) | RespValue::Map(values) => {
+                values.iter().map(RespValue::value_bytes).sum()
+            }
+            _ => 0,
+        }
     }
 
     /// Appends the encoded value to `out`, in RESP3 if `is_resp3` is true and in RESP2 otherwise.

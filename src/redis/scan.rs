@@ -14,6 +14,7 @@ use coterie_core::types::MergeStrategy;
 use coterie_node::service::listing::{KeyPage, ListRequest, ListedRow};
 use parking_lot::Mutex;
 
+use crate::arguments::{Argument, to_value};
 use crate::commands::{parse_integer, to_upper};
 use crate::execution::CommandExecutor;
 use crate::reply::RespValue;
@@ -64,7 +65,7 @@ impl ScanCursors {
 pub(crate) async fn run_scan_command(
     executor: &CommandExecutor<'_>,
     cursors: &ScanCursors,
-    arguments: &[Bytes],
+    arguments: &[Argument],
 ) -> Result<RespValue, RespValue> {
     let from =
         std::str::from_utf8(&arguments[1]).ok().and_then(|digits| digits.parse::<u64>().ok());
@@ -81,7 +82,7 @@ pub(crate) async fn run_scan_command(
     let (options, rest) = arguments[2..].as_chunks::<2>();
     for [option, value] in options {
         match &*to_upper(option) {
-            "MATCH" => pattern = value.clone(),
+            "MATCH" => pattern = to_value(value),
             "TYPE" => kind = Some(to_upper(value)),
             "COUNT" => {
                 let count = u32::try_from(parse_integer(value)?).ok().filter(|count| *count > 0);
@@ -113,7 +114,7 @@ pub(crate) async fn run_scan_command(
         kind.as_ref().is_none_or(|kind| kind == found) && glob_match(&pattern, rest)
     });
     let next = cursors.store_next_cursor(from, cursor, executor.node.local.env.random());
-    let keys = rows.into_iter().map(|row| RespValue::Bulk(row.key.0)).collect();
+    let keys = rows.into_iter().map(|row| RespValue::Bulk(row.key.to_bytes())).collect();
     Ok(RespValue::Array(vec![RespValue::bulk(next.to_string()), RespValue::Array(keys)]))
 }
 

@@ -6,10 +6,10 @@
 
 use std::net::SocketAddr;
 
-use bytes::Bytes;
 use coterie_core::types::NodeId;
 use coterie_node::service::Node;
 
+use crate::arguments::Argument;
 use crate::commands::to_upper;
 use crate::plan::PlanOrReply;
 use crate::reply::{OK, RespValue};
@@ -51,7 +51,7 @@ pub(crate) fn info_reply(node: &Node) -> RespValue {
 
 /// Returns the reply to the Redis `CONFIG` command. `CONFIG GET` reports fixed values, `CONFIG
 /// RESETSTAT` does nothing, and `CONFIG SET` is not supported.
-pub(crate) fn config_reply(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+pub(crate) fn config_reply(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     Err(match (&*to_upper(&arguments[1]), &arguments[2..]) {
         ("GET", []) => RespValue::wrong_arity_error("config|get"),
         ("GET", patterns) => {
@@ -145,7 +145,7 @@ fn cluster_shards_entry(range: &SlotRange) -> RespValue {
 }
 
 /// Returns the reply to the Redis `CLUSTER` command, for any of its subcommands.
-pub(crate) fn cluster_command_reply(node: &Node, arguments: &[Bytes]) -> RespValue {
+pub(crate) fn cluster_command_reply(node: &Node, arguments: &[Argument]) -> RespValue {
     let local_id = node.local.identity.node_id();
     let ranges = assign_slots(serving_nodes(node));
     match (&*to_upper(&arguments[1]), &arguments[2..]) {

@@ -2,20 +2,23 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use coterie_core::access::{Caller, RequiredAccess};
 use coterie_core::kv::RequestError;
 use coterie_net::budget::ByteReservation;
 use coterie_net::connections::ConnectionState;
-use coterie_node::frontend::admission::{check_connection_limit, check_item_count};
-use coterie_node::frontend::callers::{identify_caller, log_denied_request};
+use coterie_node::frontend::admission::{
+    check_connection_limit, check_item_count, memory_budget_exhausted_error, response_dropped_error,
+};
+use coterie_node::frontend::callers::{
+    authenticate_connection, identify_caller, log_denied_request,
+};
 use coterie_node::service::Node;
 use parking_lot::Mutex;
 
-use crate::arguments::{CommandArguments, memory_usage};
+use crate::arguments::{Argument, CommandArguments, memory_usage, to_value};
 use crate::commands::{parse_key, to_upper};
 use crate::execution::CommandExecutor;
-use crate::plan::{KeyOperations, PlanCommandFn, PlanOrReply};
+use crate::plan::{CommandPlan, KeyOperations, PlanCommandFn, PlanOrReply};
 use crate::reply::{OK, RespValue};
 use crate::scan::{self, ScanCursors};
 use crate::server_info::{self, REDIS_VERSION};
@@ -33,6 +36,13 @@ const QUEUED_ARGUMENT_BYTES: usize = 128;
 /// the session may store or repeat in a reply. `WATCH` is exempt, because its arguments are keys.
 const MAX_SESSION_COMMAND_BYTES: usize = 4 << 10;
 
+/// Maximum size of a command, transaction or reply that is accepted even if the memory budget is
+/// exhausted. The connection limit bounds the total.
+pub(crate) const MAX_SMALL_BYTES: usize = 16 << 10;
+
+/// Size of a typical reply without its value, such as `$100\r\n` and the final `\r\n`.
+const TYPICAL_FRAMING_BYTES: usize = 10;
+
 /// The state of one Redis client: its identity, selected keyspace, protocol version and open
 /// transaction.
 pub(crate) struct RedisSession {
@@ -42,7 +52,7 @@ pub(crate) struct RedisSession {
     caller: Arc<Caller>,
     keyspace: Arc<str>,
     /// The name set with `CLIENT SETNAME`.
-    name: Bytes,
+    name: Argument,
     is_resp3: bool,
     /// The open transaction, between `MULTI` and `EXEC`.
     queue: Option<QueuedTransaction>,
@@ -79,7 +89,7 @@ impl RedisSession {
         let mut session = RedisSession {
             caller: identify_caller(&node, None, &connection),
             keyspace: Arc::from(node.config.redis.keyspace.as_str()),
-            name: Bytes::new(),
+            name: Argument::default(),
             is_resp3: false,
             queue: None,
             watched: KeyOperations::new(),
@@ -94,11 +104,47 @@ impl RedisSession {
         session
     }
 
-    /// Returns whether this client may send commands: its connection is within the connection
-    /// limit, the node is not drained, and the client is authenticated if the node requires it. A
-    /// client that may not send commands gets only a small memory budget.
-    pub(crate) fn may_send_commands(&self) -> bool {
-        self.denial.is_none()
+    /// Returns whether this client is authenticated or does not have to be. If so, also lifts the
+    /// port's limits for unauthenticated clients from the connection.
+    pub(crate) fn authenticate_connection(&self) -> bool {
+        authenticate_connection(&self.node, Some(&self.caller), &self.connection);
+        self.connection.is_authenticated() && !matches!(self.denial, Some(RequestError::Denied(_)))
+    }
+
+    /// Returns the reply to a command that was discarded because it did not fit in the memory
+    /// budget. If a transaction is open, it is aborted.
+    pub(crate) fn reject_discarded_command(&mut self) -> RespValue {
+        let rejection = memory_budget_exhausted_error(self.node.clients.pending.max_bytes);
+        reject_command(&[], rejection.into(), &mut self.queue, &mut self.watched)
+    }
+
+    /// Fails if the memory budget is exhausted and a transaction of `bytes` bytes is not small.
+    fn check_transaction_memory(&self, bytes: usize) -> Result<(), RequestError> {
+        let budget = &self.node.clients.pending;
+        if bytes > MAX_SMALL_BYTES && budget.used_bytes() > budget.max_bytes {
+            return Err(memory_budget_exhausted_error(budget.max_bytes));
+        }
+        Ok(())
+    }
+
+    /// Appends `reply` to `out`, or an error if the reply would use too much memory.
+    ///
+    /// Values are charged when they are read, but a reply can repeat one value many times, and a
+    /// write returns its values without a check. The encoded size is therefore checked as well. The
+    /// limit is twice the budget, because the client may not be able to retry the command.
+    fn write_reply(&self, reply: &RespValue, is_read_only: bool, out: &mut Vec<u8>) {
+        let budget = &self.node.clients.pending;
+        let bytes = reply.value_bytes();
+        let mut reservation = self.value_budget.lock();
+        reservation.force_grow(bytes);
+        let is_small = out.len() + bytes <= MAX_SMALL_BYTES || bytes == 0;
+        if is_small || budget.used_bytes() <= budget.max_bytes.saturating_mul(2) {
+            drop(reservation);
+            return reply.write(self.is_resp3, out);
+        }
+        reservation.release(bytes);
+        RespValue::from(response_dropped_error(is_read_only, budget.max_bytes))
+            .write(self.is_resp3, out);
     }
 
     /// Returns the memory used by the queued transaction and the watched keys.
@@ -122,20 +168,27 @@ impl RedisSession {
     pub(crate) async fn execute_commands(&mut self, commands: Vec<CommandArguments>) -> Vec<u8> {
         self.denial = self.check_may_send_commands().err();
         let mut out = Vec::new();
-        let mut jobs = Vec::new();
+        let mut jobs = Vec::with_capacity(commands.len());
+        // The clock is read once for all commands that are executed together.
+        let mut now_ms = None;
         for arguments in commands {
             match self.validate_or_queue_command(&arguments) {
-                Ok(CommandHandler::Node(prepare)) => jobs.push(prepare(&arguments, self.now_ms())),
+                Ok(CommandHandler::Node(prepare)) => {
+                    jobs.push(prepare(&arguments, *now_ms.get_or_insert_with(|| self.now_ms())));
+                }
                 Ok(CommandHandler::Session(session_command)) => {
                     // A session command such as `SELECT` or `AUTH` may change the keyspace or the
                     // user. Run the preceding commands first, so that the change does not affect
                     // them.
-                    self.execute_pending_commands(&mut jobs, &mut out).await;
+                    self.execute_pending_commands(&jobs, &mut out).await;
+                    jobs.clear();
+                    now_ms = None;
                     let reply = self
                         .run_session_command(session_command, &arguments)
                         .await
                         .unwrap_or_else(|error| error);
-                    reply.write(self.is_resp3, &mut out);
+                    self.release_read_values(&out);
+                    self.write_reply(&reply, session_command != SessionCommand::Exec, &mut out);
                 }
                 Err(rejection) => {
                     let reply =
@@ -147,13 +200,20 @@ impl RedisSession {
                 break;
             }
         }
-        self.execute_pending_commands(&mut jobs, &mut out).await;
+        self.execute_pending_commands(&jobs, &mut out).await;
         self.value_budget.get_mut().release_all();
         out
     }
 
+    /// Reduces the reservation for replies to the size of those that are already encoded in `out`.
+    fn release_read_values(&self, out: &[u8]) {
+        let mut reservation = self.value_budget.lock();
+        let excess = reservation.bytes().saturating_sub(out.len());
+        reservation.release(excess);
+    }
+
     fn now_ms(&self) -> u64 {
-        self.node.local.clock.corrected_wall_ms()
+        self.node.local.clock.expiry_check_ms()
     }
 
     /// Validates a command and returns its handler. Between `MULTI` and `EXEC`, commands that read
@@ -161,7 +221,7 @@ impl RedisSession {
     /// only replies `QUEUED`.
     fn validate_or_queue_command(
         &mut self,
-        arguments: &[Bytes],
+        arguments: &[Argument],
     ) -> Result<CommandHandler, RespValue> {
         let command = table::find_and_check_arity(arguments)?;
         if let Some(denial) = self.denial.as_ref().filter(|_| !command.allows_unauthenticated()) {
@@ -177,6 +237,8 @@ impl RedisSession {
             );
             return Err(RespValue::error(problem));
         }
+        let has_memory =
+            self.check_transaction_memory(self.queue.as_ref().map_or(0, |queue| queue.bytes));
         let Some(queue) = &mut self.queue else { return Ok(command.handler) };
         let prepare: PlanCommandFn = match command.handler {
             CommandHandler::Node(prepare) => prepare,
@@ -195,6 +257,7 @@ impl RedisSession {
                 return Err(RespValue::error("ERR Command not allowed inside a transaction"));
             }
         };
+        has_memory?;
         queue.bytes += memory_usage(arguments) + QUEUED_ARGUMENT_BYTES * arguments.len();
         if queue.bytes > MAX_QUEUE_BYTES {
             *queue = QueuedTransaction::default();
@@ -204,7 +267,7 @@ impl RedisSession {
             );
             return Err(RespValue::error(problem));
         }
-        queue.commands.push((prepare, arguments.to_vec()));
+        queue.commands.push((prepare, arguments.into()));
         Ok(CommandHandler::Node(|_, _| Err(RespValue::Simple("QUEUED"))))
     }
 
@@ -219,9 +282,8 @@ impl RedisSession {
         .await?)
     }
 
-    /// Executes the commands collected in `jobs` and appends their encoded replies to `out`.
-    async fn execute_pending_commands(&self, jobs: &mut Vec<PlanOrReply>, out: &mut Vec<u8>) {
-        let jobs = std::mem::take(jobs);
+    /// Executes the commands in `jobs` and appends their encoded replies to `out`.
+    async fn execute_pending_commands(&self, jobs: &[PlanOrReply], out: &mut Vec<u8>) {
         let needs_node = jobs.iter().any(Result::is_ok);
         let executor = if needs_node { self.executor().await } else { Err(RespValue::Null) };
         let replies = match executor {
@@ -229,18 +291,24 @@ impl RedisSession {
                 executor.execute_commands(jobs, None).await.unwrap_or_else(|error| vec![error])
             }
             Err(error) => {
-                let reply_for = |job: PlanOrReply| job.err().unwrap_or_else(|| error.clone());
-                jobs.into_iter().map(reply_for).collect()
+                jobs.iter().map(|job| job.as_ref().err().unwrap_or(&error).clone()).collect()
             }
         };
-        replies.iter().for_each(|reply| reply.write(self.is_resp3, out));
+        self.release_read_values(out);
+        // Reserve only a small buffer in advance, because a large reply may not fit in the budget.
+        let bytes = replies.iter().map(|reply| reply.value_bytes() + TYPICAL_FRAMING_BYTES);
+        out.reserve(bytes.sum::<usize>().min(MAX_SMALL_BYTES));
+        for (reply, job) in replies.into_iter().zip(jobs) {
+            let mut plans = job.iter().flat_map(|command| &command.plans);
+            self.write_reply(&reply, plans.all(CommandPlan::is_read_only), out);
+        }
     }
 
     /// Executes a command that the session handles itself, such as `AUTH` or `SELECT`.
     async fn run_session_command(
         &mut self,
         session_command: SessionCommand,
-        arguments: &[Bytes],
+        arguments: &[Argument],
     ) -> Result<RespValue, RespValue> {
         match session_command {
             SessionCommand::Auth => match arguments {
@@ -289,7 +357,7 @@ impl RedisSession {
 
     /// Authenticates the connection with `token`. Any token is accepted while authentication is
     /// disabled.
-    fn authenticate(&mut self, user: Option<&Bytes>, token: &Bytes) -> Result<(), RespValue> {
+    fn authenticate(&mut self, user: Option<&[u8]>, token: &[u8]) -> Result<(), RespValue> {
         let caller = identify_caller(&self.node, Some(token), &self.connection);
         let found = self.node.access().authorize(Some(&caller), RequiredAccess::Authenticated);
         if let Err(error) = &found {
@@ -297,7 +365,7 @@ impl RedisSession {
         }
         // A user name, if given, must be "default" or the owner of the token.
         let matches_user =
-            |found: &str| user.is_none_or(|name| **name == *b"default" || *name == found);
+            |found: &str| user.is_none_or(|name| name == b"default" || name == found.as_bytes());
         match found {
             Err(error) if !matches!(error, RequestError::Denied(_)) => Err(error.into()),
             Ok(found) if found.as_deref().is_none_or(matches_user) => {
@@ -312,7 +380,7 @@ impl RedisSession {
     }
 
     /// Executes the Redis `HELLO` command, which negotiates the protocol version.
-    fn run_hello_command(&mut self, arguments: &[Bytes]) -> Result<RespValue, RespValue> {
+    fn run_hello_command(&mut self, arguments: &[Argument]) -> Result<RespValue, RespValue> {
         let is_resp3 = match arguments.get(1).map(|version| &**version) {
             None => self.is_resp3,
             Some(b"2") => false,
@@ -349,11 +417,11 @@ impl RedisSession {
     }
 
     /// Executes the Redis `CLIENT` command, for any of its subcommands.
-    fn run_client_command(&mut self, arguments: &[Bytes]) -> Result<RespValue, RespValue> {
+    fn run_client_command(&mut self, arguments: &[Argument]) -> Result<RespValue, RespValue> {
         Ok(match (&*to_upper(&arguments[1]), &arguments[2..]) {
             ("ID", []) => RespValue::Integer(self.connection.number as i64),
             ("GETNAME", []) if self.name.is_empty() => RespValue::Null,
-            ("GETNAME", []) => RespValue::Bulk(self.name.clone()),
+            ("GETNAME", []) => RespValue::Bulk(to_value(&self.name)),
             ("SETNAME", [name]) => {
                 if !name.iter().all(u8::is_ascii_graphic) {
                     let problem = "ERR Client names cannot contain spaces, newlines or special \
@@ -381,7 +449,7 @@ impl RedisSession {
 
     /// Executes the Redis `SELECT` command, which switches the session to the keyspace `name`. The
     /// name `0` selects the keyspace that is configured as the default for Redis clients.
-    async fn run_select_command(&mut self, name: &Bytes) -> Result<(), RespValue> {
+    async fn run_select_command(&mut self, name: &Argument) -> Result<(), RespValue> {
         if !self.watched.is_empty() {
             return Err(RespValue::error(
                 "ERR SELECT is not allowed while keys are watched; send UNWATCH first",
@@ -396,11 +464,12 @@ impl RedisSession {
         Ok(())
     }
 
-    async fn run_watch_command(&mut self, names: &[Bytes]) -> Result<(), RespValue> {
+    async fn run_watch_command(&mut self, names: &[Argument]) -> Result<(), RespValue> {
         if self.queue.is_some() {
             return Err(RespValue::error("ERR WATCH inside MULTI is not allowed"));
         }
         check_item_count("keys", self.watched.len() + names.len(), self.node.limits())?;
+        self.check_transaction_memory(self.transaction_memory_bytes() + memory_usage(names))?;
         let executor = self.executor().await?;
         let mut watched = KeyOperations::new();
         for name in names {
@@ -429,8 +498,9 @@ impl RedisSession {
         let executor = self.executor().await?;
         let now_ms = self.now_ms();
         let commands = queue.commands.into_iter();
-        let jobs = commands.map(|(prepare, arguments)| prepare(&arguments, now_ms)).collect();
-        executor.execute_commands(jobs, Some(&watched)).await.map(RespValue::Array)
+        let jobs: Vec<_> =
+            commands.map(|(prepare, arguments)| prepare(&arguments, now_ms)).collect();
+        executor.execute_commands(&jobs, Some(&watched)).await.map(RespValue::Array)
     }
 }
 
@@ -439,7 +509,7 @@ impl RedisSession {
 /// If a transaction is open, it is marked as aborted, so that a later `EXEC` fails. If the rejected
 /// command is `EXEC` itself, the transaction is discarded immediately.
 fn reject_command(
-    arguments: &[Bytes],
+    arguments: &[Argument],
     rejection: RespValue,
     queue: &mut Option<QueuedTransaction>,
     watched: &mut KeyOperations,
@@ -453,7 +523,9 @@ fn reject_command(
             RespValue::error(format!("EXECABORT Transaction discarded because of: {reason}"))
         }
         rejection => {
-            queue.iter_mut().for_each(|queue| queue.is_aborted = true);
+            if let Some(queue) = queue {
+                *queue = QueuedTransaction { is_aborted: true, ..QueuedTransaction::default() };
+            }
             rejection
         }
     }
@@ -463,8 +535,10 @@ fn reject_command(
 mod tests {
     use coterie_core::group::command::Action;
     use coterie_core::types::Key;
+    use smallvec::smallvec;
 
     use super::*;
+    use crate::arguments::split_command;
 
     #[test]
     fn rejected_command_aborts_transaction_and_rejected_exec_ends_it() {
@@ -480,11 +554,10 @@ mod tests {
             ),
         ];
         for (text, reply, is_aborted) in cases {
-            let words = text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes()));
-            let arguments: CommandArguments = words.collect();
+            let arguments = split_command(text);
             let rejection = table::find_and_check_arity(&arguments).err().unwrap();
             let mut queue = Some(QueuedTransaction::default());
-            let mut watched = vec![(Key::from("k"), Action::Read)];
+            let mut watched: KeyOperations = smallvec![(Key::from("k"), Action::Read)];
             let actual = reject_command(&arguments, rejection, &mut queue, &mut watched);
             assert_eq!(actual, RespValue::error(reply));
             assert_eq!(queue.map(|queue| queue.is_aborted), is_aborted, "{text}");

@@ -1,8 +1,7 @@
 //! The table of supported commands, and the `COMMAND` command that describes them.
 
-use bytes::Bytes;
-
 use self::CommandHandler::{Node, Session};
+use crate::arguments::{Argument, to_value};
 use crate::commands::{self, to_upper};
 use crate::plan::{PlanCommandFn, PlanOrReply};
 use crate::reply::RespValue;
@@ -119,10 +118,10 @@ commands! {
 }
 
 /// Returns the reply to the Redis `PING` and `ECHO` commands.
-fn ping_or_echo_reply(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+fn ping_or_echo_reply(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     Err(match arguments {
         [_] => RespValue::Simple("PONG"),
-        [_, text] => RespValue::Bulk(text.clone()),
+        [_, text] => RespValue::Bulk(to_value(text)),
         _ => RespValue::wrong_arity_error("ping"),
     })
 }
@@ -136,7 +135,9 @@ fn find_by_name(name: &[u8]) -> Option<&'static CommandSpec> {
 ///
 /// # Errors
 /// Returns an error reply if the command is unknown or has the wrong number of arguments.
-pub(crate) fn find_and_check_arity(arguments: &[Bytes]) -> Result<&'static CommandSpec, RespValue> {
+pub(crate) fn find_and_check_arity(
+    arguments: &[Argument],
+) -> Result<&'static CommandSpec, RespValue> {
     let name = arguments.first().map_or(&[][..], |name| &name[..name.len().min(64)]);
     let unknown = || RespValue::error(format!("ERR unknown command '{}'", name.escape_ascii()));
     let command = find_by_name(name).ok_or_else(unknown)?;
@@ -160,16 +161,16 @@ impl CommandSpec {
     /// Returns the number of items in a command, for comparison with the node's maximum batch size.
     /// The items are the keys of a multi-key command, or the arguments after the key of a
     /// single-key command.
-    pub(crate) fn item_count(&self, arguments: &[Bytes]) -> usize {
+    pub(crate) fn item_count(&self, arguments: &[Argument]) -> usize {
         (arguments.len() - 1 - usize::from(self.keys == ONE)) / self.arguments_per_item()
     }
 
     /// Returns the arguments that are keys, as `COMMAND GETKEYS` reports them.
-    fn key_arguments(&self, arguments: &[Bytes]) -> Vec<RespValue> {
+    fn key_arguments(&self, arguments: &[Argument]) -> Vec<RespValue> {
         let [first, last, _] = self.keys;
         let last = if last < 0 { arguments.len() as i64 + last } else { last };
         let positions = (first..=last).step_by(self.arguments_per_item()).filter(|_| first > 0);
-        let key = |index: i64| arguments.get(usize::try_from(index).ok()?).cloned();
+        let key = |index: i64| arguments.get(usize::try_from(index).ok()?).map(to_value);
         positions.filter_map(key).map(RespValue::Bulk).collect()
     }
 
@@ -185,14 +186,14 @@ impl CommandSpec {
 
 /// Returns the reply to the Redis `COMMAND` command and its subcommands. `COMMAND DOCS` is not
 /// implemented, so redis-cli falls back to its built-in help.
-fn command_introspection_reply(arguments: &[Bytes], _now_ms: u64) -> PlanOrReply {
+fn command_introspection_reply(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     let subcommand = arguments.get(1).map(|subcommand| to_upper(subcommand)).unwrap_or_default();
     Err(match (&*subcommand, arguments.get(2..).unwrap_or_default()) {
         ("" | "INFO", []) => {
             RespValue::Array(COMMANDS.iter().map(CommandSpec::command_info_entry).collect())
         }
         ("INFO", names) => {
-            let details = |name: &Bytes| {
+            let details = |name: &Argument| {
                 find_by_name(name).map_or(RespValue::NullArray, CommandSpec::command_info_entry)
             };
             RespValue::Array(names.iter().map(details).collect())
@@ -215,10 +216,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    fn split_into_arguments(text: &str) -> Vec<Bytes> {
-        text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
-    }
+    use crate::arguments::split_command;
 
     #[test]
     fn command_lookup_checks_name_and_arity() {
@@ -232,13 +230,9 @@ mod tests {
             ("hgetall a", false),
         ];
         for (text, is_known) in cases {
-            assert_eq!(
-                find_and_check_arity(&split_into_arguments(text)).is_ok(),
-                is_known,
-                "{text}"
-            );
+            assert_eq!(find_and_check_arity(&split_command(text)).is_ok(), is_known, "{text}");
         }
-        let unknown = find_and_check_arity(&[Bytes::from(vec![b'\n'; 1000])]).err();
+        let unknown = find_and_check_arity(&[Argument::new(&[b'\n'; 1000])]).err();
         assert!(matches!(unknown, Some(RespValue::Error(text)) if text.len() < 200));
     }
 
@@ -246,7 +240,7 @@ mod tests {
     fn item_count_is_number_of_keys_or_set_elements() {
         let cases = [("del a b c", 3), ("mset a 1 b 2", 2), ("sadd k 1 2 3", 3), ("get k", 0)];
         for (text, items) in cases {
-            let arguments = split_into_arguments(text);
+            let arguments = split_command(text);
             let counted =
                 find_and_check_arity(&arguments).map(|command| command.item_count(&arguments)).ok();
             assert_eq!(counted, Some(items), "{text}");
@@ -262,12 +256,11 @@ mod tests {
             ("GETKEYS set a b", "a"),
         ];
         for (text, expected) in cases {
-            let keys = split_into_arguments(expected).into_iter().map(RespValue::Bulk).collect();
-            let found =
-                command_introspection_reply(&split_into_arguments(&format!("COMMAND {text}")), 0);
+            let keys = expected.split(' ').map(RespValue::bulk).collect();
+            let found = command_introspection_reply(&split_command(&format!("COMMAND {text}")), 0);
             assert_eq!(found.err(), Some(RespValue::Array(keys)), "{text}");
         }
-        let none = command_introspection_reply(&split_into_arguments("COMMAND GETKEYS ping"), 0);
+        let none = command_introspection_reply(&split_command("COMMAND GETKEYS ping"), 0);
         assert!(matches!(none, Err(RespValue::Error(_))));
     }
 
@@ -279,12 +272,12 @@ mod tests {
             index in 0..COMMANDS.len(),
             rest in vec(prop_oneof![
                 prop::sample::select(vec!["-1", "5", "NX", "EX", "GET", "0.5", "PERSIST"])
-                    .prop_map(|word| Bytes::from_static(word.as_bytes())),
-                vec(any::<u8>(), 0..5).prop_map(Bytes::from),
+                    .prop_map(|word| Argument::new(word.as_bytes())),
+                vec(any::<u8>(), 0..5).prop_map(|bytes| Argument::new(&bytes)),
             ], 0..7),
         ) {
-            let name = Bytes::from_static(COMMANDS[index].name.as_bytes());
-            let arguments: Vec<Bytes> = std::iter::once(name).chain(rest).collect();
+            let name = Argument::new(COMMANDS[index].name.as_bytes());
+            let arguments: Vec<Argument> = std::iter::once(name).chain(rest).collect();
             if let (Ok(command), CommandHandler::Node(prepare)) = (find_and_check_arity(&arguments), COMMANDS[index].handler) {
                 let _job = prepare(&arguments, 1_700_000_000_000);
                 let _keys = command.key_arguments(&arguments);

@@ -107,29 +107,59 @@ pub fn load_cipher(
     Ok(Some(cipher))
 }
 
+/// Returns the cipher of the data directory `dir` without locking or changing the directory, so
+/// that another process can read the secrets of a running node. Returns `None` if the directory is
+/// not encrypted.
+///
+/// # Errors
+/// Fails if the data keys cannot be read or decrypted with `key_file`.
+pub fn read_cipher(
+    dir: &Path,
+    key_file: &Path,
+    random: &RandomSource,
+) -> Result<Option<Arc<Cipher>>, DataKeyError> {
+    let Some(encrypted) = decode_data_keys_file(std::fs::read(dir.join(FILE_NAME)))? else {
+        return Ok(None);
+    };
+    let keys = decrypt_data_keys(&encrypted, &read_wrapping_ciphers(key_file, random)?, key_file)?;
+    Ok(Some(Arc::new(Cipher::new(&keys, random))))
+}
+
+/// Returns a cipher for each key in the operator's key file, starting with the current key.
+fn read_wrapping_ciphers(path: &Path, random: &RandomSource) -> Result<Vec<Cipher>, DataKeyError> {
+    let keys = read_key_file(path)
+        .map_err(|cause| DataKeyError::KeyFile { path: path.to_owned(), cause })?;
+    Ok(keys.into_iter().map(|key| Cipher::new(&[key], random)).collect())
+}
+
+/// Decrypts the data keys. Tries every key in the key file at `path`, because `data-keys` may still
+/// be encrypted with a previous one.
+fn decrypt_data_keys(
+    encrypted: &[u8],
+    wrapping_ciphers: &[Cipher],
+    path: &Path,
+) -> Result<Vec<SecretKey>, DataKeyError> {
+    let stored = wrapping_ciphers
+        .iter()
+        .find_map(|cipher| cipher.decrypt(&MAGIC, encrypted))
+        .map(Zeroizing::new)
+        .ok_or_else(|| DataKeyError::WrongKey(path.to_owned()))?;
+    Ok(stored.as_chunks().0.iter().map(SecretKey::new).collect())
+}
+
 /// Generates a new data key, and rewrites the `data-keys` file encrypted with the first key in the
 /// operator's key file at `path`.
 fn rotate_data_key(files: &dyn Files, path: &Path, cipher: &Cipher) -> Result<(), DataKeyError> {
     let random = &cipher.random;
     let mut keys = cipher.keys.read().clone();
-    let wrapping_ciphers: Vec<Cipher> = read_key_file(path)
-        .map_err(|cause| DataKeyError::KeyFile { path: path.to_owned(), cause })?
-        .into_iter()
-        .map(|key| Cipher::new(&[key], random))
-        .collect();
+    let wrapping_ciphers = read_wrapping_ciphers(path, random)?;
     if let Some(encrypted) = read_encrypted_data_keys(files)? {
-        // Try every key in the key file, because `data-keys` may still be encrypted with a previous
-        // one.
-        let stored = wrapping_ciphers
-            .iter()
-            .find_map(|cipher| cipher.decrypt(&MAGIC, &encrypted))
-            .map(Zeroizing::new)
-            .ok_or_else(|| DataKeyError::WrongKey(path.to_owned()))?;
+        let stored = decrypt_data_keys(&encrypted, &wrapping_ciphers, path)?;
         // At startup the cipher has no keys, so use the keys from the `data-keys` file. A running
         // node uses its in-memory keys instead. This also lets the node recreate `data-keys` if the
         // file was lost.
         if keys.is_empty() {
-            keys.extend(stored.as_chunks().0.iter().map(SecretKey::new));
+            keys = stored;
         }
     }
     keys.push(SecretKey::from_words(|_| random()));
@@ -186,7 +216,12 @@ impl KeyRotation {
 
 /// Reads the encrypted data keys. Returns `None` if the directory has no `data-keys` file.
 fn read_encrypted_data_keys(files: &dyn Files) -> Result<Option<Vec<u8>>, DataKeyError> {
-    let bytes = match files.open(FILE_NAME).and_then(|file| file.read_all()) {
+    decode_data_keys_file(files.open(FILE_NAME).and_then(|file| file.read_all()))
+}
+
+/// Verifies the result of reading the `data-keys` file, and returns the encrypted keys in it.
+fn decode_data_keys_file(read: io::Result<Vec<u8>>) -> Result<Option<Vec<u8>>, DataKeyError> {
+    let bytes = match read {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         read => read.map_err(DataKeyError::Read)?,
     };

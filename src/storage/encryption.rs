@@ -26,6 +26,9 @@ use crate::record_codec::FORMAT_ENCRYPTED;
 pub(super) const ENCRYPTION_OVERHEAD_BYTES: usize = TAG_BYTES + NONCE_BYTES + KEY_INDEX_BYTES;
 const KEY_INDEX_BYTES: usize = 4;
 
+/// The associated data of secrets, which distinguishes them from rows, WAL commits and hints.
+const SECRET_AAD: &[u8] = b"secret";
+
 /// A source of cryptographically secure random numbers.
 pub type RandomSource = Arc<dyn Fn() -> u64 + Send + Sync>;
 
@@ -47,6 +50,18 @@ impl Cipher {
     /// Creates a cipher with the given keys. It needs at least one key before it can encrypt.
     pub(super) fn new(keys: &[SecretKey], random: &RandomSource) -> Cipher {
         Cipher { keys: RwLock::new(keys.to_vec()), random: Arc::clone(random) }
+    }
+
+    /// Encrypts a secret that is stored in a file of its own, such as a private key.
+    pub fn seal_secret(&self, secret: &[u8]) -> Vec<u8> {
+        let mut sealed = secret.to_vec();
+        self.encrypt(SECRET_AAD, &mut sealed, 0);
+        sealed
+    }
+
+    /// Decrypts the result of [`Cipher::seal_secret`]. Returns `None` unless it is intact.
+    pub fn open_secret(&self, sealed: &[u8]) -> Option<Vec<u8>> {
+        self.decrypt(SECRET_AAD, sealed)
     }
 
     /// Encrypts `buffer[from..]` in place and appends the tag, the nonce and the key index.

@@ -15,6 +15,8 @@ use bytes::Bytes;
 use coterie_core::message::Page;
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 
+use crate::options::EngineKind;
+
 /// A scan ends its page once the values in the page reach this total size, even if more rows were
 /// requested. Without this limit, a page of 256 maximum-size rows would take 256 MiB.
 pub(crate) const MAX_PAGE_BYTES: usize = 4 * 1024 * 1024;
@@ -60,6 +62,10 @@ pub struct RowChange {
 /// Statistics reported by an engine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EngineStats {
+    /// Which engine this is. `None` for the in-memory engine.
+    pub kind: Option<EngineKind>,
+    /// The size of the stored keys and values, if the engine tracks it.
+    pub stored_bytes: Option<u64>,
     /// The size of the engine's files. 0 for the in-memory engine.
     pub disk_bytes: u64,
     /// A lower bound on the part of `disk_bytes` that new rows can reuse without growing the files.

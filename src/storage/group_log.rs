@@ -31,7 +31,7 @@ use coterie_core::types::{GroupId, LogIndex, Lsn, ReplicaId};
 use parking_lot::Mutex;
 
 use self::replica_log::{GroupLogError, ReplicaLog};
-use crate::wal::{GroupChange, GroupRecord, Wal, WalError, WalRecord};
+use crate::wal::{GroupChange, GroupRecord, Wal, WalError, WalRecord, WalRecordRef};
 
 /// The maximum size of one WAL record when a Raft log is rewritten to a newer WAL segment. A record
 /// is larger only if it holds a single Raft entry that exceeds this size.
@@ -265,16 +265,17 @@ pub enum CommitError {
 /// # Errors
 /// Returns [`CommitError::Wal`] if [`Wal::commit`] fails. After [`CommitError::Group`], neither the
 /// WAL nor this process can be trusted.
-pub fn commit_and_apply_records(
+pub fn commit_and_apply_records<'a>(
     wal: &mut Wal,
     group_logs: &Mutex<GroupLogs>,
-    records: &[WalRecord],
+    records: impl IntoIterator<Item: Into<WalRecordRef<'a>>, IntoIter: Clone>,
 ) -> Result<Lsn, CommitError> {
-    let last = wal.commit(records)?;
-    let first = last.0 + 1 - records.len() as u64;
+    let records = records.into_iter().map(Into::<WalRecordRef<'a>>::into);
+    let first = wal.last_lsn().0 + 1;
+    let last = wal.commit(records.clone())?;
     let mut group_logs = group_logs.lock();
     for (lsn, record) in (first..).map(Lsn).zip(records) {
-        if let WalRecord::Group(record) = record {
+        if let WalRecordRef::Record(WalRecord::Group(record)) = record {
             group_logs.apply_record(lsn, record)?;
         }
     }

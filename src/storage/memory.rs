@@ -5,20 +5,23 @@
 //! would be after a power loss.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use coterie_core::message::Page;
-use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
+use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId, Record};
 use parking_lot::{Mutex, RwLock};
 
 use crate::engine::{Engine, EngineError, EngineStats, RowChange};
+use crate::record_codec;
 
 /// An in-memory disk that outlives the engine using it.
 #[derive(Debug, Default)]
 pub struct MemoryDisk {
     durable: Mutex<EngineContents>,
+    /// The contents of the engine that was opened last.
+    open: Mutex<Weak<RwLock<EngineContents>>>,
 }
 
 impl MemoryDisk {
@@ -32,16 +35,41 @@ impl MemoryDisk {
         self.durable.lock().partition_rows(location).is_some_and(|rows| rows.contains_key(key))
     }
 
-    /// Flips one bit in the last byte of a durable row, if it exists. An open engine is not
-    /// affected.
-    pub fn corrupt_row(&self, partition_key: KeyspacePartition, key: &Key) {
-        let (keyspace, partition) = partition_key;
-        let mut image = self.durable.lock();
-        let rows = image.keyspaces.get_mut(&keyspace).and_then(|all| all.get_mut(&partition));
-        if let Some(value) = rows.and_then(|rows| Arc::make_mut(rows).get_mut(key)) {
-            let mut bytes = value.to_vec();
-            bytes.iter_mut().rev().take(1).for_each(|last| *last ^= 1);
-            *value = bytes.into();
+    /// Returns a durable row, if it exists and is intact.
+    pub fn record(&self, location: KeyspacePartition, key: &Key) -> Option<Record> {
+        record_codec::decode(key, self.durable.lock().partition_rows(location)?.get(key)?).ok()
+    }
+
+    /// Replaces or removes a durable row, like an engine that silently reverts or loses it. An open
+    /// engine is not affected.
+    ///
+    /// # Panics
+    /// Panics if the keyspace does not exist.
+    pub fn set_record(&self, location: KeyspacePartition, key: &Key, record: Option<&Record>) {
+        let (keyspace, partition) = location;
+        let value = record.map(|record| record_codec::encode(key, record));
+        let change = RowChange { keyspace, partition, key: key.clone(), value };
+        self.durable.lock().apply_change(&change).expect("invariant: the keyspace exists");
+    }
+
+    /// Removes a row from the disk and from the open engine, like an engine that silently loses it
+    /// while it is running.
+    ///
+    /// # Panics
+    /// Panics if the keyspace does not exist.
+    pub fn lose_row(&self, location: KeyspacePartition, key: &Key) {
+        self.set_record(location, key, None);
+        let Some(image) = self.open.lock().upgrade() else { return };
+        let (keyspace, partition) = location;
+        let change = RowChange { keyspace, partition, key: key.clone(), value: None };
+        image.write().apply_change(&change).expect("invariant: the keyspace exists");
+    }
+
+    /// Flips one bit in the last byte of a row, if it exists, on the disk and in the open engine.
+    pub fn corrupt_row(&self, location: KeyspacePartition, key: &Key) {
+        self.durable.lock().corrupt_row(location, key);
+        if let Some(image) = self.open.lock().upgrade() {
+            image.write().corrupt_row(location, key);
         }
     }
 
@@ -57,7 +85,7 @@ impl MemoryDisk {
 #[derive(Debug)]
 pub struct MemoryEngine {
     disk: Arc<MemoryDisk>,
-    image: RwLock<EngineContents>,
+    image: Arc<RwLock<EngineContents>>,
     checkpoints: AtomicU64,
     dirty: AtomicBool,
 }
@@ -65,7 +93,8 @@ pub struct MemoryEngine {
 impl MemoryEngine {
     /// Opens an engine with the disk's contents.
     pub fn open(disk: Arc<MemoryDisk>) -> Self {
-        let image = RwLock::new(disk.durable.lock().clone());
+        let image = Arc::new(RwLock::new(disk.durable.lock().clone()));
+        *disk.open.lock() = Arc::downgrade(&image);
         let checkpoints = AtomicU64::new(0);
         let dirty = AtomicBool::new(false);
         MemoryEngine { disk, image, checkpoints, dirty }
@@ -172,6 +201,15 @@ impl EngineContents {
     fn partition_rows(&self, partition_key: KeyspacePartition) -> Option<&Rows> {
         let (keyspace, partition) = partition_key;
         self.keyspaces.get(&keyspace)?.get(&partition)
+    }
+
+    fn corrupt_row(&mut self, (keyspace, partition): KeyspacePartition, key: &Key) {
+        let rows = self.keyspaces.get_mut(&keyspace).and_then(|all| all.get_mut(&partition));
+        if let Some(value) = rows.and_then(|rows| Arc::make_mut(rows).get_mut(key)) {
+            let mut bytes = value.to_vec();
+            bytes.iter_mut().rev().take(1).for_each(|last| *last ^= 1);
+            *value = bytes.into();
+        }
     }
 
     fn apply_change(&mut self, change: &RowChange) -> Result<(), EngineError> {

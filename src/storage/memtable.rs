@@ -1,9 +1,10 @@
 //! The memtable: rows that are durable in the WAL but not yet flushed to the engine.
 //!
 //! Rows are merged by version on insert, so a memtable holds at most one record per key and absorbs
-//! overwrites before they reach the engine. Keys and values are copied, because a slice of a
-//! network frame or WAL segment would keep the whole buffer alive, and that memory would not count
-//! toward the memtable's size.
+//! overwrites before they reach the engine. Values are copied, because a slice of a network frame
+//! or WAL segment would keep the whole buffer alive, and that memory would not count toward the
+//! memtable's size. That copy is the only allocation for a row with a short key, apart from its
+//! share of a B-tree node.
 //!
 //! Invariant: a memtable's `floor` field is an upper bound on the timestamps in all older memtables
 //! and in the engine. A row with a higher timestamp is therefore known to supersede any record
@@ -11,6 +12,7 @@
 //!
 //! There is one writer, which inserts rows in WAL order, and any number of readers.
 
+use std::borrow::Borrow;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -90,7 +92,7 @@ impl Memtable {
     pub(crate) fn insert_committed_rows(
         &self,
         last_lsn: Lsn,
-        rows: impl Iterator<Item = (usize, PartitionId, Row)>,
+        rows: impl Iterator<Item = (usize, PartitionId, impl Borrow<Row>)>,
         now: Moment,
     ) -> Vec<(usize, SupersededRow)> {
         // Update a copy of the totals, so that readers are not blocked during the inserts. This is
@@ -98,6 +100,7 @@ impl Memtable {
         let mut totals = self.totals();
         let mut superseded = Vec::new();
         for (index, partition, row) in rows {
+            let row: &Row = row.borrow();
             let possibly =
                 (!self.supersedes_older_data(&row.record)).then_some(SupersededRow::Possibly);
             let by = self.insert(partition, row, &mut totals).map(SupersededRow::By);
@@ -205,22 +208,21 @@ impl Memtable {
     fn insert(
         &self,
         partition: PartitionId,
-        row: Row,
+        row: &Row,
         totals: &mut MemtableTotals,
     ) -> Option<Version> {
-        let cost_bytes = row.cost_bytes();
         totals.max_timestamp = totals.max_timestamp.max(row.record.version.timestamp);
-        let key = Key(Bytes::copy_from_slice(&row.key.0));
         let mut stripe = self.lock_stripe_for(partition).write();
-        match stripe.entry((row.keyspace, partition)).or_default().entry(key) {
+        match stripe.entry((row.keyspace, partition)).or_default().entry(row.key.clone()) {
             Entry::Vacant(vacant) => {
-                vacant.insert(copy_record(row.record));
+                vacant.insert(copy_record(&row.record, None));
                 totals.rows += 1;
-                totals.bytes += cost_bytes;
+                totals.bytes += row.cost_bytes();
             }
             Entry::Occupied(mut existing) if supersedes(&row.record, existing.get()) => {
-                totals.bytes = totals.bytes + row.record.value_len() - existing.get().value_len();
-                existing.insert(copy_record(row.record));
+                let existing = existing.get_mut();
+                totals.bytes = totals.bytes + row.record.value_len() - existing.value_len();
+                *existing = copy_record(&row.record, existing.value.take());
             }
             Entry::Occupied(existing) => {
                 return Some(existing.get().version)
@@ -253,10 +255,21 @@ impl MemtableTotals {
     }
 }
 
-/// Copies the value, so that the record does not keep a larger shared buffer alive.
-fn copy_record(record: Record) -> Record {
-    let value = record.value.as_deref().map(Bytes::copy_from_slice);
-    Record { value, ..record }
+/// Copies a record and its value, so that the copy does not keep a larger shared buffer alive.
+///
+/// `replaced` is the value that the copy replaces. Its buffer is reused if no reader still holds it
+/// and it has exactly the required size, so that no memory goes unaccounted.
+fn copy_record(record: &Record, replaced: Option<Bytes>) -> Record {
+    let value = record.value.as_deref().map(|value| {
+        match replaced.filter(|old| old.len() == value.len()).map(Bytes::try_into_mut) {
+            Some(Ok(mut buffer)) => {
+                buffer.copy_from_slice(value);
+                buffer.freeze()
+            }
+            _ => Bytes::copy_from_slice(value),
+        }
+    });
+    Record { value, ..*record }
 }
 
 #[cfg(test)]
@@ -368,6 +381,24 @@ mod tests {
         let memtable = Memtable::new(Timestamp(0));
         insert_rows(&memtable, 1, vec![(PARTITION, row)]);
         assert!(frame.is_unique(), "the memtable still references the frame");
+    }
+
+    #[test]
+    fn overwrite_reuses_buffer_only_if_no_reader_holds_it() {
+        let memtable = Memtable::new(Timestamp(0));
+        let write_and_read = |timestamp, value| {
+            insert_rows(&memtable, timestamp, vec![new_row("a", timestamp, Some(value))]);
+            memtable.get((KEYSPACE, PARTITION), &Key::from("a")).unwrap().value.unwrap()
+        };
+        let first = write_and_read(1, "one");
+        let second = write_and_read(2, "two");
+        assert_eq!([&first, &second], ["one", "two"]);
+        let address = second.as_ptr();
+        drop(second);
+        let third = write_and_read(3, "six");
+        assert_eq!((&third[..], third.as_ptr()), (&b"six"[..], address));
+        drop(third);
+        assert_eq!(write_and_read(4, "seven"), "seven");
     }
 
     #[test]

@@ -11,8 +11,10 @@ use crate::hint_log::entry::HINTS_DIR;
 use crate::wal::WAL_DIR;
 
 /// The name and the first bytes of each pre-release file that has a fixed name.
-const FILE_SIGNATURES: [(&str, &[u8]); 3] = [
+const FILE_SIGNATURES: [(&str, &[u8]); 4] = [
     ("identity.json", b"{\"format\":"),
+    // In format 1, all strong keyspaces shared one Raft group per partition.
+    ("identity.json", b"{\"magic\":\"COTR-IDN\",\"format\":1,"),
     ("data-keys", b"CoterKEY"),
     // A format byte, and the high bytes of a big-endian LSN. Both engines wrote this file.
     ("engine/checkpoint-mark", b"\x01\0\0"),
@@ -89,7 +91,8 @@ mod tests {
 
     #[test]
     fn any_single_prerelease_file_is_detected() {
-        let cases: [(&str, &[u8]); 5] = [
+        let cases: [(&str, &[u8]); 6] = [
+            ("identity.json", br#"{"magic":"COTR-IDN","format":1,"crc32c":"#),
             ("identity.json", br#"{"format":1,"crc32c":"#),
             ("data-keys", b"CoterKEY\x01\0\0\0"),
             ("engine/checkpoint-mark", b"\x01\0\0\0\0\0\0\0\x2a"),

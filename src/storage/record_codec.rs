@@ -64,7 +64,9 @@ pub enum CorruptRecord {
 /// Encodes `record` for storage under `key`.
 pub fn encode(key: &Key, record: &Record) -> Bytes {
     let format = record.expires_at.map_or(FORMAT_NO_EXPIRY, |_| FORMAT_EXPIRING);
-    let mut stored = Vec::with_capacity(HEADER_BYTES + EXPIRY_BYTES + record.value_len());
+    // With the exact capacity, converting the vector to `Bytes` needs no second allocation.
+    let expiry_bytes = record.expires_at.map_or(0, |_| EXPIRY_BYTES);
+    let mut stored = Vec::with_capacity(HEADER_BYTES + expiry_bytes + record.value_len());
     stored.push(format);
     stored.extend_from_slice(&[0; 4]);
     stored.push(if record.value.is_none() { TOMBSTONE } else { 0 });
@@ -223,7 +225,7 @@ mod tests {
             value in proptest::option::of(proptest::collection::vec(any::<u8>(), 0..200)),
             expiry in proptest::option::of(any::<u64>().prop_map(Expiry)),
         ) {
-            let key = Key(Bytes::from(key));
+            let key = Key::from(Bytes::from(key));
             let record = new_record(timestamp, incarnation, value.as_deref()).with_expiry(expiry);
             prop_assert_eq!(decode(&key, &encode(&key, &record)), Ok(record));
         }

@@ -41,11 +41,11 @@ mod reap;
 mod scan;
 mod trees;
 
+use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use coterie_core::plant;
 use coterie_core::reaping::ReapFloor;
 use coterie_core::types::{
     Key, KeyspaceId, KeyspacePartition, Lsn, Moment, PartitionId, Record, Row,
@@ -55,9 +55,9 @@ use parking_lot::{Mutex, RwLock};
 
 pub use self::flush::FlushProgress;
 use self::flush::FlushState;
-pub use self::reap::ReapProgress;
+pub use self::reap::{ReapProgress, TombstoneSummary};
+use self::trees::MerkleTreeCache;
 pub use self::trees::{MerkleRefreshResult, RefreshMode};
-use self::trees::{MerkleTreeCache, bucket_changed_by_row};
 use crate::engine::{Engine, EngineError, EngineStats};
 use crate::memtable::Memtable;
 pub use crate::memtable::SupersededRow;
@@ -246,26 +246,24 @@ impl Store {
     pub fn publish_rows(
         &self,
         last_lsn: Lsn,
-        rows: impl Iterator<Item = (PartitionId, Row)>,
+        rows: impl Iterator<Item = (PartitionId, impl Borrow<Row>)> + Clone,
         now: Moment,
     ) -> Vec<(usize, SupersededRow)> {
         // Hold the read lock for the whole insert, so that `freeze_memtable` cannot replace the
         // active memtable partway through. Otherwise some rows could go into the new memtable, even
         // though the frozen memtable records that it covers the WAL up to `last_lsn`.
         let tables = self.tables.read();
-        let rows = rows.enumerate().map(|(index, (partition, row))| (index, partition, row));
-        let rows = rows.filter(|(_, _, row)| !tables.dropped.contains(&row.keyspace));
-        let mut marks = Vec::new();
-        let rows = rows.inspect(|(_, partition, row)| {
-            plant!(TreeMissesDeletes if row.record.value.is_none(), return);
-            marks.push(bucket_changed_by_row(*partition, row));
+        let numbered = rows.clone().enumerate();
+        let accepted = numbered.filter_map(|(index, (partition, row))| {
+            let is_dropped = tables.dropped.contains(&Borrow::<Row>::borrow(&row).keyspace);
+            (!is_dropped).then_some((index, partition, row))
         });
-        let superseded = tables.active.insert_committed_rows(last_lsn, rows, now);
+        let superseded = tables.active.insert_committed_rows(last_lsn, accepted, now);
         drop(tables);
         // Mark the rows' Merkle tree buckets as stale only after the rows are visible. If a
         // concurrent tree refresh clears a mark, the refresh is then guaranteed to see the row that
         // caused the mark.
-        self.trees.mark_stale(marks);
+        self.trees.mark_stale(rows);
         superseded
     }
 
@@ -359,6 +357,13 @@ impl Store {
     /// Returns the size of the frozen memtable, including rows that were already flushed.
     pub fn frozen_memtable_bytes(&self) -> usize {
         self.tables.read().frozen.as_ref().map_or(0, |frozen| frozen.totals().bytes)
+    }
+
+    /// Returns the total size of the active and the frozen memtable.
+    pub fn unflushed_bytes(&self) -> usize {
+        let tables = self.tables.read();
+        let frozen = tables.frozen.as_ref().map_or(0, |frozen| frozen.totals().bytes);
+        tables.active.totals().bytes + frozen
     }
 
     /// Returns the time at which the oldest row in the memtables was inserted.

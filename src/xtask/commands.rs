@@ -34,14 +34,19 @@ pub(crate) struct ExternalCommand {
 /// Creates a command from a line of words. There is no quoting.
 pub(crate) fn command(line: &str) -> ExternalCommand {
     let mut words = line.split_whitespace();
-    let mut command = Command::new(words.next().unwrap_or_default());
-    command.args(words).stdin(Stdio::null());
+    program(words.next().unwrap_or_default()).args(words)
+}
+
+/// Creates a command without arguments.
+pub(crate) fn program(path: &str) -> ExternalCommand {
+    let mut command = Command::new(path);
+    command.stdin(Stdio::null());
     for (name, _) in env::vars_os() {
         if PACKAGE_VARIABLES.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
             command.env_remove(name);
         }
     }
-    ExternalCommand { line: line.to_owned(), command }
+    ExternalCommand { line: path.to_owned(), command }
 }
 
 /// Creates a `cargo test` command that uses the seeds of the current commit.
@@ -67,6 +72,15 @@ pub(crate) fn is_root() -> bool {
 }
 
 impl ExternalCommand {
+    /// Appends arguments, which may contain spaces.
+    pub(crate) fn args(mut self, arguments: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        for argument in arguments {
+            self.command.arg(argument.as_ref());
+            self.line.extend([" ", argument.as_ref()]);
+        }
+        self
+    }
+
     /// Sets an environment variable.
     pub(crate) fn env(mut self, name: &str, value: &str) -> Self {
         self.command.env(name, value);

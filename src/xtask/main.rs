@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods, reason = "steps are timed with the real clock")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this is a command-line tool")]
 
+mod benchmarks;
 mod commands;
 mod error;
 mod options;
@@ -41,6 +42,7 @@ fn run() -> Result<ExitCode> {
             selected
                 .for_each(|step| println!("{:<12} {:<19} {}", step.group, step.name, step.about));
         }
+        Action::Benchmark => benchmarks::run(&options.benchmark_arguments)?,
         Action::Run => return run_steps(&selected.collect::<Vec<_>>(), &options),
     }
     Ok(ExitCode::SUCCESS)

@@ -2,21 +2,31 @@
 
 use std::path::{self, PathBuf};
 
+use crate::benchmarks::BENCHMARKS;
 use crate::error::{Error, Result};
-use crate::steps::{STEPS, Step};
+use crate::steps::{GROUPS_OUTSIDE_CI, STEPS, Step};
 
 pub(crate) const HELP: &str = "\
-Run the test suites that are too slow for `cargo test`, and the other CI steps.
+Run the test suites that are too slow for `cargo test`, the other CI steps, and release builds.
 
 Usage: cargo xtask <COMMAND> [OPTIONS]
 
 Commands:
-  lint   Check formatting, lints, documentation and dependencies
-  sim    Run the simulations with new seeds, and check that the planted bugs are caught
-  crash  Test real nodes under kills, power loss, full disks and corruption
-  chaos  Test clusters in containers under faults (requires Docker)
-  ci     Run all of the above, `cargo test`, and the tests that use other software
-  seeds  Print the seeds that are derived from the current commit, as environment variables
+  lint     Check formatting, lints, documentation and dependencies
+  sim      Run the simulations with new seeds, and check that the planted bugs are caught
+  crash    Test real nodes under kills, power loss, full disks and corruption
+  chaos    Test clusters in containers under faults (requires Docker)
+  ci       Run all of the above, `cargo test`, and the tests that use other software
+  nightly  Check advisories, fuzz the decoders, and test the installation of the Debian package
+  dist     Build the tarball and the Debian package in target/packages
+  release  Build the other release files: the crates, the image, the Helm chart and the book
+  publish  Attach the files in target/packages to a draft release on GitHub
+  seeds    Print the seeds that are derived from the current commit, as environment variables
+
+Benchmarks, which have their own options (see `cargo xtask compare --help`):
+  compare   Compare Coterie with etcd and Valkey, and write the tables and charts
+  counters  Count the work that the nodes do per operation
+  size      Measure how one node scales with the amount of data
 
 Options:
       --list            List the selected steps and their groups without running them
@@ -34,6 +44,8 @@ Environment:
   COTERIE_SIM_BASE           First simulation seed [default: derived from the commit]
   COTERIE_RAFT_BASE          First Raft seed [default: derived from the commit]
   COTERIE_CRASH_ROUNDS       Number of rounds of each crash test [default: full]
+  COTERIE_FUZZ_SECONDS       Duration of each fuzz target [default: 600]
+  COTERIE_DIST_BINARY        Package this binary instead of building one
   COTERIE_CI_WITHOUT_DOCKER  Set to 1 to skip the container tests
 
 Example:
@@ -48,6 +60,7 @@ pub(crate) enum Action {
     Seeds,
     List,
     Run,
+    Benchmark,
 }
 
 /// The parsed command line.
@@ -56,7 +69,9 @@ pub(crate) struct Options {
     pub(crate) action: Action,
     pub(crate) keep_going: bool,
     pub(crate) summary_file: Option<PathBuf>,
-    /// The group that the command names, or `None` for all steps.
+    /// The name of the benchmark, followed by its options.
+    pub(crate) benchmark_arguments: Vec<String>,
+    /// The group that the command names, or `None` for all steps of CI.
     group: Option<String>,
     only: Vec<String>,
     skip: Vec<String>,
@@ -71,9 +86,14 @@ impl Options {
             "help" | "--help" | "-h" => return Ok(options),
             "seeds" => Action::Seeds,
             "ci" => Action::Run,
-            "lint" | "sim" | "crash" | "chaos" => {
+            "lint" | "sim" | "crash" | "chaos" | "nightly" | "dist" | "release" | "publish" => {
                 options.group = Some(command);
                 Action::Run
+            }
+            name if BENCHMARKS.contains(&name) => {
+                options.benchmark_arguments.push(command);
+                options.benchmark_arguments.extend(&mut arguments);
+                Action::Benchmark
             }
             _ => return Err(Error::UnknownArgument(command)),
         };
@@ -96,9 +116,11 @@ impl Options {
     /// Returns whether the command and its options select `step`.
     pub(crate) fn selects(&self, step: &Step) -> bool {
         let is_in = |names: &[String]| names.iter().any(|name| step.matches(name));
-        self.group.as_ref().is_none_or(|group| group == step.group)
-            && (self.only.is_empty() || is_in(&self.only))
-            && !is_in(&self.skip)
+        let is_in_group = match &self.group {
+            Some(group) => group == step.group,
+            None => !GROUPS_OUTSIDE_CI.contains(&step.group),
+        };
+        is_in_group && (self.only.is_empty() || is_in(&self.only)) && !is_in(&self.skip)
     }
 }
 
@@ -121,11 +143,21 @@ mod tests {
 
     #[test]
     fn steps_are_selected_by_name_and_group() {
-        assert_eq!(select("ci").unwrap().len(), STEPS.len());
+        let commands = ["ci", "nightly", "dist", "release", "publish"];
+        let all: Vec<&str> = commands.iter().flat_map(|command| select(command).unwrap()).collect();
+        assert_eq!(all, STEPS.iter().map(|step| step.name).collect::<Vec<_>>());
         assert_eq!(select("ci --only chaos").unwrap(), select("chaos").unwrap());
         assert_eq!(select("ci --only memory,format").unwrap(), ["format", "memory"]);
         assert_eq!(select("ci --only cluster --skip memory").unwrap(), ["growth"]);
         assert!(select("sim --only format").unwrap().is_empty());
+    }
+
+    #[test]
+    fn options_of_a_benchmark_are_passed_through() {
+        let arguments = ["compare", "--only", "ycsb", "--help"].map(str::to_owned);
+        let options = Options::parse(arguments.clone().into_iter()).unwrap();
+        assert_eq!(options.action, Action::Benchmark);
+        assert_eq!(options.benchmark_arguments, arguments);
     }
 
     #[test]

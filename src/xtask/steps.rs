@@ -44,12 +44,15 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("lint", "readme", "Check that the README documents `cargo test`", check_readme),
     Step::new("lint", "dependencies", "Check the dependency trees", check_dependencies),
     Step::new("lint", "deny", "Check licenses, sources and the layering of crates", || {
-        run_script("deny.sh")
+        run_script("deny.sh bans licenses sources")
     })
     .skip_if(|| needs_conda_tools(&["cargo-deny"], "needs micromamba or cargo-deny")),
+    Step::new("lint", "workflows", "Check the GitHub workflows", || run_script("workflows.sh"))
+        .skip_if(|| needs_conda_tools(&["actionlint", "shellcheck"], "needs micromamba")),
     Step::new("lint", "clippy", "Lint all targets", || {
-        // `--all-targets` leaves out the test targets that have `test = false`.
-        let targets = "--all-targets --test crash --test containers";
+        // `--all-targets` leaves out the test targets that have `test = false`, even if they are
+        // also named. `--benches` includes the unit tests.
+        let targets = "--lib --bins --benches --test *";
         command(&format!("cargo clippy --locked --workspace {targets} -- -D warnings")).run()
     }),
     // This step and the next resolve the same features, so they share the checked dependencies.
@@ -71,7 +74,8 @@ pub(crate) const STEPS: &[Step] = &[
         cargo_test("--test cluster -- --ignored growth").run_tests()
     }),
     Step::new("cluster", "memory", "Check that nodes stay below --memory", || {
-        cargo_test("--test cluster -- --ignored --nocapture --test-threads 1 memory::").run_tests()
+        let options = "--ignored --nocapture --test-threads 1 --skip smallest_limit";
+        cargo_test(&format!("--test cluster -- {options} memory::")).run_tests()
     }),
     Step::new("sim", "sim-quorum", "Simulate quorum keyspaces", || {
         simulate("quorum", &env_or("COTERIE_SIM_SEEDS", "200"))
@@ -88,28 +92,18 @@ pub(crate) const STEPS: &[Step] = &[
             .run_tests()
     }),
     Step::new("sim", "planted", "Check that the planted bugs are caught", catch_planted_bugs),
-    Step::new("crash", "crash-all", "Test crashes, power loss and corruption", || {
-        cargo_test("--test crash -- --nocapture")
-            .env("COTERIE_CRASH_ROUNDS", &env_or("COTERIE_CRASH_ROUNDS", "full"))
-            .run_tests()
+    Step::new("crash", "crash-sled", "Test crashes, power loss and corruption with sled", || {
+        run_crash_tests("sled")
     }),
-    Step::new("crash", "crash-lsm", "Run 8 rounds of the crash tests on the LSM engine", || {
-        cargo_test("--test crash -- --nocapture kill:: power_loss:: engine_corruption::")
-            .env("COTERIE_ENGINE", "lsm")
-            .env("COTERIE_CRASH_ROUNDS", "8")
-            .run_tests()
+    Step::new("crash", "crash-lsm", "Run the same tests with the LSM engine", || {
+        run_crash_tests("lsm")
     }),
-    // The skipped test expects a dropped keyspace's space to be free as soon as one write succeeds.
-    // The LSM engine frees it in a later compaction.
-    Step::new("crash", "disks-lsm", "Test failing and full disks on the LSM engine", || {
-        cargo_test(
-            "--test crash -- --nocapture faults::engine_ full_disk:: --skip deletes_and_drops",
-        )
-        .env("COTERIE_ENGINE", "lsm")
-        .run_tests()
-    }),
-    Step::new("crash", "full-disk", "Fill a real file system", || {
-        cargo_test("--test crash -- --ignored full_disk").run_tests()
+    Step::new("crash", "full-disk", "Fill a real file system with each engine", || {
+        ["sled", "lsm"].into_iter().try_for_each(|engine| {
+            cargo_test("--test crash -- --ignored full_disk")
+                .env("COTERIE_TEST_ENGINE", engine)
+                .run_tests()
+        })
     })
     .skip_if(needs_root),
     Step::new("integration", "s3", "Store backups in an S3 server", || {
@@ -130,6 +124,12 @@ pub(crate) const STEPS: &[Step] = &[
         run_script("redis-clients.sh")
     })
     .skip_if(needs_redis),
+    Step::new("integration", "openapi", "Check the OpenAPI document against a cluster", || {
+        run_script("install.sh venv")?;
+        build_binary()?;
+        run_script("openapi.sh")
+    })
+    .skip_if(|| needs_debian_tool("python3", "needs python3")),
     Step::new("integration", "rust-client", "Run the standalone Rust client example", || {
         build_binary()?;
         run_script("rust-client.sh")
@@ -137,39 +137,76 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new(
         "integration",
         "deployment",
-        "Validate Kubernetes, systemd and cloud-init files",
+        "Validate the Helm chart, and the systemd and cloud-init files",
         || {
             run_script("install.sh systemd")?;
             run_script("deployment.sh")
         },
     )
-    .skip_if(needs_root),
+    .skip_if(needs_root_and_helm),
     Step::new("integration", "console", "Test the web console in Chromium", || {
         run_script("install.sh chromium")?;
         cargo_test("--test cluster page:: -- --ignored").run_tests()
     })
     .skip_if(|| needs_debian_tool("chromedriver", "needs chromedriver")),
-    // The test of the Kubernetes manifest runs in the `containers` step, concurrently with the
+    // The test of the Helm chart runs in the `containers` step, concurrently with the
     // other tests. This step prepares it, and reports in the summary if it has to be left out.
     Step::new("chaos", "pods", "Install the tools for running containers as pods", || {
         run_script("install.sh yaml")
     })
-    .skip_if(|| docker_is_disabled().or_else(needs_root)),
+    .skip_if(|| docker_is_disabled().or_else(needs_root_and_helm)),
     Step::new("chaos", "containers", "Kill, pause and partition containers under load", || {
         command("docker version").run()?;
         run_script("install.sh compose")?;
-        let skip = if is_root() { "" } else { "--skip kubernetes" };
-        cargo_test(&format!("--test containers -- --include-ignored --nocapture {skip}"))
-            .run_tests()
+        let arguments = "--test containers -- --include-ignored --nocapture";
+        if needs_root_and_helm().is_some() {
+            return cargo_test(&format!("{arguments} --skip kubernetes")).run_tests();
+        }
+        command(&format!("bash .ci/with-helm.sh {CARGO_TEST} {arguments}")).run_tests()
     })
     .skip_if(docker_is_disabled),
+    Step::new("nightly", "advisories", "Check for security advisories", || {
+        run_script("deny.sh advisories")
+    }),
+    Step::new("nightly", "churn", "Create and expire two million keys with each engine", || {
+        cargo_test("--test cluster churn:: -- --ignored --nocapture").run_tests()
+    }),
+    Step::new("nightly", "idle", "Measure the cost of 500 idle strong keyspaces", || {
+        cargo_test("--release --test cluster idle:: -- --ignored --nocapture").run_tests()
+    }),
+    Step::new("nightly", "small-memory", "Check that sled stays below --memory 256MiB", || {
+        cargo_test("--test cluster -- --ignored --nocapture smallest_limit").run_tests()
+    }),
+    Step::new("nightly", "fuzz", "Fuzz each decoder of untrusted input", || run_script("fuzz.sh")),
+    Step::new("nightly", "install", "Install the Debian package and form a cluster", || {
+        run_script("install.sh debootstrap")?;
+        run_script("package.sh")
+    })
+    .skip_if(|| docker_is_disabled().or_else(needs_root)),
+    Step::new("dist", "packages", "Build the tarball and the Debian package", || {
+        run_script("dist.sh")
+    }),
+    Step::new("release", "crates", "Package the client crates, and build them", || {
+        command("cargo package --locked -p coterie-primitives -p coterie-proto -p coterie-client")
+            .run()
+    }),
+    Step::new("release", "image", "Build the container image", || run_script("release.sh image")),
+    Step::new("release", "chart", "Package the Helm chart", || run_script("release.sh chart")),
+    Step::new("release", "book-archive", "Package the book", || run_script("release.sh book")),
+    Step::new("publish", "draft", "Attach target/packages to a draft release on GitHub", || {
+        run_script("release.sh draft")
+    }),
 ];
 
+/// The groups that `cargo xtask ci` leaves out. Each runs only through the command of its name.
+pub(crate) const GROUPS_OUTSIDE_CI: [&str; 4] = ["nightly", "dist", "release", "publish"];
+
 /// The crates that each package must not depend on, even indirectly, outside its tests.
-const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 3] = [
+const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 4] = [
     ("coterie-client", &["sled", "lsm-tree", "chitchat", "clap", "rcgen", "zstd"]),
     ("coterie-core", &["tokio", "async-std", "smol", "async-executor", "futures-executor"]),
     ("coterie", &["coterie-test-support", "proptest", "raft"]),
+    ("coterie-bench", &["coterie-test-support"]),
 ];
 
 /// How many lines of output to print when the planted-bug tests fail.
@@ -181,6 +218,10 @@ fn env_or(name: &str, default: &str) -> String {
 
 fn needs_root() -> Option<&'static str> {
     (!is_root()).then_some("needs root")
+}
+
+fn needs_root_and_helm() -> Option<&'static str> {
+    needs_root().or_else(|| needs_conda_tools(&["helm"], "needs micromamba or helm"))
 }
 
 fn needs_redis() -> Option<&'static str> {
@@ -231,6 +272,13 @@ fn check_dependencies() -> Result {
     println!("{} versions of crates that appear more than once in the tree:", duplicates.len());
     duplicates.iter().for_each(|line| println!("  {line}"));
     Ok(())
+}
+
+fn run_crash_tests(engine: &str) -> Result {
+    cargo_test("--test crash -- --nocapture")
+        .env("COTERIE_TEST_ENGINE", engine)
+        .env("COTERIE_CRASH_ROUNDS", &env_or("COTERIE_CRASH_ROUNDS", "full"))
+        .run_tests()
 }
 
 fn simulate(kind: &str, seeds: &str) -> Result {

@@ -8,12 +8,13 @@ use std::future::poll_fn;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use axum::body::Body;
 use bytes::Bytes;
 use coterie_client::Client;
 use coterie_proto::v1;
+use coterie_test_support::binary::coterie_command;
 use coterie_test_support::harness::{
     Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
 };
@@ -137,12 +138,12 @@ impl CliUser<'_> {
     /// Runs a command with `input` on stdin. Returns its exit code, stdout and stderr.
     pub(crate) fn try_run(&self, args: &str, input: &str) -> (i32, String, String) {
         let node = self.cluster.nodes[0].spec.client_address.to_string();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_coterie"));
+        let mut command = coterie_command();
         if !args.starts_with("--node ") {
             command.args(["--node", &node]);
         }
         command.args(args.split(' '));
-        command.env("XDG_CONFIG_HOME", &self.home).env_remove("COTERIE_TOKEN");
+        command.env("XDG_CONFIG_HOME", &self.home);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("the coterie binary runs");
         let _ignored_if_exited = child.stdin.take().expect("a pipe").write_all(input.as_bytes());
@@ -385,7 +386,7 @@ async fn check_sessions_are_per_user(
             keyspace: STRONG.to_owned(),
             key: key.to_owned(),
             data: data(),
-            session: Some(v1::Session { client, sequence, acknowledged }),
+            session: Some(v1::Session { client, started_ms: 1, sequence, acknowledged }),
             ..Default::default()
         };
         let case = grpc("coterie.v1.Kv/GetAndSet", &request, READ_ALL);

@@ -9,8 +9,11 @@ use std::task::{Context, Poll};
 
 use coterie_core::access::join_token::JoinToken;
 use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::message::{Message, Read, ReadMode, RequestId};
+use coterie_core::types::{Epoch, KeyspaceId};
+use coterie_net::codec::{self, FrameEncoder};
 use coterie_net::proto::peer_client::PeerClient;
-use coterie_net::proto::{EnrollRequest, Frame, Hello, IntroduceRequest, MAGIC, Read};
+use coterie_net::proto::{EnrollRequest, Frame, Hello, IntroduceRequest, MAGIC};
 use coterie_test_support::certificates::{DAY, unix_time};
 use coterie_test_support::harness::{
     Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
@@ -222,8 +225,8 @@ async fn enroll_with_join_token(
 fn join_tokens_are_revoked_with_their_creator_and_on_node_removal() {
     let mut cluster = start_prepared_cluster_securely(Cluster::prepare(3, &["--partitions=8"]));
     let path = |name: &str| cluster.root.path().join(name).display().to_string();
-    // This test removes a node, which rotates the CA and rewrites the CA file. Copy the original CA
-    // certificate, so that the test's clients can use the same file throughout.
+    // A rotation rewrites the CA file. Copy the original CA certificate, so that the test's clients
+    // can use the same file throughout.
     let ca = path("former-ca");
     let token_file = path("token");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -319,12 +322,17 @@ fn enrolled_non_member_cannot_read() {
         addressee,
         ..Hello::default()
     };
-    let key = "k".into();
-    let epoch = u64::MAX;
-    let read = Read { request: 1, key, time_left_us: 1_000_000, epoch, ..Read::default() };
+    let read = Read {
+        request: RequestId(1),
+        keyspace: KeyspaceId::DEFAULT,
+        key: "k".into(),
+        mode: ReadMode::Value,
+        epoch: Epoch(u64::MAX),
+        time_left: std::time::Duration::from_secs(1),
+    };
     let frames = [
         Frame { hello: Some(hello), ..Frame::default() },
-        Frame { reads: vec![read], ..Frame::default() },
+        FrameEncoder::default().encode(&[Message::Read(read)]),
     ];
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let response = runtime.block_on(async {
@@ -335,12 +343,17 @@ fn enrolled_non_member_cannot_read() {
         let mut replies = replies.into_inner();
         loop {
             let frame = replies.message().await.expect("a stream").expect("a read reply");
-            if let Some(response) = frame.read_replies.into_iter().next() {
-                break response;
+            if frame.hello.is_some() {
+                continue;
+            }
+            for message in codec::decode(&frame).expect("a valid frame") {
+                if let Message::ReadReply(response) = message {
+                    return response;
+                }
             }
         }
     });
-    assert!(response.rejection != 0 && response.value.is_empty(), "{response:?}");
+    assert!(response.outcome.is_err(), "{response:?}");
     let log = bootstrap_node.read_log();
     assert!(log.contains("rejected a request from a non-member"), "{log}");
     // Anyone who holds the CA key can sign a certificate that names no individual node. The peer

@@ -1,6 +1,8 @@
 //! The audit log of a real node.
 
 use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::process::Command;
 
 use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
@@ -55,6 +57,41 @@ fn audit_log_records_admin_changes_and_audited_writes_and_rejections() {
     let lines: Vec<_> = text_after.lines().map(|entry| fields_of(&line(entry))).collect();
     assert_eq!(lines, expected.map(|fields| fields.map(expected_json_field)), "{text_after}");
     assert!(!text_after.contains("hidden"));
+}
+
+#[test]
+fn writes_that_reveal_stored_data_are_audited_as_reads() {
+    let mut cluster = Cluster::prepare(1, &["--audit-reads=*", "--partitions=8"]);
+    let log = cluster.root.path().join("audit");
+    cluster.nodes[0].spec.arguments.push(format!("--audit-log={}", log.display()));
+    cluster.nodes[0].spec.arguments.push("--redis-keyspace=s".to_owned());
+    cluster.nodes[0].start();
+    cluster.wait_until_formed();
+    let node = &mut cluster.nodes[0];
+    let run = |command: &str| run_coterie_cli(node, &command.split(' ').collect::<Vec<_>>()).0;
+    assert_eq!(run("keyspace create s --mode strong"), 0);
+    assert_eq!(run("keyspace create c --merge counter"), 0);
+    wait_until("the strong keyspace serves", WAIT_TIMEOUT, || match run("put -k s cas v") {
+        0 => Ok(()),
+        code => Err(code),
+    });
+    assert_eq!(run("put plain v"), 0);
+    assert_ne!(run("cas cas --expect-absent w -k s"), 0);
+    node.http_request("POST", "/v1/c/counter?op=increment", &[], b"");
+    node.delete("/v1/s/deleted");
+    let mut redis = TcpStream::connect(node.spec.client_address).expect("a connection");
+    redis.write_all(b"*3\r\n$6\r\nGETSET\r\n$5\r\nredis\r\n$1\r\nv\r\n").expect("sent");
+    redis.read_exact(&mut [0]).expect("a reply");
+    drop(redis);
+    assert!(node.terminate().success());
+
+    let text = fs::read_to_string(&log).expect("a log");
+    let events = text.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
+    let mut keys: Vec<String> =
+        events.filter_map(|event| Some(event["key"].as_str()?.to_owned())).collect();
+    keys.dedup();
+    assert_eq!(keys, ["cas", "counter", "deleted", "redis"], "{text}");
+    assert!(text.contains("condition_failed"), "{text}");
 }
 
 /// Converts an expected field to JSON. An empty string means that the field is absent.

@@ -3,7 +3,6 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use coterie_test_support::harness::{
@@ -15,7 +14,7 @@ use crate::access::CliUser;
 
 /// Runs a command that must succeed, and returns its stdout.
 #[track_caller]
-fn run_expecting_success(node: &NodeProcess, args: &str) -> String {
+pub(crate) fn run_expecting_success(node: &NodeProcess, args: &str) -> String {
     let (code, out, error) = run_coterie_cli(node, &args.split(' ').collect::<Vec<_>>());
     assert_eq!(code, 0, "{args}: {out} {error}");
     out
@@ -23,7 +22,7 @@ fn run_expecting_success(node: &NodeProcess, args: &str) -> String {
 
 /// Runs a command that must fail with the given message.
 #[track_caller]
-fn run_expecting_failure(node: &NodeProcess, args: &str, reason: &str) {
+pub(crate) fn run_expecting_failure(node: &NodeProcess, args: &str, reason: &str) {
     let (code, out, error) = run_coterie_cli(node, &args.split(' ').collect::<Vec<_>>());
     assert!(code != 0 && error.contains(reason), "{args}: {code} {out} {error}");
 }
@@ -89,7 +88,7 @@ fn create_and_fill_keyspaces(node: &NodeProcess) {
 }
 
 /// Returns the chunk files of all backups at `destination`.
-fn chunk_files(destination: &Path) -> Vec<PathBuf> {
+pub(crate) fn chunk_files(destination: &Path) -> Vec<PathBuf> {
     let backups = fs::read_dir(destination).into_iter().flatten().flatten();
     let directories = backups.filter_map(|backup| fs::read_dir(backup.path().join("rows")).ok());
     let mut chunk_files: Vec<PathBuf> =
@@ -259,32 +258,39 @@ fn incremental_backup_includes_restored_rows() {
 
 #[test]
 fn later_restore_cancels_earlier_one() {
-    let cluster = Cluster::start_with(1, &["--partitions=4"]);
-    let node = &cluster.nodes[0];
+    let mut cluster = Cluster::start_with(3, &["--partitions=4"]);
     let destination = cluster.root.path().join("backups");
     let path = destination.display().to_string();
     fs::create_dir(&destination).expect("a directory");
+    let node = &cluster.nodes[0];
     run_expecting_success(node, "put k v");
     run_expecting_success(node, &format!("backup create {path} --name a"));
-    // Replace the backup's chunk file with a FIFO that has no writer. Reading the FIFO blocks, so
-    // the first restore stalls until the second restore cancels it.
-    let chunk = chunk_files(&destination).remove(0);
-    fs::remove_file(&chunk).expect("removed");
-    assert!(Command::new("mkfifo").arg(&chunk).status().expect("mkfifo runs").success());
     run_expecting_success(node, &format!("backup create {path} --name b"));
+    // The target keyspace needs all three replicas for a write, so restores stall while one is down.
+    run_expecting_success(node, "keyspace create other -w 3");
+    assert!(cluster.nodes[2].terminate().success());
+    let node = &cluster.nodes[0];
     std::thread::scope(|scope| {
-        let first = format!("restore {path} --name a --into other");
-        scope.spawn(move || {
+        let [first, second] =
+            ["a", "b"].map(|name| format!("restore {path} --name {name} --into other --overwrite"));
+        let first = scope.spawn(move || {
             run_expecting_failure(node, &first, "another restore into the same keyspace")
         });
         wait_until("the first restore has started", WAIT_TIMEOUT, || {
-            let status = run_expecting_success(node, "status --verbose");
+            let (_, status, _) = run_coterie_cli(node, &["status", "--verbose"]);
             if status.contains("restored from a in") { Ok(()) } else { Err(status) }
         });
-        run_expecting_success(node, &format!("restore {path} --name b --into other --overwrite"));
+        scope.spawn(move || run_expecting_success(node, &second));
+        first.join().expect("the first restore is canceled");
+        run_expecting_success(node, "keyspace alter other -w 2");
     });
     assert_eq!(run_expecting_success(node, "get k -k other"), "v");
-    assert!(!run_expecting_success(node, "status --verbose").contains("partially restored"));
+    // Another node may not have applied the end of the restore yet.
+    wait_until("no node reports a partial restore", WAIT_TIMEOUT, || {
+        let (_, status, _) = run_coterie_cli(node, &["status", "--verbose"]);
+        let is_clear = status.contains("n1") && !status.contains("partially restored");
+        if is_clear { Ok(()) } else { Err(status) }
+    });
 }
 
 #[test]
@@ -306,7 +312,7 @@ fn backups_are_taken_on_schedule() {
         if status.contains("no successful backup yet") { Err(status) } else { Ok(status) }
     });
     assert!(
-        status.contains(&format!("to {path} every 1d, the last successful backup was scheduled ")),
+        status.contains(&format!("to {path} every 1d, the last successful backup completed ")),
         "{status}"
     );
     let listed = run_expecting_success(node, &format!("backup list {path} --output json"));
@@ -316,7 +322,12 @@ fn backups_are_taken_on_schedule() {
     assert_eq!((&backup["rows"], &backup["keyspaces"][0]), (&1.into(), &"default".into()));
     let metrics = node.get("/metrics").text();
     assert!(metrics.contains(&format!("coterie_backup_age_seconds{{destination=\"{path}\"}}")));
-    assert!(run_expecting_success(node, "backup schedule").contains("  scheduled "));
+    assert!(run_expecting_success(node, "backup schedule").contains(" ago"));
+    // The backup was scheduled for the previous midnight, but its age counts from its completion.
+    let schedules = run_expecting_success(node, "backup schedule --output json");
+    let schedules: Value = serde_json::from_str(&schedules).expect("JSON");
+    let last_success_ms = schedules["schedules"][0]["last_success_ms"].as_u64();
+    assert!(last_success_ms >= backup["completed_ms"].as_u64(), "{schedules} {listed}");
     run_expecting_success(node, &format!("backup schedule {path} --drop"));
     assert!(!run_expecting_success(node, "status --verbose").contains("every 1d"));
 }

@@ -10,6 +10,8 @@ use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
+use crate::engines::migrate_to_lsm;
+
 /// The number of writers per keyspace.
 const WRITERS_PER_KEYSPACE: usize = 3;
 /// The number of successful writes to wait for in each phase: before a node is stopped or drained,
@@ -90,8 +92,10 @@ fn check_drain_and_resume(cluster: &Cluster, workload: &WriterState) {
     drained.put("/kv/k", "w").expect_status(200);
 }
 
+/// Each node also migrates from sled to the LSM engine while it is stopped, as in the guide to
+/// changing the storage engine.
 #[test]
-fn no_request_fails_during_rolling_restart() {
+fn no_request_fails_during_rolling_restart_with_engine_migration() {
     let mut cluster = Cluster::start_with(3, &["--partitions=8"]);
     let create = ["keyspace", "create", "firm", "--mode", "strong"];
     assert_eq!(run_coterie_cli(&cluster.nodes[0], &create).0, 0);
@@ -105,9 +109,12 @@ fn no_request_fails_during_rolling_restart() {
         assert!(cluster.nodes[node].terminate().success());
         let log = cluster.nodes[node].read_log();
         assert!(log.contains("drained leaders_left=0 requests_left=0"), "{log}");
+        let (code, out, error) = migrate_to_lsm(&cluster.nodes[node]);
+        assert!(code == 0 && out.contains(" to lsm: "), "{code}: {out}{error}");
         wait_for_more_writes(&workload);
         cluster.nodes[node].start();
         cluster.wait_until_formed();
+        assert_eq!(cluster.nodes[node].status().expect("a status")["engine"]["name"], "lsm");
         wait_for_more_writes(&workload);
     }
     check_drain_and_resume(&cluster, &workload);

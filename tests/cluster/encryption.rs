@@ -7,8 +7,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use coterie_test_support::harness::{
-    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+    Cluster, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
 };
+
+use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
 
 const VALUE: &str = "a-value-that-nobody-else-may-read";
 
@@ -44,6 +46,55 @@ pub(crate) fn files_containing(directory: &Path, text: &str) -> Vec<String> {
     let searched = Command::new("grep").args(["-rlaF", "--", text]).arg(directory).output();
     let found = searched.expect("grep").stdout;
     String::from_utf8_lossy(&found).lines().map(str::to_owned).collect()
+}
+
+#[test]
+fn copy_of_encrypted_data_directory_grants_no_access() {
+    // The first node has plaintext keys before encryption is enabled. The second never has any.
+    let mut cluster = start_prepared_cluster_securely(Cluster::prepare(1, &["--partitions=8"]));
+    let key_flag = write_key_file(&cluster, '7');
+    let as_node_key = key_flag.replace("--encryption-key-file", "--as-node-key");
+    let wrong_key = write_key_file(&cluster, '8').replace("--encryption-key-file", "--as-node-key");
+    cluster.nodes[0].terminate();
+    cluster.nodes[0].spec.arguments.push(key_flag.clone());
+    cluster.nodes[0].start();
+    assert_no_plaintext_keys(&cluster.nodes[0]);
+    let mut joiner = NodeSpec::new(cluster.root.path(), "n2", &[]);
+    let first = &cluster.nodes[0];
+    let token = wait_for("the sealed CA key is usable", WAIT_TIMEOUT, || {
+        match run_with_node_certificate(first, first, &[&as_node_key, "cluster", "token"]) {
+            (0, token, _) => Ok(token),
+            failed => Err(failed),
+        }
+    });
+    joiner.arguments = vec![key_flag, format!("--join-token={}", token.trim())];
+    let mut joiner = NodeProcess::new(joiner);
+    joiner.start();
+    let create_token = ["token", "create", "admin"];
+    let run = |owner, key: &[&str]| {
+        run_with_node_certificate(owner, first, &[key, &create_token[..]].concat())
+    };
+    for owner in [first, &joiner] {
+        wait_until("the key file unlocks the node's identity", WAIT_TIMEOUT, || {
+            match run(owner, &[&as_node_key]) {
+                (0, ..) => Ok(()),
+                failed => Err(failed),
+            }
+        });
+        assert_no_plaintext_keys(owner);
+        for key in [&[][..], &[wrong_key.as_str()]] {
+            let (code, _, error) = run(owner, key);
+            assert!(code == 2 && error.contains("--as-node-key"), "{code}: {error}");
+        }
+    }
+}
+
+#[track_caller]
+fn assert_no_plaintext_keys(node: &NodeProcess) {
+    wait_until("no file contains a private key", WAIT_TIMEOUT, || {
+        let files = files_containing(&node.spec.data_dir, "PRIVATE KEY");
+        if files.is_empty() { Ok(()) } else { Err(files) }
+    });
 }
 
 #[test]

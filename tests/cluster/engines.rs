@@ -3,6 +3,7 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
+use coterie_test_support::binary::coterie_command;
 use coterie_test_support::harness::{Cluster, NodeProcess};
 
 const KEYS: usize = 50;
@@ -67,13 +68,13 @@ fn sled_compaction_reclaims_space_of_deleted_rows() {
     node.get("/kv/1").expect_status(404);
 }
 
-fn migrate_to_lsm(node: &NodeProcess) -> (i32, String, String) {
+pub(crate) fn migrate_to_lsm(node: &NodeProcess) -> (i32, String, String) {
     run_engine_command(node, &["migrate", "--to", "lsm"])
 }
 
 /// Runs a `coterie` storage engine command for `node`. Returns its exit code, stdout and stderr.
 fn run_engine_command(node: &NodeProcess, arguments: &[&str]) -> (i32, String, String) {
-    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_coterie"));
+    let mut command = coterie_command();
     command.arg("engine").args(arguments).arg("--data-dir").arg(&node.spec.data_dir);
     let output = command.output().expect("the coterie binary runs");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

@@ -3,7 +3,7 @@
 use std::fs::{self, File, Permissions};
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
@@ -11,6 +11,8 @@ use std::time::{Duration, SystemTime};
 use coterie_client::Client;
 use coterie_core::access::join_token::JoinToken;
 use coterie_core::types::Sha256;
+use coterie_proto::v1;
+use coterie_test_support::binary::coterie_command;
 use coterie_test_support::certificates;
 use coterie_test_support::certificates::{DAY, soon_expiring_certificate_pem, unix_time};
 use coterie_test_support::harness::{
@@ -122,8 +124,6 @@ pub(crate) fn start_writer(
     node: &NodeProcess,
 ) -> Arc<AtomicUsize> {
     let bootstrap_node = &cluster.nodes[0];
-    // Create the authentication token through the node that the client will use. Other nodes learn
-    // about a new token slightly later, and could reject it until then.
     let token = run_with_node_certificate(bootstrap_node, node, &["token", "create", "admin"]).1;
     let client = Client::builder().nodes([node.spec.client_address.to_string()]).strict();
     let client = client.ca(bootstrap_node.spec.data_dir.join("keys/ca.pem")).token(token);
@@ -282,9 +282,9 @@ fn node_with_expired_first_certificate_joins_with_new_token() {
 
 /// Starts watching a keyspace through `node`, authenticated with the certificate of `owner`.
 fn watch_with_node_certificate(owner: &NodeProcess, node: &NodeProcess, keyspace: &str) -> Child {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_coterie"));
+    let mut command = coterie_command();
     command.args(["--node", &node.spec.client_address.to_string(), "--as-node"]);
-    command.arg(&owner.spec.data_dir).args(["watch", keyspace, "--json"]);
+    command.arg(&owner.spec.data_dir).args(["watch", "-k", keyspace, "--json"]);
     let mut child = command.stdout(Stdio::piped()).spawn().expect("the coterie binary runs");
     let mut line = String::new();
     let read = BufReader::new(child.stdout.as_mut().expect("piped")).read_line(&mut line);
@@ -485,7 +485,7 @@ fn ca_rotation_invalidates_old_key_without_interrupting_clients() {
 }
 
 #[test]
-fn removing_voter_rotates_ca_and_cli_fetches_new_ca() {
+fn ca_changes_only_on_request_and_cli_fetches_new_ca() {
     let mut cluster = start_secure_cluster(3);
     let third = &cluster.nodes[2];
     wait_until("the third node has the CA key", WAIT_TIMEOUT, || {
@@ -503,6 +503,12 @@ fn removing_voter_rotates_ca_and_cli_fetches_new_ca() {
     admin.run(login.trim().strip_prefix("coterie ").expect("a command"));
     let removed = run_with_node_certificate(first, first, &["cluster", "remove", "n3", "--force"]);
     assert_eq!(removed.0, 0, "{removed:?}");
+    // A node that is about to start a rotation reports that instead of the former key holder.
+    let activities = fetch_status(first).expect("a status")["activities"].to_string();
+    assert!(activities.contains("former members that had the CA key: 1"), "{activities}");
+    assert_eq!(admin.run("cluster ca"), previous.trim());
+
+    admin.run("cluster rotate-ca");
     wait_until(
         "the remaining nodes use a new CA and offer it to clients",
         2 * WAIT_TIMEOUT,
@@ -529,4 +535,38 @@ fn removing_voter_rotates_ca_and_cli_fetches_new_ca() {
     // The CLI must now trust only the new CA, because the removed node has the previous CA key and
     // could use it to impersonate a cluster node.
     assert_eq!(known(), read_key_file(first, "ca.pem"));
+    assert_eq!(admin.run("cluster ca"), known().trim());
+}
+
+#[test]
+fn access_changes_are_in_effect_on_every_node_when_the_call_returns() {
+    let cluster = start_prepared_cluster_securely(Cluster::prepare(3, &["--partitions=8"]));
+    let first = &cluster.nodes[0];
+    let runtime = Runtime::new().expect("a runtime");
+    let _context = runtime.enter();
+    let connect = |node: &NodeProcess, token: &str| {
+        let client = Client::builder().nodes([node.spec.client_address.to_string()]).strict();
+        let client = client.ca(first.spec.data_dir.join("keys/ca.pem")).token(token);
+        client.timeout(WAIT_TIMEOUT).connect().expect("a client").admin()
+    };
+    let who_am_i = |node, token: &str| {
+        runtime.block_on(connect(node, token).send(v1::WhoAmIRequest::default())).map(drop)
+    };
+    let admin_token = run_with_node_certificate(first, first, &["token", "create", "admin"]).1;
+    for node in &cluster.nodes {
+        wait_until("the node serves clients", WAIT_TIMEOUT, || who_am_i(node, &admin_token));
+    }
+    for coordinator in cluster.nodes.iter().cycle().take(12) {
+        let admin = connect(coordinator, &admin_token);
+        let request = v1::CreateTokenRequest { user: "admin".to_owned(), ..Default::default() };
+        let secret = runtime.block_on(admin.send(request)).expect("a token").secret;
+        for node in cluster.nodes.iter().rev() {
+            who_am_i(node, &secret).expect("the new token is accepted");
+        }
+        let id = Sha256::digest(secret.as_bytes()).to_string();
+        runtime.block_on(admin.send(v1::DropTokenRequest { id })).expect("dropped");
+        for node in cluster.nodes.iter().rev() {
+            who_am_i(node, &secret).expect_err("the dropped token is rejected");
+        }
+    }
 }

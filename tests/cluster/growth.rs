@@ -42,6 +42,7 @@ fn run_writer(
 /// Writes `number` to `key`, trying each node in turn from index `first` until one succeeds.
 fn put_with_retry(addresses: &[SocketAddr], keyspace: &str, first: usize, number: u64, key: &str) {
     let agent: ureq::Agent = ureq::Agent::config_builder()
+        .proxy(None)
         .http_status_as_error(false)
         .timeout_global(Some(HTTP_TIMEOUT))
         .build()

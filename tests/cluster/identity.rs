@@ -203,15 +203,24 @@ fn node_with_copied_data_directory_does_not_serve() {
         cluster.nodes[2].put(&format!("/v1/orders/k{number}"), "v").expect_status(200);
     }
     cluster.wait_until_formed();
-    // If two processes run on copies of the same data directory, the one that starts first is
-    // accepted as the member. Start the copy first this time, so the original must be rejected.
+    // If two processes run on copies of the same data directory, the one whose address the cluster
+    // has on record is the member. Start the copy first this time, and wait until its address is
+    // recorded, so that the original must be rejected.
     wipe_node(&mut copied);
     cluster.nodes[2].terminate();
     copy_directory(&cluster.nodes[2].spec.data_dir, &copied.spec.data_dir);
     copied.start();
     copied.wait_ready();
-    cluster.nodes[2].start();
     let copy_address = copied.spec.peer_address.to_string();
+    for viewer in [&cluster.nodes[0], &cluster.nodes[1], &copied] {
+        wait_until("the address of the copy is recorded", WAIT_TIMEOUT, || {
+            let status = viewer.status()?;
+            let mut members = status["members"].as_array().into_iter().flatten();
+            let is_recorded = members.any(|member| member["peer_address"] == copy_address);
+            if is_recorded { Ok(()) } else { Err(status["members"].to_string()) }
+        });
+    }
+    cluster.nodes[2].start();
     wait_until_not_serving(&cluster.nodes[2], &[&copy_address, "copy"]);
     cluster.nodes[1].put("/kv/k?level=all", "v").expect_status(200);
     let logs = cluster.nodes.iter().chain([&copied]).map(NodeProcess::read_log);

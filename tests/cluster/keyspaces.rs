@@ -1,6 +1,8 @@
 //! Tests of creating, describing, altering and dropping keyspaces in a running cluster.
 
 use coterie_proto::v1::{self, put_request};
+use coterie_storage::StorageOptions;
+use coterie_storage::engine_dir::EngineDir;
 use coterie_test_support::harness::{
     Cluster, GrpcClients, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
@@ -169,24 +171,13 @@ fn invalid_keyspace_definitions_are_rejected() {
         );
     }
     create_keyspace(&grpc, "first", "strong", [3, 0, 0]).expect("created");
-    create_keyspace(&grpc, "second", "strong", [0; 3])
-        .expect("n must default to that of the first strong keyspace");
-    let conflicts = [
-        ("first", "quorum", [0; 3], "keyspace \"first\" already exists"),
-        ("third", "strong", [1, 0, 0], "replication factor is fixed at 3"),
-    ];
-    for (name, mode, quorums, fragment) in conflicts {
-        assert_rejected(
-            create_keyspace(&grpc, name, mode, quorums),
-            Code::FailedPrecondition,
-            fragment,
-        );
-    }
+    create_keyspace(&grpc, "second", "strong", [1, 0, 0]).expect("each keyspace has its own n");
     assert_rejected(
-        alter_keyspace(&grpc, "first", [5, 0, 0]),
+        create_keyspace(&grpc, "first", "quorum", [0; 3]),
         Code::FailedPrecondition,
-        "replication factor is fixed at 3",
+        "keyspace \"first\" already exists",
     );
+    alter_keyspace(&grpc, "second", [3, 0, 0]).expect("n can be changed");
     assert_eq!(keyspace_names(&grpc), ["default", "first", "second"]);
 }
 
@@ -212,13 +203,78 @@ fn dropping_keyspace_deletes_keys_and_frees_the_name() {
     assert_rejected(drop_keyspace(&grpc, "default"), Code::FailedPrecondition, text);
 }
 
+/// Returns the value of a metric that has no labels.
+fn gauge(node: &NodeProcess, name: &str) -> Option<u64> {
+    let text = node.get("/metrics").expect_status(200).text();
+    text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+}
+
+#[test]
+fn create_write_drop_cycles_leave_no_groups_or_rows() {
+    // Use the LSM engine, because only the `coterie` binary can open sled.
+    let mut cluster = Cluster::start_with(3, &["--partitions", "8", "--engine", "lsm"]);
+    let all: Vec<GrpcClients> = cluster.nodes.iter().map(NodeProcess::grpc_clients).collect();
+    let mut ids = Vec::new();
+    for cycle in 0..5 {
+        let creator = &all[cycle % 3];
+        ids.push(create_keyspace(creator, "k", "strong", [0; 3]).expect("created").id);
+        // Do not wait for the other nodes or for elections: the first requests must succeed.
+        for number in 0..24 {
+            put(&all[number % 3], "k", &format!("key-{number}")).expect("written");
+        }
+        // One node misses the last drop.
+        if cycle == 4 {
+            cluster.nodes[2].kill();
+        }
+        wait_until("the keyspace is dropped", WAIT_TIMEOUT, || match drop_keyspace(creator, "k") {
+            Err(status) if status.code() != Code::NotFound => Err(status),
+            _ => Ok(()),
+        });
+        for node in cluster.nodes.iter().take(if cycle == 4 { 2 } else { 3 }) {
+            wait_until("the node knows about the drop", WAIT_TIMEOUT, || {
+                let names = keyspace_names(&node.grpc_clients());
+                if names == ["default"] { Ok(()) } else { Err(names) }
+            });
+        }
+    }
+    cluster.nodes[2].start();
+    cluster.nodes[2].wait_ready();
+    for node in &mut cluster.nodes {
+        wait_until("only the system group is left", WAIT_TIMEOUT, || {
+            let groups = gauge(node, "coterie_groups");
+            if groups == Some(1) { Ok(()) } else { Err(groups) }
+        });
+    }
+    // The engine can be inspected only while its node is stopped.
+    for node in &mut cluster.nodes {
+        wait_until("the engine has no dropped keyspace", WAIT_TIMEOUT, || {
+            node.terminate();
+            let directory = EngineDir::new(&node.spec.data_dir, StorageOptions::default());
+            let (engine, _) = directory.and_then(|directory| directory.open()).expect("opened");
+            let mut stored = engine.keyspaces();
+            drop(engine);
+            stored.retain(|keyspace| ids.contains(&keyspace.0));
+            if stored.is_empty() {
+                return Ok(());
+            }
+            node.start();
+            node.wait_ready();
+            Err(stored)
+        });
+    }
+}
+
 #[test]
 fn cli_manages_keyspaces() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let (code, out, error) =
         run_coterie_cli(node, &["keyspace", "create", "orders", "--mode", "strong"]);
-    assert_eq!((code, out.as_str()), (0, "created orders: strong, N=3 R=2 W=2\n"), "{error}");
+    assert_eq!(
+        (code, out.as_str()),
+        (0, "created orders: strong, N=3 R=2 W=2, 16 shards\n"),
+        "{error}"
+    );
     let (_, out, _) = run_coterie_cli(node, &["keyspace", "list"]);
     let lines: Vec<&str> = out.lines().map(str::trim_end).collect();
     assert!(lines[2].starts_with("orders") && lines[2].contains("strong"), "{out}");
@@ -264,7 +320,7 @@ fn ring_view_shows_replicas_for_any_keyspace() {
     assert_eq!(
         partition("%7Ba%7D1"),
         partition("%7Ba%7D2"),
-        "the hash tag must determine the partition"
+        "the hash tag must determine the shard"
     );
     let (code, _, stderr) = run_coterie_cli(node, &["ring", "k", "-k", "nowhere"]);
     assert!(code == 2 && stderr.contains("nowhere"), "{code}: {stderr}");

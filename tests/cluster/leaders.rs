@@ -9,10 +9,9 @@ use coterie_test_support::harness::{
 use serde_json::Value;
 use tonic::{Code, Status};
 
-pub(crate) const SYSTEM_GROUP_ID: u32 = 65_535;
+pub(crate) const SYSTEM_GROUP: &str = "system";
 
-/// Starts three nodes with a strong keyspace and 8 partitions, and waits until every group has a
-/// leader.
+/// Starts three nodes with a strong keyspace of 8 shards, and waits until every group has a leader.
 pub(crate) fn start_strong_cluster() -> Cluster {
     let cluster = Cluster::start_with(3, &["--partitions", "8"]);
     let (code, _, error) =
@@ -34,19 +33,24 @@ pub(crate) fn fetch_raft_groups(node: &NodeProcess) -> Vec<v1::Group> {
     response.expect("the groups").into_inner().groups
 }
 
-fn leader_of(node: &NodeProcess, group: u32) -> String {
+/// Returns the name of a shard's Raft group in the keyspace of [`start_strong_cluster`].
+fn group_name(shard: u32) -> String {
+    format!("s/{shard}")
+}
+
+fn leader_of(node: &NodeProcess, group: &str) -> String {
     let found = fetch_raft_groups(node).into_iter().find(|view| view.group == group);
     found.expect("the node has a replica").leader
 }
 
-fn transfer_leadership(via: &NodeProcess, group: u32, node: &str) -> Result<(), Status> {
+fn transfer_leadership(via: &NodeProcess, group: &str, node: &str) -> Result<(), Status> {
     let grpc = via.grpc_clients();
-    let request = v1::TransferLeaderRequest { group, node: node.to_owned() };
+    let request = v1::TransferLeaderRequest { group: group.to_owned(), node: node.to_owned() };
     grpc.block_on(grpc.admin().transfer_leader(request)).map(drop)
 }
 
 /// Waits until all nodes agree on the leader of `group`, and returns the leader's index.
-fn wait_for_agreed_leader(cluster: &Cluster, group: u32) -> usize {
+fn wait_for_agreed_leader(cluster: &Cluster, group: &str) -> usize {
     wait_for("all nodes agree on the leader", WAIT_TIMEOUT, || {
         let leaders: Vec<String> =
             cluster.nodes.iter().map(|node| leader_of(node, group)).collect();
@@ -55,21 +59,19 @@ fn wait_for_agreed_leader(cluster: &Cluster, group: u32) -> usize {
     })
 }
 
-/// Returns the ID of the node that automatic leader balancing prefers as the leader of a
-/// partition's Raft group.
-fn preferred_leader(cluster: &Cluster, group: u32) -> String {
-    let ids: BTreeSet<String> = cluster.nodes.iter().map(NodeProcess::node_id).collect();
-    ids.into_iter().nth(group as usize % 3).expect("three members")
+/// Returns the names of the shards that `node` leads, in shard order.
+fn shards_led_by(node: &NodeProcess) -> Vec<String> {
+    let led = fetch_raft_groups(node).into_iter().filter(|view| view.role == "leader");
+    led.map(|view| view.group).filter(|group| group != SYSTEM_GROUP).collect()
 }
 
-/// Waits until each of `groups` is led by its preferred leader.
-fn wait_for_balanced_leaders(cluster: &Cluster, groups: &[u32]) {
+/// Waits until each of the three nodes leads two or three of the eight shards.
+fn wait_for_balanced_leaders(cluster: &Cluster) {
     wait_until("leaders are balanced", WAIT_TIMEOUT, || {
-        let leads = |group: &u32| leader_of(&cluster.nodes[0], *group);
-        let leaders: Vec<String> = groups.iter().map(leads).collect();
-        let expected: Vec<String> =
-            groups.iter().map(|group| preferred_leader(cluster, *group)).collect();
-        if leaders == expected { Ok(()) } else { Err((leaders, expected)) }
+        let mut counts: Vec<usize> =
+            cluster.nodes.iter().map(|node| shards_led_by(node).len()).collect();
+        counts.sort_unstable();
+        if counts == [2, 3, 3] { Ok(()) } else { Err(counts) }
     });
 }
 
@@ -78,8 +80,8 @@ fn every_node_reports_its_groups() {
     let cluster = start_strong_cluster();
     for node in &cluster.nodes {
         let groups = fetch_raft_groups(node);
-        let numbers: Vec<u32> = groups.iter().map(|group| group.group).collect();
-        assert_eq!(numbers, [0, 1, 2, 3, 4, 5, 6, 7, SYSTEM_GROUP_ID]);
+        let names: BTreeSet<String> = groups.iter().map(|group| group.group.clone()).collect();
+        assert_eq!(names, (0..8).map(group_name).chain([SYSTEM_GROUP.to_owned()]).collect());
         for group in &groups {
             assert_eq!(group.replicas.len(), 3, "{group:?}");
             assert_eq!(group.role == "leader", group.leader == node.node_id(), "{group:?}");
@@ -99,15 +101,13 @@ fn every_node_reports_its_groups() {
     });
     let metrics = cluster.nodes[0].get("/metrics").expect_status(200).text();
     assert!(metrics.contains("coterie_groups 9"), "{metrics}");
-    let ring = cluster.nodes[0].get("/ring").expect_status(200).json();
-    assert!(ring["partitions"][0]["leader"].is_string(), "{ring}");
 }
 
 #[test]
 fn only_leader_accepts_leadership_transfer_and_followers_report_leader() {
     let cluster = start_strong_cluster();
-    wait_for_balanced_leaders(&cluster, &[3]);
-    for group in [3, SYSTEM_GROUP_ID] {
+    wait_for_balanced_leaders(&cluster);
+    for group in ["s/3", SYSTEM_GROUP] {
         let from = wait_for_agreed_leader(&cluster, group);
         let to = (from + 1) % 3;
         let name = &cluster.nodes[to].spec.name;
@@ -131,62 +131,56 @@ fn only_leader_accepts_leadership_transfer_and_followers_report_leader() {
         });
     }
     let rejection =
-        transfer_leadership(&cluster.nodes[0], 70_000, "n1").expect_err("no such group");
+        transfer_leadership(&cluster.nodes[0], "s/70000", "n1").expect_err("no such group");
     assert_eq!(rejection.code(), Code::InvalidArgument, "{rejection:?}");
 }
 
 #[test]
 fn manually_chosen_leader_stays_when_preferred_leader_returns() {
     let mut cluster = start_strong_cluster();
-    let partitions: Vec<u32> = (0..8).collect();
-    wait_for_balanced_leaders(&cluster, &partitions);
-    // Automatic leader balancing ranks the nodes for each Raft group. Find the node indexes of the
-    // first, second and third choice for group 5. The ranking rotates with the group number, so
-    // these nodes are the first choices for groups 5, 6 and 7, respectively.
-    let position = |id: String| cluster.nodes.iter().position(|node| node.node_id() == id);
-    let [first, second, third] =
-        [5, 6, 7].map(|group| position(preferred_leader(&cluster, group)).expect("a member"));
+    wait_for_balanced_leaders(&cluster);
+    let [first, second, third] = [0, 1, 2];
+    // Choose the first of the node's shards, which balancing would return to it before the others.
+    let group = wait_for("the node leads a shard", WAIT_TIMEOUT, || {
+        shards_led_by(&cluster.nodes[first]).into_iter().next().ok_or("none")
+    });
     let id = cluster.nodes[second].node_id();
     cluster.nodes[first].kill();
-    wait_until("the second choice is the leader", WAIT_TIMEOUT, || {
-        let leaders = [second, third].map(|n| leader_of(&cluster.nodes[n], 5));
-        if leaders.iter().all(|leader| *leader == id) { Ok(()) } else { Err(leaders) }
-    });
     for observer in [second, third] {
         cluster.wait_for_member_state(observer, first, "down");
     }
-    // Make the second-choice node the leader through a manual transfer. That node is already the
-    // leader, so transfer leadership to the third choice and back. Automatic balancing must respect
-    // a manual transfer, so the second-choice node must remain leader when the first-choice node
-    // returns.
+    // The second node may be the leader already, so transfer leadership to the third node first.
+    // Automatic balancing must respect the manual transfer when the preferred leader returns.
     for to in [third, second] {
         let name = &cluster.nodes[to].spec.name;
         let (code, _, error) =
-            run_coterie_cli(&cluster.nodes[to], &["leader", "transfer", "5", name]);
+            run_coterie_cli(&cluster.nodes[to], &["leader", "transfer", &group, name]);
         assert_eq!(code, 0, "{error}");
     }
     cluster.nodes[first].start();
     cluster.nodes[first].wait_ready();
-    wait_for_balanced_leaders(&cluster, &[0, 1, 2, 3, 4, 6, 7]);
-    assert_eq!(leader_of(&cluster.nodes[first], 5), id);
+    wait_until("the other shards return to their preferred leader", WAIT_TIMEOUT, || {
+        if shards_led_by(&cluster.nodes[first]).is_empty() { Err("none") } else { Ok(()) }
+    });
+    assert_eq!(leader_of(&cluster.nodes[second], &group), id);
 }
 
 #[test]
 fn cli_finds_leader_through_any_node() {
     let cluster = start_strong_cluster();
-    let from = wait_for_agreed_leader(&cluster, 5);
+    let from = wait_for_agreed_leader(&cluster, "s/5");
     let to = &cluster.nodes[(from + 1) % 3].spec.name;
     let other = &cluster.nodes[(from + 2) % 3];
-    let (code, out, error) = run_coterie_cli(other, &["leader", "transfer", "5", to]);
-    assert_eq!((code, out), (0, format!("{to} is the leader of group 5\n")), "{error}");
+    let (code, out, error) = run_coterie_cli(other, &["leader", "transfer", "s/5", to]);
+    assert_eq!((code, out), (0, format!("{to} is the leader of group s/5\n")), "{error}");
     let (code, out, error) = run_coterie_cli(other, &["raft", "status"]);
-    assert!(code == 0 && out.contains("8 partition groups"), "{out}{error}");
-    let (code, out, _) = run_coterie_cli(other, &["raft", "status", "5"]);
-    assert!(code == 0 && out.starts_with(&format!("group 5: leader {to}, term ")), "{out}");
+    assert!(code == 0 && out.contains("8 shards"), "{out}{error}");
+    let (code, out, _) = run_coterie_cli(other, &["raft", "status", "s/5"]);
+    assert!(code == 0 && out.starts_with(&format!("group s/5: leader {to}, term ")), "{out}");
     let (_, out, _) = run_coterie_cli(other, &["raft", "status", "system", "--output", "json"]);
     let system: Value = serde_json::from_str(&out).expect("JSON");
     assert_eq!(system["groups"][0]["views"].as_array().map(Vec::len), Some(3), "{out}");
-    let (code, _, error) = run_coterie_cli(other, &["raft", "status", "8"]);
+    let (code, _, error) = run_coterie_cli(other, &["raft", "status", "s/8"]);
     assert!(code == 1 && error.contains("no reachable node has a replica"), "{code}: {error}");
     let (code, out, _) = run_coterie_cli(other, &["cluster", "members"]);
     assert!(code == 0 && out.matches("voter").count() == 2, "{out}");

@@ -15,9 +15,11 @@ use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_cote
 use futures_util::future::join_all;
 use tonic::Code;
 
-/// The node's `--memory` limit in these tests, in MiB. At the smallest allowed limit of 256 MiB,
-/// the sled engine comes too close to the limit for a reliable test.
+/// The node's `--memory` limit in most of these tests, in MiB.
 const MEMORY_MIB: u64 = 384;
+
+/// The smallest limit that a node accepts, in MiB.
+const MIN_MEMORY_MIB: u64 = 256;
 
 /// How long one request is retried while the node rejects it as overloaded.
 const MAX_RETRY_TIME: Duration = Duration::from_secs(300);
@@ -51,13 +53,22 @@ const KEYSPACE: &str = "much";
 #[test]
 #[ignore = "slow; run by cargo xtask ci"]
 fn sled_node_stays_below_memory_limit() {
-    assert_peak_memory_stays_below_limit("sled", &WORKLOADS);
+    assert_peak_memory_stays_below_limit("sled", MEMORY_MIB, &WORKLOADS);
+}
+
+/// Regression test: with two million small rows, sled used 268 MiB of the smallest limit.
+#[test]
+#[ignore = "very slow; run by cargo xtask nightly"]
+fn sled_node_stays_below_smallest_limit() {
+    let many_rows = Workload { rows: 2_000_000, ..WORKLOADS[0] };
+    let loads = [WORKLOADS[1], WORKLOADS[2], WORKLOADS[3], many_rows];
+    assert_peak_memory_stays_below_limit("sled", MIN_MEMORY_MIB, &loads);
 }
 
 #[test]
 #[ignore = "slow; run by cargo xtask ci"]
 fn lsm_node_stays_below_memory_limit() {
-    assert_peak_memory_stays_below_limit("lsm", &WORKLOADS);
+    assert_peak_memory_stays_below_limit("lsm", MEMORY_MIB, &WORKLOADS);
 }
 
 /// Regression test: when many watchers stop reading, the node must end some of their watches
@@ -67,7 +78,7 @@ fn lsm_node_stays_below_memory_limit() {
 #[test]
 fn stalled_watchers_are_terminated_before_memory_limit() {
     const WATCHERS: usize = 80;
-    let cluster = start_node_with_keyspace("sled", "strong");
+    let cluster = start_node_with_keyspace("sled", MEMORY_MIB, "strong");
     let node = &cluster.nodes[0];
     let watch = |_| {
         let mut socket = TcpStream::connect(node.spec.client_address).expect("the node listens");
@@ -112,7 +123,7 @@ fn stalled_watchers_are_terminated_before_memory_limit() {
 #[ignore = "slow; run by cargo xtask ci"]
 fn requests_with_large_responses_stay_below_memory_limit() {
     const TAGS: usize = 50;
-    let cluster = start_node_with_keyspace("lsm", "strong");
+    let cluster = start_node_with_keyspace("lsm", MEMORY_MIB, "strong");
     let node = &cluster.nodes[0];
     let keyspace = || KEYSPACE.to_owned();
     let keys = |tag: usize| (0..10).map(move |row| format!("{{{}}}{row}", tag % TAGS));
@@ -157,8 +168,8 @@ fn requests_with_large_responses_stay_below_memory_limit() {
 }
 
 /// Starts a single node and creates a keyspace with the given mode.
-fn start_node_with_keyspace(engine: &str, mode: &str) -> Cluster {
-    let memory = format!("--memory={MEMORY_MIB}MiB");
+fn start_node_with_keyspace(engine: &str, memory_mib: u64, mode: &str) -> Cluster {
+    let memory = format!("--memory={memory_mib}MiB");
     let settings = ["--replication-factor=1", "--request-timeout=60s", &memory, "--engine", engine];
     let cluster = Cluster::start_with(1, &settings);
     assert_eq!(
@@ -174,9 +185,9 @@ fn connect_to_keyspace(node: &NodeProcess) -> Keyspace {
     client.connect().expect("a client").keyspace(KEYSPACE)
 }
 
-fn assert_peak_memory_stays_below_limit(engine: &str, loads: &[Workload]) {
+fn assert_peak_memory_stays_below_limit(engine: &str, memory_mib: u64, loads: &[Workload]) {
     let peaks = loads.iter().map(|&load| {
-        let cluster = start_node_with_keyspace(engine, load.mode);
+        let cluster = start_node_with_keyspace(engine, memory_mib, load.mode);
         let node = &cluster.nodes[0];
         node.grpc_clients().block_on(write_then_read_all_rows(node, load));
         let peak = peak_memory_mib(node);
@@ -184,7 +195,7 @@ fn assert_peak_memory_stays_below_limit(engine: &str, loads: &[Workload]) {
         peak
     });
     let peaks: Vec<u64> = peaks.collect();
-    assert!(peaks.iter().all(|peak| *peak < MEMORY_MIB), "{engine} used {peaks:?} MiB");
+    assert!(peaks.iter().all(|peak| *peak < memory_mib), "{engine} used {peaks:?} MiB");
 }
 
 async fn write_then_read_all_rows(node: &NodeProcess, load: Workload) {
@@ -223,7 +234,7 @@ async fn retry_until_accepted<T>(call: impl AsyncFn() -> Result<T, ClientError>)
 }
 
 /// Returns the node's peak resident set size.
-fn peak_memory_mib(node: &NodeProcess) -> u64 {
+pub(crate) fn peak_memory_mib(node: &NodeProcess) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid()))
         .expect("the node must be running");
     let line =

@@ -84,6 +84,29 @@ fn every_alert_has_runbook_and_dashboard_panel() {
 }
 
 #[test]
+fn every_dashboard_query_uses_the_variables() {
+    let dashboard: serde_json::Value = serde_json::from_str(DASHBOARD).expect("JSON");
+    let variables = dashboard["templating"]["list"].as_array().expect("variables");
+    let names: Vec<_> = variables.iter().map(|variable| &variable["name"]).collect();
+    assert_eq!(names, ["datasource", "node", "keyspace"]);
+    let panels = dashboard["panels"].as_array().expect("panels");
+    for panel in panels.iter().filter(|panel| panel["type"] != "row") {
+        assert_eq!(panel["datasource"]["uid"], "${datasource}", "{panel}");
+        for target in panel["targets"].as_array().expect("queries") {
+            let query = target["expr"].as_str().expect("a query");
+            for metric in metric_names_in(query) {
+                let (_, rest) = query.split_once(&format!("{metric}{{")).unwrap_or_default();
+                let (selector, _) = rest.split_once('}').unwrap_or_default();
+                assert!(selector.contains(r#"instance=~"$node""#), "{query}");
+                let has_keyspace =
+                    metric.starts_with("coterie_request") || metric.contains("_keyspace_");
+                assert_eq!(selector.contains(r#"keyspace=~"$keyspace""#), has_keyspace, "{query}");
+            }
+        }
+    }
+}
+
+#[test]
 fn metric_label_is_removed_when_keyspace_is_dropped() {
     let cluster = Cluster::start_with(1, &["--partitions=2"]);
     let node = &cluster.nodes[0];

@@ -36,7 +36,11 @@ fn status_tracks_paused_and_killed_nodes() {
     cluster.nodes[2].kill();
     let degraded = "256 without n3: still available";
     wait_for_status(&cluster.nodes[0], 0, &["WARNING: n3 is down", all_available, degraded]);
-    cluster.nodes[0].get("/readyz?quorum=true").expect_status(200);
+    // Unlike `status`, the probe relies on gossip, which may briefly suspect a busy node.
+    wait_until("n1 has a quorum", WAIT_TIMEOUT, || {
+        let ready = cluster.nodes[0].get("/readyz?quorum=true");
+        if ready.status == 200 { Ok(()) } else { Err(ready.text()) }
+    });
 
     cluster.nodes[1].kill();
     let unavailable = "0 of 256 partitions are readable and 0 are writable at QUORUM.";
@@ -54,6 +58,19 @@ fn status_tracks_paused_and_killed_nodes() {
     let reason = "0 of 256 partitions are readable and 0 are writable at QUORUM; missing: n2, n3";
     assert_eq!(not_ready["reason"], reason);
     assert!(cluster.nodes[0].get("/metrics").text().contains("partitions_without_quorum 256"));
+}
+
+/// A starting node waits a few seconds for its peers before it reports that it is ready. Losing the
+/// peers within those seconds must not make it wait again.
+#[test]
+fn node_stays_ready_if_its_peer_fails_right_after_startup() {
+    let mut cluster = Cluster::start_with(2, &["--partitions", "8"]);
+    cluster.nodes[0].terminate();
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_ready();
+    cluster.nodes[1].kill();
+    wait_for_status(&cluster.nodes[0], 4, &["n2 is down"]);
+    cluster.nodes[0].get("/readyz").expect_status(200);
 }
 
 #[test]

@@ -3,11 +3,14 @@
 
 use std::process::{Child, Command, Stdio};
 
-use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until};
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
+};
 use coterie_test_support::ports::free_address;
 use serde_json::{Value, json};
 
 use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
+use crate::events::wait_for_fresh_samples;
 
 /// A browser session with one window.
 struct Browser {
@@ -57,7 +60,7 @@ impl Browser {
         let element = format!("document.getElementById('{id}')");
         wait_until(&format!("#{id} contains {expected:?}"), WAIT_TIMEOUT, || {
             let text = self.evaluate_javascript(&format!(
-                "{element}.checkVisibility() && {element}.innerText"
+                "{element}?.checkVisibility() && {element}.innerText"
             ));
             if text.as_str().is_some_and(|content| content.contains(expected)) {
                 Ok(())
@@ -67,8 +70,51 @@ impl Browser {
         });
     }
 
+    /// Waits until exactly `expected` elements match `selector`.
+    #[track_caller]
+    fn wait_for_count(&self, selector: &str, expected: u64) {
+        wait_until(&format!("{expected} elements match {selector}"), WAIT_TIMEOUT, || {
+            let count = self.count_elements(selector);
+            if count == expected { Ok(()) } else { Err(count) }
+        });
+    }
+
+    /// Waits for an element that matches `selector` and contains `text`, and clicks it.
+    #[track_caller]
+    fn click(&self, selector: &str, text: &str) {
+        let script = format!(
+            "[...document.querySelectorAll({})].filter((it) => it.textContent.includes({}))\
+             .slice(0, 1).map((it) => it.click()).length",
+            json!(selector),
+            json!(text)
+        );
+        wait_until(&format!("{selector} with {text:?} is clicked"), WAIT_TIMEOUT, || {
+            let clicked = self.evaluate_javascript(&script);
+            if clicked == 1 { Ok(()) } else { Err(clicked) }
+        });
+    }
+
+    /// Opens a page of the console without reloading it.
+    fn navigate(&self, fragment: &str) {
+        self.evaluate_javascript(&format!("location.hash = {}", json!(fragment)));
+    }
+
+    /// Makes the window as narrow as a phone's screen.
+    fn emulate_phone(&self) {
+        let phone = json!({ "width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": true });
+        let command = json!({ "cmd": "Emulation.setDeviceMetricsOverride", "params": phone });
+        self.post_webdriver_command("/goog/cdp/execute", &command).expect("a small screen");
+    }
+
+    /// Fails if the page needs horizontal scrolling after [`Browser::emulate_phone`].
+    #[track_caller]
+    fn assert_fits_phone(&self) {
+        assert_eq!(self.evaluate_javascript("document.documentElement.scrollWidth"), 360);
+    }
+
     /// Fills in a field and submits its form.
     fn submit_form(&self, id: &str, text: &str) {
+        self.wait_for_count(&format!("#{id}"), 1);
         let field = format!("document.getElementById('{id}')");
         self.evaluate_javascript(&format!(
             "({field}.value = {}, {field}.form.requestSubmit())",
@@ -98,43 +144,150 @@ impl Drop for Browser {
     }
 }
 
+/// Markup that would run a script if the console parsed it.
+const MARKUP: &str = "<img src=x onerror=alert(1)>";
+
+fn run_cli(node: &NodeProcess, arguments: &[&str]) {
+    let (code, _, stderr) = run_coterie_cli(node, arguments);
+    assert_eq!(code, 0, "{arguments:?}: {stderr}");
+}
+
 #[test]
 #[ignore = "requires Chromium and chromedriver"]
 fn open_console_tracks_node_failures() {
     let mut cluster = Cluster::start_with(3, &["--partitions=16"]);
-    let xss_key = "<img src=x>";
-    assert_eq!(
-        run_coterie_cli(&cluster.nodes[0], &["put", xss_key, "12345", "--level", "all"]).0,
-        0
-    );
+    run_cli(&cluster.nodes[0], &["put", "<img src=x>", "12345", "--level", "all"]);
     let browser = Browser::open(&cluster.nodes[0].url("/ui"));
     browser.wait_for_text("health", "Healthy: all 3 nodes are up");
-    browser.wait_for_text("keyspaces", "default\tlast write wins\t3\t1\t16 B");
+    browser.wait_for_text("keyspaces", "default\tlast write wins\t–\t3\t1\t16 B");
+    browser.wait_for_text("ring", "tolerates the loss of any one node");
     assert_eq!(browser.count_elements("#ring [data-node]"), 3);
-    browser.submit_form("key", xss_key);
+    wait_for_fresh_samples(&cluster.nodes[..1]);
+    assert!(browser.count_elements(".chart .value-tick").as_u64() >= Some(6));
+    assert!(browser.count_elements(".chart .time-tick").as_u64() >= Some(6));
+    browser.emulate_phone();
+    browser.assert_fits_phone();
+
+    // The page of a node shows data that only that node has, although another node serves it.
+    browser.click("#nodes a", "n3");
+    browser.wait_for_text("node-details", "Peers, as this node sees them");
+    browser.wait_for_text("node-events", "n3 started");
+    browser.wait_for_count(".chart .line.error[d^=M]", 1);
+    browser.assert_fits_phone();
+    browser.navigate("#/keys?key=<img src=x>");
     browser.wait_for_text("replicas", "5 B");
-    assert_eq!(
-        (browser.count_elements("#replicas tbody tr"), browser.count_elements("img")),
-        (json!(3), json!(0))
-    );
+    assert_eq!(browser.count_elements("#replicas tbody tr"), 3);
+    assert_eq!(browser.count_elements("main img"), 0);
 
-    // The page must fit a phone screen without horizontal scrolling.
-    let phone = json!({ "width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": true });
-    let command = json!({ "cmd": "Emulation.setDeviceMetricsOverride", "params": phone });
-    browser.post_webdriver_command("/goog/cdp/execute", &command).expect("a small screen");
-    assert_eq!(browser.evaluate_javascript("document.documentElement.scrollWidth"), 360);
-
+    browser.click("#pages a", "Events");
     cluster.nodes[2].kill();
+    browser.wait_for_text("events", "n3 became unreachable");
+    browser.assert_fits_phone();
+    browser.click("#pages a", "Overview");
     browser.wait_for_text("health", "Warning: n3 is down");
+    browser.wait_for_count("#ring [data-mark=\"missing a replica\"]", 1);
     cluster.nodes[1].kill();
     browser.wait_for_text("health", "Outage: n2 and n3 are down");
-    assert_eq!(browser.count_elements("#ring [data-mark=\"no quorum\"]"), 1);
+    browser.wait_for_count("#ring [data-mark=\"no quorum\"]", 1);
+    // Without a quorum the value cannot be read, but the surviving replica is still shown.
+    browser.navigate("#/keys?key=<img src=x>");
+    browser.wait_for_text("replicas", "5 B");
+    assert_eq!(browser.count_elements("#value .error"), 1);
+
+    browser.click("#pages a", "Overview");
     cluster.nodes[0].kill();
     browser.wait_for_text("connection-error", "n1 is not responding");
     cluster.nodes.iter_mut().for_each(|node| node.start());
     browser.wait_for_text("health", "Healthy");
-    assert_eq!(browser.count_elements("#connection-error[hidden]"), 1);
+    browser.wait_for_count("#connection-error[hidden]", 1);
     browser.assert_no_script_errors();
+}
+
+#[test]
+#[ignore = "requires Chromium and chromedriver"]
+fn console_shows_untrusted_values_and_backups() {
+    let cluster = Cluster::start_with(1, &["--partitions=4"]);
+    let node = &cluster.nodes[0];
+    let put_raw = |path: &str, value: &[u8]| {
+        let headers = [("content-type", "application/octet-stream")];
+        node.http_request("PUT", path, &headers, value).expect_status(200);
+    };
+    let document = format!(r#"{{"id":9007199254740993,"html":"{MARKUP}"}}"#);
+    put_raw("/kv/doc:json?ttl=150m", document.as_bytes());
+    put_raw("/kv/doc:binary", b"\xff\x00AB");
+    put_raw("/kv/doc:large", &vec![b'x'; 100_000]);
+    run_cli(node, &["put", &format!("doc:a/../?#%&+\u{202e}{MARKUP}"), MARKUP]);
+    let puts = (0..120).map(|n| json!({ "op": "put", "key": format!("row:{n}"), "value": "" }));
+    let batch = json!({ "operations": puts.collect::<Vec<_>>() }).to_string();
+    node.http_request("POST", "/v1/default?op=batch", &[], batch.as_bytes()).expect_status(200);
+    run_cli(node, &["keyspace", "create", "carts", "--merge", "siblings"]);
+    put_raw("/v1/carts/ada", b"tea");
+    put_raw("/v1/carts/ada", b"\xfe");
+    run_cli(node, &["keyspace", "create", "tags", "--merge", "set"]);
+    run_cli(node, &["update-set", "post", "--add", MARKUP, "-k", "tags"]);
+    let destination = cluster.root.path().join("backups");
+    std::fs::create_dir(&destination).expect("a directory");
+    let destination = destination.to_str().expect("UTF-8");
+    run_cli(node, &["backup", "create", destination, "--name", "first"]);
+
+    let browser = Browser::open(&node.url("/ui#/keys"));
+    browser.emulate_phone();
+    browser.wait_for_count(".keys li", 100);
+    browser.click("#more-keys", "");
+    browser.wait_for_count(".keys li", 124);
+    browser.submit_form("prefix", "doc:");
+    browser.wait_for_count(".keys li", 4);
+
+    // JSON is indented without rounding its numbers.
+    browser.click(".keys a", "doc:json");
+    browser.wait_for_text("value", "{\n  \"id\": 9007199254740993,\n");
+    browser.wait_for_text("key-details", "TTL\n2 h");
+    let version = node.get("/kv/doc:json").json()["version"].take();
+    browser.wait_for_text("key-details", version.as_str().expect("a version"));
+    assert_eq!(browser.count_elements("main img"), 0);
+    browser.click("#value button", "Text");
+    browser.wait_for_text("value", &document);
+    browser.click("#value button", "Hex");
+    browser.wait_for_text("value", "0000  7b 22 69 64");
+    browser.assert_fits_phone();
+    browser.click(".keys a", "doc:binary");
+    browser.wait_for_text("value", "0000  ff 00 41 42");
+    browser.click(".keys a", "doc:large");
+    browser.wait_for_text("value", "Showing the first 64 KiB");
+    // The character that reverses the direction of text is shown as an escape.
+    browser.click(".keys a", "doc:a/../?#%&+\\u202e<img");
+    browser.wait_for_text("value", MARKUP);
+    assert_eq!(browser.count_elements("main img"), 0);
+    browser.assert_fits_phone();
+
+    browser.navigate("#/keys?keyspace=carts&key=ada");
+    browser.wait_for_text("value", "tea");
+    browser.wait_for_text("value", "0000  fe");
+    browser.navigate("#/keys?keyspace=tags&key=post");
+    browser.wait_for_text("value", "A set of 1 element");
+    assert_eq!(browser.count_elements("main img"), 0);
+    browser.navigate("#/keys?key=absent");
+    browser.wait_for_text("value", "This key has no value");
+
+    browser.click("#pages a", "Backups");
+    browser.wait_for_text("schedules", "No backups are scheduled");
+    browser.submit_form("destination", destination);
+    browser.wait_for_text("backups", "first");
+    // The destination of a schedule is listed without being entered.
+    run_cli(node, &["backup", "schedule", destination, "--every", "1d", "--keep", "2"]);
+    browser.click("#pages a", "Events");
+    browser.wait_for_text("events", "backup first completed");
+    browser.click("#pages a", "Backups");
+    browser.wait_for_text("schedules", destination);
+    browser.wait_for_text("backups", "first");
+    browser.assert_fits_phone();
+    browser.assert_no_script_errors();
+
+    // Even a bug in the console could neither parse markup nor write a key.
+    let parse = "(() => { try { document.body.innerHTML = '<b>' } catch (e) { return e.name } })()";
+    assert_eq!(browser.evaluate_javascript(parse), "TypeError");
+    let delete = "fetch('/kv/doc:json', { method: 'DELETE' }).then((response) => response.status)";
+    assert_eq!(browser.evaluate_javascript(delete), 403);
 }
 
 #[test]
@@ -148,26 +301,47 @@ fn console_respects_user_permissions() {
         assert_eq!(code, 0, "{stderr}");
         out.trim().to_owned()
     };
-    run("put k 12345");
-    let [reader, observer] = ["reader", "observer"].map(|role| {
+    run("put user:1 12345");
+    run("put secret hunter2");
+    run("keyspace create billing");
+    run("role create support");
+    run("role grant support read -k default --prefix user:");
+    let [support, observer] = ["support", "observer"].map(|role| {
         run(&format!("user create {role} --role {role}"));
         run(&format!("token create {role}"))
     });
     let browser = Browser::open(&node.url("/ui").replace("http:", "https:"));
     browser.wait_for_text("login", "requires authentication");
-    assert_eq!(browser.count_elements("#nodes tr"), 0);
+    assert_eq!(browser.count_elements("main *, nav *"), 0);
 
-    browser.submit_form("token", &reader);
-    browser.wait_for_text("login", "may not observe the cluster");
-    browser.submit_form("key", "k");
+    // The key browser starts at the only prefix that the user may read.
+    browser.submit_form("token", &support);
+    browser.click(".keys a", "user:1");
+    browser.wait_for_text("value", "12345");
     browser.wait_for_text("replicas", "5 B");
-    assert_eq!(browser.count_elements("#nodes tr"), 0);
+    assert_eq!(browser.count_elements("#keyspace option"), 1);
+    assert_eq!(browser.count_elements("nav a"), 1);
+    browser.navigate("#/keys?prefix=s&key=secret");
+    browser.wait_for_text("key-list", "permission denied");
+    browser.wait_for_text("key-details", "permission denied");
+    browser.navigate("#/overview");
+    browser.wait_for_text("page", "may not observe the cluster");
+    browser.click("#log-out", "");
+    browser.wait_for_text("login", "logged out");
+    assert_eq!(browser.count_elements("main *, nav *"), 0);
 
     browser.submit_form("token", &observer);
     browser.wait_for_text("nodes", "n1");
-    browser.submit_form("key", "k");
-    browser.wait_for_text("lookup-result", "may not read");
-    assert_eq!(browser.count_elements("#replicas tr"), 0);
+    browser.navigate("#/keys?key=user:1");
+    browser.wait_for_text("page", "may not read");
+    assert_eq!(browser.count_elements("#value, #replicas"), 0);
+    browser.navigate("#/backups");
+    browser.wait_for_text("page", "may not administer the cluster");
     assert_eq!(browser.evaluate_javascript("localStorage.length + sessionStorage.length"), 0);
+
+    // The console ends the session as soon as the token stops working.
+    run("user drop observer");
+    browser.wait_for_text("login", "Log in");
+    assert_eq!(browser.count_elements("main *, nav *"), 0);
     browser.assert_no_script_errors();
 }

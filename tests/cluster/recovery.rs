@@ -4,7 +4,7 @@ use coterie_test_support::harness::{
     Cluster, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
 };
 
-use crate::leaders::{SYSTEM_GROUP_ID, fetch_raft_groups, start_strong_cluster};
+use crate::leaders::{SYSTEM_GROUP, fetch_raft_groups, start_strong_cluster};
 
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
@@ -24,7 +24,7 @@ fn cluster_recovers_from_single_surviving_node_and_others_rejoin() {
     for lost in 0..2 {
         cluster.wait_for_member_state(2, lost, "down");
     }
-    let lines = ["group system: lost n1, n2; recovers from n3", "group 0, 1, 2, 3"];
+    let lines = ["group system: lost n1, n2; recovers from n3", "s/0, s/1, s/2, s/3"];
     wait_until("the recovery plan is printed", WAIT_TIMEOUT, || {
         let (code, _, plan) = run_coterie_cli(&cluster.nodes[2], &recover[..2]);
         let needs_confirmation = code == 2 && plan.contains("stdin is not a terminal");
@@ -61,7 +61,7 @@ fn cluster_recovers_from_single_surviving_node_and_others_rejoin() {
 }
 
 #[test]
-fn lost_partitions_restart_empty_without_stale_data() {
+fn lost_shards_restart_empty_without_stale_data() {
     let mut cluster = start_strong_cluster();
     let keys: Vec<String> = (0..40).map(|number| format!("k{number}")).collect();
     keys.iter().for_each(|key| put_via_cli(&cluster, 0, key, "old"));
@@ -77,8 +77,8 @@ fn lost_partitions_restart_empty_without_stale_data() {
         let is_complete = reports
             .iter()
             .flatten()
-            .all(|group| voter_count(group) == 3 || group.group == SYSTEM_GROUP_ID);
-        // Count each node's partition groups. Subtract one for the system group (the Raft group for
+            .all(|group| voter_count(group) == 3 || group.group == SYSTEM_GROUP);
+        // Count each node's shard groups. Subtract one for the system group (the Raft group for
         // cluster metadata), of which every node has a replica.
         let group_counts: Vec<usize> = reports.iter().map(|report| report.len() - 1).collect();
         let shrunk_node = group_counts[..3].iter().position(|count| *count < 8);
@@ -121,7 +121,7 @@ fn lost_partitions_restart_empty_without_stale_data() {
     };
     let (surviving_values, missing): (Vec<_>, Vec<_>) =
         keys.iter().map(read).partition(Option::is_some);
-    // The partitions that the survivor had transferred to n4 lost all their replicas, so they must
+    // The shards that the survivor had transferred to n4 lost all their replicas, so they must
     // be empty after the recovery. Their keys must not revert to the value "old", which the
     // survivor stored before the transfer.
     assert!(surviving_values.iter().flatten().all(|value| value == "new"), "{surviving_values:?}");
@@ -130,6 +130,46 @@ fn lost_partitions_restart_empty_without_stale_data() {
         "{} keys were lost",
         missing.len()
     );
+}
+
+#[test]
+fn lost_sole_replica_restarts_empty_and_other_shards_keep_their_data() {
+    let mut cluster = Cluster::start_with(3, &["--partitions", "8"]);
+    let create = ["keyspace", "create", "s", "--mode", "strong", "--shards", "4", "-n", "1"];
+    let (code, _, error) = run_coterie_cli(&cluster.nodes[0], &create);
+    assert_eq!(code, 0, "{error}");
+    let keys: Vec<String> = (0..24).map(|number| format!("k{number}")).collect();
+    keys.iter().for_each(|key| put_via_cli(&cluster, 0, key, "old"));
+    cluster.nodes[2].kill();
+    cluster.wait_for_member_state(0, 2, "down");
+
+    let run_until = |arguments: &[&str], expected_success: bool, text: &str| {
+        wait_until("the command has the expected result", WAIT_TIMEOUT, || {
+            let (code, out, error) = run_coterie_cli(&cluster.nodes[0], arguments);
+            let output = format!("{out}{error}");
+            let is_expected = (code == 0) == expected_success && output.contains(text);
+            if is_expected { Ok(()) } else { Err(format!("{arguments:?}: {code}: {output}")) }
+        });
+    };
+    run_until(&["raft", "status", "s"], true, "no reachable replica: s/");
+    run_until(&["cluster", "remove", "n3"], false, "holds the only replica");
+    run_until(&["cluster", "remove", "n3", "--force"], true, "");
+    wait_until("every shard has a leader", WAIT_TIMEOUT, || {
+        let result = run_coterie_cli(&cluster.nodes[0], &["raft", "recover", "--yes"]);
+        let groups = cluster.nodes[..2].iter().flat_map(fetch_raft_groups);
+        let led = groups.filter(|group| group.group != SYSTEM_GROUP && group.role == "leader");
+        if led.count() == 4 { Ok(()) } else { Err(result) }
+    });
+
+    let is_kept = |key: &&String| {
+        wait_for("the key is readable", WAIT_TIMEOUT, || match get_via_cli(&cluster, 0, key) {
+            Err(error) if error.contains("not found") => Ok(false),
+            other => other.map(|value| value == "old"),
+        })
+    };
+    let (kept, lost): (Vec<&String>, Vec<&String>) = keys.iter().partition(is_kept);
+    assert!(!kept.is_empty() && !lost.is_empty(), "kept {kept:?}, lost {lost:?}");
+    put_via_cli(&cluster, 0, lost[0], "new");
 }
 
 fn put_via_cli(cluster: &Cluster, node: usize, key: &str, value: &str) {

@@ -5,6 +5,7 @@
 //! exercises redis-py. Both need software that `.ci/run` installs.
 
 mod differential;
+mod order;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -104,7 +105,7 @@ fn redis_api_preserves_reply_order_and_honors_ttls() {
     check_pipelined_reply_order(nodes[0]);
     check_fragmented_requests(nodes[0]);
     check_malformed_requests(nodes[0]);
-    check_cross_partition_transaction_is_rejected(nodes[0]);
+    check_cross_shard_transaction_is_rejected(nodes[0]);
     check_ttls(nodes[0], nodes[1]);
 }
 
@@ -177,8 +178,8 @@ fn check_malformed_requests(node: SocketAddr) {
     }
 }
 
-/// Checks that a transaction that spans partitions is rejected entirely.
-fn check_cross_partition_transaction_is_rejected(node: SocketAddr) {
+/// Checks that a transaction that spans shards is rejected entirely.
+fn check_cross_shard_transaction_is_rejected(node: SocketAddr) {
     let mut connection = RespConnection::open(node);
     let keys: Vec<String> = (0..16).map(|n| format!("spread-{n}")).collect();
     assert_eq!(connection.call("MULTI"), "+OK");

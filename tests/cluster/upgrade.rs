@@ -4,6 +4,7 @@
 use std::fs;
 
 use coterie_core::compatibility::{NEXT_VERSION_VALUE, ProtocolVersion};
+use coterie_test_support::binary::coterie_command;
 use coterie_test_support::harness::{
     Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
@@ -183,7 +184,7 @@ fn prerelease_data_directory_is_rejected_and_left_unchanged() {
     });
     node.kill();
     assert!(is_explained(&node.read_log()), "{}", node.read_log());
-    let mut compact = std::process::Command::new(env!("CARGO_BIN_EXE_coterie"));
+    let mut compact = coterie_command();
     compact.args(["engine", "compact", "--data-dir"]).arg(&directory);
     let output = compact.output().expect("the binary runs");
     let stderr = String::from_utf8_lossy(&output.stderr);

@@ -165,6 +165,7 @@ impl ComposeProject {
         let nodes = || self.cluster.nodes.iter().chain(&self.pending_nodes);
         if nodes().count() == MAX_NODES {
             command.args(["--file", SIXTH_NODE_FILE]);
+            command.env("COTERIE_EXPECTED_NODES", INITIAL_NODES.to_string());
         }
         if !self.versions.is_empty() {
             command.args(["--file", UPGRADE_FILE]);

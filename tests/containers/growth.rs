@@ -1,10 +1,10 @@
 //! Scales a cluster from three nodes to six and back under load, and kills a node during the
 //! scale-out.
 
-use std::process::Command;
 use std::time::Duration;
 
 use coterie_proto::v1::Level;
+use coterie_test_support::binary::coterie_command;
 use coterie_test_support::harness::{WAIT_TIMEOUT, wait_until};
 use coterie_test_support::rng::SimRng;
 
@@ -75,7 +75,7 @@ fn log_in(compose: &ComposeProject) {
     let login =
         assert_success_and_get_stdout("token create", login).replace("127.0.0.1:7400", &address);
     let outputs = [&*login, "coterie put greeting hello", "coterie get greeting"].map(|line| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_coterie"));
+        let mut command = coterie_command();
         command.args(line.split(' ').skip(1)).env("COTERIE_NODE", &address);
         command.env("XDG_CONFIG_HOME", compose.cluster.root.path());
         assert_success_and_get_stdout(line, command.output().expect("the coterie binary runs"))

@@ -1,4 +1,4 @@
-//! Checks that a cluster from the Kubernetes manifest survives pod restarts with new addresses, a
+//! Checks that a cluster from the Helm chart survives pod restarts with new addresses, a
 //! restart of all pods, and a lost volume.
 
 use std::time::Duration;

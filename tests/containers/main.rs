@@ -1,6 +1,6 @@
 //! Container tests: five nodes run from the shipped Compose file, and are killed, paused and
 //! disconnected under load. The image is built locally without pulling anything. The `kubernetes`
-//! test derives its containers from the Kubernetes manifest instead of the Compose file.
+//! test derives its containers from the Helm chart instead of the Compose file.
 //!
 //! Security is enabled, as it is by default, except in `restart` and `upgrade`.
 //!

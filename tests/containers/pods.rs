@@ -1,8 +1,8 @@
-//! Emulates the pods of `docker/kubernetes/coterie.yaml` with Docker containers.
+//! Emulates the pods of the Helm chart with Docker containers.
 //!
-//! The arguments, environment, user, mounts, probes and DNS names come from the manifest, and the
-//! Secret comes from `secret.sh`. Requires `python3` with PyYAML to parse them, and `curl` to run
-//! the probes.
+//! The arguments, environment, user, mounts, probes and DNS names come from the rendered
+//! manifest, and the Secret comes from `secret.sh`. Requires `helm`, `python3` with PyYAML to parse
+//! the manifest, and `curl` to run the probes.
 
 use std::fs::{self, Permissions};
 use std::io::Write;
@@ -20,7 +20,7 @@ use crate::compose::{SERIAL_LOCK, find_free_subnet};
 use crate::docker::{assert_success_and_get_stdout, run_docker, try_run_docker};
 use crate::image::{BINARY_PATH, ContainerImage};
 
-const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docker/kubernetes");
+const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docker/helm");
 const NAMESPACE: &str = "shop";
 
 /// Docker containers that emulate the pods of the StatefulSet. Dropping this value removes them,
@@ -38,11 +38,10 @@ pub(crate) struct EmulatedPods {
 }
 
 impl EmulatedPods {
-    /// Parses the manifest and creates the Secret, without starting any pod.
+    /// Renders the chart and creates the Secret, without starting any pod.
     pub(crate) fn prepare() -> EmulatedPods {
         let guard = SERIAL_LOCK.lock();
-        let manifests =
-            parse_yaml(&fs::read_to_string(format!("{DIRECTORY}/coterie.yaml")).expect("read"));
+        let manifests = parse_yaml(&render_chart());
         let stateful_set = manifests
             .iter()
             .find(|manifest| manifest["kind"] == "StatefulSet")
@@ -238,6 +237,13 @@ impl Drop for EmulatedPods {
         }
         try_run_docker(&["network", "rm", &self.project]);
     }
+}
+
+/// Renders the chart with its default values.
+fn render_chart() -> String {
+    let mut helm = Command::new("helm");
+    helm.args(["template", "coterie", &format!("{DIRECTORY}/coterie"), "--namespace", NAMESPACE]);
+    assert_success_and_get_stdout("helm template", helm.output().expect("helm is installed"))
 }
 
 /// Parses a multi-document YAML string.

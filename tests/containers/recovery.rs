@@ -10,7 +10,7 @@ use crate::docker::assert_success_and_get_stdout;
 const KEYS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
 
 /// The index of the only node that is not killed. It is the only node in its zone, and each zone
-/// has a replica of every partition, so it stores every key.
+/// has a replica of every shard, so it stores every key.
 const SURVIVOR: usize = 2;
 
 #[test]

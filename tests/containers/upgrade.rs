@@ -73,7 +73,7 @@ fn rolling_upgrade_and_downgrade_lose_no_writes() {
 
 /// Appends to a key in a strong keyspace exactly once. The session header makes retries idempotent.
 fn append_exactly_once(compose: &ComposeProject, node: usize, round: usize) {
-    let session = format!("00000000000000ab/{}", round * NODES + node + 1);
+    let session = format!("00000000000000ab@1/{}", round * NODES + node + 1);
     let headers = [("content-type", "application/octet-stream"), ("coterie-session", &session)];
     let suffix = format!("{round}{node},");
     wait_until("a strong keyspace accepts a write", WAIT_TIMEOUT, || {

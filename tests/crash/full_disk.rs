@@ -9,7 +9,7 @@ use std::process::Command;
 
 use coterie_proto::v1::Level;
 use coterie_test_support::harness::{
-    Cluster, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
+    Cluster, HttpReply, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
 };
 use coterie_test_support::ledger::{Ledger, assert_no_violations};
 use coterie_test_support::load::{
@@ -81,12 +81,15 @@ fn deletes_and_drops_free_space_on_full_disk() {
     node.delete("/v1/first/0").expect_status(200);
     let dropped = run_coterie_cli(&node, &["keyspace", "drop", "first", "--yes"]);
     assert_eq!(dropped.0, 0, "{dropped:?}");
-    wait_until("writes resume", WAIT_TIMEOUT, || {
-        let reply = node.put("/kv/again", "v");
-        if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
-    });
     create("second");
-    assert_eq!(put_until_full(&node, "second", accepted / 2), accepted / 2, "of {accepted}");
+    // The engine frees the dropped rows in the background, so the disk can fill up again before all
+    // of their space is reusable.
+    for key in 0..accepted / 2 {
+        wait_until("the dropped keyspace's space is reused", WAIT_TIMEOUT, || {
+            let reply = put_large_value(&node, "second", key);
+            if reply.status == 200 { Ok(()) } else { Err((key, accepted, reply.text())) }
+        });
+    }
 }
 
 /// When a node's WAL is full, the other nodes must take over the Raft groups that it leads.
@@ -126,13 +129,10 @@ fn node_with_full_disk_gives_up_leadership() {
 /// Writes up to `count` large values, until the disk is full. Returns the number that were
 /// accepted.
 fn put_until_full(node: &NodeProcess, keyspace: &str, count: usize) -> usize {
-    let headers = [("content-type", "application/octet-stream")];
-    let value = vec![7; 400 << 10];
     (0..count)
         .find(|key| {
-            let path = format!("/v1/{keyspace}/{key}");
             wait_for("the write succeeds or the disk is full", WAIT_TIMEOUT, || {
-                let reply = node.http_request("PUT", &path, &headers, &value);
+                let reply = put_large_value(node, keyspace, *key);
                 match reply.status {
                     200 => Ok(false),
                     507 => Ok(true),
@@ -141,6 +141,11 @@ fn put_until_full(node: &NodeProcess, keyspace: &str, count: usize) -> usize {
             })
         })
         .unwrap_or(count)
+}
+
+fn put_large_value(node: &NodeProcess, keyspace: &str, key: usize) -> HttpReply {
+    let headers = [("content-type", "application/octet-stream")];
+    node.http_request("PUT", &format!("/v1/{keyspace}/{key}"), &headers, &vec![7; 400 << 10])
 }
 
 /// Runs the full-disk scenario on a real, small file system instead of the simulated disk.

@@ -7,8 +7,8 @@
 //! serving the affected data.
 //!
 //! Each test prints its seed and a command to reproduce it. `COTERIE_CRASH_ROUNDS` sets the number
-//! of rounds (`full` or a number); the default is a short run. Nodes inherit `COTERIE_ENGINE`, so
-//! every test can run with either storage engine.
+//! of rounds (`full` or a number); the default is a short run. `COTERIE_TEST_ENGINE` selects the
+//! storage engine, and every test must pass with both.
 //!
 //! The fault injection library ([`disk`]) requires Linux and a C compiler named `cc`.
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests print their diagnostics")]
@@ -17,10 +17,16 @@
 
 mod disk;
 mod engine_corruption;
+mod engine_selection;
 mod faults;
 mod full_disk;
 mod kill;
 mod leaders;
 mod plan;
 mod power_loss;
+mod silent_loss;
+mod stalled_disk;
 mod wal_corruption;
+
+// Some tests open the engine of a stopped node, and sled requires the overrides.
+use coterie_libc_overrides as _;

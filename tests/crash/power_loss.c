@@ -9,6 +9,7 @@
  *   POWER_LOSS_FAULTS  A directory of fault files, checked on every write and sync:
  *     eio              Contains "write PREFIX" or "sync PREFIX". While it exists, those calls fail
  *                      with EIO on files whose names start with PREFIX.
+ *     stall            While it exists, syncs of tracked files do not return.
  *     size             Contains the disk size in bytes. Writes that would exceed it fail with
  *                      ENOSPC, and statvfs reports the remaining space.
  *
@@ -39,6 +40,8 @@
 #define MAX_FDS 65536
 /* Simulated sync latency, similar to a real disk, so that kills often interrupt a sync. */
 #define SYNC_US 2000
+/* How often a stalled sync checks whether the stall has ended. */
+#define STALL_POLL_US 20000
 
 /* A tracked file. Its dirty page bitmap grows with the file. */
 struct file {
@@ -322,6 +325,8 @@ ssize_t write(int fd, const void *bytes, size_t count) {
 }
 
 static int on_sync(int fd) {
+    char text[PATH_MAX];
+    while (tracked(fd) && read_fault("stall", text, sizeof text)) usleep(STALL_POLL_US);
     if (should_fail(tracked(fd), "sync")) return -1;
     /* The node's startup check of the sync_file_range override relies on the error for a pipe. */
     struct stat status;

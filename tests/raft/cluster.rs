@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use coterie_core::raft::liveness::NodeLiveness;
 use coterie_core::raft::membership::{Membership, TargetMembership};
 use coterie_core::raft::reads::ConfirmedRead;
 use coterie_core::raft::{Raft, Ready};
@@ -13,9 +14,9 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
 use crate::invariants::{Event, Invariants, Violation};
-use crate::machine::Machine;
+use crate::machine::{GROUP, Machine};
 use crate::network::{Network, Packet, PacketPayload};
-use crate::setup::{RunConfig, empty_log};
+use crate::setup::{RunConfig, empty_log, node_for_replica, replica_on_node};
 
 /// The time after which an unacknowledged snapshot is reported as failed.
 const SNAPSHOT_TIMEOUT_UNITS: u64 = 300;
@@ -113,6 +114,37 @@ impl Cluster {
         if machine.is_running() && machine.core.as_ref().is_some_and(needs_tick) {
             self.run_action(id, "tick", |_| ());
         }
+        for (node, heartbeat) in self.update_liveness(id, NodeLiveness::tick).unwrap_or_default() {
+            let payload = PacketPayload::NodeHeartbeat(heartbeat);
+            self.send(Packet { from: id, to: replica_on_node(node), payload });
+        }
+    }
+
+    /// Calls `update` with a running machine's node heartbeat state and its current tick. Steps the
+    /// core only if it is affected, as the real driver does.
+    fn update_liveness<T>(
+        &mut self,
+        id: ReplicaId,
+        update: impl FnOnce(&mut NodeLiveness, u64) -> T,
+    ) -> Option<T> {
+        let machine = self.machine(id);
+        let running = machine.is_running();
+        let liveness = machine.liveness.as_mut().filter(|_| running)?;
+        let result = update(liveness, machine.ticks);
+        if !liveness.take_affected_groups().is_empty() {
+            self.run_action(id, "liveness changed", |_| ());
+        }
+        Some(result)
+    }
+
+    /// Reports to the machine `id` that its connection to `peer` has closed.
+    pub(crate) fn close_connection(&mut self, id: ReplicaId, peer: ReplicaId) {
+        self.run_action(id, "connection closed", |core| {
+            if core.leader() == Some(peer) {
+                core.on_leader_disconnected(GROUP);
+            }
+        });
+        self.update_liveness(id, |liveness, _| liveness.on_disconnected(node_for_replica(peer)));
     }
 
     /// Runs an action on a replica's Raft core, and then processes the messages, writes and
@@ -135,6 +167,7 @@ impl Cluster {
     /// Checks the invariants and processes the core's output until it has none left.
     fn process_ready_until_idle(&mut self, id: ReplicaId, events: Vec<Event>) {
         const MAX_READIES: usize = 8;
+        self.machine(id).sync_liveness();
         self.check_invariants(id, &events);
         for _ in 0..MAX_READIES {
             let completes_at = self.state.now + self.state.setup.random_write_delay(&mut self.rng);
@@ -200,6 +233,11 @@ impl Cluster {
             PacketPayload::Message(message) => {
                 self.run_action(to, "step", |core| core.step(message));
             }
+            PacketPayload::NodeHeartbeat(heartbeat) => {
+                self.update_liveness(to, |liveness, now| {
+                    liveness.on_heartbeat(node_for_replica(from), heartbeat, now);
+                });
+            }
             // A snapshot cannot be installed while a disk write is in flight, so deliver it again
             // in the next time unit.
             PacketPayload::Snapshot { .. } if self.machine(to).pending_write.is_some() => {
@@ -257,6 +295,8 @@ impl Cluster {
     pub(crate) fn start_replica(&mut self, id: ReplicaId) {
         let seed = self.rng.next();
         let options = self.state.setup.options.clone();
+        let liveness = self.state.setup.allows_quiet.then(|| NodeLiveness::new(&options, seed));
+        self.machine(id).liveness = liveness;
         self.machine(id).start(options, seed);
         self.trace_event(format_args!("{id} starts"));
         let applied = self.state.machines[&id].applied;

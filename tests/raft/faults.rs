@@ -57,6 +57,24 @@ impl FaultInjector {
                 action(self, cluster);
             }
         }
+        if rates.disconnect > 0 && self.rng.between(0, 9_999) < rates.disconnect {
+            self.close_connections_to_leader(cluster);
+        }
+    }
+
+    /// Makes most replicas see their connection to the leader close. The leader keeps running, and
+    /// its messages may or may not still arrive.
+    fn close_connections_to_leader(&mut self, cluster: &mut Cluster) {
+        let leader = self.pick_likely_leader(cluster);
+        self.record_fault(cluster, "closed connections");
+        if self.rng.chance(700) {
+            cluster.network.partition(&BTreeSet::from([leader]), &cluster.replica_id_set());
+        }
+        for id in cluster.replica_ids() {
+            if id != leader && self.rng.chance(900) {
+                cluster.close_connection(id, leader);
+            }
+        }
     }
 
     /// Sends extra reads while several replicas consider themselves the leader, to expose stale

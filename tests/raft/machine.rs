@@ -8,17 +8,23 @@
 use std::collections::BTreeMap;
 
 use coterie_core::raft::entry::LogStart;
+use coterie_core::raft::liveness::NodeLiveness;
 use coterie_core::raft::{Raft, RaftOptions, RaftWrite, Ready};
-use coterie_core::types::{LogIndex, ReplicaId};
+use coterie_core::types::{GroupId, LogIndex, ReplicaId};
 
 use crate::disk::Disk;
 use crate::planted::{PlantedBug, planted};
+
+/// The ID of the simulated group.
+pub(crate) const GROUP: GroupId = GroupId::for_test(0);
 
 /// The machine of one replica, which may be running or down.
 pub(crate) struct Machine {
     pub(crate) id: ReplicaId,
     /// The Raft core, or `None` while the machine is down.
     pub(crate) core: Option<Raft>,
+    /// The state of the node heartbeats, in runs that allow the group to become quiet.
+    pub(crate) liveness: Option<NodeLiveness>,
     pub(crate) disk: Disk,
     /// The in-flight write and the time at which it completes.
     pub(crate) pending_write: Option<(u64, RaftWrite)>,
@@ -43,6 +49,7 @@ impl Machine {
         Machine {
             id,
             core: None,
+            liveness: None,
             disk: Disk::new(start),
             pending_write: None,
             applied,
@@ -87,9 +94,16 @@ impl Machine {
     pub(crate) fn run_action<T>(&mut self, action: impl FnOnce(&mut Raft) -> T) -> Option<T> {
         let running = self.is_running();
         let ticks = self.ticks;
-        let core = self.core.as_mut().filter(|_| running)?;
-        core.tick(ticks);
-        Some(action(core))
+        self.core.as_mut().filter(|_| running)?.tick(ticks);
+        self.sync_liveness();
+        self.core.as_mut().map(action)
+    }
+
+    /// Publishes the core's idle report, and suspends or resumes its timers.
+    pub(crate) fn sync_liveness(&mut self) {
+        if let (Some(core), Some(liveness)) = (&mut self.core, &mut self.liveness) {
+            liveness.sync(GROUP, core);
+        }
     }
 
     /// Takes the core's next `Ready`. Its write stays in flight until `completes_at`.
@@ -103,6 +117,7 @@ impl Machine {
         if let Some(last) = ready.committed.last() {
             self.applied = last.index;
         }
+        self.sync_liveness();
         Some(ready)
     }
 

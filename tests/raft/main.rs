@@ -70,7 +70,7 @@ fn replay_seed_from_environment() {
 
 #[test]
 fn same_seed_produces_same_trace() {
-    for seed in 1..=4 {
+    for seed in (1..=4).chain(setup::FIRST_QUIET_SEED..setup::FIRST_QUIET_SEED + 4) {
         let first = run_seed(seed, None, false);
         let second = run_seed(seed, None, false);
         assert_eq!(first, second, "seed {seed}: the run is not deterministic");

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coterie_core::raft::entry::LogStart;
+use coterie_core::raft::liveness::NodeHeartbeat;
 use coterie_core::raft::message::Message;
 use coterie_core::types::{LogIndex, ReplicaId};
 use coterie_test_support::rng::SimRng;
@@ -12,6 +13,7 @@ use coterie_test_support::rng::SimRng;
 #[derive(Clone, Debug)]
 pub(crate) enum PacketPayload {
     Message(Message),
+    NodeHeartbeat(NodeHeartbeat),
     /// A snapshot. `incarnation` is the number of times that its sender has started.
     Snapshot {
         start: LogStart,

@@ -4,11 +4,12 @@
 pub(crate) use coterie_core::planted::{PlantedBug, planted};
 
 use crate::run::run_seed;
+use crate::setup::FIRST_QUIET_SEED;
 
 /// The number of seeds within which a planted bug must be caught.
 const MAX_PLANTED_SEEDS: u64 = 200;
 
-/// All planted bugs in the core and its test driver.
+/// The planted bugs in the core and its test driver, except for those in [`QUIET`].
 const ALL: [PlantedBug; 18] = [
     PlantedBug::CommitBeforeMajority,
     PlantedBug::VoteByIndexOnly,
@@ -30,6 +31,15 @@ const ALL: [PlantedBug; 18] = [
     PlantedBug::ForgetVoteOnRestart,
 ];
 
+/// The planted bugs in quiet groups and early elections.
+const QUIET: [PlantedBug; 5] = [
+    PlantedBug::QuietFollowerNeverWakes,
+    PlantedBug::QuietLeaderKeepsLease,
+    PlantedBug::QuietReplicaClaimsFreshness,
+    PlantedBug::IdleReportNotWithdrawn,
+    PlantedBug::VoteBeforeLeaseExpiry,
+];
+
 /// Enables a planted bug on this thread until dropped.
 pub(crate) struct PlantedBugGuard;
 
@@ -48,9 +58,18 @@ impl Drop for PlantedBugGuard {
 
 #[test]
 fn every_planted_bug_is_caught() {
+    assert_bugs_are_caught(&ALL, 0);
+}
+
+#[test]
+fn every_planted_bug_in_quiet_groups_is_caught() {
+    assert_bugs_are_caught(&QUIET, FIRST_QUIET_SEED);
+}
+
+fn assert_bugs_are_caught(bugs: &[PlantedBug], first_seed: u64) {
     let mut undetected = Vec::new();
-    for bug in ALL {
-        let caught = (0..MAX_PLANTED_SEEDS).find_map(|seed| {
+    for &bug in bugs {
+        let caught = (first_seed..first_seed + MAX_PLANTED_SEEDS).find_map(|seed| {
             let violation = run_seed(seed, Some(bug), false).violation?;
             Some((seed, violation.invariant))
         });

@@ -83,6 +83,29 @@ fn simulate(cluster: &mut Cluster) {
     }
     clear_all_faults(cluster);
     check_liveness(cluster);
+    let setup = &cluster.state.setup;
+    // With very different clock rates, node heartbeats time out even on a reliable network.
+    if setup.allows_quiet && setup.clocks_synchronized && cluster.violation.is_none() {
+        check_quiet_group_survives_its_leader(cluster);
+    }
+}
+
+/// Checks that the idle group becomes quiet, and that it still recovers if its leader restarts.
+fn check_quiet_group_survives_its_leader(cluster: &mut Cluster) {
+    let election_units = cluster.state.setup.options.election_ticks * TICK * 2;
+    for _ in 0..RECOVERY_ELECTIONS * election_units {
+        cluster.advance_time();
+        let Some(leader) = cluster.leader() else { continue };
+        let core = |id: &ReplicaId| cluster.state.machines[id].core.as_ref();
+        let members = core(&leader).map(|core| core.log().membership().replicas());
+        if members.iter().flatten().all(|id| core(id).is_some_and(Raft::is_quiet)) {
+            cluster.crash(leader);
+            cluster.start_replica(leader);
+            return check_liveness(cluster);
+        }
+    }
+    let detail = "the idle group did not become quiet".to_owned();
+    cluster.violation.get_or_insert(Violation { invariant: "becomes_quiet", detail });
 }
 
 fn clear_all_faults(cluster: &mut Cluster) {

@@ -13,6 +13,10 @@ use crate::network::NetworkConditions;
 /// The length of a tick on a machine with an accurate clock, in units of virtual time.
 pub(crate) const TICK: u64 = 4;
 
+/// From this seed on, half of the runs have quiet groups and closed connections. Lower seeds, which
+/// include the regression seeds, test the core without these optional features.
+pub(crate) const FIRST_QUIET_SEED: u64 = 1_000;
+
 /// The frequency of each random action, per 10,000 time units.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ActionRates {
@@ -28,6 +32,7 @@ pub(crate) struct ActionRates {
     pub(crate) change_membership: u64,
     pub(crate) transfer: u64,
     pub(crate) compact: u64,
+    pub(crate) disconnect: u64,
 }
 
 /// The parameters of a run.
@@ -49,6 +54,8 @@ pub(crate) struct RunConfig {
     /// Whether all clocks run at the same rate, as leader leases and bounded-staleness reads
     /// require.
     pub(crate) clocks_synchronized: bool,
+    /// Whether the machines exchange node heartbeats, so that the group can become quiet.
+    pub(crate) allows_quiet: bool,
 }
 
 /// The tick schedule of a machine's clock.
@@ -76,7 +83,7 @@ impl RunConfig {
         let drift = if options.lease_reads { 0 } else { rng.between(0, 2) };
         let ids = (1..=machines).map(ReplicaId);
         let clocks = ids.map(|id| (id, random_clock(&mut rng, drift))).collect();
-        RunConfig {
+        let mut config = RunConfig {
             seed,
             voters: rng.pick(&[1, 2, 3, 3, 3, 5, 5]),
             machines,
@@ -87,7 +94,19 @@ impl RunConfig {
             tick_only_at_deadline: rng.chance(500),
             clocks,
             clocks_synchronized: drift == 0,
+            allows_quiet: seed >= FIRST_QUIET_SEED && rng.chance(500),
+        };
+        if config.allows_quiet {
+            config.options.lease_ticks = rng.between(2, config.options.election_ticks);
+            config.rates.disconnect = rng.pick(&[0, 20, 60]);
+            // Leave the group idle for long enough to become quiet.
+            config.rates.propose = rng.pick(&[30, 100, 300]);
+            config.rates.read = rng.pick(&[20, 100, 1000]);
+            config.rates.restart /= 4;
+            config.rates.change_membership /= 4;
+            config.rates.transfer /= 4;
         }
+        config
     }
 
     pub(crate) fn initial_membership(&self) -> Membership {
@@ -118,13 +137,20 @@ pub(crate) fn node_for_replica(id: ReplicaId) -> NodeId {
     NodeId(100 + id.0)
 }
 
+/// Returns the replica that a node hosts.
+pub(crate) fn replica_on_node(node: NodeId) -> ReplicaId {
+    ReplicaId(node.0 - 100)
+}
+
 fn random_clock(rng: &mut SimRng, drift: u64) -> Clock {
     Clock { period: rng.between(TICK - drift, TICK + drift), phase: rng.between(0, TICK) }
 }
 
 fn random_raft_options(rng: &mut SimRng) -> RaftOptions {
+    let election_ticks = rng.between(6, 12);
     RaftOptions {
-        election_ticks: rng.between(6, 12),
+        election_ticks,
+        lease_ticks: election_ticks,
         heartbeat_ticks: rng.between(1, 3),
         max_append_bytes: rng.pick(&[1, 100, 400, 10_000]),
         max_appends_in_flight: rng.pick(&[1, 2, 4, 16]),
@@ -156,5 +182,6 @@ fn random_action_rates(rng: &mut SimRng) -> ActionRates {
         change_membership: rng.pick(&[0, 50, 200]),
         transfer: rng.pick(&[0, 20, 200]),
         compact: rng.pick(&[0, 50, 300]),
+        disconnect: 0,
     }
 }

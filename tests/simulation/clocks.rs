@@ -126,6 +126,32 @@ fn timestamps_recover_after_the_clock_is_corrected() {
     });
 }
 
+/// A node that has just restarted knows only one peer's clock while the third node is down, which
+/// is not enough to correct its own.
+#[test]
+fn wrong_clock_that_cannot_be_corrected_does_not_shorten_a_quorum_ttl() {
+    for skew_ms in [3_600_000, -3_600_000] {
+        run_in_virtual_time(async move {
+            let ClockFixture { cluster } = &ClockFixture::start(3).await;
+            (1..3).for_each(|machine| cluster.crash(machine, UnsyncedDataSurvival::Everything));
+            cluster.machine(2).set_skew_ms(skew_ms);
+            cluster.start_node(2);
+            cluster.scheduler.sleep(DETECTION_TIMEOUT).await;
+            let node = |machine| cluster.session(machine).expect("node is running").node;
+            for (writer, reader) in [(0, 2), (2, 0)] {
+                let key = Key::from(format!("k{writer}"));
+                let ttl = Some(Duration::from_secs(60));
+                let options = RequestOptions { ttl, ..RequestOptions::default() };
+                let written = node(writer).put(key.clone(), Bytes::new(), options).await;
+                written.expect("write should succeed");
+                let read = node(reader).get(key, RequestOptions::default()).await;
+                assert!(read.expect("read should succeed").value.is_some(), "{skew_ms}, {writer}");
+            }
+            cluster.shut_down();
+        });
+    }
+}
+
 #[test]
 fn clock_skew_is_reported_until_corrected() {
     run_in_virtual_time(async {

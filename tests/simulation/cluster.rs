@@ -45,6 +45,12 @@ const SCRUB_INTERVAL: Duration = Duration::from_secs(60);
 /// request can be delayed.
 pub(crate) const REAP_AFTER: Duration = Duration::from_secs(8);
 
+/// How long strong keyspaces keep tombstones. It is short, so that every run removes some.
+pub(crate) const TOMBSTONE_RETENTION: Duration = Duration::from_secs(2);
+
+/// How long strong keyspaces keep tombstones after a backup.
+pub(crate) const BACKUP_TOMBSTONE_RETENTION: Duration = Duration::from_secs(60);
+
 /// The size and default settings of a cluster.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClusterSpec {
@@ -127,7 +133,10 @@ pub(crate) struct Cluster {
     /// Whether nodes run their Raft groups on several driver threads. The number of threads is
     /// chosen at random on each start.
     pub(crate) multi_driver: AtomicBool,
-    gossip: Arc<SimGossip>,
+    /// Whether nodes start as they do in production: with the default flush and repair settings,
+    /// and without reporting to [`Cluster::steps`].
+    pub(crate) production_settings: AtomicBool,
+    pub(crate) gossip: Arc<SimGossip>,
     hosts: Vec<Host>,
     failed_starts: Mutex<Vec<String>>,
     /// Counts the ring changes that are requested but not yet committed: each of them holds a clone
@@ -224,8 +233,13 @@ fn node_config(spec: &ClusterSpec, machine: usize) -> Config {
         groups: spec.groups,
         ..Config::default()
     };
-    // Small limits, so that even a short run rotates WAL segments and flushes memtables.
     config.storage.wal_segment_bytes = spec.wal_segment_bytes;
+    config
+}
+
+/// Sets the limits and intervals that make background work happen even in a short run.
+fn accelerate_background_work(spec: &ClusterSpec, config: &mut Config) {
+    // Small limits, so that even a short run flushes memtables.
     config.storage.max_memtable_bytes = 8 * 1024;
     config.storage.max_memtable_age = Duration::from_secs(5);
     config.anti_entropy.interval = match spec.repair_mode {
@@ -237,6 +251,8 @@ fn node_config(spec: &ClusterSpec, machine: usize) -> Config {
     };
     config.anti_entropy.reap_after =
         if spec.repair_mode.reaps_tombstones() { REAP_AFTER } else { Duration::ZERO };
+    config.anti_entropy.tombstone_retention = TOMBSTONE_RETENTION;
+    config.anti_entropy.backup_tombstone_retention = BACKUP_TOMBSTONE_RETENTION;
     config.anti_entropy.scrub_interval = SCRUB_INTERVAL;
     if matches!(spec.repair_mode, RepairMode::AntiEntropy | RepairMode::AntiEntropyReaping) {
         // Disable scrubbing. It would correct the Merkle trees, and so hide a bug in which writes
@@ -244,7 +260,6 @@ fn node_config(spec: &ClusterSpec, machine: usize) -> Config {
         config.anti_entropy.scrub_interval = Duration::ZERO;
         config.hints.max_bytes_per_target = 0;
     }
-    config
 }
 
 impl Cluster {
@@ -288,6 +303,7 @@ impl Cluster {
             steps,
             security: Mutex::default(),
             multi_driver: AtomicBool::default(),
+            production_settings: AtomicBool::default(),
             gossip,
             hosts,
             failed_starts,

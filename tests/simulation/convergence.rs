@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coterie_core::system::keyspace::Mode;
+use coterie_core::group::applied_state::AppliedState;
 use coterie_core::types::{GroupId, Key, KeyspaceId, Record, Row};
 use coterie_node::service::Node;
 
@@ -74,20 +74,37 @@ pub(crate) fn read_local_record(
     store.read(keyspace_partition, key).map_err(|error| error.to_string())
 }
 
-/// Reads all rows that one node stores for the partition of the Raft group `group`: the rows of
-/// every strong keyspace, and the client sessions.
+/// Reads the applied state that one node stores for a Raft group.
+pub(crate) fn read_applied_state(node: &Node, group: GroupId) -> Result<AppliedState, String> {
+    let store = node.store().map_err(|error| error.to_string())?;
+    let key = AppliedState::row_key();
+    let record = store.read(group.state_location(), &key).map_err(|error| error.to_string())?;
+    let Some(record) = record else { return Ok(AppliedState::default()) };
+    let state = AppliedState::from_row(&Row { keyspace: KeyspaceId::GROUP, key, record });
+    state.map(Option::unwrap_or_default).map_err(|error| error.to_string())
+}
+
+/// Reads the user rows and client sessions of one node's replica of a Raft group. Tombstones behind
+/// the watermark are omitted, because each replica deletes them at a different time.
 pub(crate) fn read_local_rows_of_group(node: &Node, group: GroupId) -> Result<Vec<Row>, String> {
+    let applied = read_applied_state(node, group)?;
+    let mut rows = read_stored_rows_of_group(node, group)?;
+    rows.retain(|row| {
+        let watermark = applied.tombstone_watermark(row.keyspace);
+        row.record.value.is_some() || row.record.version > watermark.into()
+    });
+    Ok(rows)
+}
+
+/// Reads all user rows and client sessions that one node stores for a Raft group.
+pub(crate) fn read_stored_rows_of_group(node: &Node, group: GroupId) -> Result<Vec<Row>, String> {
     const PAGE_BYTES: usize = 256 << 10;
     let store = node.store().map_err(|error| error.to_string())?;
-    let state = node.cluster().system_state();
-    let strong = state.iter().flat_map(|state| state.keyspaces());
-    let strong = strong.filter(|keyspace| keyspace.mode == Mode::Strong);
-    let keyspaces = strong.map(|keyspace| keyspace.id).chain([KeyspaceId::SESSIONS]);
     let mut rows = Vec::new();
-    for keyspace in keyspaces {
+    for keyspace in [group.keyspace, KeyspaceId::SESSIONS] {
         let mut after = None;
         loop {
-            let page = store.scan((keyspace, group.partition()), after.as_ref(), PAGE_BYTES);
+            let page = store.scan(group.location_of(keyspace), after.as_ref(), PAGE_BYTES);
             let page = page.map_err(|error| error.to_string())?;
             after = page.rows.last().map(|(key, _)| key.clone());
             let row = |(key, record)| Row { keyspace, key, record };

@@ -128,7 +128,7 @@ impl<'e, E: MultiValueOp> ReadCheck<'e, E, CrdtValues> {
 /// Returns the response metadata of a write that two of three replicas acknowledged, for checker
 /// tests.
 pub(crate) fn two_of_three_write_receipt() -> Receipt {
-    let acknowledged = vec![NodeId(1), NodeId(2)];
+    let acknowledged = vec![NodeId(1), NodeId(2)].into();
     Receipt { required: 2, replicas: 3, acknowledged, ..Receipt::default() }
 }
 

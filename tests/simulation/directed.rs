@@ -6,10 +6,17 @@ mod drivers;
 mod expiry;
 mod links;
 pub(crate) mod moves;
+mod quiet;
 mod recovery;
-mod snapshots;
+mod restores;
+mod sessions;
+mod shards;
+mod stalled_disks;
+mod superseded_writes;
 mod timeouts;
+mod tombstones;
 mod upgrade;
+mod verification;
 mod voters;
 
 use std::collections::BTreeSet;
@@ -17,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::group::session_expiry::SessionPolicy;
 use coterie_core::quorum::level::Level;
 use coterie_core::system::SystemCommand;
 use coterie_core::system::keyspace::Mode;
@@ -42,9 +50,12 @@ pub(crate) const SPEC: ClusterSpec = ClusterSpec {
     groups: GroupOptions {
         max_log_entries: 256,
         retained_log_entries: 64,
+        max_log_bytes: 64 << 20,
+        max_catch_up_bytes: 0,
         snapshot_chunk_bytes: 256 << 10,
         max_record_bytes: 1 << 20,
         lease_reads: false,
+        sessions: SessionPolicy::DEFAULT,
         watch_history: HistoryLimits { max_events: 65_536, max_bytes: 1 << 20 },
     },
     wal_segment_bytes: 64 << 10,
@@ -307,6 +318,7 @@ fn quorum_keyspaces_work_without_system_group_majority() {
             name,
             mode,
             merge: MergeStrategy::Lww,
+            shards: None,
             replication: None,
             limits: LimitOptions::default(),
         };

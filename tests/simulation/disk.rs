@@ -328,7 +328,10 @@ impl MountedDisk {
         if contents.generation != self.generation {
             return Err(io::Error::other("file handle is from before a crash"));
         }
-        f(&mut contents)
+        // A real disk allocates nothing, so this one does not count toward allocation budgets.
+        let mut result = None;
+        allocation_counter::opt_out(|| result = Some(f(&mut contents)));
+        result.expect("the closure has run")
     }
 
     fn new_file_handle(&self, file: u64) -> Box<dyn FileHandle> {

@@ -40,6 +40,8 @@ pub(crate) enum Fault {
     Skew { machine: usize, skew_ms: i64, drifts: bool },
     /// A machine's disk is slow.
     SlowDisk { machine: usize, max_job_ms: u64 },
+    /// A machine's disk completes no job until the fault ends.
+    StalledDisk { machine: usize },
     /// A machine's next sync fails. Its node is restarted when the fault ends.
     FailedSync { machine: usize },
     /// A machine's disk is full.
@@ -57,6 +59,8 @@ pub(crate) enum Fault {
     /// The default keyspace gets a new replication factor N, with read and write quorums that
     /// overlap (R + W > N).
     Alter { replication: Replication },
+    /// A strong keyspace gets a new replication factor N.
+    AlterStrong { keyspace: &'static str, factor: u32 },
     /// A machine is destroyed with its disk, and its node is removed from the cluster.
     Destroy { machine: usize },
     /// A machine's node receives no Raft messages, and therefore no ring updates.
@@ -118,7 +122,7 @@ fn random_fault(rng: &mut SimRng, kind: u64, machines: usize) -> Fault {
         3 => random_crash(rng, machines),
         4 => Fault::Pause { machine },
         5 => random_clock_skew(rng, machine),
-        6 => Fault::SlowDisk { machine, max_job_ms: rng.pick(&[50, 300, 2000]) },
+        6 => random_disk_delay(rng, machine),
         7 => Fault::FailedSync { machine },
         8 => Fault::FullDisk { machine },
         9 => Fault::TransferLeadership { machine, seed: rng.next() },
@@ -133,6 +137,16 @@ fn random_network_conditions(rng: &mut SimRng) -> NetworkConditions {
         congestion_per_mille: rng.pick(&[0, 0, 0, 50]),
         max_delay_ms: rng.pick(&[3, 20, 200, 1500]),
         reorders: rng.chance(500),
+    }
+}
+
+/// Generates a slow or a stalled disk. The two count as one fault kind.
+fn random_disk_delay(rng: &mut SimRng, machine: usize) -> Fault {
+    let max_job_ms = rng.pick(&[50, 300, 2000]);
+    // Use a forked generator, so that recorded seeds keep their other faults.
+    match rng.fork("stalled disk").chance(400) {
+        true => Fault::StalledDisk { machine },
+        false => Fault::SlowDisk { machine, max_job_ms },
     }
 }
 
@@ -206,13 +220,16 @@ impl Fault {
             }
             Fault::Pause { machine }
             | Fault::SlowDisk { machine, .. }
+            | Fault::StalledDisk { machine }
             | Fault::FailedSync { machine }
             | Fault::FullDisk { machine } => BTreeSet::from([FaultResource::Machine(*machine)]),
             Fault::Skew { machine, .. } => BTreeSet::from([FaultResource::Clock(*machine)]),
             Fault::Join { machine }
             | Fault::Replace { new: machine, .. }
             | Fault::Destroy { machine } => BTreeSet::from([FaultResource::Machine(*machine)]),
-            Fault::Leave { .. } | Fault::Alter { .. } => BTreeSet::new(),
+            Fault::Leave { .. } | Fault::Alter { .. } | Fault::AlterStrong { .. } => {
+                BTreeSet::new()
+            }
             Fault::DropRaftMessages { machine } => {
                 BTreeSet::from([FaultResource::RaftInbox(*machine)])
             }
@@ -238,6 +255,7 @@ impl Fault {
             Fault::SlowDisk { machine, max_job_ms } => {
                 cluster.machine(*machine).set_max_disk_job_ms(Some(*max_job_ms));
             }
+            Fault::StalledDisk { machine } => cluster.machine(*machine).set_disk_stalled(true),
             Fault::FailedSync { machine } => {
                 cluster.disk(*machine).set_faults(|faults| faults.next_sync_fails = true);
             }
@@ -263,6 +281,9 @@ impl Fault {
             }
             Fault::Alter { replication } => {
                 tokio::spawn(keyspaces::alter_default_keyspace(cluster.clone(), *replication));
+            }
+            Fault::AlterStrong { keyspace, factor } => {
+                tokio::spawn(strong::keyspaces::change_factor(cluster.clone(), keyspace, *factor));
             }
             Fault::Destroy { machine } => {
                 cluster.destroy_machine(*machine);
@@ -294,6 +315,7 @@ impl Fault {
             Fault::Pause { machine } => cluster.set_paused(*machine, false),
             Fault::Skew { machine, .. } => cluster.machine(*machine).set_skew_ms(0),
             Fault::SlowDisk { machine, .. } => cluster.machine(*machine).set_max_disk_job_ms(None),
+            Fault::StalledDisk { machine } => cluster.machine(*machine).set_disk_stalled(false),
             Fault::FailedSync { machine } => {
                 cluster.disk(*machine).set_faults(|faults| faults.next_sync_fails = false);
                 // A node may stop accepting writes after a failed sync, so restart it to end the
@@ -313,6 +335,7 @@ impl Fault {
             | Fault::Leave { .. }
             | Fault::Replace { .. }
             | Fault::Alter { .. }
+            | Fault::AlterStrong { .. }
             | Fault::Destroy { .. } => {}
         }
     }
@@ -446,7 +469,8 @@ mod tests {
                 kinds.push(kind);
             }
         }
-        assert_eq!(kinds.len() as u64, FAULT_KINDS_WITH_RAFT);
+        // Slow and stalled disks are two variants of one kind.
+        assert_eq!(kinds.len() as u64, FAULT_KINDS_WITH_RAFT + 1);
     }
 
     #[test]

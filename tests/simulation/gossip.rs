@@ -21,7 +21,7 @@ use crate::scheduler::Scheduler;
 /// How often the simulated gossip compares each node's view of its peers with their actual state.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The range of delays for updates about a live node, in milliseconds.
+/// The default range of delays for updates about a live node, in milliseconds.
 const PROPAGATION_MS: (u64, u64) = (100, 1500);
 
 /// The range of delays until an unreachable node is reported as dead, in milliseconds.
@@ -38,6 +38,8 @@ pub(crate) struct SimGossip {
 
 struct GossipState {
     rng: SimRng,
+    /// The range of delays for updates about a live node, in milliseconds.
+    propagation_ms: (u64, u64),
     slots: Vec<MachineGossipState>,
     /// The delivery time of each pending gossip update. The key is a pair: the machine that
     /// receives the update, and the machine that the update is about.
@@ -67,10 +69,17 @@ impl SimGossip {
         rng: SimRng,
     ) -> Arc<SimGossip> {
         let slots = (0..machines).map(|_| MachineGossipState::default()).collect();
-        let state = Mutex::new(GossipState { rng, slots, deadlines: BTreeMap::new() });
+        let deadlines = BTreeMap::new();
+        let state =
+            Mutex::new(GossipState { rng, propagation_ms: PROPAGATION_MS, slots, deadlines });
         let gossip = Arc::new(SimGossip { scheduler, trace, network, state });
         gossip.schedule_round();
         gossip
+    }
+
+    /// Sets the longest delay of updates about a live node.
+    pub(crate) fn set_max_propagation_ms(&self, max_ms: u64) {
+        self.state.lock().propagation_ms.1 = max_ms;
     }
 
     /// Attaches a node that has just started.
@@ -147,7 +156,7 @@ impl GossipState {
             self.deadlines.remove(&pair);
             return None;
         };
-        let (low, high) = if actual.alive { PROPAGATION_MS } else { DETECTION_MS };
+        let (low, high) = if actual.alive { self.propagation_ms } else { DETECTION_MS };
         let drawn = now + Duration::from_millis(self.rng.between(low, high));
         let deadline = *self.deadlines.entry(pair).or_insert(drawn);
         if now < deadline {

@@ -96,6 +96,7 @@ async fn create_quorum_keyspace(
         name: name.to_owned(),
         mode: Mode::Quorum,
         merge,
+        shards: None,
         replication: Some(to_replication_options(replication)),
         limits: LimitOptions::default(),
     };
@@ -140,7 +141,8 @@ pub(crate) fn second_keyspace_is_on_all_nodes(cluster: &Cluster, replication: Re
     keyspace_is_on_all_nodes(cluster, &second_keyspace_name(replication))
 }
 
-fn keyspace_is_on_all_nodes(cluster: &Cluster, name: &str) -> bool {
+/// Returns whether every running node knows a keyspace with this name.
+pub(crate) fn keyspace_is_on_all_nodes(cluster: &Cluster, name: &str) -> bool {
     let nodes = cluster.running_nodes();
     nodes.iter().all(|item| {
         item.cluster().system_state().is_some_and(|item| item.keyspace_named(name).is_some())
@@ -328,12 +330,12 @@ mod tests {
             assert_eventually(&cluster, || epoch(leads) > before).await;
             assert_eq!(epoch(lagging), before);
             let repairer = if lagging_node_repairs { node(lagging) } else { node(leads) };
-            let started = repairer.repairs().start_repair(None, None).unwrap();
+            let started = repairer.repairs().start_repair(None, None, false).unwrap().partitions;
             cluster.scheduler.sleep(Duration::from_millis(300)).await;
             cluster.network.set_raft_blocked(lagging, false);
             let done = || repairer.repairs().repair_progress(started.run).unwrap().is_done();
             assert_eventually(&cluster, done).await;
-            let progress = repairer.repairs().repair_progress(started.run).unwrap();
+            let progress = repairer.repairs().repair_progress(started.run).unwrap().partitions;
             assert!(progress.compared > 0 && progress.failed == 0, "{progress:?}");
         });
     }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use coterie_core::types::Moment;
-use coterie_node::context::env::{BlockingJob, Env};
+use coterie_node::context::env::{BlockingJob, Env, Sleep};
 use coterie_node::context::observer::GroupObserver;
 use coterie_test_support::rng::SimRng;
 use parking_lot::Mutex;
@@ -90,6 +90,8 @@ pub(crate) struct Machine {
     skew_range_ms: Mutex<(i64, i64)>,
     clock_adjustments: AtomicU64,
     max_job_ms: AtomicU64,
+    disk_stalled: Mutex<bool>,
+    disk_recovered: Notify,
     paused: Mutex<bool>,
     resumed: Notify,
 }
@@ -104,6 +106,8 @@ impl Machine {
             skew_range_ms: Mutex::default(),
             clock_adjustments: AtomicU64::new(0),
             max_job_ms: AtomicU64::new(MAX_HEALTHY_JOB_MS),
+            disk_stalled: Mutex::new(false),
+            disk_recovered: Notify::new(),
             paused: Mutex::new(false),
             resumed: Notify::new(),
         })
@@ -164,6 +168,22 @@ impl Machine {
         self.max_job_ms.store(max_job_ms.unwrap_or(MAX_HEALTHY_JOB_MS), SeqCst);
     }
 
+    /// Stalls the disk or lets it recover. No disk job completes during a stall, but timers and the
+    /// network keep working.
+    pub(crate) fn set_disk_stalled(&self, stalled: bool) {
+        *self.disk_stalled.lock() = stalled;
+        if !stalled {
+            self.disk_recovered.notify_waiters();
+        }
+    }
+
+    /// Waits until the disk is not stalled.
+    async fn wait_for_disk(&self) {
+        while *self.disk_stalled.lock() {
+            self.disk_recovered.notified().await;
+        }
+    }
+
     /// Pauses or resumes timers and disk jobs, like `SIGSTOP` and `SIGCONT`.
     pub(crate) fn set_paused(&self, paused: bool) {
         *self.paused.lock() = paused;
@@ -211,7 +231,7 @@ impl SimEnv {
         Arc::new(SimEnv { machine, incarnation, rng, threads, observer })
     }
 
-    #[cfg(test)]
+    /// Creates an environment with one worker thread and no observer.
     pub(crate) fn new(machine: Arc<Machine>, rng: SimRng) -> Arc<SimEnv> {
         let incarnation = machine.incarnation();
         Arc::new(SimEnv { machine, incarnation, rng: Mutex::new(rng), threads: 1, observer: None })
@@ -239,13 +259,13 @@ impl Env for SimEnv {
         self.rng.lock().next()
     }
 
-    fn sleep_until(&self, moment: Moment) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+    fn sleep_until(&self, moment: Moment) -> Sleep {
         let machine = self.machine.clone();
         let incarnation = self.incarnation;
-        Box::pin(async move {
+        Sleep::Right(Box::pin(async move {
             machine.scheduler.sleep_until(moment).await;
             machine.wait_until_running(incarnation).await;
-        })
+        }))
     }
 
     fn run_blocking(&self, job: BlockingJob) -> Pin<Box<dyn Future<Output = ()> + Send>> {
@@ -254,6 +274,7 @@ impl Env for SimEnv {
         let job_ms = self.rng.lock().between(0, machine.max_job_ms.load(SeqCst));
         Box::pin(async move {
             machine.scheduler.sleep(Duration::from_millis(job_ms)).await;
+            machine.wait_for_disk().await;
             machine.wait_until_running(incarnation).await;
             job();
         })

@@ -12,6 +12,7 @@
 #![allow(clippy::print_stdout, reason = "tests print their diagnostics")]
 
 mod anti_entropy;
+mod budgets;
 mod clocks;
 mod cluster;
 mod convergence;
@@ -193,6 +194,17 @@ fn planted_strong_keyspace_bugs_are_caught() {
         });
     }
     for (bug, expected) in planted::RAFT_BUGS {
+        assert_bug_is_caught(bug, expected, |seed| RunConfig {
+            node_bug: Some(bug),
+            ..strong_keyspace_run_config(seed)
+        });
+    }
+}
+
+#[test]
+#[ignore = "slow; run by cargo xtask sim"]
+fn planted_shard_bugs_are_caught() {
+    for (bug, expected) in planted::SHARD_BUGS {
         assert_bug_is_caught(bug, expected, |seed| RunConfig {
             node_bug: Some(bug),
             ..strong_keyspace_run_config(seed)

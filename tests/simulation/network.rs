@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use coterie_core::message::{Message, TrafficClass};
 use coterie_core::types::{GroupId, Moment, NodeId};
+use coterie_net::in_memory::InMemorySender;
 use coterie_net::transport::{Inbox, SendError, Transport};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
@@ -21,6 +22,7 @@ use crate::planted::InfrastructureBug;
 use crate::scheduler::Scheduler;
 
 mod connections;
+mod frames;
 #[cfg(test)]
 mod tests;
 
@@ -67,6 +69,8 @@ struct NetworkState {
     interfaces: Vec<NetworkInterface>,
     /// The `(from, to)` links that drop all messages.
     blocked: BTreeSet<(usize, usize)>,
+    /// The additional delay of each `(from, to)` link that has one.
+    link_delays: BTreeMap<(usize, usize), Duration>,
     /// The machines that receive no Raft messages. They also miss ring updates, which are
     /// replicated through Raft.
     raft_blocked: BTreeSet<usize>,
@@ -83,6 +87,10 @@ struct NetworkState {
     /// The arrival time of the last message for each link and traffic class. It is used to keep
     /// later messages from arriving earlier.
     arrivals: BTreeMap<(usize, usize, TrafficClass), Moment>,
+    /// The `(from, to)` links that carry encoded frames. See [`Network::switch_to_frames`].
+    framed: BTreeMap<(usize, usize), InMemorySender>,
+    /// The number of messages that have been sent on those links.
+    framed_messages: u64,
 }
 
 /// A machine's network interface.
@@ -123,12 +131,15 @@ impl Network {
             conditions: NetworkConditions::default(),
             interfaces: (0..machines).map(|_| NetworkInterface::default()).collect(),
             blocked: BTreeSet::new(),
+            link_delays: BTreeMap::new(),
             raft_blocked: BTreeSet::new(),
             system_group_blocked: BTreeSet::new(),
             endpoints: BTreeMap::new(),
             connections: 0,
             pending: BTreeSet::new(),
             arrivals: BTreeMap::new(),
+            framed: BTreeMap::new(),
+            framed_messages: 0,
         };
         Arc::new(Network { scheduler, trace, state: Mutex::new(state) })
     }
@@ -186,6 +197,11 @@ impl Network {
         }
         drop(state);
         self.update_connections();
+    }
+
+    /// Delays the messages that are sent on a link from now on, in one direction.
+    pub(crate) fn set_link_delay(&self, from: usize, to: usize, delay: Duration) {
+        self.state.lock().link_delays.insert((from, to), delay);
     }
 
     /// Blocks or unblocks all Raft messages to a machine.
@@ -264,6 +280,11 @@ impl Network {
         let target = state
             .connected_machine(machine, incarnation, to)
             .ok_or(SendError::NotConnected { to })?;
+        if let Some(link) = state.framed.get(&(machine, target)) {
+            link.send(class, message)?;
+            state.framed_messages += 1;
+            return Ok(());
+        }
         let congestion = state.conditions.congestion_per_mille;
         if state.rng.chance(congestion) {
             return Err(SendError::QueueFull { to, class });
@@ -354,7 +375,8 @@ impl NetworkState {
             self.raft_blocked.contains(&to)
                 || (is_system && self.system_group_blocked.contains(&to))
         };
-        if group.is_some_and(is_blocked) {
+        let is_node_heartbeat = matches!(message, Message::NodeHeartbeat(_));
+        if group.is_some_and(is_blocked) || is_node_heartbeat && self.raft_blocked.contains(&to) {
             return Vec::new();
         }
         if self.blocked.contains(&(from, to)) || self.rng.chance(conditions.loss_per_mille) {
@@ -378,7 +400,8 @@ impl NetworkState {
         now: Moment,
     ) -> Moment {
         let delay_ms = self.rng.between(1, self.conditions.max_delay_ms.max(1));
-        let random_arrival = now + Duration::from_millis(delay_ms);
+        let link_delay = self.link_delays.get(&(from, to)).copied().unwrap_or_default();
+        let random_arrival = now + Duration::from_millis(delay_ms) + link_delay;
         if self.conditions.reorders {
             return random_arrival;
         }

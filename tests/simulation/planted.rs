@@ -208,6 +208,15 @@ pub(crate) const RAFT_BUGS: [(NodePlanted, &[&str]); 11] = [
     (NodePlanted::ReusedReplicaId, &[invariants::replica_ids_are_unique::NAME]),
 ];
 
+/// Bugs to plant in the sharding of strong keyspaces and in changes of their replication factor,
+/// each with the invariants that should detect it.
+pub(crate) const SHARD_BUGS: [(NodePlanted, &[&str]); 4] = [
+    (NodePlanted::RoutedByWrongShardCount, &[invariants::rows_are_in_their_shard::NAME]),
+    (NodePlanted::JointConsensusSkipped, &[invariants::consecutive_quorums_overlap::NAME]),
+    (NodePlanted::FactorChangeIgnored, &[invariants::groups_serve_after_healing::NAME]),
+    (NodePlanted::DroppedGroupKept, &[invariants::removed_replicas_leave_nothing::NAME]),
+];
+
 /// The invariants that fail when rows are lost or read from the wrong replicas.
 const ROW_LOSS_INVARIANTS: &[&str] = &[
     invariants::acknowledged_write_is_never_lost::NAME,

@@ -6,20 +6,20 @@
 //! could be wrong about what is durable. For a node that is down, the copy from its last process is
 //! used.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coterie_core::raft::entry::{HardState, LogPosition};
-use coterie_core::types::{GroupId, LogIndex, ReplicaId, Term};
+use coterie_core::types::{GroupId, KeyspaceId, LogIndex, NodeId, ReplicaId, Term};
 use coterie_node::context::observer::{GroupObservation, GroupObserver};
 use coterie_storage::group_log::{GroupLogs, StoredLog};
 use coterie_test_support::raft_invariants::ledger::CommittedLog;
 use coterie_test_support::raft_invariants::{DurableState, Invariants, StepEvent, StepView};
 use parking_lot::Mutex;
 
-use crate::invariants::Violation;
 use crate::invariants::replicas_apply_deterministically::ReplicasApplyDeterministically;
 use crate::invariants::session_at_most_once::SessionAtMostOnce;
+use crate::invariants::{Violation, healthy_replicas_pass_verification};
 use crate::scheduler::Scheduler;
 use crate::strong::monitor::{RaftMonitor, ReplicaSample};
 use crate::strong::watcher::AppliedEntries;
@@ -32,6 +32,12 @@ pub(crate) struct RaftObserver {
     pub(crate) watch: Arc<RaftMonitor>,
     groups: Mutex<BTreeMap<GroupId, GroupChecker>>,
     applied: Mutex<AppliedEntries>,
+    /// One violation for each time that a replica failed verification.
+    mismatches: Mutex<Vec<Violation>>,
+    /// The durable Raft logs of each node's latest process.
+    node_logs: Mutex<BTreeMap<NodeId, Arc<Mutex<GroupLogs>>>>,
+    /// The lowest ID of the keyspaces that may be dropped during the run.
+    first_droppable: Mutex<Option<KeyspaceId>>,
 }
 
 /// The checker state of one group, across all of its replicas.
@@ -64,12 +70,17 @@ impl RaftObserver {
             watch: Arc::default(),
             groups: Mutex::default(),
             applied: Mutex::default(),
+            mismatches: Mutex::default(),
+            node_logs: Mutex::default(),
+            first_droppable: Mutex::default(),
         })
     }
 
-    /// Returns the first violation of each group.
+    /// Returns the first Raft violation of each group, and all failed verifications.
     pub(crate) fn violations(&self) -> Vec<Violation> {
-        self.groups.lock().values().filter_map(|group| group.violation.clone()).collect()
+        let groups = self.groups.lock();
+        let raft = groups.values().filter_map(|group| group.violation.clone());
+        raft.chain(self.mismatches.lock().clone()).collect()
     }
 
     /// Returns the entries applied in all groups so far.
@@ -77,7 +88,31 @@ impl RaftObserver {
         self.applied.lock().clone()
     }
 
+    /// Returns every group that has had a running replica.
+    pub(crate) fn observed_groups(&self) -> BTreeSet<GroupId> {
+        self.groups.lock().keys().copied().collect()
+    }
+
+    /// Returns whether the WAL of `node` has a Raft log of `group`.
+    pub(crate) fn has_durable_log(&self, node: NodeId, group: GroupId) -> bool {
+        self.node_logs.lock().get(&node).is_some_and(|logs| logs.lock().get(group).is_some())
+    }
+
+    /// Exempts the groups of `keyspace` and of all later keyspaces from the Raft invariants.
+    ///
+    /// Each node deletes its Raft log when it learns of a drop. A leader that has not learned of it
+    /// yet can therefore commit an entry that is no longer stored on a quorum.
+    pub(crate) fn expect_drops_from(&self, keyspace: KeyspaceId) {
+        *self.first_droppable.lock() = Some(keyspace);
+    }
+
+    fn may_be_dropped(&self, group: GroupId) -> bool {
+        let first = *self.first_droppable.lock();
+        group != GroupId::SYSTEM && first.is_some_and(|first| group.keyspace >= first)
+    }
+
     fn on_replica_observation(&self, incarnation: u64, pass: &GroupObservation<'_>) {
+        self.node_logs.lock().insert(pass.node, pass.logs.clone());
         let mut applied = self.applied.lock();
         for applied_entry in pass.entries {
             applied
@@ -99,7 +134,7 @@ impl RaftObserver {
         self.watch.record(sample);
         let mut groups = self.groups.lock();
         let group = groups.entry(pass.group).or_insert_with(|| GroupChecker::new(pass.group));
-        if group.violation.is_none() {
+        if group.violation.is_none() && !self.may_be_dropped(pass.group) {
             let violation = group.check(incarnation, pass);
             group.violation = violation.map(|(invariant, detail)| {
                 let at = sample.at;
@@ -252,5 +287,11 @@ pub(crate) struct NodeObserver {
 impl GroupObserver for NodeObserver {
     fn on_step(&self, pass: &GroupObservation<'_>) {
         self.observer.on_replica_observation(self.incarnation, pass);
+    }
+
+    fn on_digest_mismatch(&self, node: NodeId, group: GroupId, problem: &str) {
+        let at = self.observer.scheduler.now();
+        let violation = healthy_replicas_pass_verification::violation(node, group, at, problem);
+        self.observer.mismatches.lock().push(violation);
     }
 }

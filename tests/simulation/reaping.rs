@@ -99,6 +99,38 @@ impl ReapingFixture {
     }
 }
 
+/// The node keeps the future timestamp of its write in its hybrid logical clock. Its reap fence is
+/// permanent, so it must not follow that timestamp.
+#[test]
+fn start_with_a_clock_far_ahead_does_not_move_the_reap_fence() {
+    const YEAR_MS: i64 = 365 * 86_400_000;
+    run_in_virtual_time(async {
+        let fixture = ReapingFixture::start(REAPING_CLUSTER_SPEC).await;
+        let cluster = &fixture.cluster;
+        let set_isolated = |isolated| {
+            (1..REAPING_CLUSTER_SPEC.machines)
+                .for_each(|other| fixture.set_partitioned(0, other, isolated));
+        };
+        cluster.crash(0, UnsyncedDataSurvival::Everything);
+        cluster.machine(0).set_skew_ms(YEAR_MS);
+        set_isolated(true);
+        cluster.start_node(0);
+        cluster.scheduler.sleep(Duration::from_secs(5)).await;
+        let node = cluster.session(0).expect("the node is running").node;
+        let _no_quorum = node.delete(Key::from("other"), RequestOptions::default()).await;
+        cluster.machine(0).set_skew_ms(0);
+        set_isolated(false);
+        assert!(wait_until(cluster, TIMEOUT, || cluster.is_settled()).await);
+        fixture.write(1, None, Level::All).await;
+        assert!(fixture.wait_until_tombstone_purged(TIMEOUT).await, "the tombstone was not reaped");
+        fixture.write(1, Some("v"), Level::All).await;
+        let read = node.get(fixture.key.clone(), RequestOptions::default()).await;
+        let version = read.expect("the read succeeds").receipt.version.expect("a version");
+        assert!(version.timestamp.wall_ms() < cluster.machine(0).wall_ms() + 1000, "{version}");
+        cluster.shut_down();
+    });
+}
+
 #[test]
 fn tombstone_is_purged_once_all_owners_have_it() {
     run_in_virtual_time(async {

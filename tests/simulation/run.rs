@@ -155,12 +155,16 @@ fn run_on_this_thread(config: RunConfig) -> RunReport {
 
 /// Runs a future on virtual time, which skips ahead whenever all tasks are idle.
 pub(crate) fn run_in_virtual_time<T>(future: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread()
+    virtual_time_runtime().block_on(future)
+}
+
+/// Creates a runtime that runs on the current thread, with a paused clock.
+pub(crate) fn virtual_time_runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .build()
-        .expect("the runtime starts");
-    runtime.block_on(future)
+        .expect("the runtime starts")
 }
 
 /// Runs all phases of one simulation and returns the recorded history.
@@ -177,8 +181,8 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     cluster.log(format_args!("{config:?} {shape:?} {workload:?} {strong:?}"));
     faults::prepare_machines(&cluster, &plan);
     start_initial_nodes(&cluster).await;
-    if strong.is_some() {
-        strong::create_strong_keyspace(&cluster, &mut rng.fork("creation")).await;
+    if let Some(strong) = strong {
+        strong.layout.create(&cluster, &mut rng.fork("creation")).await;
     }
     if let Some(second) = workload.second_keyspace {
         create_second_keyspace(&cluster, second).await;
@@ -257,7 +261,7 @@ async fn collect_strong_keyspace_results(
     rng: &SimRng,
 ) -> StrongObservations {
     let mut evidence = StrongObservations::default();
-    if let Some(StrongScenario { workload, .. }) = part {
+    if let Some(StrongScenario { workload, layout, .. }) = part {
         evidence.unhealthy_groups = strong::wait_until_groups_healthy(cluster).await;
         let mut rng = rng.fork("strong judge");
         strong::collect_final_state(
@@ -268,6 +272,13 @@ async fn collect_strong_keyspace_results(
             &mut evidence,
         )
         .await;
+        for spec in layout.permanent() {
+            let id = strong::keyspace(cluster, spec.name).id;
+            evidence.shard_counts.extend(spec.shards.map(|shards| (id, shards)));
+        }
+        if evidence.unhealthy_groups.is_empty() {
+            evidence.leftovers = strong::leftovers::wait_until_removed(cluster).await;
+        }
         evidence.samples = strong_clients.monitor.samples();
         if let Some(followed) = &strong_clients.watch_log {
             // Wait for the watches to catch up only if all Raft groups are healthy. A watch on an
@@ -275,6 +286,7 @@ async fn collect_strong_keyspace_results(
             let waits = evidence.unhealthy_groups.is_empty();
             evidence.lagging_watches =
                 if waits { followed.wait_until_caught_up(cluster).await } else { Vec::new() };
+            evidence.watched_keyspace = Some(strong::keyspace(cluster, strong::KEYSPACE).id);
             evidence.watch_segments = followed.segments();
         }
         evidence.applied = cluster.steps.applied_entries();
@@ -366,7 +378,17 @@ async fn run_fault_phase(
             rng.fork("administrator"),
         ));
     }
-    if let Some(StrongScenario { workload, poll_interval }) = workloads.strong {
+    if let Some(StrongScenario { workload, layout, phase, poll_interval }) = workloads.strong {
+        if layout.scratch.is_some() {
+            let rng = rng.fork("scratch client");
+            let client = strong::keyspaces::run_scratch_client(
+                cluster.clone(),
+                layout.min_nodes,
+                phase,
+                rng,
+            );
+            tasks.spawn(client);
+        }
         workloads.strong_clients.start_clients(cluster, workload, rng, &mut tasks);
         monitors
             .spawn(workloads.strong_clients.monitor.clone().run(cluster.clone(), poll_interval));

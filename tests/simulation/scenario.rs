@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use coterie_core::group::session_expiry::SessionPolicy;
 use coterie_core::system::replication::Replication;
 use coterie_core::types::Moment;
 use coterie_core::watch::history::HistoryLimits;
@@ -16,12 +17,16 @@ use crate::cluster::{ClusterSpec, RepairMode};
 use crate::faults::{self, Fault, PlannedFault};
 use crate::keyspaces;
 use crate::run::{RunConfig, RunKind};
-use crate::strong::client::StrongWorkload;
+use crate::strong::client::{IdlePeriods, StrongWorkload};
 use crate::strong::keys::KeyCounts;
+use crate::strong::keyspaces::{KeyspaceLayout, random_factor};
 use crate::workload::Workload;
 
 /// The number of lease keys in runs that use leases.
 const LEASE_KEYS: usize = 3;
+
+/// The number of nodes that remain at least in a run with ring changes.
+const MIN_RING_NODES: usize = 3;
 
 /// The cluster, workload and faults of a run.
 pub(crate) struct Scenario {
@@ -49,10 +54,13 @@ impl SecurityFeatures {
     }
 }
 
-/// The workload and monitoring settings for the strong keyspace in a simulation run.
+/// The workload and monitoring settings for the strong keyspaces in a simulation run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StrongScenario {
     pub(crate) workload: StrongWorkload,
+    pub(crate) layout: KeyspaceLayout,
+    /// The period within which faults start.
+    pub(crate) phase: Duration,
     /// The interval at which the Raft state of every replica is sampled.
     pub(crate) poll_interval: Duration,
 }
@@ -65,11 +73,28 @@ impl Scenario {
             RunKind::Strong => generate_strong_keyspace_scenario(rng),
             RunKind::Ring => generate_ring_change_scenario(rng),
         };
-        if let Some(part) = scenario.strong.as_mut().filter(|_| config.leases) {
-            part.workload.keys.leases = LEASE_KEYS;
+        if let Some(part) = &mut scenario.strong {
+            part.workload.keys.leases = if config.leases { LEASE_KEYS } else { 0 };
+            part.workload.keys.has_journal = part.layout.journal.is_some();
+            scenario.plan.extend(plan_factor_changes(part, rng));
         }
         scenario
     }
+}
+
+/// Plans up to four changes of the replication factors of strong keyspaces. A change may start
+/// before the previous one has finished.
+fn plan_factor_changes(strong: &StrongScenario, rng: &SimRng) -> Vec<PlannedFault> {
+    let mut rng = rng.fork("factor changes");
+    let names: Vec<&'static str> = strong.layout.permanent().map(|spec| spec.name).collect();
+    let count = rng.pick(&[0, 0, 1, 2, 4]);
+    let plan_one = |_| {
+        let keyspace = rng.pick(&names);
+        let factor = random_factor(strong.layout.min_nodes, &mut rng);
+        let starts = Moment(rng.between(0, strong.phase.as_millis() as u64) * 1000);
+        PlannedFault { starts, ends: starts, fault: Fault::AlterStrong { keyspace, factor } }
+    };
+    (0..count).map(plan_one).collect()
 }
 
 fn generate_quorum_scenario(rng: &SimRng) -> Scenario {
@@ -124,9 +149,16 @@ fn generate_strong_keyspace_scenario(rng: &SimRng) -> Scenario {
     let groups = GroupOptions {
         max_log_entries,
         retained_log_entries: rng.between(0, max_log_entries / 2),
+        max_log_bytes: rng.fork("log budget").pick(&[64 << 10, 64 << 20, 64 << 20]),
+        max_catch_up_bytes: rng.fork("log catch-up").pick(&[0, 0, 4 << 10]),
         snapshot_chunk_bytes: rng.pick(&[64, 500, 256 << 10]),
         max_record_bytes: rng.pick(&[100, 4000]),
         lease_reads: rng.fork("lease reads").chance(500),
+        // Short timeouts and small budgets make retries arrive after their session has expired.
+        sessions: SessionPolicy {
+            idle_timeout: Duration::from_secs(rng.fork("session timeout").pick(&[1, 3, 3600])),
+            max_bytes: rng.fork("session memory").pick(&[4 << 10, 1 << 20, 1 << 20]),
+        },
         watch_history: HistoryLimits {
             max_events: rng.fork("watch history").pick(&[8, 64, 65_536]),
             max_bytes: 1 << 20,
@@ -153,10 +185,13 @@ fn generate_strong_keyspace_scenario(rng: &SimRng) -> Scenario {
         keys: KeyCounts::random(&mut rng),
         max_think_ms,
         sessions_per_mille: rng.pick(&[0, 500, 900]),
+        idle: IdlePeriods::random(&rng),
     };
-    let phase = Duration::from_millis((max_think_ms / 2 + 100) * commands);
+    let layout = KeyspaceLayout::random(machines - late_joiners, &rng);
+    let busy_ms = (max_think_ms / 2 + 100) * commands;
+    let phase_ms = strong.idle.map_or(busy_ms, |idle| idle.stretch(busy_ms));
+    let phase = Duration::from_millis(phase_ms);
     let mut plan = faults::plan_faults(&mut rng, machines, phase, faults::FAULT_KINDS_WITH_RAFT);
-    let phase_ms = (max_think_ms / 2 + 100) * commands;
     for machine in machines - late_joiners..machines {
         let starts = Moment(rng.between(0, phase_ms) * 1000);
         let joins = PlannedFault { starts, ends: starts, fault: Fault::Join { machine } };
@@ -182,7 +217,7 @@ fn generate_strong_keyspace_scenario(rng: &SimRng) -> Scenario {
         shape,
         workload,
         plan,
-        strong: Some(StrongScenario { workload: strong, poll_interval }),
+        strong: Some(StrongScenario { workload: strong, layout, phase, poll_interval }),
     }
 }
 
@@ -264,7 +299,7 @@ fn generate_ring_change_scenario(rng: &SimRng) -> Scenario {
         repair_mode: repair,
     };
     let duplicates_messages = plan.iter().any(|planned| planned.fault.duplicates_messages());
-    let strong = optional_strong_scenario(&rng, max_think_ms, duplicates_messages)
+    let strong = optional_strong_scenario(&rng, max_think_ms, phase_ms, duplicates_messages)
         .filter(|_| factor == 3 && no_machine_loss);
     Scenario { shape, workload, plan, strong }
 }
@@ -345,6 +380,7 @@ fn plan_node_replacement(
 fn optional_strong_scenario(
     rng: &SimRng,
     max_think_ms: u64,
+    phase_ms: u64,
     duplicates_messages: bool,
 ) -> Option<StrongScenario> {
     let mut rng = rng.fork("strong beside");
@@ -356,7 +392,10 @@ fn optional_strong_scenario(
         // If the network can duplicate messages, use a session for every command. A duplicated
         // proposal without a session would be executed twice.
         sessions_per_mille: if duplicates_messages { 1000 } else { rng.pick(&[0, 500, 900]) },
+        idle: IdlePeriods::random(&rng),
     };
+    let layout = KeyspaceLayout::random(MIN_RING_NODES, &rng);
+    let phase = Duration::from_millis(phase_ms);
     let poll_interval = Duration::from_millis(rng.pick(&[200, 1000]));
-    rng.chance(400).then_some(StrongScenario { workload, poll_interval })
+    rng.chance(400).then_some(StrongScenario { workload, layout, phase, poll_interval })
 }

@@ -90,7 +90,8 @@ async fn run_actions(scheduler: Arc<Scheduler>) {
     loop {
         match scheduler.take_due_action() {
             Ok(action) => {
-                action();
+                // Actions belong to the harness, so they do not count toward allocation budgets.
+                allocation_counter::opt_out(action);
                 // Let the nodes react before the next action runs.
                 tokio::task::yield_now().await;
             }

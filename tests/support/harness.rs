@@ -18,7 +18,7 @@ use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
 use ureq::http::{HeaderMap, Request};
 
-use crate::binary::coterie_binary;
+use crate::binary::{coterie_binary, coterie_command, isolated_command};
 use crate::ports::free_address;
 
 /// The default timeout when waiting for a node to start or for a condition to hold. It is long
@@ -77,14 +77,21 @@ impl NodeSpec {
     /// Builds the command that starts a node with this configuration.
     fn serve_command(&self) -> Command {
         let mut argv = self.wrapper.iter().map(Path::new).chain([coterie_binary()]);
-        let mut command = Command::new(argv.next().expect("a program"));
+        let mut command = isolated_command(argv.next().expect("a program"));
         command.args(argv).args(["serve", "--name", &self.name, "--data-dir"]).arg(&self.data_dir);
         command.args(["--listen", &self.client_address.to_string()]);
         command.args(["--peer-listen", &self.peer_address.to_string()]);
         command.args(self.seeds.iter().map(|seed| format!("--seeds={seed}")));
+        command.envs(engine_under_test().map(|engine| ("COTERIE_ENGINE", engine)));
         command.args(&self.arguments).envs(self.environment.iter().cloned()).stdin(Stdio::null());
         command
     }
+}
+
+/// Returns the storage engine that `COTERIE_TEST_ENGINE` selects for all nodes without an
+/// `--engine` flag.
+pub fn engine_under_test() -> Option<String> {
+    std::env::var("COTERIE_TEST_ENGINE").ok()
 }
 
 /// A node process, which is killed on drop.
@@ -411,6 +418,8 @@ impl HttpReply {
 fn http_agent() -> ureq::Agent {
     let config = ureq::Agent::config_builder()
         .http_status_as_error(false)
+        // Ignore `HTTP_PROXY` and similar variables.
+        .proxy(None)
         .timeout_global(Some(HTTP_TIMEOUT))
         // Return 3xx responses instead of following them.
         .max_redirects(0)
@@ -459,12 +468,19 @@ impl GrpcClients {
 /// timeout.
 #[track_caller]
 pub fn run_coterie_cli(node: &NodeProcess, arguments: &[&str]) -> (i32, String, String) {
+    let address = node.spec.client_address.to_string();
+    run_to_completion(coterie_command().args(["--node", &address]).args(arguments), b"")
+}
+
+/// Runs `command` with `input` on stdin, and returns its exit code, stdout and stderr. Panics on
+/// timeout.
+#[track_caller]
+pub fn run_to_completion(command: &mut Command, input: &[u8]) -> (i32, String, String) {
     let outputs = tempfile::tempdir().expect("a temporary directory");
     let path = |name| outputs.path().join(name);
     let file = |name| File::create(path(name)).expect("create an output file");
-    let address = node.spec.client_address.to_string();
-    let mut command = Command::new(coterie_binary());
-    command.args(["--node", &address]).args(arguments).stdin(Stdio::null());
+    fs::write(path("in"), input).expect("create the input file");
+    command.stdin(File::open(path("in")).expect("open the input file"));
     command.stdout(file("out")).stderr(file("err"));
     let mut child = command.spawn().expect("the coterie binary runs");
     let output = |name| fs::read_to_string(path(name)).expect("text");
@@ -476,6 +492,7 @@ pub fn run_coterie_cli(node: &NodeProcess, arguments: &[&str]) -> (i32, String, 
         if started.elapsed() > COMMAND_TIMEOUT {
             let _ = child.kill();
             let _ = child.wait();
+            let arguments = command.get_args();
             panic!("{arguments:?} timed out; output: {} {}", output("out"), output("err"));
         }
         std::thread::sleep(POLL_INTERVAL);

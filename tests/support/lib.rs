@@ -1,17 +1,16 @@
-//! Code that several of Coterie's test suites and benchmarks share.
+//! Code that several of Coterie's test suites share.
 //!
 //! * Real processes: [`harness`] runs nodes from the [`binary`] under test, on addresses from
 //!   [`ports`]. [`load`] and [`redis`] generate workloads, and [`certificates`] signs certificates.
 //! * Checkers: [`ledger`], [`linearizability`] and [`raft_invariants`].
 //! * Deterministic simulation: [`rng`], [`trace`] and [`parallel`].
-//! * Benchmarks: [`mod@bench`].
+//! * Measurements: [`usage`].
 //!
 //! Of the other Coterie crates, this one may depend only on `coterie-core` and `coterie-proto`. The
 //! unit tests of the crates above those two can then use it without a dependency cycle.
 #![allow(clippy::disallowed_methods, reason = "real processes use the real clock")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests print their diagnostics")]
 
-pub mod bench;
 pub mod binary;
 pub mod certificates;
 pub mod harness;
@@ -24,3 +23,4 @@ pub mod raft_invariants;
 pub mod redis;
 pub mod rng;
 pub mod trace;
+pub mod usage;

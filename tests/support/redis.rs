@@ -371,7 +371,7 @@ impl Client {
         Ok(())
     }
 
-    /// Sends one pipeline of commands for a single partition, and records each outcome.
+    /// Sends one pipeline of commands for a single shard, and records each outcome.
     fn send_pipeline(
         &mut self,
         connection: &mut Connection,

@@ -67,7 +67,7 @@ async fn append_lines(keyspace: &Keyspace) -> Result<(), ClientError> {
 }
 
 /// Transfers an amount atomically. Both keys have the hash tag `{bank}`, which places them in the
-/// same partition.
+/// same shard.
 async fn transfer_between_accounts(keyspace: &Keyspace) -> Result<(), ClientError> {
     let from = "{bank}alice";
     let to = "{bank}bob";

@@ -3,7 +3,7 @@
 use coterie_core::types::Epoch;
 use coterie_node::service::drain::DrainOutcome;
 use coterie_node::service::inspection::{KeyOwners, PreferenceListEntryView};
-use coterie_node::service::repair::RepairProgress;
+use coterie_node::service::repair::RepairStatus;
 use coterie_node::service::ring_admin::RingChange;
 use coterie_proto::v1;
 
@@ -11,7 +11,7 @@ use crate::codec::{self, Result, ToProto, impl_to_proto, same_fields};
 
 impl_to_proto! {
     KeyOwners => v1::OwnersResponse:
-        |found| same_fields!(v1::OwnersResponse, found => key token partition owners);
+        |found| same_fields!(v1::OwnersResponse, found => key token partition group owners);
     PreferenceListEntryView => v1::Owner:
         |entry| same_fields!(v1::Owner, entry => node_id name role state client_address);
     DrainOutcome => v1::DrainNodeResponse:
@@ -53,10 +53,11 @@ pub(super) fn non_empty_ring_change_from_proto(proto: v1::RingChange) -> Result<
     Ok(ring_change_from_proto(proto))
 }
 
-impl ToProto<v1::RepairResponse> for RepairProgress {
+impl ToProto<v1::RepairResponse> for RepairStatus {
     fn to_proto(self) -> v1::RepairResponse {
-        let progress = self;
-        let done = progress.is_done();
+        let done = self.is_done();
+        let RepairStatus { partitions: progress, shards } = self;
+        let shard_failure = |(shard, reason)| v1::ShardFailure { shard, reason };
         let failure = |(reason, pairs)| v1::RepairFailure { reason, pairs };
         same_fields!(v1::RepairResponse, progress => run pairs compared failed,
             done: done,
@@ -64,6 +65,11 @@ impl ToProto<v1::RepairResponse> for RepairProgress {
             rows_sent: progress.sent,
             rows_fetched: progress.fetched,
             failures: progress.failures.into_iter().map(failure).collect(),
+            shards: shards.total,
+            shards_verified: shards.verified,
+            shards_rebuilt: shards.rebuilt,
+            shards_accepted: shards.accepted,
+            shard_failures: shards.failures.into_iter().map(shard_failure).collect(),
         )
     }
 }

@@ -20,14 +20,14 @@ pub(super) fn users_to_proto(state: &SystemState) -> Vec<v1::User> {
 }
 
 /// Returns a user and their roles. The role list is empty if the user does not exist.
-pub(super) fn user_to_proto(state: &SystemState, name: &str) -> v1::User {
+pub(crate) fn user_to_proto(state: &SystemState, name: &str) -> v1::User {
     let found = state.access().users().get(name);
     let roles = found.map(|user| user.roles.iter().cloned().collect()).unwrap_or_default();
     v1::User { name: name.to_owned(), roles }
 }
 
 /// Returns all roles and their grants.
-pub(super) fn roles_to_proto(state: &SystemState) -> Vec<v1::Role> {
+pub(crate) fn roles_to_proto(state: &SystemState) -> Vec<v1::Role> {
     let role = |(name, grants): (&str, BTreeSet<Grant>)| v1::Role {
         name: name.to_owned(),
         grants: grants.into_iter().map(|grant| grant_to_proto(state, grant)).collect(),

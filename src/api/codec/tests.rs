@@ -10,15 +10,8 @@ fn error_message(result: Result<impl std::fmt::Debug, RequestError>) -> String {
 
 #[test]
 fn any_non_empty_key_is_accepted() {
-    assert_eq!(parse_key("a/b c ö".to_owned()), Ok(Key::from("a/b c ö")));
-    assert_eq!(error_message(parse_key(String::new())), "key: must not be empty");
-}
-
-#[test]
-fn parse_key_does_not_copy_its_input() {
-    let text = String::from("a key of some length");
-    let address = text.as_ptr();
-    assert_eq!(parse_key(text).expect("valid").0.as_ptr(), address);
+    assert_eq!(parse_key("a/b c ö"), Ok(Key::from("a/b c ö")));
+    assert_eq!(error_message(parse_key("")), "key: must not be empty");
 }
 
 #[test]
@@ -81,7 +74,7 @@ fn proto_receipt_has_same_json_as_http_receipt() {
         version: Some(version),
         required: 2,
         replicas: 3,
-        acknowledged: vec![NodeId(1), NodeId(2)],
+        acknowledged: vec![NodeId(1), NodeId(2)].into(),
         hinted: vec![NodeId(3)],
         fallbacks: vec![NodeId(2)],
         repaired: vec![NodeId(4)],
@@ -104,7 +97,7 @@ fn proto_receipt_has_same_json_as_http_receipt() {
 const CLIENT_ID: &str = "0123456789abcdef";
 
 fn proto_session(client: &str, sequence: u64, acknowledged: u64) -> v1::Session {
-    v1::Session { client: client.to_owned(), sequence, acknowledged }
+    v1::Session { client: client.to_owned(), started_ms: 5, sequence, acknowledged }
 }
 
 fn proto_condition(expect: ProtoExpect) -> v1::Condition {
@@ -127,7 +120,8 @@ fn write_accepts_session_and_condition() {
     let absent = Some(proto_condition(ProtoExpect::Absent(true)));
     let guarantee = write_guarantee(Some(proto_session(CLIENT_ID, 3, 2)), absent).expect("valid");
     let client = ClientId(0x0123_4567_89ab_cdef);
-    let session = Some(SessionTag { client, sequence: 3, acknowledged: 2, request: None });
+    let session =
+        Some(SessionTag { client, started_ms: 5, sequence: 3, acknowledged: 2, request: None });
     assert_eq!(guarantee, Guarantee::StrongWrite { expect: Some(Precondition::Absent), session });
     let mixed = guarantee.combine(quorum_guarantee(1, 0, None).expect("valid"));
     assert!(matches!(mixed, Err(RequestError::Invalid { field: "options", .. })), "{mixed:?}");
@@ -135,6 +129,8 @@ fn write_accepts_session_and_condition() {
 
 #[test]
 fn invalid_session_is_rejected() {
+    let without_start = v1::Session { started_ms: 0, ..proto_session(CLIENT_ID, 1, 0) };
+    assert!(error_message(parse_session(&without_start)).contains("set started_ms"));
     for client in ["", "1", "0123456789abcdeg", "+123456789abcdef", "0123456789abcdef0"] {
         let error = error_message(parse_session(&proto_session(client, 1, 0)));
         assert!(error.starts_with("session: ") && error.contains("16 hexadecimal"), "{error}");
@@ -308,7 +304,7 @@ proptest! {
         text in ".{0,40}|[0-9a-f-]{0,40}|[A-Za-z0-9_-]{0,60}",
         number: u64,
     ) {
-        let _parsed = (parse_key(text.clone()), parse_context(&text), parse_session(&proto_session(&text, number, number)));
+        let _parsed = (parse_key(&text), parse_context(&text), parse_session(&proto_session(&text, number, number)));
         let _parsed = (quorum_guarantee(number as i32, number as u32, None), read_guarantee(number as i32, number));
         let _parsed = parse_condition(proto_condition(ProtoExpect::Version(text)));
     }

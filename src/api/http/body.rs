@@ -15,8 +15,9 @@ use bytes::{Bytes, BytesMut};
 use coterie_core::kv::RequestError;
 use coterie_node::config::Limits;
 use futures_util::StreamExt;
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, Visitor};
+use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
+use utoipa::ToSchema;
 
 use crate::batch;
 use crate::codec::{Result, invalid};
@@ -190,10 +191,12 @@ fn content_length(headers: &HeaderMap) -> usize {
     declared.and_then(|digits| digits.parse().ok()).unwrap_or(0)
 }
 
-/// The JSON body of a put request.
-#[derive(Deserialize)]
+/// A value to store, as text.
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct PutBody {
+#[schema(as = TextValue)]
+pub(crate) struct PutBody {
+    /// The value.
     value: String,
 }
 
@@ -204,7 +207,7 @@ pub(crate) fn parse_value_body(body: &[u8]) -> Result<String> {
     parse_json_body(body, usage).map(|PutBody { value }| value)
 }
 
-/// Parses a JSON body. `usage` describes the expected form and is appended to parse errors.
+/// Parses a body that is a JSON object. `usage` describes the expected form and is appended to parse errors.
 pub(crate) fn parse_json_body<T: DeserializeOwned>(body: &[u8], usage: &str) -> Result<T> {
     let got = count_json_items(body);
     if got > MAX_JSON_ITEMS {
@@ -212,7 +215,37 @@ pub(crate) fn parse_json_body<T: DeserializeOwned>(body: &[u8], usage: &str) -> 
             format!("too many JSON fields and elements: the limit is {MAX_JSON_ITEMS}, got {got}");
         return Err(invalid("body", format!("{problem}; split the request")));
     }
-    serde_json::from_slice(body).map_err(|error| invalid("body", format!("{error}; {usage}")))
+    let parsed = serde_json::from_slice(body).map(|JsonObject(parsed)| parsed);
+    parsed.map_err(|error| invalid("body", format!("{error}; {usage}")))
+}
+
+/// Deserializes `T` from a JSON object only.
+///
+/// A derived `Deserialize` also accepts an array of the fields in declaration order, such as `["v"]`
+/// for `{"value":"v"}`, which is not part of the API.
+pub(crate) struct JsonObject<T>(pub(crate) T);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for JsonObject<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        T::deserialize(MapDeserializer(deserializer)).map(JsonObject)
+    }
+}
+
+/// Requests a map from the inner deserializer, whichever type the caller requests.
+struct MapDeserializer<D>(D);
+
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for MapDeserializer<D> {
+    type Error = D::Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        self.0.deserialize_map(visitor)
+    }
+
+    forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf option
+        unit unit_struct newtype_struct seq tuple tuple_struct map struct enum identifier
+        ignored_any
+    }
 }
 
 /// Counts object fields and array elements without parsing. An empty object or array counts as one.
@@ -243,10 +276,13 @@ mod tests {
         for (json, parts) in cases {
             assert_eq!(count_json_items(json.as_bytes()), parts, "{json}");
         }
-        let zeros = |count| format!("[{}]", vec!["0"; count].join(","));
-        assert!(parse_json_body::<Vec<u8>>(zeros(MAX_JSON_ITEMS).as_bytes(), "").is_ok());
-        let error =
-            parse_json_body::<Vec<u8>>(zeros(MAX_JSON_ITEMS + 1).as_bytes(), "").unwrap_err();
+        // The field that holds the array counts as one item.
+        let parse = |items: usize| {
+            let json = format!(r#"{{"a":[{}]}}"#, vec!["0"; items - 1].join(","));
+            parse_json_body::<serde_json::Value>(json.as_bytes(), "")
+        };
+        assert!(parse(MAX_JSON_ITEMS).is_ok());
+        let error = parse(MAX_JSON_ITEMS + 1).unwrap_err();
         assert!(error.to_string().contains("the limit is 50000, got 50001"));
     }
 
@@ -287,7 +323,9 @@ mod tests {
         assert_eq!(parse_value_body(br#" {"value":"b\u00e4r"} "#).as_deref(), Ok("bär"));
         assert_eq!(parse_value_body(br#"{"value":""}"#).as_deref(), Ok(""));
         let bad = ["", "bar", "{}", r#"{"value":1}"#, r#"{"value":null}"#, r#"{"valeu":"x"}"#];
-        for body in bad.into_iter().chain([r#"{"value":"x","w":3}"#, r#"{"value":"x"} y"#]) {
+        for body in
+            bad.into_iter().chain([r#"{"value":"x","w":3}"#, r#"{"value":"x"} y"#, r#"["x"]"#])
+        {
             let error = parse_value_body(body.as_bytes()).expect_err(body).to_string();
             assert!(error.starts_with("body: "), "{body}: {error}");
             assert!(error.contains(r#"expected {"value":"text"}"#), "{body}: {error}");

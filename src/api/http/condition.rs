@@ -107,12 +107,13 @@ fn parse_if_match(tag: &str) -> Result<Precondition> {
     Ok(inner.parse().map_or(codec::ALWAYS_FAILS, codec::version_precondition))
 }
 
-/// Parses the session header: `client/sequence` or `client/sequence/acknowledged`.
+/// Parses the session header: `client@start/sequence` or `client@start/sequence/acknowledged`.
 fn parse_session_header(headers: &HeaderMap) -> Result<Option<SessionTag>> {
     let Some(text) = unique_header_value(headers, SESSION_HEADER)? else { return Ok(None) };
     let proto = parse_session(text).ok_or_else(|| {
-        let hint =
-            "use client/sequence or client/sequence/acknowledged, such as 0123456789abcdef/2/1";
+        let hint = "use client@start/sequence or client@start/sequence/acknowledged, where start \
+             is the Unix time in milliseconds at which the session began, such as \
+             0123456789abcdef@1767225600000/2/1";
         invalid(SESSION_HEADER, format!("invalid session {text:?}; {hint}"))
     })?;
     codec::parse_session(&proto).map(Some)
@@ -120,10 +121,12 @@ fn parse_session_header(headers: &HeaderMap) -> Result<Option<SessionTag>> {
 
 fn parse_session(text: &str) -> Option<v1::Session> {
     let mut parts = text.split('/');
-    let client = parts.next()?.to_owned();
+    let (client, start) = parts.next()?.split_once('@')?;
+    let client = client.to_owned();
+    let started_ms = parse_digits(start)?;
     let sequence = parse_digits(parts.next()?)?;
     let acknowledged = parts.next().map_or(Some(0), parse_digits)?;
-    parts.next().is_none().then_some(v1::Session { client, sequence, acknowledged })
+    parts.next().is_none().then_some(v1::Session { client, started_ms, sequence, acknowledged })
 }
 
 /// Returns the value of a header that may appear at most once.
@@ -244,30 +247,34 @@ mod tests {
     fn session_header_is_parsed() {
         let tag = |sequence, acknowledged| {
             let client = ClientId(0xab);
-            let session = Some(SessionTag { client, sequence, acknowledged, request: None });
+            let session =
+                Some(SessionTag { client, started_ms: 5, sequence, acknowledged, request: None });
             Guarantee::StrongWrite { expect: None, session }
         };
         let session =
             |text| parse_write_headers(&[(SESSION_HEADER, text)]).map(|options| options.guarantee);
-        assert_eq!(session("00000000000000ab/1"), Ok(tag(1, 0)));
-        assert_eq!(session("00000000000000AB/12/7"), Ok(tag(12, 7)));
+        assert_eq!(session("00000000000000ab@5/1"), Ok(tag(1, 0)));
+        assert_eq!(session("00000000000000AB@5/12/7"), Ok(tag(12, 7)));
         let read = apply_read_headers(
-            &header_map_from_pairs(&[(SESSION_HEADER, "00000000000000ab/1")]),
+            &header_map_from_pairs(&[(SESSION_HEADER, "00000000000000ab@5/1")]),
             RequestOptions::default(),
         );
         assert_eq!(read.map(|options| options.guarantee), Ok(tag(1, 0)));
         for bad in [
             "",
             "00000000000000ab",
-            "00000000000000ab/",
-            "00000000000000ab/+1",
-            "00000000000000ab/x",
-            "00000000000000ab/1/",
-            "00000000000000ab/1/0/0",
-            "00000000000000ab/0",
-            "ab/1",
-            "+0000000000000ab/1",
-            "00000000000000ag/1",
+            "00000000000000ab/1",
+            "00000000000000ab@/1",
+            "00000000000000ab@0/1",
+            "00000000000000ab@5/",
+            "00000000000000ab@5/+1",
+            "00000000000000ab@5/x",
+            "00000000000000ab@5/1/",
+            "00000000000000ab@5/1/0/0",
+            "00000000000000ab@5/0",
+            "ab@5/1",
+            "+0000000000000ab@5/1",
+            "00000000000000ag@5/1",
             "/1",
         ] {
             let error = session(bad).expect_err(bad).to_string();
@@ -279,7 +286,7 @@ mod tests {
         #[test]
         fn header_parsers_never_panic(
             name in prop::sample::select(vec!["if-match", "if-none-match", SESSION_HEADER, CONTEXT_HEADER]),
-            value in "[ -~ö]{0,40}|[0-9a-f]{16}/[0-9]{0,21}(/[0-9]{0,21})?",
+            value in "[ -~ö]{0,40}|[0-9a-f]{16}@[0-9]{0,21}/[0-9]{0,21}(/[0-9]{0,21})?",
         ) {
             let value = HeaderValue::from_bytes(value.as_bytes()).expect("a header");
             let headers = HeaderMap::from_iter([(HeaderName::from_static(name), value)]);

@@ -21,16 +21,24 @@ use coterie_proto::v1::condition::Expect;
 use coterie_proto::v1::operation::Action;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use utoipa::ToSchema;
+use utoipa::openapi::Required;
 
 use crate::auth;
 use crate::codec::{self, Result, ToProto, invalid, same_fields};
-use crate::http::reply::{self, CONTEXT_HEADER, HttpError, ValueBody};
-use crate::http::{body, condition, kv, operations, uri, watch};
+use crate::http::body::{self, JsonObject};
+use crate::http::openapi::errors::RequestErrors;
+use crate::http::openapi::parameters::{op_parameter, parameter_set};
+use crate::http::openapi::schemas::schema_union;
+use crate::http::operations::{self, BatchBody, BatchResponse};
+use crate::http::reply::{self, CONTEXT_HEADER, HttpError, KeyResult, ValueBody};
+use crate::http::watch::{self, WatchLine};
+use crate::http::{condition, kv, uri};
 
 /// A description of the JSON format of a transaction, which is appended to parse errors.
 const TRANSACTION_USAGE: &str = "expected {\"operations\":[{\"key\":\"k\",\"put\":\"v\"}]}, where each \
                      operation has a key and one of put, append, delete, check, read, \
-                     get_and_delete, replace, add, change_set or expires_at_ms \
+                     get_and_delete, replace, add, change_set, ttl_ms or expires_at_ms \
                      (for a batch, add ?op=batch to the URL)";
 
 /// Handles a request to `/v1/{keyspace}`: a listing, a watch, a batch or a transaction.
@@ -58,6 +66,27 @@ async fn watch_keyspace(node: &Node, parts: &Parts) -> Result<Response, HttpErro
         .await
 }
 
+parameter_set!(
+    ListParameters,
+    query: [uri::LIST_QUERY.allowed, uri::KEYSPACE_WATCH_PARAMS],
+    headers: [],
+);
+
+/// Lists or watches the keys of a keyspace.
+///
+/// A listing returns one page of keys, ordered by partition and then by key. With `watch=true`, the
+/// response is a stream of changes, one JSON object per line.
+#[utoipa::path(
+    get, path = "/v1/{keyspace}", tag = "keyspaces",
+    params(ListParameters),
+    responses(
+        RequestErrors,
+        (status = 200, description = "A page of keys, or the lines of a watch.", content(
+            (PageBody = "application/json"),
+            (WatchLine = "application/x-ndjson"),
+        )),
+    ),
+)]
 async fn list_keys(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
     let keyspace = Some(Arc::from(uri::parse_keyspace_path(parts.uri.path())?));
     let uri::QueryParams { options, listing, .. } =
@@ -69,23 +98,30 @@ async fn list_keys(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
     Ok(Json(key_page_to_body(node.listing().list_keys(listing, options).await?)).into_response())
 }
 
-/// The JSON response body for one page of a key listing.
-#[derive(Serialize)]
+/// One page of a key listing.
+#[derive(Serialize, ToSchema)]
+#[schema(as = KeyPage)]
 struct PageBody {
+    /// The keys. A page can be empty even if it is not the last one.
     rows: Vec<RowBody>,
     /// The cursor from which a client requests the next page. Null on the last page.
+    #[schema(required)]
     cursor: Option<String>,
 }
 
-/// One listed key in a [`PageBody`].
-#[derive(Serialize)]
+/// One key of a listing.
+#[derive(Serialize, ToSchema)]
+#[schema(as = ListedKey)]
 struct RowBody {
+    /// The key.
     key: String,
     /// The row's value, if the listing includes values. A value that is not UTF-8 is hex-encoded
     /// instead of rejected, because an error would fail the whole page.
     #[serde(flatten)]
     value: Option<ValueBody>,
+    /// The version of the value.
     version: String,
+    /// The expiry time of the value, in Unix milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at_ms: Option<u64>,
     /// The number of siblings (concurrently written values), if there is more than one.
@@ -104,6 +140,37 @@ fn key_page_to_body(listing: KeyPage) -> PageBody {
     PageBody { rows: listing.rows.into_iter().map(row).collect(), cursor: listing.cursor }
 }
 
+parameter_set!(
+    OperationsParameters,
+    op: op_parameter(&[operations::BATCH_OP], Required::False),
+    query: [uri::WRITE_QUERY.allowed, operations::BATCH_QUERY.allowed],
+    headers: ["X-Coterie-Context", "Coterie-Session"],
+);
+schema_union!(
+    Operations = TransactionBody | BatchBody,
+    "A transaction, or with `op=batch`, a batch."
+);
+schema_union!(
+    OperationsResult = KeyResult | BatchResponse,
+    "The result of a transaction or a batch."
+);
+
+/// Runs a transaction or a batch.
+///
+/// Without `op`, the body is a transaction, which applies all its operations or none. It needs a
+/// strong keyspace, and its keys must share a hash tag.
+///
+/// With `op=batch`, the operations are independent and each has its own result. Operations on the
+/// same key run in order. A batch accepts only `level` and `timeout`.
+#[utoipa::path(
+    post, path = "/v1/{keyspace}", operation_id = "run_operations", tag = "keyspaces",
+    params(OperationsParameters),
+    request_body = Operations,
+    responses(
+        RequestErrors,
+        (status = 200, description = "The result of each operation.", body = OperationsResult),
+    ),
+)]
 async fn run_transaction(node: &Node, parts: &Parts, body: Body) -> Result<Response, HttpError> {
     let keyspace = Some(Arc::from(uri::parse_keyspace_path(parts.uri.path())?));
     let options = uri::parse_query(uri::WRITE_QUERY, &parts.uri, node.limits())?.options;
@@ -134,40 +201,64 @@ fn with_transaction_headers(
     }
 }
 
-/// The JSON request body of a transaction.
-#[derive(Deserialize)]
+/// A transaction.
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = Transaction)]
 struct TransactionBody {
-    operations: Vec<OperationBody>,
+    /// The operations, which run in order.
+    #[schema(value_type = Vec<OperationBody>, min_items = 1)]
+    operations: Vec<JsonObject<OperationBody>>,
 }
 
-/// One operation in the JSON request body of a transaction.
-#[derive(Deserialize)]
+/// One operation of a transaction. It has a key and exactly one other field.
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = TransactionOperation)]
 struct OperationBody {
+    /// The key.
     key: String,
+    /// Writes this value.
     put: Option<String>,
+    /// Appends this text to the value.
     append: Option<String>,
+    /// Deletes the key. Must be `true`.
     delete: Option<bool>,
-    check: Option<CheckBody>,
+    /// Fails the transaction with 412 unless this condition holds.
+    #[schema(value_type = Option<CheckBody>)]
+    check: Option<JsonObject<CheckBody>>,
+    /// Returns the value. Must be `true`.
     read: Option<bool>,
+    /// Deletes the key and returns its value. Must be `true`.
     get_and_delete: Option<bool>,
+    /// Writes this value and keeps the key's TTL.
     replace: Option<String>,
+    /// Adds this amount to a number.
     add: Option<i64>,
-    change_set: Option<kv::SetUpdateBody>,
+    /// Adds and removes elements of a set.
+    #[schema(value_type = Option<kv::SetUpdateBody>)]
+    change_set: Option<JsonObject<kv::SetUpdateBody>>,
+    /// Sets the expiry time, in Unix milliseconds. 0 removes the TTL.
     expires_at_ms: Option<u64>,
+    /// Sets the TTL, in milliseconds. It does not depend on the client's clock.
+    ttl_ms: Option<u64>,
 }
 
-#[derive(Deserialize)]
+/// The condition of a transaction's `check` operation. Exactly one field must be set.
+#[derive(Deserialize, ToSchema)]
 #[serde(
     deny_unknown_fields,
     expecting = r#"a condition such as {"present":true} or {"value":"v"}"#
 )]
-/// The condition of a transaction's `check` operation, in JSON. Exactly one field must be set.
+#[schema(as = TransactionCondition)]
 struct CheckBody {
+    /// The key has no value. Must be `true`.
     absent: Option<bool>,
+    /// The key has a value. Must be `true`.
     present: Option<bool>,
+    /// The key has this version.
     version: Option<String>,
+    /// The key has this value.
     value: Option<String>,
 }
 
@@ -176,7 +267,7 @@ struct CheckBody {
 fn parse_operations(body: &[u8]) -> Result<Vec<v1::Operation>> {
     let TransactionBody { operations } = body::parse_json_body(body, TRANSACTION_USAGE)
         .map_err(|error| find_malformed_operation(body).unwrap_or(error))?;
-    operations.into_iter().map(parse_operation).collect()
+    operations.into_iter().map(|JsonObject(operation)| parse_operation(operation)).collect()
 }
 
 /// Given a body that failed to parse, returns an error that identifies the first malformed
@@ -184,15 +275,18 @@ fn parse_operations(body: &[u8]) -> Result<Vec<v1::Operation>> {
 fn find_malformed_operation(body: &[u8]) -> Option<RequestError> {
     let json: Value = body::parse_json_body(body, TRANSACTION_USAGE).ok()?;
     json.get("operations")?.as_array()?.iter().enumerate().find_map(|(index, operation)| {
-        let problem = OperationBody::deserialize(operation).err()?.to_string();
+        let problem = JsonObject::<OperationBody>::deserialize(operation).err()?.to_string();
         Some(operations::malformed_operation_error(index, operation, &problem, TRANSACTION_USAGE))
     })
 }
 
 fn parse_operation(body: OperationBody) -> Result<v1::Operation> {
     let key = body.key;
-    let check = body.check.map(|check| parse_check_condition(&key, check)).transpose()?;
-    let set = |kv::SetUpdateBody { add, remove }| Action::ChangeSet(v1::SetChange { add, remove });
+    let check =
+        body.check.map(|JsonObject(check)| parse_check_condition(&key, check)).transpose()?;
+    let set = |JsonObject(kv::SetUpdateBody { add, remove })| {
+        Action::ChangeSet(v1::SetChange { add, remove })
+    };
     let actions = [
         body.put.map(|text| Action::Put(Bytes::from(text))),
         body.append.map(|text| Action::Append(Bytes::from(text))),
@@ -204,6 +298,7 @@ fn parse_operation(body: OperationBody) -> Result<v1::Operation> {
         body.add.map(Action::Add),
         body.change_set.map(set),
         body.expires_at_ms.map(Action::ExpiresAtMs),
+        body.ttl_ms.map(Action::TtlMs),
     ];
     let action = exactly_one(actions.into_iter().flatten()).ok_or_else(|| {
         let problem = format!("the operation on key {key:?} must have exactly one action");
@@ -270,7 +365,8 @@ mod tests {
             {"key":"j{t}","replace":"1"},
             {"key":"k{t}","add":-1},
             {"key":"l{t}","change_set":{"remove":["a"]}},
-            {"key":"m{t}","expires_at_ms":0}
+            {"key":"m{t}","expires_at_ms":0},
+            {"key":"n{t}","ttl_ms":9}
         ]}"#;
         use command::{Action, Precondition};
         let expected = [
@@ -287,6 +383,7 @@ mod tests {
             ("k{t}", Action::Add(-1)),
             ("l{t}", Action::UpdateSet(codec::build_set_update(vec![], vec!["a".to_owned()]))),
             ("m{t}", Action::SetExpiry(None)),
+            ("n{t}", Action::SetTtl(9)),
         ];
         let expected = expected.map(|(key, action)| (Key::from(key), action)).to_vec();
         assert_eq!(parse_transaction_body(body), Ok(expected));
@@ -298,6 +395,8 @@ mod tests {
             ("", "body: "),
             ("[]", "body: "),
             ("{}", "missing field `operations`"),
+            (r#"[[{"key":"k","put":"v"}]]"#, "body: invalid type: sequence"),
+            (r#"{"operations":[{"key":"k","change_set":[["a"]]}]}"#, "index 0: invalid type: seq"),
             (r#"{"operations":[]}"#, "must have at least one operation"),
             (r#"{"operations":[{"key":"k"}]}"#, "on key \"k\" must have exactly one action"),
             (r#"{"operations":[{"put":"v"}]}"#, "index 0: missing field `key`"),
@@ -333,7 +432,7 @@ mod tests {
         let error = options_with("if-match", "*").expect_err("a condition").to_string();
         assert!(error.contains("use a check operation"), "{error}");
         assert!(options_with("if-none-match", "*").is_err());
-        let session = options_with("coterie-session", "0123456789abcdef/1")
+        let session = options_with("coterie-session", "0123456789abcdef@5/1")
             .expect("a valid session")
             .guarantee;
         assert!(matches!(session, Guarantee::StrongWrite { session: Some(_), .. }));

@@ -18,15 +18,21 @@ use coterie_core::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::types::{Key, Version};
 use coterie_node::service::Node;
 use serde::Deserialize;
+use utoipa::ToSchema;
+use utoipa::openapi::Required;
 
 use crate::auth;
 use crate::batch;
+use crate::calls::{leader_address, leader_for_error};
 use crate::codec::{Result, invalid};
-use crate::http::body::{self, OCTET_STREAM, ValueFormat};
-use crate::http::reply::{self, HttpError};
+use crate::http::body::{self, OCTET_STREAM, PutBody, ValueFormat};
+use crate::http::condition;
+use crate::http::openapi::errors::RequestErrors;
+use crate::http::openapi::parameters::{op_parameter, parameter_set};
+use crate::http::openapi::schemas::schema_union;
+use crate::http::reply::{self, HttpError, KeyResult};
 use crate::http::uri::{self, AllowedParams};
-use crate::http::{condition, watch};
-use crate::kv::{leader_address, leader_for_error};
+use crate::http::watch::{self, WatchLine};
 
 const ALLOWED_METHODS: &str = "GET, HEAD, PUT, DELETE";
 const ALLOWED_METHODS_IN_KEYSPACE: &str = "GET, HEAD, PUT, DELETE, POST";
@@ -120,6 +126,52 @@ impl KeyRequest {
     }
 }
 
+/// The request headers that a write to a key accepts.
+const WRITE_HEADERS: [&str; 4] =
+    ["X-Coterie-Context", "If-Match", "If-None-Match", "Coterie-Session"];
+
+parameter_set!(
+    GetParameters,
+    query: [uri::READ_QUERY.allowed, uri::KEY_WATCH_PARAMS],
+    headers: ["X-Coterie-Context", "If-None-Match"],
+);
+parameter_set!(PutParameters, query: [uri::PUT_QUERY.allowed], headers: WRITE_HEADERS);
+parameter_set!(DeleteParameters, query: [uri::WRITE_QUERY.allowed], headers: WRITE_HEADERS);
+parameter_set!(
+    PostParameters,
+    op: op_parameter(&POST_OPERATIONS.map(|(name, _)| name), Required::True),
+    query: POST_OPERATIONS.map(|(_, (_, params))| params.allowed),
+    headers: WRITE_HEADERS,
+);
+schema_union!(
+    KeyNotFound = KeyResult | HttpError,
+    "The key has no value, or the keyspace is unknown."
+);
+schema_union!(
+    KeyUpdate = PutBody | SetUpdateBody,
+    "A value, or with `op=update`, changes to a set."
+);
+
+/// Reads or watches a key.
+///
+/// The response is JSON, or the raw value if the request has `Accept: application/octet-stream`.
+/// With `watch=true`, it is a stream of changes, one JSON object per line.
+#[utoipa::path(
+    get, path = "/v1/{keyspace}/{key}", operation_id = "get_key", tag = "keys",
+    params(GetParameters),
+    responses(
+        RequestErrors,
+        (status = 200, description = "The value, or the lines of a watch.", content(
+            (KeyResult = "application/json"),
+            ("application/octet-stream"),
+            (WatchLine = "application/x-ndjson"),
+        )),
+        (status = 300, description = "The key has several siblings, in `values`.", body = KeyResult),
+        (status = 304, description = "The key still has the version in `If-None-Match`."),
+        (status = 404, description = "Codes: `not_found`, `unknown_keyspace`.", body = KeyNotFound),
+        (status = 406, description = "The value is not UTF-8. Codes: `not_text`.", body = HttpError),
+    ),
+)]
 async fn handle_get(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
     let request = KeyRequest::parse(uri::READ_QUERY, node, parts)?;
     let operation = Operation::Get { one: request.query.require_single_value };
@@ -134,6 +186,16 @@ async fn watch_key(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
     watch::handle_watch_request(node, parts, keyspace, Some(Key::from(path.key))).await
 }
 
+/// Writes a key.
+///
+/// In a strong keyspace, `If-Match` makes the write a compare-and-set, which fails with 412 if the
+/// key has another version.
+#[utoipa::path(
+    put, path = "/v1/{keyspace}/{key}", operation_id = "put_key", tag = "keys",
+    params(PutParameters),
+    request_body(content((PutBody = "application/json"), ("application/octet-stream"))),
+    responses(RequestErrors, (status = 200, description = "The key was written.", body = KeyResult)),
+)]
 async fn handle_put(node: &Node, parts: &Parts, body: Body) -> Result<Response, HttpError> {
     let request = KeyRequest::parse(uri::PUT_QUERY, node, parts)?;
     let (value, text) = read_value_from_body(node, parts, body).await?;
@@ -146,13 +208,36 @@ async fn handle_put(node: &Node, parts: &Parts, body: Body) -> Result<Response, 
     ))
 }
 
+/// Deletes a key.
+#[utoipa::path(
+    delete, path = "/v1/{keyspace}/{key}", operation_id = "delete_key", tag = "keys",
+    params(DeleteParameters),
+    responses(RequestErrors, (status = 200, description = "The key has no value.", body = KeyResult)),
+)]
 async fn handle_delete(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
     let request = KeyRequest::parse(uri::WRITE_QUERY, node, parts)?;
     let (name, executed) = request.execute(node, Operation::Delete).await?;
     Ok(json_response_with_leader(node, &executed, reply::KeyResponse::new(&name)))
 }
 
-/// Executes the [`PostOperation`] that the `op` query parameter selects.
+/// Increments, appends to, replaces or updates a key.
+///
+/// * `op=increment` adds `by` to a number and has no body. It needs a counter or strong keyspace.
+/// * `op=update` adds and removes elements of a set. It needs a set or strong keyspace.
+/// * `op=append` appends the body to the value. It needs a strong keyspace.
+/// * `op=get-and-set` writes the body and returns the previous value. It needs a strong keyspace.
+#[utoipa::path(
+    post, path = "/v1/{keyspace}/{key}", operation_id = "update_key", tag = "keys",
+    params(PostParameters),
+    request_body(content((KeyUpdate = "application/json"), ("application/octet-stream"))),
+    responses(
+        RequestErrors,
+        (status = 200, description = "The result of the operation.", content(
+            (KeyResult = "application/json"),
+            ("application/octet-stream"),
+        )),
+    ),
+)]
 async fn handle_post(node: &Node, parts: &Parts, body: Body) -> Result<Response, HttpError> {
     let (post, kind) = *uri::lookup_op_param(&parts.uri, &POST_OPERATIONS)?;
     let request = KeyRequest::parse(kind, node, parts)?;
@@ -224,12 +309,15 @@ pub(crate) fn build_response_body<'a>(
     }
 }
 
-/// The JSON request body of a set update: the elements to add and to remove.
-#[derive(Debug, Deserialize)]
+/// Changes to a set.
+#[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = SetUpdate)]
 pub(crate) struct SetUpdateBody {
+    /// The elements to add.
     #[serde(default)]
     pub(crate) add: Vec<String>,
+    /// The elements to remove.
     #[serde(default)]
     pub(crate) remove: Vec<String>,
 }
@@ -251,12 +339,13 @@ async fn read_value_from_body(
     }
 }
 
-/// Executes a request on the node. If it fails, adds the address of the partition's leader, if
+/// Executes a request on the node. If it fails, adds the address of the shard's leader, if
 /// known, to the error response.
 pub(crate) async fn execute(node: &Node, request: kv::Request) -> Result<Reply, HttpError> {
     let key = request.key.clone();
+    let keyspace = request.options.keyspace.clone();
     node.kv().call(request).await.map_err(|error| {
-        let address = leader_for_error(node, &key, &error);
+        let address = leader_for_error(node, keyspace.as_deref(), &key, &error);
         HttpError::from(error).with_leader(address)
     })
 }

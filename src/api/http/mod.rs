@@ -4,18 +4,25 @@
 //! request could have reached replicas, the object also has the field `outcome`, which states
 //! whether the request took effect. Parsing is strict: unknown parameters and malformed
 //! percent-escapes are rejected.
+//!
+//! To add a route, add it to [`router`], give its handler a `#[utoipa::path]` attribute, and list
+//! the handler in [`Annotations`]. The `openapi` module builds the API's document from these.
 
+mod admin;
 mod body;
 mod condition;
+#[cfg(feature = "testing")]
+pub(crate) mod fuzzing;
 mod keyspace;
 mod kv;
+mod openapi;
 mod operations;
 mod page;
 mod reply;
 mod uri;
 mod watch;
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -29,15 +36,62 @@ use coterie_net::bodies::is_grpc;
 use coterie_node::service::Node;
 use coterie_node::telemetry::to_prometheus_text;
 use coterie_proto::v1::{NodeReport, Quorums, Serving};
-use serde_json::json;
+use serde::Serialize;
+use serde_json::Value;
 use tonic::Status;
+use utoipa::{OpenApi, ToSchema};
 
+use self::openapi::errors::RequestErrors;
+use self::openapi::proto;
+use self::openapi::schemas::schema_union;
 pub(crate) use self::reply::HttpError;
 use crate::codec::{self, RequestOrigin};
 use crate::{auth, inspect};
 
-/// The response to `GET /`: a summary of the API.
-const API_SUMMARY: &str = include_str!("index.txt");
+/// The handlers that make up the OpenAPI document.
+#[derive(OpenApi)]
+#[openapi(
+    paths(
+        kv::handle_get,
+        kv::handle_put,
+        kv::handle_delete,
+        kv::handle_post,
+        keyspace::list_keys,
+        keyspace::run_transaction,
+        handle_liveness_probe,
+        handle_readiness_probe,
+        handle_node_status,
+        handle_cluster_overview,
+        handle_ring_request,
+        handle_inspect_request,
+        handle_transfers_request,
+        handle_metrics_scrape,
+        admin::list_events,
+        admin::list_keyspaces,
+        admin::list_backups,
+        admin::list_backup_schedules,
+        admin::who_am_i,
+        page::serve_index,
+        page::serve_file,
+        serve_api_summary,
+        serve_openapi_document,
+    ),
+    components(schemas(HttpError)),
+    tags(
+        (name = "keys", description = "Keys"),
+        (name = "keyspaces", description = "Listings, transactions and batches"),
+        (name = "monitoring", description = "Monitoring"),
+        (name = "administration", description = "Administration"),
+        (name = "console", description = "Web console"),
+        (name = "documentation", description = "Documentation"),
+    )
+)]
+struct Annotations;
+
+/// Builds the OpenAPI 3.1 document of the HTTP API, which a node serves at `/openapi.json`.
+pub fn openapi_document() -> Value {
+    openapi::build_document(&Annotations::openapi())
+}
 
 /// Builds the router for the HTTP data API and the monitoring endpoints.
 pub(crate) fn router(node: Arc<Node>) -> Router {
@@ -48,16 +102,20 @@ pub(crate) fn router(node: Arc<Node>) -> Router {
         .route("/v1/{keyspace}", any(keyspace::handle_keyspace_request))
         .route("/v1/{keyspace}/", any(kv::handle_key_request))
         .route("/v1/{keyspace}/{*key}", any(kv::handle_key_request))
-        .route("/", get(async || API_SUMMARY))
-        // Liveness: returns 200 as long as the process is running.
-        .route("/healthz", get(async || "ok\n"))
+        .route("/", get(serve_api_summary))
+        .route("/openapi.json", get(serve_openapi_document))
+        .route("/healthz", get(handle_liveness_probe))
         .route("/readyz", get(handle_readiness_probe))
         .route("/status", get(handle_node_status))
         .route("/overview", get(handle_cluster_overview))
         .route("/ui", get(page::serve_index))
         .route("/ui/", get(page::serve_index))
-        .route("/ui/page.css", get(page::serve_stylesheet))
-        .route("/ui/page.js", get(page::serve_script))
+        .route("/ui/{file}", get(page::serve_file))
+        .route("/events", get(admin::list_events))
+        .route("/keyspaces", get(admin::list_keyspaces))
+        .route("/backups", get(admin::list_backups))
+        .route("/backup-schedules", get(admin::list_backup_schedules))
+        .route("/whoami", get(admin::who_am_i))
         .route("/ring", get(handle_ring_request))
         .route("/inspect", get(handle_inspect_request))
         .route("/transfers", get(handle_transfers_request))
@@ -98,16 +156,77 @@ async fn reject_unknown_path(request: Request) -> Response {
     HttpError::new(StatusCode::NOT_FOUND, "unknown_path", message).into_response()
 }
 
+/// Lists the paths of this API.
+#[utoipa::path(
+    get, path = "/", operation_id = "get_summary", tag = "documentation",
+    responses(
+        (status = 200, description = "A summary of the API.", body = String),
+    ),
+)]
+async fn serve_api_summary() -> &'static str {
+    static SUMMARY: LazyLock<String> =
+        LazyLock::new(|| openapi::format_summary(&openapi_document()));
+    &SUMMARY
+}
+
+/// Returns the OpenAPI document of this API.
+#[utoipa::path(
+    get, path = "/openapi.json", operation_id = "get_openapi", tag = "documentation",
+    responses(
+        (status = 200, description = "The document.", content_type = "application/json"),
+    ),
+)]
+async fn serve_openapi_document() -> Response {
+    static DOCUMENT: LazyLock<String> = LazyLock::new(|| openapi_document().to_string());
+    ([(header::CONTENT_TYPE, "application/json")], DOCUMENT.as_str()).into_response()
+}
+
+/// Returns 200 as long as the process is running.
+#[utoipa::path(
+    get, path = "/healthz", operation_id = "get_liveness", tag = "monitoring",
+    responses(
+        (status = 200, description = "The text `ok`.", body = String),
+    ),
+)]
+async fn handle_liveness_probe() -> &'static str {
+    "ok\n"
+}
+
 /// Media type of the OpenMetrics exposition format.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// Media type of the older Prometheus text format, which browsers can display.
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Readiness probe for load balancers. Responds with 200 if the node is serving requests, and
-/// otherwise with 503 and the reason.
+/// Whether a node serves requests.
+#[derive(Serialize, ToSchema)]
+struct Readiness {
+    /// Whether the probe succeeded.
+    ready: bool,
+    /// Why the probe failed. If it succeeded, a problem that does not prevent the node from serving,
+    /// or an empty string.
+    reason: String,
+    /// The availability of the partitions, if the request has `quorum=true`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<proto::Quorums>)]
+    quorums: Option<Quorums>,
+}
+
+/// Returns 200 if the node is serving requests, and otherwise 503.
 ///
-/// With `?quorum=true`, the probe also fails if any partition lacks a quorum, which is useful for
-/// monitoring the whole cluster. Callers without the `observe` permission get only the status code.
+/// This is the probe for load balancers. With `quorum=true`, it also fails if any partition lacks a
+/// quorum, which is useful for monitoring the whole cluster. Callers without the `observe`
+/// permission get only the status code.
+#[utoipa::path(
+    get, path = "/readyz", operation_id = "get_readiness", tag = "monitoring",
+    params(
+        ("quorum" = Option<bool>, Query, description = "Also check the quorum of every partition."),
+    ),
+    responses(
+        (status = 200, description = "The node is ready.", body = Readiness),
+        (status = 400, description = "Codes: `invalid_argument`.", body = HttpError),
+        (status = 503, description = "The node is not ready.", body = Readiness),
+    ),
+)]
 pub(crate) async fn handle_readiness_probe(
     State(node): State<Arc<Node>>,
     request: Request,
@@ -134,15 +253,17 @@ fn readiness_response(serving: Serving, quorums: Option<Quorums>) -> Response {
         }
         _ => serving,
     };
-    let mut body = json!({ "ready": ready, "reason": reason });
-    if let Some(quorums) = quorums {
-        body["quorums"] = json!(quorums);
-    }
     let status = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    (status, Json(body)).into_response()
+    (status, Json(Readiness { ready, reason, quorums })).into_response()
 }
 
 /// Returns the node's status, limited to what the caller may see.
+#[utoipa::path(
+    get, path = "/status", operation_id = "get_status", tag = "monitoring",
+    responses(
+        (status = 200, description = "The status.", body = proto::NodeReport),
+    ),
+)]
 pub(crate) async fn handle_node_status(
     State(node): State<Arc<Node>>,
     request: Request,
@@ -154,12 +275,43 @@ pub(crate) async fn handle_node_status(
 }
 
 /// Returns the cluster overview, including recent load history.
-async fn handle_cluster_overview(State(node): State<Arc<Node>>) -> Response {
-    Json(node.reports().cluster_overview(true).await).into_response()
+#[utoipa::path(
+    get, path = "/overview", operation_id = "get_overview", tag = "monitoring",
+    params(
+        ("node" = Option<String>, Query,
+            description = "The ID of a member whose own load history and peers to include."),
+    ),
+    responses(
+        RequestErrors,
+        (status = 200, description = "The overview.", body = proto::Overview),
+    ),
+)]
+async fn handle_cluster_overview(
+    State(node): State<Arc<Node>>,
+    request: Request,
+) -> Result<Response, HttpError> {
+    let selected = uri::parse_single_param(request.uri(), "node")?.unwrap_or_default();
+    let request = coterie_proto::v1::OverviewRequest { history: true, node: selected };
+    Ok(Json(node.reports().cluster_overview(&request).await).into_response())
 }
 
-/// Handles `GET /ring`. Returns all partitions of the ring or, with `?key=` and an optional
-/// `&keyspace=`, the replicas of one key.
+schema_union!(
+    RingOrOwners = proto::RingResponse | proto::OwnersResponse,
+    "The ring, or the replicas of a key."
+);
+
+/// Returns all partitions of the ring, or the replicas of one key.
+#[utoipa::path(
+    get, path = "/ring", operation_id = "get_ring", tag = "monitoring",
+    params(
+        ("key" = Option<String>, Query, description = "The key.", example = "greeting"),
+        ("keyspace" = Option<String>, Query, description = "The keyspace of the key."),
+    ),
+    responses(
+        RequestErrors,
+        (status = 200, description = "The ring, or with `key`, its replicas.", body = RingOrOwners),
+    ),
+)]
 pub(crate) async fn handle_ring_request(
     State(node): State<Arc<Node>>,
     request: Request,
@@ -169,11 +321,24 @@ pub(crate) async fn handle_ring_request(
     };
     let options =
         RequestOptions { caller: auth::caller_from_extensions(request.extensions()), ..options };
-    Ok(Json(node.inspection().owners_in_keyspace(&codec::parse_key(key)?, options).await?)
+    Ok(Json(node.inspection().owners_in_keyspace(&codec::parse_key(&key)?, options).await?)
         .into_response())
 }
 
-/// Returns each replica's copy of the key given by `?key=` and an optional `&keyspace=`.
+/// Describes each replica's copy of a key.
+///
+/// The caller must be allowed to read the key.
+#[utoipa::path(
+    get, path = "/inspect", operation_id = "inspect_key", tag = "monitoring",
+    params(
+        ("key" = String, Query, description = "The key.", example = "greeting"),
+        ("keyspace" = Option<String>, Query, description = "The keyspace of the key."),
+    ),
+    responses(
+        RequestErrors,
+        (status = 200, description = "The copies.", body = proto::InspectResponse),
+    ),
+)]
 async fn handle_inspect_request(
     State(node): State<Arc<Node>>,
     request: Request,
@@ -184,7 +349,14 @@ async fn handle_inspect_request(
     Ok(Json(inspect::inspect(&node, inspect_request, origin).await?).into_response())
 }
 
-/// Handles `GET /transfers`, which lists the partition transfers in progress.
+/// Lists the partition transfers in progress.
+#[utoipa::path(
+    get, path = "/transfers", operation_id = "list_transfers", tag = "monitoring",
+    responses(
+        RequestErrors,
+        (status = 200, description = "The transfers.", body = proto::TransfersResponse),
+    ),
+)]
 pub(crate) async fn handle_transfers_request(
     State(node): State<Arc<Node>>,
 ) -> Result<Response, HttpError> {
@@ -192,6 +364,14 @@ pub(crate) async fn handle_transfers_request(
 }
 
 /// Returns the metrics in the format that the scraper accepts.
+#[utoipa::path(
+    get, path = "/metrics", operation_id = "get_metrics", tag = "monitoring",
+    responses(
+        (status = 200, description = "The metrics.", content(
+            ("text/plain"), ("application/openmetrics-text"),
+        )),
+    ),
+)]
 pub(crate) async fn handle_metrics_scrape(
     State(node): State<Arc<Node>>,
     headers: HeaderMap,

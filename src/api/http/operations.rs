@@ -23,15 +23,19 @@ use coterie_node::service::Node;
 use coterie_proto::v1;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use utoipa::ToSchema;
 
 use crate::codec::{Result, invalid};
+use crate::http::body::{self, JsonObject};
 use crate::http::condition::{self, SESSION_HEADER};
-use crate::http::reply::{CONTEXT_HEADER, HttpError};
+use crate::http::kv;
+use crate::http::reply::{CONTEXT_HEADER, HttpError, KeyResult};
 use crate::http::uri::{self, AllowedParams};
-use crate::http::{body, kv};
 use crate::{auth, batch, error};
 
-const BATCH_QUERY: AllowedParams =
+/// The value of the `op` parameter that selects a batch.
+pub(crate) const BATCH_OP: &str = "batch";
+pub(crate) const BATCH_QUERY: AllowedParams =
     AllowedParams { name: "a batch", allowed: &["op", "level", "timeout"] };
 
 /// Request headers that apply only to single-key requests. A batch that has one of them is
@@ -46,38 +50,39 @@ const BATCH_USAGE: &str =
 /// limit applies to the parser's description of the problem.
 const MAX_QUOTED_CHARS: usize = 200;
 
-/// The JSON request body of a batch. The operations are parsed later, one by one, so that an error
-/// can identify the malformed one.
-#[derive(Deserialize)]
+/// A batch of independent operations.
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct BatchBody {
+#[schema(as = Batch)]
+pub(crate) struct BatchBody {
+    /// The operations, at most `--max-batch-keys`.
+    // They are parsed later, one by one, so that an error can identify the malformed one.
+    #[schema(value_type = Vec<BatchOperation>)]
     operations: Vec<Value>,
 }
 
 /// One operation of a batch. The field names match the parameters and body of the corresponding
-/// single-key request.
-#[derive(Deserialize)]
+/// single-key request. A value is given either as text in `value` or in hexadecimal in `value_hex`.
+#[derive(Deserialize, ToSchema)]
 #[serde(tag = "op", rename_all = "kebab-case", deny_unknown_fields)]
 enum BatchOperation {
-    Get {
-        key: String,
-    },
-    Exists {
-        key: String,
-    },
-    Put {
-        key: String,
-        value: Option<String>,
-        value_hex: Option<String>,
-        ttl: Option<String>,
-    },
-    Delete {
-        key: String,
-    },
-    Increment {
-        key: String,
-        by: Option<i64>,
-    },
+    /// Reads a key.
+    #[schema(title = "BatchGet")]
+    Get { key: String },
+    /// Checks whether a key has a value.
+    #[schema(title = "BatchExists")]
+    Exists { key: String },
+    /// Writes a key.
+    #[schema(title = "BatchPut")]
+    Put { key: String, value: Option<String>, value_hex: Option<String>, ttl: Option<String> },
+    /// Deletes a key.
+    #[schema(title = "BatchDelete")]
+    Delete { key: String },
+    /// Adds `by`, which defaults to 1, to a number.
+    #[schema(title = "BatchIncrement")]
+    Increment { key: String, by: Option<i64> },
+    /// Adds and removes elements of a set.
+    #[schema(title = "BatchUpdate")]
     Update {
         key: String,
         #[serde(default)]
@@ -85,16 +90,12 @@ enum BatchOperation {
         #[serde(default)]
         remove: Vec<String>,
     },
-    Append {
-        key: String,
-        value: Option<String>,
-        value_hex: Option<String>,
-    },
-    GetAndSet {
-        key: String,
-        value: Option<String>,
-        value_hex: Option<String>,
-    },
+    /// Appends to a value.
+    #[schema(title = "BatchAppend")]
+    Append { key: String, value: Option<String>, value_hex: Option<String> },
+    /// Writes a key and returns its previous value.
+    #[schema(title = "BatchGetAndSet")]
+    GetAndSet { key: String, value: Option<String>, value_hex: Option<String> },
 }
 
 impl BatchOperation {
@@ -164,7 +165,8 @@ fn parse_batch(body: &[u8], limits: &Limits) -> Result<Vec<(String, Operation)>>
         let malformed = |problem: &dyn Display| {
             malformed_operation_error(index, &raw, &problem.to_string(), BATCH_USAGE)
         };
-        let parsed = BatchOperation::deserialize(&raw).map_err(|error| malformed(&error))?;
+        let JsonObject(parsed) =
+            JsonObject::<BatchOperation>::deserialize(&raw).map_err(|error| malformed(&error))?;
         parsed.into_operation(limits).map_err(|error| malformed(&error))
     };
     operations.into_iter().enumerate().map(parse).collect()
@@ -176,7 +178,7 @@ pub(crate) async fn handle_batch_request(
     parts: &Parts,
     body: Body,
 ) -> Result<Response, HttpError> {
-    let kind = *uri::lookup_op_param(&parts.uri, &[("batch", BATCH_QUERY)])?;
+    let kind = *uri::lookup_op_param(&parts.uri, &[(BATCH_OP, BATCH_QUERY)])?;
     let keyspace = Some(Arc::from(uri::parse_keyspace_path(parts.uri.path())?));
     let options = uri::parse_query(kind, &parts.uri, node.limits())?.options;
     condition::reject_single_key_headers(&parts.headers, SINGLE_KEY_HEADERS, "a batch")?;
@@ -202,7 +204,8 @@ impl BatchEncoder for JsonEncoder {
     fn encode_reply(key: &Key, operation: &Operation, mut reply: Reply) -> String {
         let key = key.to_string();
         let body = kv::build_response_body(operation, &key, &mut reply);
-        encode_item_result(body.status(), body.with_receipt(&reply.receipt).0)
+        let status = body.status().as_u16();
+        BatchResult::Executed { status, body: body.with_receipt(&reply.receipt).0 }.encode()
     }
 
     fn encode_error(key: &Key, error: &BatchItemError) -> String {
@@ -216,7 +219,7 @@ impl BatchEncoder for JsonEncoder {
             batch::item_error_to_proto(error);
         let key = key.to_string();
         let body = ItemErrorBody { error: message, code, outcome, retry_after_ms, key };
-        encode_item_result(status, body)
+        BatchResult::Failed { status: status.as_u16(), body }.encode()
     }
 
     fn encoded_len(result: &String) -> usize {
@@ -224,27 +227,55 @@ impl BatchEncoder for JsonEncoder {
     }
 }
 
-/// The JSON result of one batch operation: its HTTP status and the fields of its body.
-#[derive(Serialize)]
-struct BatchItemResult<T> {
-    status: u16,
-    #[serde(flatten)]
-    body: T,
+/// The response to a batch.
+#[derive(ToSchema)]
+#[expect(dead_code, reason = "the response is assembled from results that are already encoded")]
+pub(crate) struct BatchResponse<'a> {
+    /// One result for each operation, in the order of the request.
+    results: Vec<BatchResult<'a>>,
 }
 
-fn encode_item_result(status: StatusCode, body: impl Serialize) -> String {
-    let result = BatchItemResult { status: status.as_u16(), body };
-    serde_json::to_string(&result).expect("invariant: a result always serializes to JSON")
+/// The result of one operation of a batch: the status and the body of the equivalent request.
+#[derive(Serialize, ToSchema)]
+#[serde(untagged)]
+enum BatchResult<'a> {
+    /// The operation was executed. A put does not return its value.
+    #[schema(title = "BatchSuccess")]
+    Executed {
+        /// The HTTP status: 200, 300 or 404.
+        status: u16,
+        #[serde(flatten)]
+        body: KeyResult<'a>,
+    },
+    /// The operation failed.
+    #[schema(title = "BatchFailure")]
+    Failed {
+        /// The HTTP status of the error.
+        status: u16,
+        #[serde(flatten)]
+        body: ItemErrorBody,
+    },
+}
+
+impl BatchResult<'_> {
+    fn encode(&self) -> String {
+        serde_json::to_string(self).expect("invariant: a result always serializes to JSON")
+    }
 }
 
 /// The JSON body of a batch operation that failed.
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
 struct ItemErrorBody {
+    /// A message for humans. Its wording may change.
     error: String,
+    /// The stable error code.
     code: String,
+    /// Whether the operation took effect: `not-attempted`, `failed` or `unknown`.
     outcome: String,
+    /// The time to wait before a retry, in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_ms: Option<u64>,
+    /// The key of the operation.
     key: String,
 }
 
@@ -315,6 +346,7 @@ mod tests {
             (r#"{"op":"put","key":"k","value":"v","ttl":"30"}"#, "ttl: invalid TTL \"30\""),
             (r#"{"op":"update","key":"k"}"#, "add and remove are both empty"),
             ("7", "invalid type: integer `7`"),
+            (r#"["get","k"]"#, "invalid type: sequence"),
         ];
         for (raw, problem) in cases {
             let body = format!(r#"{{"operations":[{{"op":"get","key":"k"}},{raw}]}}"#);

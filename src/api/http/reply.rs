@@ -11,9 +11,10 @@ use coterie_core::group::reply::TxnOpResult;
 use coterie_core::kv::{Receipt, Reply, RequestError};
 use coterie_core::types::{Version, hex};
 use serde::Serialize;
-use serde_json::{Value, json};
+use utoipa::ToSchema;
 
 use crate::error;
+use crate::http::openapi::proto;
 
 /// Header that carries the receipt (the metadata about how the request was served) as JSON, in
 /// responses that have no JSON body.
@@ -25,21 +26,27 @@ pub(crate) const EXPIRES_AT_HEADER: HeaderName = HeaderName::from_static("x-cote
 /// for the same key.
 pub(crate) const CONTEXT_HEADER: &str = "x-coterie-context";
 
-/// An HTTP error response. The serialized fields form its JSON body.
-#[derive(Debug, PartialEq, Eq, Serialize)]
+/// An error response. Only `condition_failed` has the fields that describe the key's current state.
+#[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[schema(as = ErrorResponse)]
 pub(crate) struct HttpError {
+    /// A message for humans. Its wording may change.
     #[serde(rename = "error")]
     message: String,
+    /// The stable error code.
     code: &'static str,
-    /// Whether the failed request took effect.
+    /// Whether the failed request took effect: `not-attempted`, `failed` or `unknown`.
     #[serde(skip_serializing_if = "Option::is_none")]
     outcome: Option<&'static str>,
+    /// A start time for a new session, in Unix milliseconds. Only `session_unknown` has it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    session_start_ms: Option<u64>,
     #[serde(flatten)]
     condition: Option<Box<FailedCondition>>,
     #[serde(skip)]
     status: StatusCode,
     #[serde(skip)]
-    leader: Option<SocketAddr>,
+    leader: Option<Box<SocketAddr>>,
     #[serde(skip)]
     retry_after: Option<Duration>,
 }
@@ -48,23 +55,28 @@ impl HttpError {
     /// Creates an error without an `outcome` field, for a failure that does not involve any
     /// replica.
     pub(crate) fn new(status: StatusCode, code: &'static str, message: String) -> Self {
-        let outcome = None;
-        let condition = None;
-        let leader = None;
-        let retry_after = None;
-        HttpError { status, code, message, outcome, condition, leader, retry_after }
+        HttpError {
+            status,
+            code,
+            message,
+            outcome: None,
+            session_start_ms: None,
+            condition: None,
+            leader: None,
+            retry_after: None,
+        }
     }
 
-    /// Sets the client address of the partition's leader, which the error response reports in a
+    /// Sets the client address of the shard's leader, which the error response reports in a
     /// header.
     #[must_use]
     pub(crate) fn with_leader(self, leader: Option<SocketAddr>) -> Self {
-        HttpError { leader, ..self }
+        HttpError { leader: leader.map(Box::new), ..self }
     }
 }
 
 /// Details of a failed condition: the operation that failed, and the current state of its key.
-#[derive(Debug, PartialEq, Eq, Serialize)]
+#[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]
 struct FailedCondition {
     /// Zero-based index of the failed operation in the transaction.
     operation_index: usize,
@@ -107,6 +119,7 @@ impl From<RequestError> for HttpError {
             code: error.code(),
             message: error.to_string(),
             outcome: Some(error.outcome().name()),
+            session_start_ms: error.usable_session_start_ms(),
             condition: FailedCondition::from_error(&error),
             leader: None,
             retry_after: error.retry_after(),
@@ -122,7 +135,8 @@ impl IntoResponse for HttpError {
         let challenge = (self.status == StatusCode::UNAUTHORIZED)
             .then(|| (header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer")));
         let headers: HeaderMap = tag.into_iter().chain(retry_after).chain(challenge).collect();
-        with_leader_header((self.status, headers, Json(&self)).into_response(), self.leader)
+        let leader = self.leader.as_deref().copied();
+        with_leader_header((self.status, headers, Json(&self)).into_response(), leader)
     }
 }
 
@@ -155,15 +169,20 @@ pub(crate) fn method_not_allowed_response(method: &Method, allow: &'static str) 
 
 /// The JSON body of a response to a request for a key. [`KeyResponse::with_receipt`] adds the
 /// metadata about how the request was served.
-#[derive(Default, Serialize)]
+#[derive(Default, Serialize, ToSchema)]
+#[schema(as = KeyFields)]
 pub(crate) struct KeyResponse<'a> {
+    /// A message, if the key has no value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) error: Option<String>,
+    /// `not_found`, if the key has no value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) code: Option<&'static str>,
+    /// The key. A transaction omits it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) key: Option<&'a str>,
-    /// The value if it is UTF-8, or the decimal value of a counter.
+    /// The value if it is UTF-8, the decimal value of a counter, or the previous value after a
+    /// get-and-set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) value: Option<String>,
     /// All values of a key that has multiple siblings.
@@ -179,6 +198,7 @@ pub(crate) struct KeyResponse<'a> {
     /// key, it must be empty if the struct's `value` field is set.
     #[serde(flatten)]
     pub(crate) text_or_hex_value: ValueBody,
+    /// The elements of a set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) elements: Option<Vec<String>>,
     /// Number of elements in a set after an update.
@@ -189,7 +209,7 @@ pub(crate) struct KeyResponse<'a> {
     pub(crate) value_bytes: Option<u64>,
     /// The result of each operation of a transaction.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) results: Option<Vec<Value>>,
+    pub(crate) results: Option<Vec<OperationResult>>,
 }
 
 impl<'a> KeyResponse<'a> {
@@ -219,16 +239,20 @@ impl<'a> KeyResponse<'a> {
     /// Merges the fields of this body and of `receipt` into one JSON object. The receipt describes
     /// how the request was served, for example which replicas responded and the version of the
     /// value.
-    pub(crate) fn with_receipt(self, receipt: &'a Receipt) -> Json<impl Serialize + 'a> {
-        #[derive(Serialize)]
-        struct BodyWithReceipt<'a> {
-            #[serde(flatten)]
-            body: KeyResponse<'a>,
-            #[serde(flatten)]
-            receipt: &'a Receipt,
-        }
-        Json(BodyWithReceipt { body: self, receipt })
+    pub(crate) fn with_receipt(self, receipt: &'a Receipt) -> Json<KeyResult<'a>> {
+        Json(KeyResult { body: self, receipt })
     }
+}
+
+/// The result of a request for a key or of a transaction, with the fields of its receipt. Fields
+/// that do not apply to the operation are omitted.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct KeyResult<'a> {
+    #[serde(flatten)]
+    body: KeyResponse<'a>,
+    #[serde(flatten)]
+    #[schema(value_type = proto::Receipt)]
+    receipt: &'a Receipt,
 }
 
 /// Builds the response to a request for a key. The JSON body contains `body` and `receipt`, and the
@@ -238,10 +262,13 @@ pub(crate) fn json_response(body: KeyResponse<'_>, receipt: &Receipt) -> Respons
 }
 
 /// A value in JSON: `value` if it is UTF-8, and `value_hex` otherwise.
-#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
+#[schema(as = StoredValue)]
 pub(crate) struct ValueBody {
+    /// The value, if it is UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<String>,
+    /// The value in hexadecimal, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     value_hex: Option<String>,
 }
@@ -256,26 +283,46 @@ impl From<Bytes> for ValueBody {
 }
 
 pub(crate) fn transaction_response(reply: &Reply) -> Response {
-    let results = Some(reply.results.iter().map(operation_result_to_json).collect());
+    let results = Some(reply.results.iter().map(OperationResult::from).collect());
     KeyResponse { results, ..KeyResponse::default() }.with_receipt(&reply.receipt).into_response()
 }
 
-/// Converts the result of a transaction operation to JSON, omitting fields that do not apply.
-fn operation_result_to_json(result: &TxnOpResult) -> Value {
-    let mut body = json!({ "existed": result.existed, "value_bytes": result.value_bytes });
-    let previous = result.previous.clone().map(|value| match coterie_proto::text_or_bytes(value) {
-        Ok(text) => ("value", text.into()),
-        Err(bytes) => ("value_hex", hex(&bytes).into()),
-    });
-    let optional_fields: [Option<(&str, Value)>; 5] = [
-        previous,
-        result.is_set.then(|| ("is_set", true.into())),
-        (result.count != 0).then(|| ("count", result.count.into())),
-        (result.elements != 0).then(|| ("elements", result.elements.into())),
-        result.expires_at.map(|expiry| ("expires_at_ms", expiry.0.into())),
-    ];
-    optional_fields.into_iter().flatten().for_each(|(name, value)| body[name] = value);
-    body
+/// The result of one operation of a transaction. Operations that return the key's previous value
+/// set `value` or `value_hex`.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct OperationResult {
+    /// Whether the key had a value before the operation.
+    existed: bool,
+    /// Size of the value in bytes after the operation.
+    value_bytes: u64,
+    #[serde(flatten)]
+    previous: ValueBody,
+    /// Present and true if the key holds a set.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_set: bool,
+    /// The number after `add`, or the number of elements that `change_set` changed. Omitted if 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    count: Option<i64>,
+    /// The number of elements in the set. Omitted if 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    elements: Option<u32>,
+    /// The expiry time of the value, in Unix milliseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_at_ms: Option<u64>,
+}
+
+impl From<&TxnOpResult> for OperationResult {
+    fn from(result: &TxnOpResult) -> Self {
+        OperationResult {
+            existed: result.existed,
+            value_bytes: result.value_bytes,
+            previous: result.previous.clone().map(ValueBody::from).unwrap_or_default(),
+            is_set: result.is_set,
+            count: (result.count != 0).then_some(result.count),
+            elements: (result.elements != 0).then_some(result.elements),
+            expires_at_ms: result.expires_at.map(|expiry| expiry.0),
+        }
+    }
 }
 
 /// Returns the headers for a response that has no JSON body. They carry the value's version, causal

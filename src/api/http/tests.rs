@@ -4,7 +4,7 @@ use coterie_core::group::reply::TxnOpResult;
 use coterie_core::group::stored::StoredValue;
 use coterie_core::kv::{Receipt, Reply, RequestError};
 use coterie_core::quorum::Outcome;
-use coterie_core::types::{GroupId, NodeId, Revision};
+use coterie_core::types::{NodeId, Revision};
 use serde_json::{Value, json};
 
 use super::*;
@@ -69,7 +69,7 @@ async fn failed_condition_includes_current_value() {
 #[tokio::test]
 async fn leader_header_is_set_when_known() {
     let address = "127.0.0.1:7400".parse().ok();
-    let no_leader = RequestError::NoLeader { group: GroupId(1), reason: String::new() };
+    let no_leader = RequestError::NoLeader { group: "orders/1".to_owned(), reason: String::new() };
     let error = HttpError::from(no_leader).with_leader(address).into_response();
     assert_eq!(error.headers()[coterie_proto::LEADER_HEADER], "127.0.0.1:7400");
     let known = reply::with_leader_header(StatusCode::OK.into_response(), address);
@@ -139,7 +139,7 @@ async fn readiness_reports_status_and_reason() {
     assert_eq!(readiness_response(ready(), None).status(), 200);
     let two_of_three_down = Quorums { partitions: 8, ..Quorums::default() };
     assert_eq!(readiness_response(ready(), Some(two_of_three_down)).status(), 503);
-    let all_available = Quorums { partitions: 8, readable: 8, writable: 8, missing: Vec::new() };
+    let all_available = Quorums { partitions: 8, readable: 8, writable: 8, ..Quorums::default() };
     assert_eq!(readiness_response(ready(), Some(all_available)).status(), 200);
     let reason = String::from("joining by 127.0.0.1:7401");
     let waiting = readiness_response(Serving { ready: false, reason }, None);

@@ -64,6 +64,11 @@ pub(crate) const LIST_QUERY: AllowedParams = AllowedParams {
     ],
 };
 
+/// The query parameters accepted by a watch on one key.
+pub(crate) const KEY_WATCH_PARAMS: &[&str] = &[WATCH_PARAM, "from"];
+/// The query parameters accepted by a watch on a keyspace.
+pub(crate) const KEYSPACE_WATCH_PARAMS: &[&str] = &[WATCH_PARAM, "prefix", "from"];
+
 /// Name of the query parameter that selects the operation of a POST request. If a POST to a
 /// keyspace omits it, the request is a transaction.
 pub(crate) const OP_PARAM: &str = "op";
@@ -150,8 +155,7 @@ pub(crate) fn has_param(uri: &Uri, param_name: &str) -> bool {
 
 /// Parses the query of a watch on one key or, if `key` is `None`, on a keyspace.
 pub(crate) fn parse_watch_query(uri: &Uri, key: Option<Key>) -> Result<WatchRequest> {
-    let allowed: &[&'static str] =
-        if key.is_some() { &[WATCH_PARAM, "from"] } else { &[WATCH_PARAM, "prefix", "from"] };
+    let allowed = if key.is_some() { KEY_WATCH_PARAMS } else { KEYSPACE_WATCH_PARAMS };
     let selection = key.map_or(KeySelection::Prefix(Bytes::new()), KeySelection::Key);
     let mut request = WatchRequest { selection, from: None };
     for_each_param(uri, allowed, "this watch", |name, value| {
@@ -194,6 +198,16 @@ pub(crate) fn parse_inspect_query(uri: &Uri) -> Result<v1::InspectRequest> {
         Ok(())
     })?;
     Ok(request)
+}
+
+/// Parses a query that may contain only the parameter `name`, and returns its value.
+pub(crate) fn parse_single_param(uri: &Uri, name: &'static str) -> Result<Option<String>> {
+    let mut found = None;
+    for_each_param(uri, &[name], uri.path(), |_, value| {
+        found = Some(value);
+        Ok(())
+    })?;
+    Ok(found)
 }
 
 /// Returns whether a `/readyz` request has `quorum=true`, which asks the node to also check that

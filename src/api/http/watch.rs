@@ -18,6 +18,7 @@ use coterie_node::service::Node;
 use coterie_node::service::watch::{LostWatchPosition, Watch, WatchMessage, WatchUpdate};
 use futures_util::{StreamExt, stream};
 use serde::Serialize;
+use utoipa::ToSchema;
 
 use crate::auth;
 use crate::http::reply::{HttpError, ValueBody};
@@ -80,24 +81,40 @@ fn encode_json_line(value: &WatchLine) -> Bytes {
     text.into()
 }
 
-/// One line of the newline-delimited JSON response to a watch.
-#[derive(Serialize)]
+/// One line of the newline-delimited JSON response to a watch. To resume the watch after a line,
+/// pass its `token` as the `from` parameter.
+#[derive(Serialize, ToSchema)]
 #[serde(tag = "type", rename_all = "lowercase")]
-enum WatchLine {
+pub(crate) enum WatchLine {
+    /// The first line: the watch has started.
+    #[schema(title = "WatchCreated")]
     Created { token: String },
+    /// Keys have changed.
+    #[schema(title = "WatchChanges")]
     Changes { events: Vec<EventBody>, token: String },
+    /// No watched key has changed, but the token has advanced.
+    #[schema(title = "WatchProgress")]
     Progress { token: String },
-    Lost { partition: u16, position: u64, oldest: u64, token: String, error: String },
+    /// The last line: the changes of `shard` between `position` and `oldest` are no longer
+    /// retained. List the keys and start a new watch.
+    #[schema(title = "WatchLost")]
+    Lost { shard: u16, position: u64, oldest: u64, token: String, error: String },
+    /// The last line: the watch has ended with an error.
+    #[schema(title = "WatchEnded")]
     Ended { error: String, code: &'static str, token: String },
 }
 
-/// One change to a key, as reported in a [`WatchLine`].
-#[derive(Serialize)]
-struct EventBody {
+/// One change to a watched key.
+#[derive(Serialize, ToSchema)]
+#[schema(as = WatchEvent)]
+pub(crate) struct EventBody {
+    /// `put` or `delete`. A `put` includes the new value.
     event: &'static str,
+    /// The key that changed.
     key: String,
     #[serde(flatten)]
     value: Option<ValueBody>,
+    /// The version of the change.
     version: String,
 }
 
@@ -113,16 +130,16 @@ impl WatchLine {
                 WatchLine::Changes { events: events.collect(), token }
             }
             WatchUpdate::Progress => WatchLine::Progress { token },
-            WatchUpdate::Lost(LostWatchPosition { partition, position, oldest }) => {
-                let partition = partition.0;
+            WatchUpdate::Lost(loss) => {
+                let LostWatchPosition { partition, position, oldest } = loss.position();
+                let shard = partition.0;
                 let position = position.0;
                 let oldest = oldest.0;
                 let error = format!(
-                    "the watch cannot continue: changes in partition {partition} between \
-                     positions {position} and {oldest} are no longer retained; list the keys and \
-                     start a new watch without a resume token"
+                    "the watch cannot continue: {loss}; list the keys and start a new watch \
+                     without a resume token"
                 );
-                WatchLine::Lost { partition, position, oldest, token, error }
+                WatchLine::Lost { shard, position, oldest, token, error }
             }
             WatchUpdate::Ended(error) => {
                 WatchLine::Ended { error: error.to_string(), code: error.code(), token }

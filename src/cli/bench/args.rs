@@ -67,7 +67,8 @@ pub(crate) struct BenchArgs {
     /// Run the workload for this long before measuring.
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_duration)]
     warmup: Duration,
-    /// Write every key before the benchmark [default: true, except with --op put].
+    /// Write every key before the benchmark [default: true, except with --op put or --rate]. With
+    /// --rate, the keys are written at that rate.
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true")]
     preload: Option<bool>,
@@ -141,7 +142,7 @@ impl BenchArgs {
                 .operations
                 .map_or(StopCondition::After(self.duration), StopCondition::Operations),
             warmup: self.warmup,
-            preload: self.preload.unwrap_or(self.op != OperationArg::Put),
+            preload: self.preload.unwrap_or(self.op != OperationArg::Put && self.rate.is_none()),
             seed: self.seed,
         }
     }
@@ -216,6 +217,12 @@ async fn run_in_keyspace(
         tokio::select! { biased;
             report = &mut running => {
                 progress.finish_and_clear();
+                if let Some(error) = monitor.preload_error.lock().take() {
+                    output::print_diagnostic(format_args!(
+                        "note: the preload stopped early, so reads may miss: {}",
+                        error.message
+                    ));
+                }
                 return Ok(report);
             }
             _ = signals.recv() => monitor.stop(),
@@ -264,9 +271,11 @@ mod tests {
         assert_eq!((get.read_ratio, get.preload), (1.0, true));
         assert_eq!(get.stop, StopCondition::Operations(5));
         assert_eq!(get.skew, Some(0.5));
-        let open = plan_from_command_line("--rate 1000 --read-ratio 0.9 --preload=false");
+        let open = plan_from_command_line("--rate 1000 --read-ratio 0.9");
         assert_eq!((open.rate, open.concurrency), (Some(1000.0), 512));
         assert_eq!((open.read_ratio, open.preload), (0.9, false));
+        assert!(!plan_from_command_line("--preload=false").preload);
+        assert!(plan_from_command_line("--rate 1000 --preload").preload);
     }
 
     #[test]

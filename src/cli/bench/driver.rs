@@ -16,18 +16,24 @@ use tokio::task::JoinSet;
 
 use crate::cli::bench::report::{BenchReport, WorkerStats};
 use crate::cli::bench::{
-    BenchClient, BenchMonitor, BenchOp, BenchPlan, BenchTarget, OpKind, StopCondition,
+    BenchClient, BenchMonitor, BenchOp, BenchPlan, BenchTarget, OpError, OpKind, OpSuccess,
+    StopCondition,
 };
+use crate::cli::bulk::StallBackoff;
 
 /// Maximum time by which an open-loop operation may miss its scheduled start. An operation that is
 /// delayed longer is not sent, and is counted as dropped.
 const MAX_LATENESS: Duration = Duration::from_secs(1);
+/// How long the preload stage retries one key under back-pressure before it gives up.
+const MAX_PRELOAD_STALL: Duration = Duration::from_secs(30);
 /// The resolution of Tokio's timers.
 ///
 /// A timer can fire up to this much too late, so a worker sets its timer this much before an
 /// operation's scheduled time. If the operation starts early as a result, its latency is measured
 /// from the actual start.
 const TIMER_TICK: Duration = Duration::from_millis(1);
+/// A generous estimate of the time that it takes to start one worker.
+const WORKER_SETUP_TIME: Duration = Duration::from_micros(25);
 
 /// Runs `plan` against `target` and returns the results of the measurement stage.
 pub async fn run<T: BenchTarget>(
@@ -38,7 +44,7 @@ pub async fn run<T: BenchTarget>(
     let run = BenchmarkRun { plan, target, monitor, clock: Arc::new(SystemEnv::new()) };
     if plan.preload {
         let every_key = StopCondition::Operations(plan.keys);
-        run.run_stage("preload", None, every_key, Workload::Preload).await;
+        run.run_stage("preload", plan.rate, every_key, Workload::Preload).await;
     }
     if !plan.warmup.is_zero() {
         run.run_stage("warm-up", plan.rate, StopCondition::After(plan.warmup), Workload::Mixed)
@@ -75,8 +81,11 @@ impl<T: BenchTarget> BenchmarkRun<'_, T> {
     ) -> BenchReport {
         *self.monitor.stage.lock() = name;
         self.monitor.completed.store(0, Ordering::Relaxed);
-        let schedule = Arc::new(OperationSchedule::new(Arc::clone(&self.clock), rate, stop));
+        // The setup must not count toward the latency of the first operations of an open loop.
         let chooser = KeyChooser::new(self.plan.keys, self.plan.skew);
+        let setup_time = WORKER_SETUP_TIME.mul_f64(self.plan.concurrency as f64);
+        let start = self.clock.now() + rate.map_or(Duration::ZERO, |_| setup_time);
+        let schedule = Arc::new(OperationSchedule::new(Arc::clone(&self.clock), start, rate, stop));
         let mut workers = JoinSet::new();
         for index in 0..self.plan.concurrency {
             let worker = BenchWorker {
@@ -93,8 +102,9 @@ impl<T: BenchTarget> BenchmarkRun<'_, T> {
             workers.spawn(worker.run(self.target.new_client(index)));
         }
         let mut total = WorkerStats::default();
-        while let Some(stats) = workers.join_next().await {
-            total.merge(stats.expect("invariant: workers do not panic and are not aborted"));
+        // Merge only after all workers have finished, so that it does not delay their operations.
+        for stats in workers.join_all().await {
+            total.merge(stats);
         }
         // If the user stopped the stage early, ignore its planned deadline, so that throughput is
         // computed over the time that the stage actually ran.
@@ -126,8 +136,7 @@ struct ScheduledOperation {
 }
 
 impl OperationSchedule {
-    fn new(clock: Arc<SystemEnv>, rate: Option<f64>, stop: StopCondition) -> Self {
-        let start = clock.now();
+    fn new(clock: Arc<SystemEnv>, start: Moment, rate: Option<f64>, stop: StopCondition) -> Self {
         let (deadline, operations) = match stop {
             StopCondition::After(duration) => (Some(start + duration), None),
             StopCondition::Operations(operations) => (None, Some(operations)),
@@ -179,13 +188,37 @@ impl BenchWorker {
                 continue;
             };
             let operation = self.next_operation(&scheduled);
-            let result = caller.execute(operation).await;
+            let result = match self.workload {
+                Workload::Mixed => caller.execute(operation).await,
+                Workload::Preload if self.monitor.preload_error.lock().is_some() => break,
+                Workload::Preload => self.preload_key(&mut caller, operation).await,
+            };
             self.monitor.completed.fetch_add(1, Ordering::Relaxed);
             self.monitor.failed.fetch_add(u64::from(result.is_err()), Ordering::Relaxed);
             let end = self.schedule.clock.now();
             stats.record(operation.kind, start, end, self.schedule.deadline, result);
         }
         stats
+    }
+
+    /// Writes one key, and backs off while the target is overloaded. If that lasts too long, ends
+    /// the preload stage for all workers.
+    async fn preload_key(
+        &self,
+        caller: &mut impl BenchClient,
+        operation: BenchOp,
+    ) -> Result<OpSuccess, OpError> {
+        let mut backoff = StallBackoff::new(MAX_PRELOAD_STALL);
+        loop {
+            let result = caller.execute(operation).await;
+            if result.is_ok() || !caller.hit_back_pressure() || *self.monitor.stop.borrow() {
+                return result;
+            }
+            if !backoff.wait().await {
+                *self.monitor.preload_error.lock() = result.clone().err();
+                return result;
+            }
+        }
     }
 
     fn next_operation(&mut self, scheduled: &ScheduledOperation) -> BenchOp {
@@ -216,7 +249,9 @@ impl BenchWorker {
         // Measure a late operation from its scheduled time, so that its latency includes the time
         // it spent waiting for a free worker. Omitting that time is the error known as coordinated
         // omission.
-        (now.since(scheduled_at) <= MAX_LATENESS).then(|| now.min(scheduled_at))
+        // The preload stage must write every key, however late.
+        let is_due = self.workload == Workload::Preload || now.since(scheduled_at) <= MAX_LATENESS;
+        is_due.then(|| now.min(scheduled_at))
     }
 }
 
@@ -320,7 +355,6 @@ mod tests {
     use std::sync::Mutex;
 
     use super::*;
-    use crate::cli::bench::{OpError, OpSuccess};
 
     /// A target that records each operation and responds after a fixed delay.
     #[derive(Clone, Default)]

@@ -139,7 +139,8 @@ impl BenchTarget for ClusterTarget {
         let rng = StdRng::seed_from_u64(index as u64);
         let cluster = self.clone();
         let client = self.clients[0][0].clone();
-        let mut caller = ClusterBenchClient { cluster, client, index, node: 0, rng };
+        let mut caller =
+            ClusterBenchClient { cluster, client, index, node: 0, rng, hit_back_pressure: false };
         caller.switch_to_node(index % self.clients.len());
         caller
     }
@@ -152,6 +153,7 @@ pub struct ClusterBenchClient {
     index: usize,
     node: usize,
     rng: StdRng,
+    hit_back_pressure: bool,
 }
 
 impl BenchClient for ClusterBenchClient {
@@ -182,6 +184,10 @@ impl BenchClient for ClusterBenchClient {
             Err(status) => Err(classify_failure(&AttemptError::from_status(&status))),
         }
     }
+
+    fn hit_back_pressure(&self) -> bool {
+        self.hit_back_pressure
+    }
 }
 
 impl ClusterBenchClient {
@@ -194,10 +200,13 @@ impl ClusterBenchClient {
     }
 
     async fn try_operation(&mut self, operation: BenchOp) -> Result<OpSuccess, Status> {
-        match operation.kind {
+        let result = match operation.kind {
             OpKind::Put => self.put(operation.key).await,
             OpKind::Get => self.get(operation.key).await,
-        }
+        };
+        self.hit_back_pressure =
+            result.as_ref().is_err_and(|status| status.code() == Code::ResourceExhausted);
+        result
     }
 
     async fn put(&mut self, key: u64) -> Result<OpSuccess, Status> {

@@ -6,7 +6,7 @@
 //! 2015). Operations that cannot be sent in time are counted as dropped.
 //!
 //! The generator is independent of the system under test, which implements [`BenchTarget`].
-//! `benches/ceiling` uses it with targets other than a cluster.
+//! `benches/compare` also uses it for etcd and Valkey.
 
 pub(crate) mod args;
 mod driver;
@@ -41,7 +41,7 @@ pub struct BenchPlan {
     pub stop: StopCondition,
     /// How long to run the workload before measuring.
     pub warmup: Duration,
-    /// Whether to write every key before the warm-up.
+    /// Whether to write every key before the warm-up, at `rate` if that is set.
     pub preload: bool,
     /// Seed for key selection. Runs with the same seed use the same keys.
     pub seed: u64,
@@ -112,6 +112,12 @@ pub trait BenchClient: Send + 'static {
         &mut self,
         operation: BenchOp,
     ) -> impl Future<Output = Result<OpSuccess, OpError>> + Send;
+
+    /// Returns whether the last operation failed because of overload or a rate limit. The preload
+    /// stage then backs off and sends the operation again.
+    fn hit_back_pressure(&self) -> bool {
+        false
+    }
 }
 
 /// Exposes the progress of a running benchmark and allows stopping it early.
@@ -123,6 +129,8 @@ pub struct BenchMonitor {
     /// Operations completed in the current stage, including failures.
     completed: AtomicU64,
     failed: AtomicU64,
+    /// The error that ended the preload stage early, if any.
+    preload_error: Mutex<Option<OpError>>,
 }
 
 impl BenchMonitor {

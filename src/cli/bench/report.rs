@@ -24,6 +24,10 @@ const MAX_LATENCY_US: u64 = 600 * 1_000_000;
 pub struct BenchReport {
     /// Duration of the measurement, in seconds.
     pub seconds: f64,
+    /// Time until the last operation completed, in seconds. It includes the operations that were
+    /// in flight at the deadline.
+    #[serde(skip)]
+    pub seconds_until_drained: f64,
     /// Number of successful operations.
     pub operations: u64,
     /// Successful operations per second.
@@ -263,7 +267,16 @@ impl WorkerStats {
         let counted = if deadline.is_some() { self.completed_in_time } else { operations };
         let seconds = end.since(start).as_secs_f64();
         let per_second = if seconds > 0.0 { counted as f64 / seconds } else { 0.0 };
-        BenchReport { seconds, operations, per_second, put, get, ..self.report }
+        let seconds_until_drained = self.last_end.max(end).since(start).as_secs_f64();
+        BenchReport {
+            seconds,
+            seconds_until_drained,
+            operations,
+            per_second,
+            put,
+            get,
+            ..self.report
+        }
     }
 }
 

@@ -10,12 +10,11 @@ mod process;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use coterie_net::tls::TlsOptions;
 use coterie_net::tls::key_dir::KeyDir;
 use coterie_node::config::load::LoadedConfig;
 use coterie_node::config::memory::memory_per_node;
-use coterie_node::config::threads_per_node;
 use coterie_node::config::units::format_size;
+use coterie_node::config::{Config, Trigger, threads_per_node};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -98,9 +97,9 @@ async fn run_cluster(
         layout.delete_node_dirs()?;
     }
     layout.create_node_dirs()?;
-    let credentials = admin_credentials(args, layout, &loaded.config.tls)?;
+    let credentials = admin_credentials(args, layout, &loaded.config)?;
     let mut cluster = LocalCluster { nodes: Vec::new(), args, credentials, out };
-    let serve_args = prepend_resource_limit_flags(&args.serve_args, args.nodes, loaded);
+    let serve_args = prepend_default_flags(&args.serve_args, args.nodes, loaded);
     let result = tokio::select! { biased;
         _ = signals.recv() => {
             print_progress(out, "\nstopping (press Ctrl-C again to force)");
@@ -122,10 +121,10 @@ async fn run_cluster(
 fn admin_credentials(
     args: &DevArgs,
     layout: &DevLayout,
-    tls: &TlsOptions,
+    config: &Config,
 ) -> Result<Option<SecurityArgs>> {
-    if tls.cert.is_some() {
-        return Ok(Some(SecurityArgs::from_tls_options(tls)));
+    if config.tls.cert.is_some() {
+        return Ok(Some(SecurityArgs::from_tls_options(&config.tls)));
     }
     let bootstrap_dir = layout.nodes[0].data_dir();
     // An existing cluster stays secure or insecure, as it was bootstrapped. `--secure` applies only
@@ -140,20 +139,21 @@ fn admin_credentials(
             format!("{directory} contains an insecure cluster; add --fresh to replace it");
         return Err(Failure::invalid_usage(message));
     }
-    Ok(is_secure.then(|| SecurityArgs::for_data_dir(&bootstrap_dir)))
+    Ok(is_secure
+        .then(|| SecurityArgs::for_data_dir(&bootstrap_dir, config.encryption_key_file.as_deref())))
 }
 
 /// Prepends `--worker-threads` and `--memory` flags that give each node an equal share of the
-/// machine's cores and memory. A flag is omitted if the user has already configured that setting.
-fn prepend_resource_limit_flags(
-    serve_args: &[String],
-    nodes: u16,
-    loaded: &LoadedConfig,
-) -> Vec<String> {
+/// machine's cores and memory, and `--expected-nodes`. A flag is omitted if the user has already
+/// configured that setting.
+fn prepend_default_flags(serve_args: &[String], nodes: u16, loaded: &LoadedConfig) -> Vec<String> {
     let threads = ("worker-threads", threads_per_node(usize::from(nodes)).to_string());
     let memory = ("memory", format_size(memory_per_node(u64::from(nodes))));
     let is_configured = |name: &str| loaded.values.iter().any(|given| given.setting.name == name);
-    let shares = [threads, memory].into_iter().filter(|(name, _)| !is_configured(name));
+    // With `--join manual`, the nodes are not added to the ring until an operator adds them.
+    let joining = if loaded.config.join == Trigger::Auto { nodes } else { 1 };
+    let expected = ("expected-nodes", joining.to_string());
+    let shares = [threads, memory, expected].into_iter().filter(|(name, _)| !is_configured(name));
     let shares = shares.map(|(name, share)| format!("--{name}={share}"));
     shares.chain(serve_args.iter().cloned()).collect()
 }
@@ -356,9 +356,12 @@ fn tls_example_commands(
         "Try these commands in another terminal. They authenticate with a node's certificate:
 
   {base_command} --node {first} put greeting hello
-  {base_command} --node {last} get greeting
-  curl {curl} https://{last}/kv/greeting"
+  {base_command} --node {last} get greeting"
     );
+    // Other programs cannot use a private key that is encrypted at rest.
+    if credentials.as_node_key.is_none() {
+        commands += &format!("\n  curl {curl} https://{last}/kv/greeting");
+    }
     if secure || credentials.as_node.is_some() {
         commands += &format!(
             "
@@ -373,6 +376,8 @@ To log in as the admin user, run this command and then the one that it prints:
 
 #[cfg(test)]
 mod tests {
+    use coterie_net::tls::TlsOptions;
+
     use super::*;
 
     #[test]
@@ -380,7 +385,7 @@ mod tests {
         let resolve = |given: &[&str]| {
             let given: Vec<String> = given.iter().map(|arg| arg.to_string()).collect();
             let line = [&["serve".to_owned()], &given[..]].concat();
-            prepend_resource_limit_flags(
+            prepend_default_flags(
                 &given,
                 u16::MAX,
                 &ServeArgs::parse_from(&line, &[]).load_config().expect("loads"),
@@ -388,10 +393,10 @@ mod tests {
         };
         assert_eq!(
             resolve(&["--vnodes=8"]),
-            ["--worker-threads=1", "--memory=256MiB", "--vnodes=8"]
+            ["--worker-threads=1", "--memory=256MiB", "--expected-nodes=65535", "--vnodes=8"]
         );
-        let both = ["--worker-threads=7", "--memory=1GiB"];
-        assert_eq!(resolve(&both), both);
+        let all = ["--worker-threads=7", "--memory=1GiB", "--expected-nodes=2"];
+        assert_eq!(resolve(&all), all);
         assert_eq!(threads_per_node(usize::MAX), 1);
     }
 

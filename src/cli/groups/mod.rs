@@ -1,4 +1,4 @@
-//! `coterie raft status` and `coterie leader transfer`.
+//! `coterie raft status`, `coterie raft reset-time` and `coterie leader transfer`.
 //!
 //! A node reports only the Raft groups of which it has a replica, so these commands query all
 //! members and combine the responses.
@@ -11,11 +11,11 @@ use std::time::Duration;
 use coterie_proto::v1;
 use futures_util::future::join_all;
 use serde_json::json;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, Result};
-use crate::cli::groups::view::{GroupView, GroupsSnapshot, ReplicaView, SYSTEM_GROUP, group_name};
+use crate::cli::groups::view::{GroupView, GroupsSnapshot, ReplicaView};
 use crate::cli::operator::has_name_or_id;
 use crate::cli::output::{self, OutputFormat};
 
@@ -24,6 +24,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Timeout for one member's response, so that an unresponsive member does not block the command.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same timeout behind a proxy, where the connection is relayed and may fall back to a direct
+/// one.
+const PROXIED_MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Default timeout when waiting for an election or a leadership transfer.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,33 +41,84 @@ const POLLS_BEFORE_RESEND: u32 = 20;
 /// Runs `coterie raft status`.
 pub(crate) async fn show_raft_status(
     cluster: &ClusterEndpoints,
-    group: Option<u32>,
+    selector: Option<&str>,
     out: OutputFormat,
 ) -> Result<()> {
-    let snapshot = fetch_raft_groups(cluster, group).await?;
+    let mut snapshot = fetch_raft_groups(cluster, selector).await?;
+    // The reported groups are useful even if the node cannot list the keyspaces yet.
+    if let Ok(listed) = cluster.call(v1::ListKeyspacesRequest {}).await {
+        snapshot.find_missing_shards(&listed.keyspaces, selector);
+    }
     if out == OutputFormat::Json {
         return output::print_json(&view::snapshot_to_json(&snapshot));
     }
-    let Some(number) = group else {
+    let Some(selector) = selector else {
         return output::print_line(&view::format_all_groups(&snapshot));
     };
-    let found =
-        snapshot.find_group(number).ok_or_else(|| group_not_found_failure(&snapshot, number))?;
-    output::print_line(&view::format_group(&snapshot, found))
+    match snapshot.find_group(selector) {
+        Some(group) => output::print_line(&view::format_group(&snapshot, group)),
+        None if snapshot.groups.is_empty() => Err(group_not_found_failure(&snapshot, selector)),
+        None => output::print_line(&view::format_group_list(&snapshot)),
+    }
 }
 
-/// Runs `coterie leader transfer`: sends transfer requests to the current leader until node `to`
-/// leads the group.
+/// Runs `coterie raft reset-time`.
+pub(crate) async fn reset_time(cluster: &ClusterEndpoints, out: OutputFormat) -> Result<()> {
+    let groups = cluster.call(v1::ResetGroupTimeRequest {}).await?.groups;
+    let text = || match groups.len() {
+        0 => "no group's time is in the future; nothing was changed".to_owned(),
+        count => format!("reset the time of {count} groups"),
+    };
+    out.print_result(|| json!({ "groups": groups }), text)
+}
+
+/// Runs `coterie leader transfer`. `selector` names one group, or a keyspace to transfer each of
+/// its groups in which node `to` is a voter.
 pub(crate) async fn transfer_leadership(
     cluster: &ClusterEndpoints,
-    group: u32,
-    to: String,
+    selector: &str,
+    to: &str,
     out: OutputFormat,
 ) -> Result<()> {
+    if selector == view::SYSTEM_GROUP || selector.contains('/') {
+        let v1::Member { node_id, name, .. } = transfer_group(cluster, selector, to).await?;
+        let json = || json!({ "group": selector, "leader": node_id });
+        return out.print_result(json, || format!("{name} is the leader of group {selector}"));
+    }
+    let snapshot = fetch_raft_groups(cluster, Some(selector)).await?;
+    if snapshot.groups.is_empty() {
+        return Err(group_not_found_failure(&snapshot, selector));
+    }
+    let is_target = |replica: &v1::GroupReplica| {
+        replica.voter && (replica.node_id == to || snapshot.name(&replica.node_id) == to)
+    };
+    let mut transferred = Vec::new();
+    let mut leader = None;
+    for group in &snapshot.groups {
+        if group.most_recent().group.replicas.iter().any(is_target) {
+            leader = Some(transfer_group(cluster, &group.name, to).await?);
+            transferred.push(&group.name);
+        }
+    }
+    let v1::Member { node_id, name, .. } = leader.ok_or_else(|| {
+        Failure::from_message(format!(
+            "{to} is not a voter in any group of keyspace {selector}; run `coterie raft status \
+             {selector}` to list the replicas"
+        ))
+    })?;
+    let total = snapshot.groups.len();
+    out.print_result(
+        || json!({ "groups": transferred, "leader": node_id }),
+        || format!("{name} is the leader of {} of {total} groups of {selector}", transferred.len()),
+    )
+}
+
+/// Sends transfer requests to the current leader until node `to` leads the group. Returns that
+/// node's member record.
+async fn transfer_group(cluster: &ClusterEndpoints, name: &str, to: &str) -> Result<v1::Member> {
     let time_limit = cluster.timeout.unwrap_or(LEADER_TIMEOUT);
     let mut transfer = LeaderTransfer::default();
-    let result = timeout(time_limit, transfer.run(cluster, group, &to)).await;
-    let name = group_name(group);
+    let result = timeout(time_limit, transfer.run(cluster, name, to)).await;
     let timed_out = |_| {
         let message =
             format!("{to} did not become the leader of group {name} within {time_limit:?}");
@@ -73,9 +127,7 @@ pub(crate) async fn transfer_leadership(
             transfer.rejection.iter().fold(message, |m, r| m + ": " + r),
         )
     };
-    let v1::Member { node_id, name: leader, .. } = result.map_err(timed_out)??;
-    let json = || json!({ "group": name, "leader": node_id });
-    out.print_result(json, || format!("{leader} is the leader of group {name}"))
+    result.map_err(timed_out)?
 }
 
 /// Tracks the requests of one leadership transfer, to decide when to resend.
@@ -94,7 +146,7 @@ impl LeaderTransfer {
     async fn run(
         &mut self,
         cluster: &ClusterEndpoints,
-        group: u32,
+        group: &str,
         to: &str,
     ) -> Result<v1::Member> {
         loop {
@@ -105,9 +157,9 @@ impl LeaderTransfer {
             match found.leader_report().map(|view: &ReplicaView| &view.reporter) {
                 Some(leader) if has_name_or_id(leader, to) => return Ok(leader.clone()),
                 Some(leader) if self.should_send_transfer_request(leader) => {
-                    let request = v1::TransferLeaderRequest { group, node: to.to_owned() };
-                    let rejection =
-                        cluster.with_only_node(&leader.client_address).call(request).await.err();
+                    let request =
+                        v1::TransferLeaderRequest { group: group.to_owned(), node: to.to_owned() };
+                    let rejection = cluster.with_member(leader).call(request).await.err();
                     self.record_transfer_response(leader, rejection.as_ref());
                     // Give up only if the rejection is not transient and the node that rejected the
                     // transfer is still the leader. Otherwise, try again on the next poll.
@@ -149,7 +201,7 @@ impl LeaderTransfer {
 
 /// Returns whether `leader` still leads the group. The caller uses this to recognize a transfer
 /// that was rejected only because the node had just lost leadership.
-async fn is_still_leader(cluster: &ClusterEndpoints, group: u32, leader: &v1::Member) -> bool {
+async fn is_still_leader(cluster: &ClusterEndpoints, group: &str, leader: &v1::Member) -> bool {
     let snapshot = fetch_raft_groups(cluster, Some(group)).await;
     snapshot.is_ok_and(|snapshot| {
         let view = snapshot.find_group(group).and_then(GroupView::leader_report);
@@ -157,53 +209,53 @@ async fn is_still_leader(cluster: &ClusterEndpoints, group: u32, leader: &v1::Me
     })
 }
 
-/// Waits until the Raft group of every partition has a leader. On timeout, returns an error that
-/// says how many partitions have no leader, or why the check failed.
-pub(crate) async fn wait_for_leaders(cluster: &ClusterEndpoints) -> anyhow::Result<()> {
+/// Waits until the Raft group of every shard of `keyspace` has a leader. On timeout, returns an
+/// error that reports how many shards have no leader, or why the check failed.
+pub(crate) async fn wait_for_leaders(
+    cluster: &ClusterEndpoints,
+    keyspace: &v1::Keyspace,
+) -> anyhow::Result<()> {
+    let total = keyspace.shards.unwrap_or_default() as usize;
     let timeout = cluster.timeout.unwrap_or(LEADER_TIMEOUT);
-    let mut waited = Duration::ZERO;
+    #[allow(clippy::disallowed_methods, reason = "the CLI does not run in simulations")]
+    let started = Instant::now();
     loop {
-        let reason = match count_leaderless_partitions(cluster).await {
-            Ok((0, _)) => return Ok(()),
-            Ok((missing, total)) => format!("{missing} of {total} partitions have no leader yet"),
+        let reason = match count_shards_with_leader(cluster, &keyspace.name).await {
+            Ok(led) if led >= total => return Ok(()),
+            Ok(led) => format!("{} of {total} shards have no leader yet", total - led),
             Err(failure) => failure.to_string(),
         };
-        if waited >= timeout {
+        if started.elapsed() >= timeout {
             anyhow::bail!(reason);
         }
         sleep(POLL_INTERVAL).await;
-        waited += POLL_INTERVAL;
     }
 }
 
-/// Returns the number of partitions without a leader and the total number of partitions.
-async fn count_leaderless_partitions(cluster: &ClusterEndpoints) -> Result<(usize, usize)> {
-    let status = cluster.fetch_status().await?;
-    let total = status.ring.map_or(0, |ring| ring.partitions as usize);
-    let snapshot = fetch_raft_groups(cluster, None).await?;
-    let has_leader =
-        |group: &&GroupView| group.number != SYSTEM_GROUP && group.leader_report().is_some();
-    let with_leader = snapshot.groups.iter().filter(has_leader).count();
-    Ok((total.saturating_sub(with_leader), total))
+async fn count_shards_with_leader(cluster: &ClusterEndpoints, keyspace: &str) -> Result<usize> {
+    let snapshot = fetch_raft_groups(cluster, Some(keyspace)).await?;
+    Ok(snapshot.shards().filter(|group| group.leader_report().is_some()).count())
 }
 
 /// Fetches the member list from one node, then concurrently requests the state of the Raft groups
-/// from every member that is not down. If `group` is set, only that group is requested.
+/// from every member that is not down. `selector` restricts them to one group or one keyspace.
 async fn fetch_raft_groups(
     cluster: &ClusterEndpoints,
-    group: Option<u32>,
+    selector: Option<&str>,
 ) -> Result<GroupsSnapshot> {
     let status = cluster.fetch_status().await?;
     let names =
         status.members.iter().map(|member| (member.node_id.clone(), member.name.clone())).collect();
+    let time_limit = if cluster.is_proxied() { PROXIED_MEMBER_TIMEOUT } else { MEMBER_TIMEOUT };
     let responses = join_all(status.members.iter().map(async |member| {
         if member.state == "down" {
             return Err("down".to_owned());
         }
-        let node = cluster.with_only_node(&member.client_address);
-        match timeout(MEMBER_TIMEOUT, node.call(v1::GroupsRequest { group })).await {
+        let node = cluster.with_member(member);
+        let group = selector.map(str::to_owned);
+        match timeout(time_limit, node.call(v1::GroupsRequest { group })).await {
             Ok(result) => result.map(|response| response.groups).map_err(|failure| failure.message),
-            Err(_elapsed) => Err(format!("no response within {MEMBER_TIMEOUT:?}")),
+            Err(_elapsed) => Err(format!("no response within {time_limit:?}")),
         }
     }));
     let mut reports = Vec::new();
@@ -217,10 +269,10 @@ async fn fetch_raft_groups(
     Ok(GroupsSnapshot::new(names, reports, unreachable))
 }
 
-fn group_not_found_failure(snapshot: &GroupsSnapshot, group: u32) -> Failure {
-    let mut message = format!("no reachable node has a replica of group {}", group_name(group));
+fn group_not_found_failure(snapshot: &GroupsSnapshot, selector: &str) -> Failure {
+    let mut message = format!("no reachable node has a replica of {selector}");
     if snapshot.unreachable.is_empty() {
-        message.push_str("; partition groups exist only while there is a strong keyspace");
+        message.push_str("; run `coterie keyspace list` to see the keyspaces and their shards");
     }
     for (node, reason) in &snapshot.unreachable {
         message.push_str(&format!("; {node} is unreachable ({reason})"));

@@ -6,7 +6,7 @@
 //! Because it could be on any live node, every live node must respond before a plan is made.
 //!
 //! If no current member of a group survives, the group restarts empty. Nodes that stored the
-//! partition before it moved may still have stale rows, but those rows are ignored.
+//! shard before it moved may still have stale rows, but those rows are ignored.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, Result};
-use crate::cli::groups::view::{GroupView, GroupsSnapshot, ReplicaView, SYSTEM_GROUP, group_name};
-use crate::cli::groups::{POLL_INTERVAL, fetch_raft_groups};
+use crate::cli::groups::view::{GroupView, GroupsSnapshot, ReplicaView, SYSTEM_GROUP, keyspace_of};
+use crate::cli::groups::{POLL_INTERVAL, fetch_raft_groups, group_not_found_failure};
 use crate::cli::keyspace::confirm_irreversible_action;
 use crate::cli::output::{self, OutputFormat};
 
@@ -31,7 +31,7 @@ const MAX_LISTED_GROUPS: usize = 8;
 /// their replicas on the same surviving node.
 #[derive(Clone, Debug, PartialEq)]
 struct RecoveryStep {
-    groups: Vec<u32>,
+    groups: Vec<String>,
     survivor: v1::Member,
     /// Names of the unreachable members that were voters in these groups.
     lost: Vec<String>,
@@ -41,25 +41,36 @@ struct RecoveryStep {
 
 /// Prints the recovery plan, prompts for confirmation, and recovers the groups.
 ///
-/// The system group is recovered first, because recovering a partition group depends on it.
+/// The system group is recovered first, because recovering a shard depends on it. `selector`
+/// restricts the other groups to one group or one keyspace.
 pub(crate) async fn run_forced_recovery(
     cluster: &ClusterEndpoints,
+    selector: Option<&str>,
     yes: bool,
     out: OutputFormat,
 ) -> Result<()> {
     // Send one request directly, so that missing permissions are reported as a permission error.
     // `fetch_raft_groups` would instead list each node that denies the request as unreachable.
-    cluster.call(v1::GroupsRequest { group: Some(SYSTEM_GROUP) }).await?;
-    let snapshot = fetch_raft_groups(cluster, None).await?;
+    cluster.call(v1::GroupsRequest { group: Some(SYSTEM_GROUP.to_owned()) }).await?;
+    let mut snapshot = fetch_raft_groups(cluster, None).await?;
     let status = cluster.fetch_status().await?;
     check_live_nodes_responded(&status, &snapshot)?;
+    let keyspaces = cluster.call(v1::ListKeyspacesRequest {}).await?.keyspaces;
+    snapshot.find_missing_shards(&keyspaces, None);
+    let missing = snapshot.missing.len();
+    if let Some(selector) = selector {
+        let is_selected = |name: &str| name == selector || keyspace_of(name) == selector;
+        if !snapshot.groups.iter().any(|group| is_selected(&group.name)) {
+            return Err(group_not_found_failure(&snapshot, selector));
+        }
+        snapshot.groups.retain(|group| group.name == SYSTEM_GROUP || is_selected(&group.name));
+    }
     let plan = build_recovery_plan(&snapshot);
-    let missing = count_missing_partitions(&status, &snapshot);
     if missing > 0 {
         output::print_diagnostic(format_args!(
-            "{missing} partitions have no replica on any live node; remove the lost nodes \
+            "{missing} shards have no replica on any live node; remove the lost nodes \
              (`coterie cluster remove NODE --force`) and run this command again to recreate \
-             those partitions with no data"
+             those shards with no data"
         ));
     }
     if plan.is_empty() {
@@ -83,8 +94,8 @@ pub(crate) async fn run_forced_recovery(
         )
     };
     timeout(time_limit, execute_recovery_plan(cluster, &plan)).await.map_err(timed_out)??;
-    let groups = || plan.iter().flat_map(|item| &item.groups).map(|item| group_name(*item));
-    let json = || json!({ "recovered": groups().collect::<Vec<String>>() });
+    let groups = || plan.iter().flat_map(|step| &step.groups);
+    let json = || json!({ "recovered": groups().collect::<Vec<_>>() });
     out.print_result(json, || {
         format!("groups recovered: {}{}", groups().count(), follow_up_instructions(&plan))
     })
@@ -94,23 +105,23 @@ pub(crate) async fn run_forced_recovery(
 async fn execute_recovery_plan(cluster: &ClusterEndpoints, plan: &[RecoveryStep]) -> Result<()> {
     for RecoveryStep { groups, survivor, .. } in plan {
         let message = v1::RecoverGroupsRequest { groups: groups.clone() };
-        cluster.with_only_node(&survivor.client_address).call(message).await?;
-        // Wait for the system group to elect a leader, because the partition groups in the
+        cluster.with_member(survivor).call(message).await?;
+        // Wait for the system group to elect a leader, because the shards in the
         // remaining steps cannot be recovered without it.
-        if groups.contains(&SYSTEM_GROUP) {
+        if *groups == [SYSTEM_GROUP] {
             wait_for_group_leaders(cluster, groups).await?;
         }
     }
-    let all: Vec<u32> = plan.iter().flat_map(|step| step.groups.clone()).collect();
+    let all: Vec<String> = plan.iter().flat_map(|step| step.groups.clone()).collect();
     wait_for_group_leaders(cluster, &all).await
 }
 
 /// Waits until all of `groups` have a leader.
-async fn wait_for_group_leaders(cluster: &ClusterEndpoints, groups: &[u32]) -> Result<()> {
+async fn wait_for_group_leaders(cluster: &ClusterEndpoints, groups: &[String]) -> Result<()> {
     loop {
         let snapshot = fetch_raft_groups(cluster, None).await?;
-        let has_leader = |group: &u32| {
-            snapshot.find_group(*group).is_some_and(|view| view.leader_report().is_some())
+        let has_leader = |group: &String| {
+            snapshot.find_group(group).is_some_and(|view| view.leader_report().is_some())
         };
         if groups.iter().all(has_leader) {
             return Ok(());
@@ -133,29 +144,20 @@ fn check_live_nodes_responded(status: &v1::NodeReport, snapshot: &GroupsSnapshot
     Err(Failure::new(CliExitCode::Unavailable, message))
 }
 
-/// Returns the number of partitions for which no responding node has a replica of the Raft group.
-fn count_missing_partitions(status: &v1::NodeReport, snapshot: &GroupsSnapshot) -> usize {
-    let reported = snapshot.groups.iter().filter(|group| group.number != SYSTEM_GROUP).count();
-    let all = status.ring.as_ref().map_or(0, |ring| ring.partitions as usize);
-    // Partitions have Raft groups only while a strong keyspace exists. If no node reported any
-    // partition group, assume that there is no strong keyspace and that nothing is missing.
-    if reported > 0 { all.saturating_sub(reported) } else { 0 }
-}
-
 /// Builds the recovery plan, combining groups that recover in the same way into one step.
 fn build_recovery_plan(snapshot: &GroupsSnapshot) -> Vec<RecoveryStep> {
     let mut plan: Vec<RecoveryStep> = Vec::new();
-    // Iterate in reverse so that the system group, which has the highest group number, is recovered
-    // first. The system group is never combined with other groups in one step.
-    for group in snapshot.groups.iter().rev() {
+    // The system group is recovered first, and is never combined with other groups in one step.
+    for group in snapshot.find_group(SYSTEM_GROUP).into_iter().chain(snapshot.shards()) {
         let Some(step) = plan_group_recovery(snapshot, group) else { continue };
-        let can_merge = |existing_step: &&mut RecoveryStep| {
-            let groups = existing_step.groups.clone();
-            !groups.contains(&SYSTEM_GROUP)
-                && **existing_step == RecoveryStep { groups, ..step.clone() }
+        let can_merge = |existing: &&mut RecoveryStep| {
+            existing.groups != [SYSTEM_GROUP]
+                && existing.survivor == step.survivor
+                && existing.lost == step.lost
+                && existing.is_empty == step.is_empty
         };
         match plan.iter_mut().find(can_merge) {
-            Some(existing) => existing.groups.insert(0, group.number),
+            Some(existing) => existing.groups.push(group.name.clone()),
             None => plan.push(step),
         }
     }
@@ -184,7 +186,7 @@ fn plan_group_recovery(snapshot: &GroupsSnapshot, group: &GroupView) -> Option<R
     let lost = voters.map(|replica| snapshot.name(&replica.node_id)).filter(is_lost);
     let mut lost: Vec<String> = lost.map(str::to_owned).collect();
     lost.sort_unstable();
-    let groups = vec![group.number];
+    let groups = vec![group.name.clone()];
     let survivor = reporter.clone();
     let is_empty = best.last_index == 0 || !is_group_member(best);
     Some(RecoveryStep { groups, survivor, lost, is_empty })
@@ -204,8 +206,7 @@ fn is_group_member(group: &v1::Group) -> bool {
 fn format_plan(plan: &[RecoveryStep]) -> String {
     let mut text = String::new();
     for RecoveryStep { groups, survivor, lost, is_empty } in plan {
-        let named: Vec<String> =
-            groups.iter().take(MAX_LISTED_GROUPS).map(|group| group_name(*group)).collect();
+        let named = &groups[..groups.len().min(MAX_LISTED_GROUPS)];
         let more = groups.len() - named.len();
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
         let outcome = match is_empty {
@@ -253,7 +254,7 @@ mod tests {
     /// Returns one node's report of a group whose replicas 1, 2 and 3 are on n1, n2 and n3.
     fn sample_node_report(
         node: u64,
-        group: u32,
+        group: &str,
         last_term: u64,
         last_index: u64,
     ) -> (v1::Member, Vec<v1::Group>) {
@@ -266,7 +267,7 @@ mod tests {
             matched: None,
         };
         let group = v1::Group {
-            group,
+            group: group.to_owned(),
             replica: node,
             role: "follower".to_owned(),
             last_term,
@@ -286,11 +287,11 @@ mod tests {
         GroupsSnapshot::new([].into(), reports, unreachable)
     }
 
-    /// Builds a recovery plan from `reports`. For each step, returns the group numbers, the name of
+    /// Builds a recovery plan from `reports`. For each step, returns the group names, the name of
     /// the surviving node, and the names of the lost nodes.
     fn summarize_recovery_plan(
         reports: Vec<(v1::Member, Vec<v1::Group>)>,
-    ) -> Vec<(Vec<u32>, String, String)> {
+    ) -> Vec<(Vec<String>, String, String)> {
         let plan = build_recovery_plan(&snapshot_from_reports(reports));
         plan.into_iter()
             .map(|step| (step.groups, step.survivor.name, step.lost.join(" ")))
@@ -299,23 +300,24 @@ mod tests {
 
     #[test]
     fn plan_keeps_most_up_to_date_log_and_recovers_system_group_first() {
-        let step = |groups: &[u32], node: &str, lost: &str| {
-            (groups.to_vec(), node.to_owned(), lost.to_owned())
+        let step = |groups: &[&str], node: &str, lost: &str| {
+            let groups: Vec<String> = groups.iter().map(|group| (*group).to_owned()).collect();
+            (groups, node.to_owned(), lost.to_owned())
         };
         let single_survivor =
-            [4, 7, SYSTEM_GROUP].map(|group| sample_node_report(3, group, 5, 9)).to_vec();
-        let expected = [step(&[SYSTEM_GROUP], "n3", "n1 n2"), step(&[4, 7], "n3", "n1 n2")];
+            ["a/4", "a/7", SYSTEM_GROUP].map(|group| sample_node_report(3, group, 5, 9)).to_vec();
+        let expected = [step(&[SYSTEM_GROUP], "n3", "n1 n2"), step(&["a/4", "a/7"], "n3", "n1 n2")];
         assert_eq!(summarize_recovery_plan(single_survivor), expected);
         // A higher term takes precedence over a longer log.
         let cases = [((6, 2), (5, 9), "n2"), ((5, 8), (5, 9), "n3"), ((5, 9), (4, 99), "n2")];
         for (second, third, survivor) in cases {
             let both = vec![
-                sample_node_report(2, 4, second.0, second.1),
-                sample_node_report(3, 4, third.0, third.1),
+                sample_node_report(2, "a/4", second.0, second.1),
+                sample_node_report(3, "a/4", third.0, third.1),
             ];
             assert_eq!(
                 summarize_recovery_plan(both),
-                [step(&[4], survivor, "n1")],
+                [step(&["a/4"], survivor, "n1")],
                 "{second:?} {third:?}"
             );
         }
@@ -324,17 +326,17 @@ mod tests {
     #[test]
     fn stale_replica_of_moved_group_is_ignored() {
         let leftover = |node: u64| {
-            let (member, mut groups) = sample_node_report(node, 4, 6, 99);
+            let (member, mut groups) = sample_node_report(node, "a/4", 6, 99);
             groups[0].replica = 10 + node;
             (member, groups)
         };
         let plan = build_recovery_plan(&snapshot_from_reports((1..=3).map(leftover).collect()));
         let text = format_plan(&plan);
-        assert!(text.starts_with("group 4: no data survives; restarts empty on n3\n"), "{text}");
+        assert!(text.starts_with("group a/4: no data survives; restarts empty on n3\n"), "{text}");
         assert_eq!(follow_up_instructions(&plan), "", "live nodes must not be reported as lost");
-        let expected = [(vec![4], "n2".to_owned(), "n1".to_owned())];
+        let expected = [(vec!["a/4".to_owned()], "n2".to_owned(), "n1".to_owned())];
         assert_eq!(
-            summarize_recovery_plan(vec![sample_node_report(2, 4, 5, 9), leftover(3)]),
+            summarize_recovery_plan(vec![sample_node_report(2, "a/4", 5, 9), leftover(3)]),
             expected
         );
     }
@@ -342,7 +344,7 @@ mod tests {
     #[test]
     fn group_that_can_make_progress_is_not_recovered() {
         let changed = |change: fn(&mut v1::Group)| {
-            let (member, mut groups) = sample_node_report(3, 4, 5, 9);
+            let (member, mut groups) = sample_node_report(3, "a/4", 5, 9);
             groups.iter_mut().for_each(change);
             summarize_recovery_plan(vec![(member, groups)])
         };

@@ -9,9 +9,12 @@ use serde_json::{Value, json};
 
 use crate::cli::output::{self, columns, fields, json_array};
 
-/// The group number that identifies the system group (the Raft group that stores the cluster's
-/// metadata) in the API.
-pub(crate) const SYSTEM_GROUP: u32 = 65_535;
+/// The name of the system group, the Raft group that stores the cluster's metadata.
+pub(crate) const SYSTEM_GROUP: &str = "system";
+
+/// Maximum number of groups that `coterie raft status` lists if no keyspace is selected. With more
+/// groups, it lists the keyspaces and the groups that need attention.
+const MAX_LISTED_GROUPS: usize = 100;
 
 /// The state of a group as reported by one node.
 #[derive(Clone, Debug, PartialEq)]
@@ -23,7 +26,8 @@ pub(crate) struct ReplicaView {
 /// The state of one Raft group, as reported by each responding node that has a replica of it.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct GroupView {
-    pub(crate) number: u32,
+    /// The name, such as `orders/3` or `system`.
+    pub(crate) name: String,
     /// One report per responding node, sorted by node name.
     pub(crate) views: Vec<ReplicaView>,
 }
@@ -33,10 +37,13 @@ pub(crate) struct GroupView {
 pub(crate) struct GroupsSnapshot {
     /// Member names by node ID.
     pub(crate) names: BTreeMap<String, String>,
-    /// The reported Raft groups, sorted by group number.
+    /// The reported Raft groups, sorted by keyspace and shard. The system group is last.
     pub(crate) groups: Vec<GroupView>,
     /// The name of each member that did not respond, with the reason.
     pub(crate) unreachable: Vec<(String, String)>,
+    /// The shards of which no responding member has a replica. Empty until
+    /// [`Self::find_missing_shards`] is called.
+    pub(crate) missing: Vec<String>,
 }
 
 impl GroupsSnapshot {
@@ -48,15 +55,34 @@ impl GroupsSnapshot {
         unreachable: Vec<(String, String)>,
     ) -> GroupsSnapshot {
         reports.sort_by(|(one, _), (other, _)| one.name.cmp(&other.name));
-        let mut groups: BTreeMap<u32, Vec<ReplicaView>> = BTreeMap::new();
+        let mut groups: BTreeMap<String, Vec<ReplicaView>> = BTreeMap::new();
         for (reporter, reported) in reports {
             for group in reported {
                 let view = ReplicaView { reporter: reporter.clone(), group };
-                groups.entry(view.group.group).or_default().push(view);
+                groups.entry(view.group.group.clone()).or_default().push(view);
             }
         }
-        let groups = groups.into_iter().map(|(number, views)| GroupView { number, views });
-        GroupsSnapshot { names, groups: groups.collect(), unreachable }
+        let mut groups: Vec<GroupView> =
+            groups.into_iter().map(|(name, views)| GroupView { name, views }).collect();
+        groups.sort_by(|one, other| sort_key(&one.name).cmp(&sort_key(&other.name)));
+        GroupsSnapshot { names, groups, unreachable, missing: Vec::new() }
+    }
+
+    /// Records which shards of `keyspaces` no member reported. `selector` restricts them to one
+    /// group or one keyspace.
+    pub(crate) fn find_missing_shards(
+        &mut self,
+        keyspaces: &[v1::Keyspace],
+        selector: Option<&str>,
+    ) {
+        let names = keyspaces.iter().flat_map(|keyspace| {
+            let shards = 0..keyspace.shards.unwrap_or_default();
+            shards.map(|shard| format!("{}/{shard}", keyspace.name))
+        });
+        let is_selected =
+            |name: &str| selector.is_none_or(|only| name == only || keyspace_of(name) == only);
+        self.missing =
+            names.filter(|name| is_selected(name) && self.find_group(name).is_none()).collect();
     }
 
     /// Returns a node's name, or its ID if the name is unknown.
@@ -64,9 +90,27 @@ impl GroupsSnapshot {
         self.names.get(node_id).map_or(node_id, String::as_str)
     }
 
-    pub(crate) fn find_group(&self, number: u32) -> Option<&GroupView> {
-        self.groups.iter().find(|group| group.number == number)
+    pub(crate) fn find_group(&self, name: &str) -> Option<&GroupView> {
+        let index =
+            self.groups.binary_search_by_key(&sort_key(name), |group| sort_key(&group.name));
+        self.groups.get(index.ok()?)
     }
+
+    /// Returns the groups of all strong keyspaces.
+    pub(crate) fn shards(&self) -> impl Iterator<Item = &GroupView> {
+        self.groups.iter().filter(|group| group.name != SYSTEM_GROUP)
+    }
+}
+
+/// Orders group names by keyspace and shard number, with the system group last.
+fn sort_key(name: &str) -> (bool, &str, Option<u32>) {
+    let shard = name.split_once('/').and_then(|(_, shard)| shard.parse().ok());
+    (name == SYSTEM_GROUP, keyspace_of(name), shard)
+}
+
+/// Returns the keyspace in a group's name.
+pub(crate) fn keyspace_of(name: &str) -> &str {
+    name.split_once('/').map_or(name, |(keyspace, _)| keyspace)
 }
 
 impl GroupView {
@@ -81,7 +125,7 @@ impl GroupView {
 
     /// Returns the most up-to-date report. That is the leader's report if there is one, and
     /// otherwise the report with the highest term and commit index.
-    fn most_recent(&self) -> &ReplicaView {
+    pub(crate) fn most_recent(&self) -> &ReplicaView {
         let highest = || self.views.iter().max_by_key(|view| (view.group.term, view.group.commit));
         self.leader_report()
             .or_else(highest)
@@ -100,18 +144,19 @@ impl GroupView {
     }
 }
 
-/// Formats a group number as `system` or a partition number.
-pub(crate) fn group_name(number: u32) -> String {
-    if number == SYSTEM_GROUP { String::from("system") } else { number.to_string() }
-}
-
-/// Parses a group argument: `system` or a partition number.
-pub(crate) fn parse_group(text: &str) -> Result<u32, ParseError> {
-    if text == "system" {
-        return Ok(SYSTEM_GROUP);
+/// Parses an argument that selects groups: `system`, a keyspace, or a keyspace and a shard.
+pub(crate) fn parse_group(text: &str) -> Result<String, ParseError> {
+    let expected = || ParseError::Expected("a keyspace, a group such as orders/3, or \"system\"");
+    if !text.starts_with(|first: char| first.is_ascii_lowercase()) {
+        return Err(expected());
     }
-    let number = text.parse().ok().filter(|number| *number < SYSTEM_GROUP);
-    number.ok_or(ParseError::Expected("a partition number or \"system\""))
+    match text.split_once('/') {
+        None => Ok(text.to_owned()),
+        Some((keyspace, shard)) => {
+            let shard: u16 = shard.parse().map_err(|_| expected())?;
+            Ok(format!("{keyspace}/{shard}"))
+        }
+    }
 }
 
 /// The largest replication lag, in Raft log entries, that `coterie raft status` treats as normal
@@ -120,14 +165,42 @@ const MAX_NORMAL_LAG: u64 = 64;
 
 /// Formats the output of `coterie raft status`.
 pub(crate) fn format_all_groups(snapshot: &GroupsSnapshot) -> String {
-    let groups = columns!(&snapshot.groups, group => ">GROUP" (group_name(group.number)),
-        "LEADER" (leader(snapshot, group).unwrap_or("-")), ">TERM" (group.most_recent().group.term),
-        ">COMMIT" (group.most_recent().group.commit), ">APPLIED" (group.most_recent().group.applied),
-        "REPLICAS" (replicas(snapshot, &group.most_recent().group)), "NOTES" (notes(snapshot, group)));
+    if snapshot.groups.len() <= MAX_LISTED_GROUPS {
+        return format_group_list(snapshot);
+    }
+    let shards: Vec<&GroupView> = snapshot.shards().collect();
+    let keyspaces: Vec<&[&GroupView]> =
+        shards.chunk_by(|one, other| keyspace_of(&one.name) == keyspace_of(&other.name)).collect();
+    let leaderless =
+        |groups: &[&GroupView]| groups.iter().filter(|group| group.leader_id().is_none()).count();
+    let keyspaces = columns!(keyspaces, groups => "KEYSPACE" (keyspace_of(&groups[0].name)),
+        ">GROUPS" (groups.len()), ">WITHOUT LEADER" (leaderless(groups)));
+    let noteworthy = shards.iter().copied().filter(|group| !notes(snapshot, group).is_empty());
+    let listed = noteworthy.take(MAX_LISTED_GROUPS).chain(snapshot.find_group(SYSTEM_GROUP));
+    format!(
+        "{keyspaces}\n\n{}\n\n{}\nrun `coterie raft status KEYSPACE` to list all groups of a \
+         keyspace\n{}",
+        format_groups_table(snapshot, listed.collect()),
+        leadership_summary(snapshot),
+        format_unreachable_nodes(snapshot)
+    )
+}
+
+/// Formats every group in the snapshot on one line.
+pub(crate) fn format_group_list(snapshot: &GroupsSnapshot) -> String {
+    let groups = format_groups_table(snapshot, snapshot.groups.iter().collect());
     format!("{groups}\n\n{}\n{}", leadership_summary(snapshot), format_unreachable_nodes(snapshot))
 }
 
-/// Formats the output of `coterie raft status PARTITION`.
+fn format_groups_table(snapshot: &GroupsSnapshot, groups: Vec<&GroupView>) -> String {
+    columns!(groups, group => "GROUP" name,
+        "LEADER" (leader(snapshot, group).unwrap_or("-")), ">TERM" (group.most_recent().group.term),
+        ">COMMIT" (group.most_recent().group.commit), ">APPLIED" (group.most_recent().group.applied),
+        "REPLICAS" (replicas(snapshot, &group.most_recent().group)),
+        "NOTES" (notes(snapshot, group)))
+}
+
+/// Formats the output of `coterie raft status GROUP`.
 pub(crate) fn format_group(snapshot: &GroupsSnapshot, group: &GroupView) -> String {
     let v1::Group { term, commit, replicas, .. } = &group.most_recent().group;
     let leader = leader(snapshot, group).map(|leader| format!("leader {leader}"));
@@ -148,7 +221,7 @@ pub(crate) fn format_group(snapshot: &GroupsSnapshot, group: &GroupView) -> Stri
         "LOG" (cell(replica, |state| format!("{}..{}", state.first_index, state.last_index))),
         ">MATCHED" (replica.matched.map_or_else(|| "-".to_owned(), |matched| matched.to_string())),
         ">WAITING" (cell(replica, |state| state.waiting.to_string())), "NOTES" (notes(replica)));
-    let name = group_name(group.number);
+    let name = &group.name;
     let unreachable = format_unreachable_nodes(snapshot);
     format!("group {name}: {leader}, term {term}, commit {commit}\n\n{replicas}\n{unreachable}")
 }
@@ -187,20 +260,26 @@ fn notes(snapshot: &GroupsSnapshot, group: &GroupView) -> String {
     notes.join(", ")
 }
 
-/// Returns a line with the number of partition groups, how many of them each node leads, and how
-/// many have no leader.
+/// Returns a line with the number of shards, how many of them each node leads, and how
+/// many have no leader. A second line lists the shards that have no reachable replica, if any.
 fn leadership_summary(snapshot: &GroupsSnapshot) -> String {
-    let partitions = || snapshot.groups.iter().filter(|group| group.number != SYSTEM_GROUP);
-    let mut text = output::format_count(partitions().count(), "partition group");
+    let missing = &snapshot.missing;
+    let mut text = output::format_count(snapshot.shards().count() + missing.len(), "shard");
     for (id, name) in &snapshot.names {
-        let led = partitions().filter(|group| group.leader_id() == Some(id)).count();
+        let led = snapshot.shards().filter(|group| group.leader_id() == Some(id)).count();
         if led > 0 {
             text.push_str(&format!(", {name} leads {led}"));
         }
     }
-    let leaderless = partitions().filter(|group| group.leader_id().is_none()).count();
+    let leaderless = snapshot.shards().filter(|group| group.leader_id().is_none()).count();
     if leaderless > 0 {
         text.push_str(&format!(", {leaderless} without a leader"));
+    }
+    if !missing.is_empty() {
+        let count = missing.len();
+        let listed = missing[..count.min(MAX_LISTED_GROUPS)].join(", ");
+        let more = if count > MAX_LISTED_GROUPS { ", ..." } else { "" };
+        text.push_str(&format!(", {count} unavailable\nno reachable replica: {listed}{more}"));
     }
     text
 }
@@ -214,6 +293,7 @@ pub(crate) fn snapshot_to_json(snapshot: &GroupsSnapshot) -> Value {
     let unreachable = |(node, reason): &(String, String)| json!({ "name": node, "reason": reason });
     json!({
         "groups": json_array(&snapshot.groups, group_to_json),
+        "missing": snapshot.missing,
         "unreachable": json_array(&snapshot.unreachable, unreachable),
     })
 }
@@ -221,7 +301,7 @@ pub(crate) fn snapshot_to_json(snapshot: &GroupsSnapshot) -> Value {
 fn group_to_json(group: &GroupView) -> Value {
     let most_recent = &group.most_recent().group;
     fields!(most_recent => term commit applied,
-        "group": group_name(group.number),
+        "group": group.name,
         "leader": group.leader_id(),
         "replicas": most_recent.replicas,
         "views": json_array(&group.views, replica_view_to_json))
@@ -238,7 +318,7 @@ fn replica_view_to_json(ReplicaView { reporter, group }: &ReplicaView) -> Value 
 mod tests {
     use super::*;
 
-    /// Returns the member `n{number}` and its report of Raft group 7, with the given role, term and
+    /// Returns the member `n{number}` and its report of group `a/7`, with the given role, term and
     /// leader.
     fn sample_report(number: u32, role: &str, term: u64, leader: &str) -> (v1::Member, v1::Group) {
         let reporter = v1::Member {
@@ -254,7 +334,7 @@ mod tests {
             matched: (role == "leader" && number > 1).then_some(90),
         };
         let group = v1::Group {
-            group: 7,
+            group: "a/7".to_owned(),
             replica: u64::from(number),
             role: role.to_owned(),
             term,
@@ -279,16 +359,32 @@ mod tests {
     fn leader_with_higher_term_wins() {
         let all = vec![sample_report(1, "leader", 4, "id1"), sample_report(2, "leader", 5, "id2")];
         let snapshot = snapshot_from_reports(all);
-        let group = snapshot.find_group(7).expect("reported");
+        let group = snapshot.find_group("a/7").expect("reported");
         assert_eq!(group.leader_report().map(|view| view.reporter.name.as_str()), Some("n2"));
         assert_eq!(group.leader_id(), Some("id2"));
+    }
+
+    #[test]
+    fn shard_without_reachable_replica_is_listed() {
+        let (reporter, mut group) = sample_report(1, "leader", 4, "id1");
+        group.group = "a/0".to_owned();
+        let mut snapshot = snapshot_from_reports(vec![(reporter, group)]);
+        let keyspaces = ["a", "b"].map(|name| v1::Keyspace {
+            name: name.to_owned(),
+            shards: Some(2),
+            ..v1::Keyspace::default()
+        });
+        snapshot.find_missing_shards(&keyspaces, Some("a"));
+        let text = format_group_list(&snapshot);
+        let expected = "2 shards, n1 leads 1, 1 unavailable\nno reachable replica: a/1\n";
+        assert!(text.contains(expected), "{text}");
     }
 
     #[test]
     fn leader_of_older_term_is_ignored() {
         let all = vec![sample_report(1, "leader", 4, "id1"), sample_report(2, "candidate", 5, "")];
         let snapshot = snapshot_from_reports(all);
-        let group = snapshot.find_group(7).expect("reported");
+        let group = snapshot.find_group("a/7").expect("reported");
         assert_eq!((group.leader_report(), group.leader_id()), (None, None));
         assert_eq!(group.most_recent().reporter.name, "n2");
     }
@@ -296,22 +392,38 @@ mod tests {
     #[test]
     fn leader_is_known_from_follower_reports() {
         let snapshot = snapshot_from_reports(vec![sample_report(2, "follower", 5, "id1")]);
-        let group = snapshot.find_group(7).expect("reported");
+        let group = snapshot.find_group("a/7").expect("reported");
         assert_eq!((group.leader_report(), group.leader_id()), (None, Some("id1")));
         assert_eq!(snapshot.name("id1"), "n1");
         assert_eq!(snapshot.name("unknown-id"), "unknown-id");
     }
 
     #[test]
-    fn group_names_round_trip() {
-        assert_eq!(
-            (parse_group("system").ok(), parse_group("7").ok()),
-            (Some(SYSTEM_GROUP), Some(7))
-        );
-        for invalid in ["", "-1", "65535", "x"] {
+    fn group_argument_names_a_keyspace_or_a_group() {
+        for valid in ["system", "orders", "orders/7"] {
+            assert_eq!(parse_group(valid).ok().as_deref(), Some(valid));
+        }
+        for invalid in ["", "7", "/7", "orders/", "orders/-1", "orders/x"] {
             assert!(parse_group(invalid).is_err(), "{invalid}");
         }
-        assert_eq!((group_name(SYSTEM_GROUP).as_str(), group_name(7).as_str()), ("system", "7"));
+    }
+
+    #[test]
+    fn thousands_of_groups_are_summarized_by_keyspace() {
+        let report = |number: u32| {
+            let (reporter, mut group) = match number {
+                10 | 2 => sample_report(2, "follower", 4, ""),
+                _ => sample_report(1, "leader", 4, "id1"),
+            };
+            group.group = format!("k{}/{}", number / 1000, number % 1000);
+            (reporter, group)
+        };
+        let text = format_all_groups(&snapshot_from_reports((0..8000).map(report).collect()));
+        let lines: Vec<&str> = text.lines().collect();
+        assert!(lines.len() < 20, "{text}");
+        assert_eq!(lines[1].split_whitespace().collect::<Vec<_>>(), ["k0", "1000", "2"]);
+        assert!(lines[11].starts_with("k0/2 ") && lines[12].starts_with("k0/10 "), "{text}");
+        assert!(text.contains("8000 shards, n1 leads 7998, 2 without a leader"), "{text}");
     }
 
     fn healthy_snapshot() -> GroupsSnapshot {
@@ -325,8 +437,8 @@ mod tests {
     fn each_group_is_printed_on_one_line() {
         let text = format_all_groups(&healthy_snapshot());
         let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
-        assert_eq!(lines[1], "    7  n1         4     100       99  n1 n2 (n3)");
-        assert_eq!(lines[3], "1 partition group, n1 leads 1");
+        assert_eq!(lines[1], "a/7    n1         4     100       99  n1 n2 (n3)");
+        assert_eq!(lines[3], "1 shard, n1 leads 1");
     }
 
     #[test]
@@ -354,7 +466,7 @@ mod tests {
         let text = format_all_groups(&snapshot);
         assert!(text.contains("no leader") && text.contains("1 without a leader"), "{text}");
         let text = format_group(&snapshot, &snapshot.groups[0]);
-        assert!(text.starts_with("group 7: no leader, term 4, commit 100\n"), "{text}");
+        assert!(text.starts_with("group a/7: no leader, term 4, commit 100\n"), "{text}");
     }
 
     #[test]
@@ -362,7 +474,7 @@ mod tests {
         let snapshot = healthy_snapshot();
         let text = format_group(&snapshot, &snapshot.groups[0]);
         let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
-        assert_eq!(lines[0], "group 7: leader n1, term 4, commit 100");
+        assert_eq!(lines[0], "group a/7: leader n1, term 4, commit 100");
         assert!(lines[3].starts_with("n1          1  leader    yes"), "{text}");
         assert!(lines[4].contains("follower  yes") && lines[4].contains("90"), "{text}");
         assert!(lines[5].contains("no") && lines[5].ends_with("unreachable"), "{text}");
@@ -372,7 +484,7 @@ mod tests {
     fn json_output_includes_report_of_every_replica() {
         let value = snapshot_to_json(&healthy_snapshot());
         let group = &value["groups"][0];
-        assert_eq!((&group["group"], &group["leader"]), (&json!("7"), &json!("id1")));
+        assert_eq!((&group["group"], &group["leader"]), (&json!("a/7"), &json!("id1")));
         assert_eq!(group["replicas"][1]["matched"], 90);
         assert_eq!(group["views"][1]["role"], "follower");
         assert_eq!(value["unreachable"], json!([]));

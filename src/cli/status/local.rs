@@ -213,9 +213,7 @@ mod tests {
         let members = vec![local_member()];
         let raft = Some(v1::RaftSummary::default());
         let status = json!(v1::NodeReport { members, raft, ..v1::NodeReport::default() });
-        let partition = json!(v1::Partition::default());
-        let unknown =
-            [&status["cluster_id"], &status["raft"]["system_leader"], &partition["leader"]];
+        let unknown = [&status["cluster_id"], &status["raft"]["system_leader"]];
         assert!(unknown.iter().all(|value| value.is_null()), "{unknown:?}");
         for omitted in ["tasks", "history"] {
             assert_eq!(status.get(omitted), None);
@@ -229,7 +227,8 @@ mod tests {
     fn serving_state_line_shows_quorums_and_missing_nodes() {
         let first_line = |readable, writable, missing: &[&str]| {
             let missing = missing.iter().map(|&name| name.to_owned()).collect();
-            let quorums = v1::Quorums { partitions: 256, readable, writable, missing };
+            let quorums =
+                v1::Quorums { partitions: 256, readable, writable, missing, ..Default::default() };
             let status = v1::NodeReport {
                 serving: Some(v1::Serving { ready: true, reason: String::new() }),
                 quorums: Some(quorums),

@@ -23,7 +23,7 @@ fn overview_with_outage() -> Overview {
         overview.nodes[index].down_for_ms = Some(125_000);
     }
     overview.quorums =
-        Some(v1::Quorums { partitions: 8, readable: 1, writable: 1, missing: Vec::new() });
+        Some(v1::Quorums { partitions: 8, readable: 1, writable: 1, ..Default::default() });
     let degraded = |missing: &[&str], partitions, served| DegradedPartitions {
         missing: missing.iter().map(|name| (*name).to_owned()).collect(),
         partitions,
@@ -58,6 +58,25 @@ fn status_during_outage_shows_cause_and_degraded_partitions() {
     ] {
         assert!(output.lines().any(|actual| actual == line), "{line:?} is not in\n{output}");
     }
+}
+
+#[test]
+fn unavailable_shards_are_an_outage_even_if_all_partitions_are_available() {
+    let mut overview = healthy_cluster_overview(3);
+    let quorums = overview.quorums.as_mut().expect("quorums");
+    quorums.shards = 16;
+    quorums.available_shards = 11;
+    overview.degraded_shards = vec![DegradedShards {
+        missing: vec!["n3".to_owned()],
+        count: 5,
+        examples: vec!["orders/0".to_owned(), "orders/3".to_owned()],
+        available: false,
+    }];
+    let output = strip_colors(&format_cluster_status(&aggregate_overview(overview), false));
+    assert!(output.starts_with("OUTAGE:"), "{output}");
+    assert!(output.contains("; 11 of 16 shards are available.\n"), "{output}");
+    let line = "  5 shards without n3: unavailable (orders/0, orders/3, …)\n";
+    assert!(output.contains(line), "{output}");
 }
 
 #[test]

@@ -3,8 +3,8 @@ use tonic::Status;
 use super::*;
 use crate::clock::now;
 
-const PARTITION: PartitionId = PartitionId(3);
-const OTHER_PARTITION: PartitionId = PartitionId(4);
+const SHARD: ShardId = ShardId { keyspace: 1, number: 3 };
+const OTHER_SHARD: ShardId = ShardId { keyspace: 2, number: 3 };
 
 fn proto_member(id: &str, address: &str) -> v1::Member {
     v1::Member { node_id: id.to_owned(), client_address: address.to_owned(), ..Default::default() }
@@ -44,12 +44,8 @@ fn strict_client_uses_seed_nodes_in_order() {
     assert_eq!(choose_address(&mut routing, None, now), "10.0.0.1:1");
 }
 
-fn choose_address(
-    routing: &mut RoutingTable,
-    partition: Option<PartitionId>,
-    now: Instant,
-) -> String {
-    routing.choose_node(partition, &BTreeMap::new(), now).to_string()
+fn choose_address(routing: &mut RoutingTable, shard: Option<ShardId>, now: Instant) -> String {
+    routing.choose_node(shard, &BTreeMap::new(), now).to_string()
 }
 
 fn known_addresses(routing: &RoutingTable) -> Vec<String> {
@@ -83,12 +79,12 @@ fn requests_go_to_leader_reported_by_id_or_address() {
     for leader in ["c", "10.0.0.3:1"] {
         let now = now();
         let mut routing = three_node_routing_table(now);
-        routing.on_response("10.0.0.1:1", Some(PARTITION), Some(leader));
+        routing.on_response("10.0.0.1:1", Some(SHARD), Some(leader));
         let chosen: Vec<String> =
-            (0..3).map(|_| choose_address(&mut routing, Some(PARTITION), now)).collect();
+            (0..3).map(|_| choose_address(&mut routing, Some(SHARD), now)).collect();
         assert_eq!(chosen, ["10.0.0.3:1"; 3]);
         let others: Vec<String> =
-            (0..3).map(|_| choose_address(&mut routing, Some(OTHER_PARTITION), now)).collect();
+            (0..3).map(|_| choose_address(&mut routing, Some(OTHER_SHARD), now)).collect();
         assert_ne!(others, ["10.0.0.3:1"; 3]);
     }
 }
@@ -97,32 +93,32 @@ fn requests_go_to_leader_reported_by_id_or_address() {
 fn rejection_updates_or_clears_cached_leader() {
     let now = now();
     let mut routing = three_node_routing_table(now);
-    routing.on_response("10.0.0.1:1", Some(PARTITION), Some("c"));
-    routing.on_failure("10.0.0.3:1", Some(PARTITION), &no_leader_error(Some("b")), now);
-    assert_eq!(choose_address(&mut routing, Some(PARTITION), now), "10.0.0.2:1");
-    routing.on_failure("10.0.0.2:1", Some(PARTITION), &no_leader_error(None), now);
-    assert!(routing.cached_leader(PARTITION).is_none());
+    routing.on_response("10.0.0.1:1", Some(SHARD), Some("c"));
+    routing.on_failure("10.0.0.3:1", Some(SHARD), &no_leader_error(Some("b")), now);
+    assert_eq!(choose_address(&mut routing, Some(SHARD), now), "10.0.0.2:1");
+    routing.on_failure("10.0.0.2:1", Some(SHARD), &no_leader_error(None), now);
+    assert!(routing.cached_leader(SHARD).is_none());
 }
 
 #[test]
 fn failed_condition_keeps_cached_leader() {
     let now = now();
     let mut routing = three_node_routing_table(now);
-    routing.on_response("10.0.0.1:1", Some(PARTITION), Some("c"));
+    routing.on_response("10.0.0.1:1", Some(SHARD), Some("c"));
     let failed = AttemptError { outcome: Some(Outcome::Failed), ..no_leader_error(None) };
-    routing.on_failure("10.0.0.3:1", Some(PARTITION), &failed, now);
-    assert_eq!(choose_address(&mut routing, Some(PARTITION), now), "10.0.0.3:1");
+    routing.on_failure("10.0.0.3:1", Some(SHARD), &failed, now);
+    assert_eq!(choose_address(&mut routing, Some(SHARD), now), "10.0.0.3:1");
 }
 
 #[test]
 fn reported_leader_is_added_to_known_nodes() {
     let now = now();
     let mut routing = three_node_routing_table(now);
-    routing.on_failure("10.0.0.1:1", Some(PARTITION), &no_leader_error(Some("10.0.0.9:1")), now);
-    assert_eq!(choose_address(&mut routing, Some(PARTITION), now), "10.0.0.9:1");
+    routing.on_failure("10.0.0.1:1", Some(SHARD), &no_leader_error(Some("10.0.0.9:1")), now);
+    assert_eq!(choose_address(&mut routing, Some(SHARD), now), "10.0.0.9:1");
     assert!(routing.needs_refresh(now + MIN_MEMBERS_AGE * 2));
     for unusable in ["0.0.0.0:1", "10.0.0.8:0", "ffff"] {
-        routing.on_failure("10.0.0.1:1", Some(PARTITION), &no_leader_error(Some(unusable)), now);
+        routing.on_failure("10.0.0.1:1", Some(SHARD), &no_leader_error(Some(unusable)), now);
         assert_eq!(routing.node_count(), 4, "{unusable}");
     }
 }
@@ -131,8 +127,8 @@ fn reported_leader_is_added_to_known_nodes() {
 fn backoff_for_unresponsive_node_grows_exponentially() {
     let now = now();
     let mut routing = three_node_routing_table(now);
-    routing.on_response("10.0.0.1:1", Some(PARTITION), Some("c"));
-    routing.on_failure("10.0.0.3:1", Some(PARTITION), &AttemptError::timed_out(), now);
+    routing.on_response("10.0.0.1:1", Some(SHARD), Some("c"));
+    routing.on_failure("10.0.0.3:1", Some(SHARD), &AttemptError::timed_out(), now);
     let is_chosen = |routing: &mut RoutingTable, now| {
         (0..3).any(|_| choose_address(routing, None, now) == "10.0.0.3:1")
     };
@@ -195,11 +191,11 @@ fn member_list_is_refreshed_when_stale() {
 }
 
 #[test]
-fn partitioning_stays_unknown_if_status_response_has_no_ring() {
+fn members_stay_unknown_if_status_response_has_no_ring() {
     let now = now();
     let mut routing = RoutingTable::new(["10.0.0.1:1".to_owned()], RetryPolicy::UntilDeadline);
     let view = status_response("a", Vec::new(), 0);
     routing.update_members("10.0.0.1:1", &view, now);
-    assert_eq!(routing.partitioning, None);
+    assert!(!routing.has_members);
     assert!(routing.needs_refresh(now));
 }

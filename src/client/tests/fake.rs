@@ -59,6 +59,8 @@ struct FakeClusterState {
     /// The highest sequence number that the client has acknowledged in each session, by session ID.
     sessions: BTreeMap<String, u64>,
     expired_sessions: BTreeSet<String>,
+    /// If set, sessions are rejected unless they start within a minute of this time.
+    time_ms: Option<u64>,
     requests: Vec<RecordedRequest>,
     executed_writes: usize,
     scripts: Vec<VecDeque<ScriptedBehavior>>,
@@ -144,6 +146,11 @@ impl FakeCluster {
             let shutdown = move || runtime.shutdown_timeout(Duration::from_secs(10));
             std::thread::spawn(shutdown).join().expect("no panic");
         }
+    }
+
+    /// Gives the cluster a clock that is stopped at `time_ms`, and makes it check start times.
+    pub(super) fn set_time(&self, time_ms: u64) {
+        self.store.lock().time_ms = Some(time_ms);
     }
 
     pub(super) fn expire_sessions(&self) {
@@ -315,7 +322,13 @@ impl FakeClusterState {
     /// Rejects an expired session, and records a violation if the sequence number is outside the
     /// session's window.
     fn check_session_window(&mut self, session: &v1::Session) -> Result<(), Status> {
-        let v1::Session { client, sequence, acknowledged } = session;
+        let v1::Session { client, started_ms, sequence, acknowledged } = session;
+        if let Some(time_ms) = self.time_ms.filter(|now| now.abs_diff(*started_ms) > 60_000) {
+            let mut status =
+                status_with_trailers(Code::FailedPrecondition, "session_unknown", "failed");
+            status.metadata_mut().insert(coterie_proto::SESSION_START_TRAILER, time_ms.into());
+            return Err(status);
+        }
         if self.expired_sessions.contains(client) {
             return Err(status_with_trailers(
                 Code::FailedPrecondition,

@@ -272,6 +272,22 @@ async fn call_fails_over_from_hanging_node_within_timeout() {
 }
 
 #[tokio::test]
+async fn client_with_wrong_clock_adopts_suggested_start_time() {
+    // The cluster's clock is decades behind the client's, or centuries ahead.
+    for time_ms in [1_000_000, 1 << 44] {
+        let cluster = FakeCluster::start(1);
+        cluster.set_time(time_ms);
+        let strong = connect_client(&cluster).keyspace("strong");
+        for number in 0..20 {
+            strong.append(format!("key-{number}"), "a").await.expect("a response");
+        }
+        assert_eq!(cluster.executed_write_count(), 20);
+        let attempts = session_ids_and_sequence_numbers(&cluster).len();
+        assert_eq!(attempts, 21, "the correction applies to the sessions of all shards");
+    }
+}
+
+#[tokio::test]
 async fn expired_session_is_renewed_for_unapplied_write() {
     let cluster = FakeCluster::start(1);
     let strong = connect_client(&cluster).keyspace("strong");
@@ -322,7 +338,7 @@ async fn lock_is_lost_if_renewal_does_not_extend_expiry() {
     let cluster = FakeCluster::start(1);
     let lock = connect_client(&cluster).keyspace("strong").lock("k").ttl(Duration::from_millis(30));
     let valid_until = tokio::sync::watch::Sender::new(now() + Duration::from_secs(600));
-    // The fake node's receipts have no expiry time, so renewing the lock does not extend it. The
+    // The fake node's receipts have no revision, so renewing the lock does not extend it. The
     // client must then consider the lock lost.
     let renewal =
         tokio::time::timeout(Duration::from_secs(60), lock.renew_until_lost(&valid_until));
@@ -351,7 +367,7 @@ async fn waiting_for_lock_times_out_even_if_watch_hangs() {
 }
 
 #[tokio::test]
-async fn concurrent_writes_share_one_session_and_respect_its_sequence_window() {
+async fn concurrent_writes_get_distinct_sequence_numbers_and_execute_once() {
     let cluster = FakeCluster::start(2);
     cluster.script_behaviors(
         0,
@@ -373,12 +389,12 @@ async fn concurrent_writes_share_one_session_and_respect_its_sequence_window() {
     );
     let distinct: BTreeSet<(String, u64)> =
         session_ids_and_sequence_numbers(&cluster).into_iter().collect();
-    let sequences: Vec<u64> = distinct.iter().map(|(_, sequence)| *sequence).collect();
-    assert_eq!(
-        sequences,
-        (1..=300).collect::<Vec<u64>>(),
-        "one session without duplicate sequence numbers"
-    );
+    assert_eq!(distinct.len(), 300, "a retry keeps its session and sequence number");
+    for (session, sequence) in &distinct {
+        let is_first = *sequence == 1;
+        let has_predecessor = distinct.contains(&(session.clone(), sequence - 1));
+        assert!(is_first || has_predecessor, "session {session} skips a number before {sequence}");
+    }
 }
 
 #[tokio::test]

@@ -2,8 +2,10 @@
 //! rotation.
 //!
 //! The system group (the Raft group for cluster metadata) stores the CA certificates, and its
-//! voters hold the private keys. A removed node may have kept a CA key, so removing a node that
-//! held the key triggers a rotation:
+//! voters hold the private keys. Membership changes never change the CA, because every client would
+//! need the new certificate. A former voter may have kept the key, but members authenticate each
+//! other by recorded public keys, so the CA key alone grants no access to the cluster. An operator
+//! who no longer trusts a holder of the key requests a rotation:
 //!
 //! 1. A new CA starts signing immediately. The previous CA cross-signs the new CA's certificate, so
 //!    that members that know only the previous CA also trust certificates from the new one.
@@ -79,11 +81,14 @@ impl CaState {
         format!("{}{}{}", self.cross_certs, self.current, self.earlier_certs)
     }
 
-    /// Returns whether the CA must be rotated. That is the case if a former member received the
-    /// CA's private key, or if an operator requested a rotation.
-    pub fn needs_rotation(&self, is_member: impl Fn(&NodeId) -> bool) -> bool {
-        let is_safe = !self.key_holders.is_empty() && self.key_holders.iter().all(is_member);
-        !self.current.is_empty() && !is_safe
+    /// Returns whether an operator has requested a rotation that has not started yet.
+    pub fn is_rotation_requested(&self) -> bool {
+        !self.current.is_empty() && self.key_holders.is_empty()
+    }
+
+    /// Returns the nodes that received the current CA's private key, including former members.
+    pub fn key_holders(&self) -> &BTreeSet<NodeId> {
+        &self.key_holders
     }
 
     /// Returns the remaining time, in milliseconds, during which clients that trust only an earlier
@@ -181,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn rotation_is_needed_when_key_holder_leaves_or_on_request() {
+    fn rotation_is_needed_only_on_request() {
         let shared = initial_ca_state().with_key_holder(NodeId(2)).expect("node 2 is a new holder");
         assert_eq!(shared.with_key_holder(NodeId(2)), None);
         let requested = shared.with_rotation_requested();
@@ -191,21 +196,9 @@ mod tests {
             "the rotation request remains in effect"
         );
         let rotated = state_after_rotation(&requested, 1, 0);
-        // Each case lists a CA state, the IDs of the cluster's members, and whether a CA rotation
-        // is needed.
-        let cases: [(&CaState, &[u64], bool); 8] = [
-            (&initial_ca_state(), &[1, 2, 3], false),
-            (&shared, &[1, 2], false),
-            (&shared, &[1, 3], true),
-            (&requested, &[1, 2, 3], true),
-            (&rotated, &[1, 2, 3], false),
-            (&rotated, &[1], false),
-            (&rotated, &[2, 3], true),
-            (&CaState::default(), &[1], false),
-        ];
-        for (state, members, expected) in cases {
-            let needs_rotation = state.needs_rotation(|node| members.contains(&node.0));
-            assert_eq!(needs_rotation, expected, "{state:?} {members:?}");
+        assert!(requested.is_rotation_requested());
+        for state in [initial_ca_state(), shared, rotated, CaState::default()] {
+            assert!(!state.is_rotation_requested(), "{state:?}");
         }
     }
 

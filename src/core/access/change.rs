@@ -340,10 +340,31 @@ impl AccessControl {
         self.join_tokens = join_tokens;
     }
 
-    /// Removes all grants on a dropped keyspace.
-    pub(crate) fn remove_keyspace_grants(&mut self, keyspace: KeyspaceId) {
+    /// Removes all grants on a dropped keyspace, and remembers them for
+    /// [`Self::reinstate_keyspace_grants`]. A role remembers its last `MAX_GRANTS` such grants.
+    pub(crate) fn suspend_keyspace_grants(&mut self, name: &str, keyspace: KeyspaceId) {
         for role in self.roles.values_mut() {
-            role.grants.retain(|grant| grant.keyspace != Some(keyspace));
+            // Forget the grants on earlier keyspaces with this name.
+            role.suspended_grants.retain(|(keyspace_name, _)| keyspace_name != name);
+            let (lost, kept): (BTreeSet<Grant>, _) = std::mem::take(&mut role.grants)
+                .into_iter()
+                .partition(|grant| grant.keyspace == Some(keyspace));
+            role.grants = kept;
+            role.suspended_grants.extend(lost.into_iter().map(|grant| (name.to_owned(), grant)));
+            let excess = role.suspended_grants.len().saturating_sub(MAX_GRANTS);
+            role.suspended_grants.drain(..excess);
+        }
+    }
+
+    /// Transfers the grants on the last dropped keyspace called `name` to its restored copy, as far
+    /// as the limit on grants per role allows.
+    pub(crate) fn reinstate_keyspace_grants(&mut self, name: &str, restored: KeyspaceId) {
+        for role in self.roles.values_mut() {
+            let suspended =
+                role.suspended_grants.extract_if(.., |(keyspace_name, _)| keyspace_name == name);
+            let grants = suspended.map(|(_, grant)| Grant { keyspace: Some(restored), ..grant });
+            let capacity = MAX_GRANTS.saturating_sub(role.grants.len());
+            role.grants.extend(grants.take(capacity));
         }
     }
 

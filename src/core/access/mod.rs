@@ -6,7 +6,7 @@
 //!
 //! * The cluster stores only the hashes of token secrets.
 //! * Grants refer to keyspaces by ID, so old grants do not apply to a new keyspace that reuses a
-//!   name.
+//!   name. Only a restore of the dropped keyspace reinstates them.
 //! * Until [`AccessControl::is_enforced`] returns true, every request is allowed.
 
 mod ca;
@@ -103,6 +103,10 @@ pub struct User {
 pub(crate) struct Role {
     /// The grants of the role.
     pub(crate) grants: BTreeSet<Grant>,
+    /// The grants that the role lost because their keyspace was dropped, oldest first, each with
+    /// the name of that keyspace. They allow nothing unless the keyspace is restored from a backup.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) suspended_grants: Vec<(String, Grant)>,
 }
 
 /// The metadata of a token that authenticates a user. The secret itself is not stored.

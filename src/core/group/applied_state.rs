@@ -4,22 +4,23 @@
 //! same WAL record as the rows that the applied entries changed. After a restart, a replica's data
 //! therefore reflects exactly the entries up to the recorded position.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use bytes::{BufMut, Bytes};
+use bytes::BufMut;
 
 use crate::group::codec::{DecodeError, Reader, RowError, put_list};
-use crate::group::stored::StoredValue;
+use crate::group::digest::StateDigest;
+use crate::group::session_watermarks::SessionWatermarks;
+use crate::group::stored::{StoredValue, encode_internal_record};
+use crate::group::tombstones::TombstoneState;
+use crate::plant;
 use crate::raft::entry::LogPosition;
 use crate::raft::membership::Membership;
 use crate::types::{Key, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Row, Term, Timestamp};
 
-/// Maximum number of dropped keyspace IDs that a Raft group remembers. The lowest IDs are forgotten
-/// first.
-///
-/// The group remembers dropped keyspaces so that it can reject writes to them. A leader may propose
-/// such a write if it has not yet learned that the keyspace was dropped.
-pub(crate) const MAX_DROPPED_KEYSPACES: usize = 256;
+/// How far a group's time may be ahead of the members' clocks before it counts as being in the
+/// future. A smaller lead, as after an ordinary clock adjustment, disappears by itself soon enough.
+pub const MAX_TIME_LEAD_MS: u64 = 5000;
 
 /// The state machine's persistent state, other than user rows and sessions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,22 +30,38 @@ pub struct AppliedState {
     /// The revision of the last applied log entry. An entry's revision becomes the version of every
     /// key that the entry modifies.
     pub revision: Revision,
+    /// The group's time in Unix milliseconds, which decides whether a value has expired. It is the
+    /// latest time in any applied command, and decreases only when an operator resets it.
+    pub time_ms: u64,
     /// The Raft group's membership as of the last applied log entry.
     pub membership: Membership,
     /// The index of the entry that set `membership`, or 0 for the group's initial membership.
     pub membership_index: LogIndex,
-    /// Dropped keyspaces. Any rows that they still have in this partition are ignored.
-    pub dropped: BTreeSet<KeyspaceId>,
+    /// The latest start times of the client sessions that the group has forgotten.
+    pub session_watermarks: SessionWatermarks,
+    /// The digest of the group's values and sessions as of the last applied log entry.
+    pub digest: StateDigest,
+    /// The watermark behind which the tombstones of user keys are removed.
+    pub tombstones: TombstoneState,
 }
 
 const DESCRIPTION: &str = "the state of a Raft group";
 
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
+
+/// The initial capacity for an encoded state, which is enough for a group of five replicas.
+const TYPICAL_ENCODED_BYTES: usize = 232;
 
 impl AppliedState {
     /// Returns the state of a newly created group.
     pub fn initial(membership: Membership) -> AppliedState {
         AppliedState { membership, ..AppliedState::default() }
+    }
+
+    /// Returns whether the group's time is more than [`MAX_TIME_LEAD_MS`] ahead of `now_ms`. That
+    /// happens only after a majority of the members' clocks was ahead.
+    pub fn is_time_ahead(&self, now_ms: u64) -> bool {
+        self.time_ms.saturating_sub(now_ms) > MAX_TIME_LEAD_MS
     }
 
     /// Returns the state from which a Raft group restarts after a forced recovery from the loss of
@@ -59,37 +76,54 @@ impl AppliedState {
         now: Timestamp,
     ) -> AppliedState {
         let position = self.position.after_forced_recovery();
+        // The survivor's rows lack the tombstones behind its watermark, so the watermark stays.
+        let tombstones = self.tombstones.clone();
+        plant!(RecoveryResetsWatermark, let tombstones = TombstoneState::default());
         AppliedState {
             position,
             revision: self.revision.next(now),
+            time_ms: self.time_ms,
             membership: Membership::initial(voters),
             membership_index: position.index,
-            dropped: self.dropped.clone(),
+            session_watermarks: self.session_watermarks.clone(),
+            digest: self.digest,
+            tombstones,
+        }
+    }
+
+    /// Returns the revision up to which the tombstones among the group's rows of `keyspace` are
+    /// equivalent to missing rows, so that a replica may delete them.
+    pub fn tombstone_watermark(&self, keyspace: KeyspaceId) -> Revision {
+        match keyspace {
+            // No command reads a session's tombstone, because `session_watermarks` covers every
+            // session from the moment that it expires.
+            KeyspaceId::SESSIONS => self.revision,
+            KeyspaceId::GROUP => Revision::default(),
+            _ => self.tombstones.watermark,
         }
     }
 
     /// Returns the key of the applied state row.
     pub fn row_key() -> Key {
-        Key(Bytes::from_static(b"applied"))
+        Key::from("applied")
     }
 
     /// Encodes the state as a row.
     pub fn to_row(&self) -> Row {
-        let mut value = vec![VERSION];
-        value.put_u64_le(self.position.index.0);
-        value.put_u64_le(self.position.term.0);
-        put_membership(&self.membership, &mut value);
-        value.put_u64_le(self.membership_index.0);
-        put_list(self.dropped.iter(), &mut value, |keyspace, out| out.put_u32_le(keyspace.0));
         let revision = self.revision;
-        let value = Some(value.into());
-        let stored =
-            StoredValue { created: revision, modified: revision, value, ..StoredValue::default() };
-        Row {
-            keyspace: KeyspaceId::GROUP,
-            key: AppliedState::row_key(),
-            record: stored.to_record(),
-        }
+        let record = encode_internal_record(revision, revision, TYPICAL_ENCODED_BYTES, |out| {
+            out.put_u8(VERSION);
+            out.put_u64_le(self.position.index.0);
+            out.put_u64_le(self.position.term.0);
+            out.put_u64_le(self.time_ms);
+            put_membership(&self.membership, out);
+            out.put_u64_le(self.membership_index.0);
+            self.session_watermarks.encode(out);
+            out.put_u64_le(self.digest.hash);
+            out.put_u64_le(self.digest.rows);
+            self.tombstones.encode(out);
+        });
+        Row { keyspace: KeyspaceId::GROUP, key: AppliedState::row_key(), record }
     }
 
     /// Decodes the applied state from its row. Returns `None` if the row is a tombstone, which
@@ -109,14 +143,6 @@ impl AppliedState {
         let state = decode_state(value, stored.modified);
         state.map(Some).map_err(|source| RowError::Value { what: DESCRIPTION, source })
     }
-
-    /// Records that a keyspace was dropped.
-    pub(super) fn record_dropped_keyspace(&mut self, keyspace: KeyspaceId) {
-        self.dropped.insert(keyspace);
-        while self.dropped.len() > MAX_DROPPED_KEYSPACES {
-            self.dropped.pop_first();
-        }
-    }
 }
 
 fn decode_state(value: &[u8], revision: Revision) -> Result<AppliedState, DecodeError> {
@@ -126,9 +152,12 @@ fn decode_state(value: &[u8], revision: Revision) -> Result<AppliedState, Decode
     let state = AppliedState {
         position: LogPosition { index, term },
         revision,
+        time_ms: reader.read_u64()?,
         membership: read_membership(&mut reader)?,
         membership_index: LogIndex(reader.read_u64()?),
-        dropped: reader.read_list(|reader| reader.read_u32().map(KeyspaceId))?,
+        session_watermarks: SessionWatermarks::decode(&mut reader)?,
+        digest: StateDigest { hash: reader.read_u64()?, rows: reader.read_u64()? },
+        tombstones: TombstoneState::decode(&mut reader)?,
     };
     reader.finish(state)
 }
@@ -155,6 +184,8 @@ fn read_membership(reader: &mut Reader<'_>) -> Result<Membership, DecodeError> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use proptest::collection::{btree_map, btree_set};
     use proptest::prelude::*;
 
@@ -171,14 +202,16 @@ mod tests {
         let membership = (replicas(), replicas(), replicas(), nodes).prop_map(
             |(voters, outgoing, learners, nodes)| Membership { voters, outgoing, learners, nodes },
         );
-        let dropped = btree_set(any::<u32>().prop_map(KeyspaceId), 0..4);
-        (any::<[u64; 4]>(), membership, dropped).prop_map(
-            |([index, term, revision, membership_index], membership, dropped)| AppliedState {
+        (any::<[u64; 5]>(), membership).prop_map(
+            |([index, term, revision, time_ms, membership_index], membership)| AppliedState {
                 position: LogPosition { index: LogIndex(index), term: Term(term) },
                 revision: Revision(revision),
+                time_ms,
                 membership,
                 membership_index: LogIndex(membership_index),
-                dropped,
+                session_watermarks: SessionWatermarks::default(),
+                digest: StateDigest { hash: !index, rows: !term },
+                tombstones: TombstoneState::default(),
             },
         )
     }
@@ -216,14 +249,5 @@ mod tests {
         assert!(error.contains("\"other\"") && error.contains(DESCRIPTION), "{error}");
         let row = Row { keyspace: KeyspaceId::DEFAULT, ..AppliedState::default().to_row() };
         assert!(matches!(AppliedState::from_row(&row), Err(RowError::UnexpectedKey { .. })));
-    }
-
-    #[test]
-    fn list_of_dropped_keyspaces_has_bounded_length() {
-        let mut state = AppliedState::default();
-        let count = u32::try_from(MAX_DROPPED_KEYSPACES).unwrap();
-        (0..count + 2).for_each(|number| state.record_dropped_keyspace(KeyspaceId(number)));
-        assert_eq!(state.dropped.len(), MAX_DROPPED_KEYSPACES);
-        assert_eq!(state.dropped.first(), Some(&KeyspaceId(2)));
     }
 }

@@ -4,35 +4,50 @@
 //! last row of each key. Every command from a client session rewrites that session's row, so
 //! keeping every row would fill most of the record with session rows.
 
-use std::collections::BTreeMap;
+use smallvec::SmallVec;
 
-use crate::types::{Key, KeyspaceId, Record, Row};
+use crate::types::Row;
+
+/// The rows that one log entry changed. A typical entry changes one key and one client session,
+/// which needs no allocation.
+pub type EntryRows = SmallVec<[Row; 2]>;
 
 /// The rows changed by consecutive log entries, to be written as one WAL record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ApplyBatch {
-    records: BTreeMap<(KeyspaceId, Key), Record>,
+    /// The rows in log order, including those that a later entry has replaced.
+    rows: Vec<Row>,
 }
 
 impl ApplyBatch {
-    /// Adds the rows that the next log entry writes, replacing earlier rows with the same key.
-    pub fn add_rows(&mut self, rows: impl IntoIterator<Item = Row>) {
-        let records = rows.into_iter().map(|row| ((row.keyspace, row.key), row.record));
-        self.records.extend(records);
+    /// Creates an empty batch with capacity for the rows of `entries` typical log entries, and for
+    /// the applied state.
+    pub fn with_capacity(entries: usize) -> ApplyBatch {
+        let rows = if entries == 0 { 0 } else { 2 * entries + 1 };
+        ApplyBatch { rows: Vec::with_capacity(rows) }
     }
 
-    /// Adds the rows of `next`, a batch of later log entries, replacing earlier rows with the same
-    /// key.
-    pub fn append(&mut self, next: ApplyBatch) {
-        self.records.extend(next.records);
+    /// Adds the rows that the next log entry writes. They supersede earlier rows with the same key.
+    pub fn add_rows(&mut self, rows: impl IntoIterator<Item = Row>) {
+        self.rows.extend(rows);
+    }
+
+    /// Adds the rows of `next`, a batch of later log entries. They supersede earlier rows with the
+    /// same key.
+    pub fn append(&mut self, mut next: ApplyBatch) {
+        self.rows.append(&mut next.rows);
     }
 
     /// Returns the rows to write: one per changed key, followed by `applied_row`, the row that
     /// records the last applied log entry.
     pub fn into_rows(self, applied_row: Row) -> Vec<Row> {
-        let records = self.records.into_iter();
-        let rows = records.map(|((keyspace, key), record)| Row { keyspace, key, record });
-        rows.chain([applied_row]).collect()
+        let mut rows = self.rows;
+        // The sort is stable, so this puts the last row of each key first.
+        rows.reverse();
+        rows.sort_by(|a, b| (a.keyspace, &a.key).cmp(&(b.keyspace, &b.key)));
+        rows.dedup_by(|a, b| a.keyspace == b.keyspace && a.key == b.key);
+        rows.push(applied_row);
+        rows
     }
 }
 
@@ -42,7 +57,7 @@ mod tests {
 
     use super::*;
     use crate::group::applied_state::AppliedState;
-    use crate::types::{Revision, Version};
+    use crate::types::{Key, KeyspaceId, Record, Revision, Version};
 
     fn row(keyspace: u32, key: &str, revision: u64) -> Row {
         let value = Some(Bytes::from(revision.to_string()));

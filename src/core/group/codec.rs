@@ -75,11 +75,18 @@ impl From<TryGetError> for DecodeError {
 /// A cursor that decodes values from a byte slice.
 pub(super) struct Reader<'a> {
     remaining: &'a [u8],
+    /// The buffer that is being decoded, if the decoded byte strings may share it.
+    shared: Option<&'a Bytes>,
 }
 
 impl<'a> Reader<'a> {
     pub(super) fn new(bytes: &'a [u8]) -> Self {
-        Reader { remaining: bytes }
+        Reader { remaining: bytes, shared: None }
+    }
+
+    /// Makes [`Reader::read_bytes`] return slices of `buffer`, which must contain the input.
+    pub(super) fn sharing(self, buffer: &'a Bytes) -> Self {
+        Reader { shared: Some(buffer), ..self }
     }
 
     /// Creates a reader after checking that `bytes` starts with `version`. `what` names the data in
@@ -126,14 +133,23 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads length-prefixed bytes. They are copied, because a shared slice would keep the entire
-    /// input buffer in memory.
-    pub(super) fn read_bytes(&mut self) -> Result<Bytes, DecodeError> {
+    /// Reads length-prefixed bytes without copying them.
+    pub(super) fn read_slice(&mut self) -> Result<&'a [u8], DecodeError> {
         let length = self.read_u32()? as usize;
         let (data, remaining) =
             self.remaining.split_at_checked(length).ok_or(DecodeError::UnexpectedEnd)?;
         self.remaining = remaining;
-        Ok(Bytes::copy_from_slice(data))
+        Ok(data)
+    }
+
+    /// Reads length-prefixed bytes. By default they are copied, because a shared slice keeps the
+    /// entire input buffer in memory.
+    pub(super) fn read_bytes(&mut self) -> Result<Bytes, DecodeError> {
+        let data = self.read_slice()?;
+        Ok(match self.shared {
+            Some(buffer) => buffer.slice_ref(data),
+            None => Bytes::copy_from_slice(data),
+        })
     }
 
     /// Reads a set element, which must be UTF-8.
@@ -181,6 +197,14 @@ impl<'a> Reader<'a> {
     }
 }
 
+/// The size of an encoded length or item count.
+pub(super) const COUNT_BYTES: usize = 4;
+
+/// Returns the number of bytes that [`put_bytes`] writes.
+pub(super) fn bytes_len(bytes: &Bytes) -> usize {
+    COUNT_BYTES + bytes.len()
+}
+
 /// Writes length-prefixed bytes.
 pub(super) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
     put_count(bytes.len(), out);
@@ -218,7 +242,7 @@ pub(super) fn put_list<T>(
 }
 
 /// Writes a length or item count as a 32-bit integer.
-fn put_count(count: usize, out: &mut Vec<u8>) {
+pub(super) fn put_count(count: usize, out: &mut Vec<u8>) {
     let count = u32::try_from(count).expect("invariant: limits keep entries far below 4 GiB");
     out.put_u32_le(count);
 }

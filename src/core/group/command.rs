@@ -1,30 +1,37 @@
-//! The commands in the Raft log of a strong keyspace's partition, and their encoding.
+//! The commands in the Raft log of a strong keyspace's shard, and their encoding.
 //!
 //! A command's outcome depends not only on the stored data, but also on the current time and the
-//! maximum value size. These two can differ between replicas, so the leader includes its own values
-//! in the command.
+//! maximum value size. These two can differ between replicas, so the command includes them.
 //!
 //! A command is encoded once, by the node that received the request. The same bytes are forwarded
-//! to the leader, replicated and written to the WAL. See decision 0041 in `docs/decisions`.
+//! to the leader, replicated and written to the WAL. See decision 0041 in `docs/decisions`. The
+//! leader only fills in the time, which has a fixed position ([`Command::stamp_encoded`]).
 
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use bytes::{BufMut, Bytes};
+use bytes::{BufMut, Bytes, BytesMut};
 pub use coterie_primitives::SESSION_WINDOW;
+use smallvec::SmallVec;
 
+use crate::clock_skew::ConfirmedTime;
 use crate::compatibility::ProtocolVersion;
-use crate::group::codec::{DecodeError, Reader, put_bytes, put_list, put_option, put_tagged_bytes};
+use crate::group::codec::{
+    COUNT_BYTES, DecodeError, Reader, bytes_len, put_bytes, put_list, put_option, put_tagged_bytes,
+};
 use crate::types::{ClientId, Expiry, Key, KeyspaceId, Revision, Sha256, Timestamp};
 
 /// A state machine command, stored in one Raft log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command {
-    /// The leader's hybrid logical clock when it proposed the command. The command's revision is
-    /// derived from it, so that revisions can be compared with the timestamps of other rows.
+    /// The time that a majority of the members' clocks had reached when the leader proposed the
+    /// command, or 0 if that was unknown. The group's time and its revision advance to it.
     pub timestamp: Timestamp,
+    /// The time from which [`Action::SetTtl`] counts, in Unix milliseconds. See [`ConfirmedTime`].
+    pub ttl_start_ms: u64,
     /// The leader's maximum value size, which all replicas use for this command. If each replica
     /// used its own setting, the replicas could diverge.
     pub max_value_bytes: u32,
@@ -41,6 +48,9 @@ pub struct Command {
 pub struct SessionTag {
     /// The client's session ID.
     pub client: ClientId,
+    /// When the session started, in Unix milliseconds. It is the same in all commands of the
+    /// session. See [`session_watermarks`](crate::group::session_watermarks).
+    pub started_ms: u64,
     /// The command's sequence number in the session, starting at 1.
     pub sequence: u64,
     /// The highest sequence number whose reply the client no longer needs. The group may discard
@@ -82,18 +92,42 @@ impl SessionTag {
 pub enum Operation {
     /// Executes the operations in order and atomically. An empty list only opens or refreshes the
     /// session.
-    Write(Vec<TxnOp>),
-    /// Expires a bounded number of idle sessions, least recently used first.
+    Write(TxnOps),
+    /// Expires a bounded number of sessions, least recently used first.
     ExpireSessions {
         /// Sessions whose last command has a timestamp before this time are expired.
         idle_since: Timestamp,
+        /// Further sessions are expired while the estimated size of all sessions exceeds this.
+        max_bytes: u64,
     },
-    /// Marks a keyspace as dropped, so that its rows in this partition can be removed.
-    DropKeyspace {
-        /// The dropped keyspace.
-        keyspace: KeyspaceId,
+    /// Sets the group's time back to the command's, if it is in the future (see
+    /// [`is_time_ahead`](crate::group::applied_state::AppliedState::is_time_ahead)). Revisions are
+    /// not affected. The reply has one result, whose `count` is the correction in milliseconds.
+    ResetTime,
+    /// Raises the group's revision, so that the versions in a restored keyspace are higher than
+    /// those in its backup. The group's time is not affected. Also raises the
+    /// [session watermark](crate::group::session_watermarks), so that a retry of a write in the
+    /// backup is not executed again.
+    RaiseRevision {
+        /// The lower bound for the revision of this command, and therefore of all later writes.
+        floor: Revision,
+    },
+    /// Raises the [watermark](crate::group::tombstones) up to which tombstones may be removed.
+    RaiseWatermark {
+        /// The new watermark.
+        watermark: Revision,
+    },
+    /// Records that the next incremental backup needs the tombstones above a revision.
+    HoldTombstones {
+        /// Identifies the backup destination. The hold replaces that holder's previous one.
+        holder: u64,
+        /// The revision as of which the shard was backed up.
+        above: Revision,
     },
 }
+
+/// The operations of a transaction. Most commands have only one, which needs no allocation.
+pub type TxnOps = SmallVec<[TxnOp; 1]>;
 
 /// One operation of a transaction: an action on a single key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -139,6 +173,9 @@ pub enum Action {
     UpdateSet(SetUpdate),
     /// Sets or clears the expiry. Has no effect on a missing key.
     SetExpiry(Option<Expiry>),
+    /// Sets the expiry to this many milliseconds after the command is proposed. Has no effect on a
+    /// missing key. Unlike `SetExpiry`, it does not depend on the sender's clock.
+    SetTtl(u64),
 }
 
 /// Elements to add to and remove from a set.
@@ -185,7 +222,8 @@ impl Action {
             | Action::Replace(_)
             | Action::Add(_)
             | Action::UpdateSet(_)
-            | Action::SetExpiry(_) => ProtocolVersion::FIRST,
+            | Action::SetExpiry(_)
+            | Action::SetTtl(_) => ProtocolVersion::FIRST,
         }
     }
 
@@ -217,7 +255,9 @@ impl Action {
     /// value size.
     pub fn max_result_bytes(&self, max_value_bytes: usize) -> usize {
         match self {
-            Action::Append(_) | Action::UpdateSet(_) | Action::SetExpiry(_) => max_value_bytes,
+            Action::Append(_) | Action::UpdateSet(_) | Action::SetExpiry(_) | Action::SetTtl(_) => {
+                max_value_bytes
+            }
             Action::Add(_) => MAX_NUMBER_BYTES,
             _ => self.value_bytes(),
         }
@@ -226,6 +266,11 @@ impl Action {
     /// Returns whether the action never modifies the key.
     pub fn is_read_only(&self) -> bool {
         matches!(self, Action::Check(_) | Action::Read)
+    }
+
+    /// Returns whether the action changes only the key's expiry.
+    pub fn changes_only_expiry(&self) -> bool {
+        matches!(self, Action::SetExpiry(_) | Action::SetTtl(_))
     }
 
     /// Returns whether the result includes the key's previous value.
@@ -255,22 +300,29 @@ pub enum Precondition {
     Revision(Revision),
     /// The key has exactly this value.
     Value(Bytes),
-    /// The key has no value, and it was deleted at this revision. Revision 0 means that the key
-    /// must never have been written. Unlike `Absent`, this condition fails if a value was written
-    /// and deleted again after that revision.
-    ///
-    /// This condition is one reason why strong keyspaces keep their tombstones: without a
-    /// tombstone, a deleted key would look like a key that never existed.
+    /// The key has no value, and is unmodified since this revision. Unlike `Absent`, this condition
+    /// fails if a value was written and deleted again after that revision.
     AbsentSince(Revision),
+    /// The key has not been written or deleted after this revision. Restores use this condition so
+    /// that a delayed transaction cannot overwrite a later write (decision 0047).
+    ///
+    /// For a deleted or missing key, the condition also fails if the revision is below the group's
+    /// [watermark](crate::group::tombstones), because a later tombstone may have been removed.
+    UnmodifiedSince(Revision),
 }
 
 const DESCRIPTION: &str = "a command";
 /// The format version of an encoded command.
-const VERSION: u8 = 1;
+const VERSION: u8 = 3;
+/// The position of `timestamp` and `ttl_start_ms` in an encoded command.
+const TIME_BYTES: std::ops::Range<usize> = 1..17;
 
 const OPERATION_WRITE: u8 = 1;
 const OPERATION_EXPIRE_SESSIONS: u8 = 2;
-const OPERATION_DROP_KEYSPACE: u8 = 3;
+const OPERATION_RESET_TIME: u8 = 4;
+const OPERATION_RAISE_REVISION: u8 = 7;
+const OPERATION_RAISE_WATERMARK: u8 = 8;
+const OPERATION_HOLD_TOMBSTONES: u8 = 9;
 
 const ACTION_PUT: u8 = 1;
 const ACTION_DELETE: u8 = 2;
@@ -284,23 +336,56 @@ const ACTION_REPLACE: u8 = 9;
 const ACTION_ADD: u8 = 10;
 const ACTION_UPDATE_SET: u8 = 11;
 const ACTION_SET_EXPIRY: u8 = 12;
+const ACTION_SET_TTL: u8 = 13;
 
 const EXPECT_ABSENT: u8 = 1;
 const EXPECT_PRESENT: u8 = 2;
 const EXPECT_REVISION: u8 = 3;
 const EXPECT_VALUE: u8 = 4;
 const EXPECT_ABSENT_SINCE: u8 = 5;
+const EXPECT_UNMODIFIED_SINCE: u8 = 6;
 
 impl Command {
-    /// Returns the keys that applying the command may read, including the key of its session row.
+    /// Creates a command without a session or a time.
+    pub fn new(operation: Operation) -> Command {
+        let timestamp = Timestamp(0);
+        Command { timestamp, ttl_start_ms: 0, max_value_bytes: 0, session: None, operation }
+    }
+
+    /// Sets the time in an encoded command without decoding it. Returns bytes that are too short to
+    /// be a command unchanged.
+    pub fn stamp_encoded(command: Bytes, time: ConfirmedTime) -> Bytes {
+        let mut command = BytesMut::from(command);
+        if let Some(mut fields) = command.get_mut(TIME_BYTES) {
+            fields.put_u64_le(Timestamp::from_wall_ms(time.reached_ms).0);
+            fields.put_u64_le(time.ttl_start_ms);
+        }
+        command.freeze()
+    }
+
+    /// Returns whether the command must not be proposed without a confirmed time.
+    pub fn needs_time(&self) -> bool {
+        match &self.operation {
+            Operation::Write(ops) => ops.iter().any(|op| matches!(op.action, Action::SetTtl(_))),
+            Operation::RaiseWatermark { .. } => false,
+            Operation::HoldTombstones { .. } => true,
+            Operation::ResetTime => true,
+            Operation::RaiseRevision { .. } => false,
+            Operation::ExpireSessions { .. } => false,
+        }
+    }
+
+    /// Returns the keys that applying the command may read.
     pub fn keys_to_read(&self) -> impl Iterator<Item = (KeyspaceId, Key)> + '_ {
         let ops = match &self.operation {
             Operation::Write(ops) => ops.as_slice(),
-            Operation::ExpireSessions { .. } | Operation::DropKeyspace { .. } => &[],
+            Operation::RaiseWatermark { .. }
+            | Operation::HoldTombstones { .. }
+            | Operation::ExpireSessions { .. }
+            | Operation::RaiseRevision { .. }
+            | Operation::ResetTime => &[],
         };
-        let ops = ops.iter().map(|op| (op.keyspace, op.key.clone()));
-        let session = self.session.map(|tag| (KeyspaceId::SESSIONS, session_key(tag.id())));
-        ops.chain(session)
+        ops.iter().map(|op| (op.keyspace, op.key.clone()))
     }
 
     /// Stores hashes of `user` (empty if there is none) and of the operation in the command's
@@ -310,18 +395,8 @@ impl Command {
     /// rejected instead of receiving this command's cached reply.
     pub fn set_fingerprint(&mut self, user: &str) {
         let Some(session) = &mut self.session else { return };
-        // Normalize the fields that can differ between retries of the same request.
-        let mut normalized = self.operation.clone();
-        if let Operation::Write(ops) = &mut normalized {
-            for op in ops {
-                // Ignore the expiry time, because a retry computes a later one from the same TTL.
-                if let Action::SetExpiry(Some(expiry)) = &mut op.action {
-                    *expiry = Expiry(0);
-                }
-            }
-        }
-        let mut operation = Vec::new();
-        put_operation(&normalized, &mut operation);
+        let mut operation = Vec::with_capacity(operation_len(&self.operation));
+        put_operation(&without_expiry_times(&self.operation), &mut operation);
         let user = if user.is_empty() { 0 } else { short_hash(user.as_bytes()) };
         let operation = short_hash(&operation);
         session.request = Some(RequestFingerprint { user, operation });
@@ -329,12 +404,16 @@ impl Command {
 
     /// Encodes the command as the payload of a log entry.
     pub fn encode(&self) -> Bytes {
-        let mut out = Vec::with_capacity(64);
+        // The Raft log retains this buffer, so it must not have spare capacity.
+        let length = header_len(self.session.as_ref()) + operation_len(&self.operation);
+        let mut out = Vec::with_capacity(length);
         out.put_u8(VERSION);
         out.put_u64_le(self.timestamp.0);
+        out.put_u64_le(self.ttl_start_ms);
         out.put_u32_le(self.max_value_bytes);
         put_option(self.session.as_ref(), &mut out, |session, out| {
             out.put_u64_le(session.client.0);
+            out.put_u64_le(session.started_ms);
             out.put_u64_le(session.sequence);
             out.put_u64_le(session.acknowledged);
             put_option(session.request.as_ref(), out, |request, out| {
@@ -343,8 +422,8 @@ impl Command {
             });
         });
         put_operation(&self.operation, &mut out);
-        // The Raft log retains this buffer, so release its spare capacity.
-        out.into_boxed_slice().into()
+        debug_assert_eq!(out.len(), length, "invariant: the computed length is exact");
+        out.into()
     }
 
     /// Decodes the payload of a log entry.
@@ -352,23 +431,50 @@ impl Command {
     /// # Errors
     /// Fails if the bytes are malformed or use a format that this binary does not support.
     pub fn decode(bytes: &[u8]) -> Result<Command, DecodeError> {
-        let mut reader = Reader::with_version_check(DESCRIPTION, VERSION, bytes)?;
+        Command::read(Reader::with_version_check(DESCRIPTION, VERSION, bytes)?)
+    }
+
+    /// Like [`Command::decode`], but without copying the values. Each of them keeps all of `bytes`
+    /// in memory, so it must be copied before it is stored.
+    pub fn decode_shared(bytes: &Bytes) -> Result<Command, DecodeError> {
+        Command::read(Reader::with_version_check(DESCRIPTION, VERSION, bytes)?.sharing(bytes))
+    }
+
+    fn read(mut reader: Reader<'_>) -> Result<Command, DecodeError> {
         let command = Command {
             timestamp: Timestamp(reader.read_u64()?),
+            ttl_start_ms: reader.read_u64()?,
             max_value_bytes: reader.read_u32()?,
             session: reader.read_option("a command's session", |reader| {
                 let client = ClientId(reader.read_u64()?);
+                let started_ms = reader.read_u64()?;
                 let sequence = reader.read_u64()?;
                 let acknowledged = reader.read_u64()?;
                 let request = reader.read_option("a command's fingerprint", |reader| {
                     let user = reader.read_u64()?;
                     Ok(RequestFingerprint { user, operation: reader.read_u64()? })
                 })?;
-                Ok(SessionTag { client, sequence, acknowledged, request })
+                Ok(SessionTag { client, started_ms, sequence, acknowledged, request })
             })?,
             operation: read_operation(&mut reader)?,
         };
         reader.finish(command)
+    }
+}
+
+/// Returns the operation with all expiry times set to 0. A retry computes a later expiry time from
+/// the same TTL, and must still have the same fingerprint.
+fn without_expiry_times(operation: &Operation) -> Cow<'_, Operation> {
+    let has_expiry = |op: &TxnOp| matches!(op.action, Action::SetExpiry(Some(_)));
+    match operation {
+        Operation::Write(ops) if ops.iter().any(has_expiry) => {
+            let mut ops = ops.clone();
+            for op in ops.iter_mut().filter(|op| has_expiry(op)) {
+                op.action = Action::SetExpiry(Some(Expiry(0)));
+            }
+            Cow::Owned(Operation::Write(ops))
+        }
+        _ => Cow::Borrowed(operation),
     }
 }
 
@@ -378,19 +484,74 @@ fn short_hash(bytes: &[u8]) -> u64 {
     hash.fold(0, |sum, byte| (sum << 8) | u64::from(byte))
 }
 
+/// Returns the encoded size of the fields that precede a command's operation.
+fn header_len(session: Option<&SessionTag>) -> usize {
+    let session_len = session.map_or(0, |session| 4 * 8 + 1 + session.request.map_or(0, |_| 2 * 8));
+    TIME_BYTES.end + 4 + 1 + session_len
+}
+
+/// Returns the number of bytes that [`put_operation`] writes.
+fn operation_len(operation: &Operation) -> usize {
+    1 + match operation {
+        Operation::Write(ops) => COUNT_BYTES + ops.iter().map(txn_op_len).sum::<usize>(),
+        Operation::ResetTime => 0,
+        Operation::RaiseRevision { .. } | Operation::RaiseWatermark { .. } => 8,
+        Operation::ExpireSessions { .. } | Operation::HoldTombstones { .. } => 2 * 8,
+    }
+}
+
+/// Returns the number of bytes that [`put_txn_op`] writes.
+fn txn_op_len(op: &TxnOp) -> usize {
+    let precondition_len = |expect: &Precondition| match expect {
+        Precondition::Absent | Precondition::Present => 1,
+        Precondition::Value(value) => 1 + bytes_len(value),
+        Precondition::Revision(_)
+        | Precondition::AbsentSince(_)
+        | Precondition::UnmodifiedSince(_) => 1 + 8,
+    };
+    let arguments_len = match &op.action {
+        Action::Delete | Action::Read | Action::GetAndDelete => 0,
+        Action::Put(value)
+        | Action::Append(value)
+        | Action::GetAndSet(value)
+        | Action::Replace(value) => bytes_len(value),
+        Action::CompareAndSet { expect, new_value } => {
+            precondition_len(expect) + 1 + new_value.as_ref().map_or(0, bytes_len)
+        }
+        Action::Check(expect) => precondition_len(expect),
+        Action::Add(_) | Action::SetTtl(_) => 8,
+        Action::UpdateSet(SetUpdate { add, remove }) => {
+            2 * COUNT_BYTES + add.iter().chain(remove).map(bytes_len).sum::<usize>()
+        }
+        Action::SetExpiry(expiry) => 1 + expiry.map_or(0, |_| 8),
+    };
+    4 + COUNT_BYTES + op.key.as_bytes().len() + 1 + arguments_len
+}
+
 fn put_operation(operation: &Operation, out: &mut Vec<u8>) {
     match operation {
         Operation::Write(ops) => {
             out.put_u8(OPERATION_WRITE);
             put_list(ops.iter(), out, put_txn_op);
         }
-        Operation::ExpireSessions { idle_since } => {
+        Operation::ExpireSessions { idle_since, max_bytes } => {
             out.put_u8(OPERATION_EXPIRE_SESSIONS);
             out.put_u64_le(idle_since.0);
+            out.put_u64_le(*max_bytes);
         }
-        Operation::DropKeyspace { keyspace } => {
-            out.put_u8(OPERATION_DROP_KEYSPACE);
-            out.put_u32_le(keyspace.0);
+        Operation::ResetTime => out.put_u8(OPERATION_RESET_TIME),
+        Operation::RaiseRevision { floor } => {
+            out.put_u8(OPERATION_RAISE_REVISION);
+            out.put_u64_le(floor.0);
+        }
+        Operation::RaiseWatermark { watermark } => {
+            out.put_u8(OPERATION_RAISE_WATERMARK);
+            out.put_u64_le(watermark.0);
+        }
+        Operation::HoldTombstones { holder, above } => {
+            out.put_u8(OPERATION_HOLD_TOMBSTONES);
+            out.put_u64_le(*holder);
+            out.put_u64_le(above.0);
         }
     }
 }
@@ -399,10 +560,19 @@ fn read_operation(reader: &mut Reader<'_>) -> Result<Operation, DecodeError> {
     match reader.read_u8()? {
         OPERATION_WRITE => reader.read_list(read_txn_op).map(Operation::Write),
         OPERATION_EXPIRE_SESSIONS => {
-            Ok(Operation::ExpireSessions { idle_since: Timestamp(reader.read_u64()?) })
+            let idle_since = Timestamp(reader.read_u64()?);
+            Ok(Operation::ExpireSessions { idle_since, max_bytes: reader.read_u64()? })
         }
-        OPERATION_DROP_KEYSPACE => {
-            Ok(Operation::DropKeyspace { keyspace: KeyspaceId(reader.read_u32()?) })
+        OPERATION_RESET_TIME => Ok(Operation::ResetTime),
+        OPERATION_RAISE_REVISION => {
+            Ok(Operation::RaiseRevision { floor: Revision(reader.read_u64()?) })
+        }
+        OPERATION_RAISE_WATERMARK => {
+            Ok(Operation::RaiseWatermark { watermark: Revision(reader.read_u64()?) })
+        }
+        OPERATION_HOLD_TOMBSTONES => {
+            let holder = reader.read_u64()?;
+            Ok(Operation::HoldTombstones { holder, above: Revision(reader.read_u64()?) })
         }
         kind => Err(DecodeError::UnknownKind { what: "a command's operation", kind }),
     }
@@ -441,12 +611,16 @@ fn put_txn_op(op: &TxnOp, out: &mut Vec<u8>) {
             out.put_u8(ACTION_SET_EXPIRY);
             put_option(expiry.as_ref(), out, |expiry, out| out.put_u64_le(expiry.0));
         }
+        Action::SetTtl(ttl_ms) => {
+            out.put_u8(ACTION_SET_TTL);
+            out.put_u64_le(*ttl_ms);
+        }
     }
 }
 
 fn read_txn_op(reader: &mut Reader<'_>) -> Result<TxnOp, DecodeError> {
     let keyspace = KeyspaceId(reader.read_u32()?);
-    let key = Key(reader.read_bytes()?);
+    let key = Key::new(reader.read_slice()?);
     let action = match reader.read_u8()? {
         ACTION_PUT => Action::Put(reader.read_bytes()?),
         ACTION_DELETE => Action::Delete,
@@ -469,6 +643,7 @@ fn read_txn_op(reader: &mut Reader<'_>) -> Result<TxnOp, DecodeError> {
         ACTION_SET_EXPIRY => {
             Action::SetExpiry(reader.read_option("a value's expiry", Reader::read_expiry)?)
         }
+        ACTION_SET_TTL => Action::SetTtl(reader.read_u64()?),
         kind => return Err(DecodeError::UnknownKind { what: "a transaction operation", kind }),
     };
     Ok(TxnOp { keyspace, key, action })
@@ -483,6 +658,10 @@ fn put_precondition(expect: &Precondition, out: &mut Vec<u8>) {
             out.put_u64_le(revision.0);
         }
         Precondition::Value(value) => put_tagged_bytes(EXPECT_VALUE, value, out),
+        Precondition::UnmodifiedSince(revision) => {
+            out.put_u8(EXPECT_UNMODIFIED_SINCE);
+            out.put_u64_le(revision.0);
+        }
         Precondition::AbsentSince(revision) => {
             out.put_u8(EXPECT_ABSENT_SINCE);
             out.put_u64_le(revision.0);
@@ -497,6 +676,7 @@ fn read_precondition(reader: &mut Reader<'_>) -> Result<Precondition, DecodeErro
         EXPECT_REVISION => Ok(Precondition::Revision(Revision(reader.read_u64()?))),
         EXPECT_VALUE => reader.read_bytes().map(Precondition::Value),
         EXPECT_ABSENT_SINCE => Ok(Precondition::AbsentSince(Revision(reader.read_u64()?))),
+        EXPECT_UNMODIFIED_SINCE => Ok(Precondition::UnmodifiedSince(Revision(reader.read_u64()?))),
         kind => Err(DecodeError::UnknownKind { what: "a condition", kind }),
     }
 }
@@ -505,5 +685,5 @@ fn read_precondition(reader: &mut Reader<'_>) -> Result<Precondition, DecodeErro
 pub(crate) fn session_key(SessionId { client, user }: SessionId) -> Key {
     let bytes = ((u128::from(client.0) << 64) | u128::from(user)).to_be_bytes();
     let length = if user == 0 { 8 } else { 16 };
-    Key(Bytes::copy_from_slice(&bytes[..length]))
+    Key::new(&bytes[..length])
 }

@@ -8,17 +8,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
-
 use crate::raft::entry::LogPosition;
 use crate::types::{Expiry, Key, KeyspaceId, Row};
 
 /// A key and the time at which its value expires.
 pub type ExpiryEntry = (Expiry, KeyspaceId, Key);
 
-/// The memory limit of one Raft group's expiry index, enough for about 1,300 short keys. When the
-/// index is full, the entries that expire last are evicted first.
-const MAX_INDEX_BYTES: usize = 256 << 10;
+/// The memory limit of an expiry index until [`ExpiryIndex::set_max_bytes`] is called. It is enough
+/// for about 1,300 short keys.
+const INITIAL_MAX_BYTES: usize = 256 << 10;
+
+/// The maximum size of the entries whose deletion is proposed at a time, about 24,000 short keys.
+const MAX_PROPOSED_BYTES: usize = 4 << 20;
 
 /// The approximate memory used by one entry of the expiry index, excluding the bytes of its key.
 const ENTRY_OVERHEAD_BYTES: usize = 160;
@@ -40,6 +41,8 @@ pub struct ExpiryIndex {
     by_expiry: BTreeSet<ExpiryEntry>,
     by_key: BTreeMap<(KeyspaceId, Key), Expiry>,
     bytes: usize,
+    /// The memory limit. When the index is full, the entries that expire last are evicted first.
+    max_bytes: Option<usize>,
     /// Expired values that the leader has proposed to delete, each with the position of the
     /// proposed log entry. They stay in the index until that entry is applied, because the proposal
     /// may be lost.
@@ -67,10 +70,9 @@ impl ExpiryIndex {
         // This holds because log entries are applied in order and terms never decrease.
         let is_resolved =
             |proposed: LogPosition| proposed.index <= entry.index || proposed.term < entry.term;
-        let resolved: Vec<_> = self
-            .proposed_deletions
-            .extract_if(.., |(proposed, _)| is_resolved(*proposed))
-            .collect();
+        // The proposals are in log order, so the resolved ones come first.
+        let count = self.proposed_deletions.partition_point(|(proposed, _)| is_resolved(*proposed));
+        let resolved: Vec<_> = self.proposed_deletions.drain(..count).collect();
         for (proposed, (expiry, keyspace, key)) in resolved {
             // The proposed deletion was applied, but the key is still indexed with the same expiry,
             // so the value was not deleted. The index entry must be stale, so remove it.
@@ -110,19 +112,33 @@ impl ExpiryIndex {
     /// comes from a scan of the store, in which case the existing entry is at least as recent.
     fn add(&mut self, entry: ExpiryEntry) {
         let (expiry, keyspace, key) = entry;
-        // Copy the key. It may be a slice of a large message, and storing that slice would keep the
-        // whole message in memory.
-        let key = Key(Bytes::copy_from_slice(key.as_bytes()));
         if self.by_key.contains_key(&(keyspace, key.clone())) {
             return;
         }
         self.bytes += ENTRY_OVERHEAD_BYTES + key.0.len();
         self.by_expiry.insert((expiry, keyspace, key.clone()));
         self.by_key.insert((keyspace, key), expiry);
-        // While the index is over its memory limit, evict the entry that expires last. Record the
-        // range of evicted expiry times, so that the store is scanned for those values when they
-        // start to expire.
-        while self.bytes > MAX_INDEX_BYTES
+        self.evict_to_fit();
+    }
+
+    /// Returns whether the index has no entries.
+    pub fn is_empty(&self) -> bool {
+        self.by_key.is_empty()
+    }
+
+    /// Changes the memory limit. The groups of a node share one budget, so that a few busy groups
+    /// get large indexes.
+    pub fn set_max_bytes(&mut self, max_bytes: usize) {
+        self.max_bytes = Some(max_bytes);
+        self.evict_to_fit();
+    }
+
+    /// While the index is over its memory limit, evicts the entry that expires last. Records the
+    /// range of evicted expiry times, so that the store is scanned for those values when they start
+    /// to expire.
+    fn evict_to_fit(&mut self) {
+        let max_bytes = self.max_bytes.unwrap_or(INITIAL_MAX_BYTES);
+        while self.bytes > max_bytes
             && let Some((expiry, keyspace, key)) = self.by_expiry.last().cloned()
         {
             self.remove(keyspace, &key);
@@ -134,7 +150,7 @@ impl ExpiryIndex {
             self.by_key.len(),
             "invariant: both maps index the same values"
         );
-        debug_assert!(self.bytes <= MAX_INDEX_BYTES, "invariant: the index is within its limit");
+        debug_assert!(self.bytes <= max_bytes, "invariant: the index is within its limit");
     }
 
     fn remove(&mut self, keyspace: KeyspaceId, key: &Key) {
@@ -147,13 +163,24 @@ impl ExpiryIndex {
         }
     }
 
-    /// Returns the entries that have expired by `now_ms`. Returns an empty list while an earlier
-    /// proposal to delete expired values is still in flight.
+    /// Returns whether [`ExpiryIndex::expired_entries`] would return any entry.
+    pub fn has_expired_entries(&self, now_ms: u64) -> bool {
+        self.proposed_deletions.is_empty()
+            && self.by_expiry.first().is_some_and(|(expiry, ..)| expiry.0 <= now_ms)
+    }
+
+    /// Returns a bounded number of the entries that have expired by `now_ms`. Returns an empty list
+    /// while an earlier proposal to delete expired values is still in flight.
     pub fn expired_entries(&self, now_ms: u64) -> Vec<ExpiryEntry> {
-        if !self.proposed_deletions.is_empty() {
+        if !self.has_expired_entries(now_ms) {
             return Vec::new();
         }
-        self.by_expiry.iter().take_while(|(expiry, ..)| expiry.0 <= now_ms).cloned().collect()
+        let mut bytes = 0;
+        let is_included = |(expiry, _, key): &&ExpiryEntry| {
+            bytes += ENTRY_OVERHEAD_BYTES + key.0.len();
+            expiry.0 <= now_ms && bytes <= MAX_PROPOSED_BYTES
+        };
+        self.by_expiry.iter().take_while(is_included).cloned().collect()
     }
 
     /// Records that the leader has proposed deleting the expired values in `expiries`. `entry` is
@@ -165,6 +192,8 @@ impl ExpiryIndex {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
     use crate::types::{LogIndex, Record, Term, Version};
 
@@ -254,7 +283,7 @@ mod tests {
     fn full_index_evicts_entries_that_expire_last() {
         let mut expiries = ExpiryIndex::default();
         expiries.on_scan_event(ExpiryScanEvent::Started);
-        let capacity = MAX_INDEX_BYTES / ENTRY_OVERHEAD_BYTES;
+        let capacity = INITIAL_MAX_BYTES / ENTRY_OVERHEAD_BYTES;
         for expiry in (0..2 * capacity as u64).rev() {
             expiries.on_applied(
                 log_position(1, 1),
@@ -272,7 +301,7 @@ mod tests {
 
     #[test]
     fn store_is_rescanned_only_when_evicted_entries_expire() {
-        let capacity = MAX_INDEX_BYTES / ENTRY_OVERHEAD_BYTES;
+        let capacity = INITIAL_MAX_BYTES / ENTRY_OVERHEAD_BYTES;
         let mut stored: Vec<ExpiryEntry> = (1..=3 * capacity as u64)
             .map(|expiry| (Expiry(expiry), KEYSPACE, Key::from(expiry.to_string())))
             .collect();

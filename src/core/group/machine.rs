@@ -20,21 +20,26 @@
 //! that is at least as new as every other row. [`StateMachine::apply`] then accepts only the next
 //! entry.
 //!
+//! # Time
+//!
+//! Values expire by the group's time, [`AppliedState::time_ms`], which advances to the time in each
+//! command. It is separate from the revision, so that [`Operation::ResetTime`] can set it back
+//! while versions and fencing tokens keep increasing (decision 0046 in `docs/decisions`).
+//!
 //! # Snapshots
 //!
 //! Merging by version also allows a snapshot to be taken while entries are being applied. The
 //! sender starts to read the rows one by one after entry A has been applied. By the time it is
 //! done, some later entry B has been applied. The sender then adds to the snapshot every row with a
 //! revision above that of A, and the applied state as of B. Merged by version, these rows are the
-//! state after B, provided that none of them is newer than B.
+//! state after B. The receiver discards its previous rows first.
 //!
 //! # Driver responsibilities
 //!
 //! 1. Apply committed entries in order, against rows that reflect all earlier entries. Output that
 //!    is not stored yet must be overlaid on the stored rows.
 //! 2. Write the rows of a batch and [`AppliedState::to_row`] as one WAL record, before any later
-//!    batch. [`ApplyBatch`](crate::group::apply_batch::ApplyBatch) collects them. Rows of
-//!    the keyspaces in [`AppliedState::dropped`] may be removed at any time after that.
+//!    batch. [`ApplyBatch`](crate::group::apply_batch::ApplyBatch) collects them.
 //! 3. After an error, retry the same entry. An error leaves the state machine unchanged.
 
 #[cfg(test)]
@@ -46,14 +51,21 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+use smallvec::SmallVec;
+
+use crate::clock_skew::ConfirmedTime;
 use crate::group::applied_state::AppliedState;
-use crate::group::command::{Action, Command, Operation, Precondition, TxnOp, session_key};
-use crate::group::rejection::{SessionError, WriteRejection};
-use crate::group::reply::{CommandReply, TxnOpResult};
+use crate::group::apply_batch::EntryRows;
+use crate::group::command::{Action, Command, Operation, Precondition, TxnOp};
+use crate::group::digest::StateDigest;
+use crate::group::rejection::WriteRejection;
+use crate::group::reply::{CommandReply, TxnOpResult, TxnOpResults};
 use crate::group::row_source::RowSource;
+use crate::group::session_expiry::SessionUsage;
 use crate::group::sessions::{Session, SessionDecision, SessionLimits, SessionTable};
 use crate::group::stored::StoredValue;
 use crate::group::value::ActionOutcome;
+use crate::group::verification::{DigestPage, DigestSample, Verification};
 use crate::plant;
 use crate::raft::entry::{Entry, Payload};
 use crate::types::{Key, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Row, Timestamp};
@@ -64,7 +76,7 @@ pub struct ApplyOutcome {
     /// The reply to the client, or `None` if the entry is not a command.
     pub reply: Option<CommandReply>,
     /// The changed rows, one per key, versioned with the entry's revision.
-    pub rows: Vec<Row>,
+    pub rows: EntryRows,
 }
 
 /// An error from applying an entry. The state machine is unchanged.
@@ -91,18 +103,28 @@ pub enum ApplyError<E> {
 /// The key-value state machine of one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StateMachine {
+    /// The keyspace that the group replicates. Commands for any other keyspace are rejected.
+    keyspace: KeyspaceId,
     applied: AppliedState,
     sessions: SessionTable,
+    verification: Verification,
 }
 
 impl StateMachine {
     /// Restores a state machine from its persisted applied state and sessions.
     pub fn new(
+        keyspace: KeyspaceId,
         applied: AppliedState,
         sessions: impl Iterator<Item = Session>,
         limits: SessionLimits,
     ) -> StateMachine {
-        StateMachine { applied, sessions: SessionTable::new(sessions, limits) }
+        let verification = Verification::new(applied.digest);
+        StateMachine {
+            keyspace,
+            applied,
+            sessions: SessionTable::new(sessions, limits),
+            verification,
+        }
     }
 
     /// Returns the group's metadata as of the last applied entry, such as its log position,
@@ -117,11 +139,51 @@ impl StateMachine {
         self.applied = self.applied.after_forced_recovery(voters, now);
     }
 
-    /// Returns the revision at which the least recently used client session was last used, or
-    /// `None` if there are no sessions. The leader uses this to schedule
-    /// [`Operation::ExpireSessions`].
-    pub fn oldest_session_last_used_revision(&self) -> Option<Revision> {
-        self.sessions.lru_session_revision()
+    /// Returns the size and age of the session table, or `None` if there are no sessions. The
+    /// leader uses this to schedule [`Operation::ExpireSessions`].
+    pub fn session_usage(&self) -> Option<SessionUsage> {
+        self.sessions.usage()
+    }
+
+    /// Returns what this replica knows about the integrity of its rows.
+    pub fn verification(&self) -> &Verification {
+        &self.verification
+    }
+
+    /// Makes the next page of the verification scan the first one.
+    pub fn restart_scan(&mut self) {
+        self.verification.restart_scan();
+    }
+
+    /// Marks the replica as corrupt, because a command or a read needed a row that failed its
+    /// checksum. The replica is then repaired as if a scan had found the row.
+    pub fn on_unreadable_row(&mut self) {
+        self.verification.on_unreadable_row();
+    }
+
+    /// Discards the result of the last scan if it found no corruption, and restarts the scan. The
+    /// replica reports itself as unverified until the new scan has finished.
+    pub fn require_new_scan(&mut self) {
+        self.verification.require_new_scan();
+    }
+
+    /// Adds the next page to the verification scan, and returns whether the scan is complete. The
+    /// page must reflect all applied entries.
+    ///
+    /// Sessions are not scanned. The session table represents their rows, because it was loaded
+    /// from them.
+    pub fn add_scan_page(&mut self, page: DigestPage) -> bool {
+        self.verification.add_page(page, self.applied.digest - self.sessions.digest())
+    }
+
+    /// Accepts the loss that the last scan found, by making the digest match the stored rows.
+    /// Returns `false` if there is no such loss or some rows are unreadable.
+    ///
+    /// The change is not replicated. The other replicas adopt it by being rebuilt from this one.
+    pub fn accept_stored_rows(&mut self) -> bool {
+        let Some(difference) = self.verification.accept_stored_rows() else { return false };
+        self.applied.digest -= difference;
+        true
     }
 
     /// Applies the next entry.
@@ -147,6 +209,7 @@ impl StateMachine {
         plant!(TimeJumpsOnElection if matches!(entry.payload, Payload::Empty), {
             const LEAP_MS: u64 = 10_000;
             revision = revision.next(Timestamp::from_wall_ms(revision.wall_ms() + LEAP_MS));
+            self.applied.time_ms += LEAP_MS;
         });
         match &entry.payload {
             Payload::Empty => {}
@@ -154,14 +217,19 @@ impl StateMachine {
                 self.applied.membership = membership.clone();
                 self.applied.membership_index = index;
             }
-            Payload::Command(bytes) => match Command::decode(bytes) {
+            Payload::Command(bytes) => match Command::decode_shared(bytes) {
                 Ok(command) => {
                     // Use the leader's timestamp as the revision. If the leader's clock is behind,
                     // use the previous revision plus one, so that revisions strictly increase.
                     revision = self.applied.revision.next(command.timestamp);
+                    if let Operation::RaiseRevision { floor } = command.operation {
+                        revision = revision.max(self.applied.revision.next(Timestamp(floor.0)));
+                    }
+                    let sessions_before = self.sessions.digest();
                     let executed = self.execute_command(&command, revision, rows);
                     outcome =
                         executed.map_err(|source| ApplyError::ReadFailed { index, source })?;
+                    self.applied.digest += self.sessions.digest() - sessions_before;
                 }
                 // An undecodable command is a no-op. To keep replicas identical, a leader must not
                 // propose a new command format until every replica supports it.
@@ -173,7 +241,9 @@ impl StateMachine {
             "invariant: every entry increases the revision"
         );
         self.applied.position = entry.position();
+        self.applied.tombstones.on_applied(revision, &outcome.rows);
         self.applied.revision = revision;
+        self.verification.on_entry_applied(DigestSample { index, digest: self.applied.digest });
         Ok(outcome)
     }
 
@@ -184,67 +254,99 @@ impl StateMachine {
         revision: Revision,
         rows: &R,
     ) -> Result<ApplyOutcome, R::Error> {
-        if let Some(reply) = self.reply_without_executing(command, rows)? {
-            return Ok(ApplyOutcome { reply: Some(reply), rows: Vec::new() });
+        let mut time_ms = self.applied.time_ms.max(command.timestamp.wall_ms());
+        if let Some(reply) = self.reply_without_executing(command, time_ms) {
+            self.applied.time_ms = time_ms;
+            return Ok(ApplyOutcome { reply: Some(reply), rows: EntryRows::new() });
         }
         // Do all fallible reads before mutating any state, so that the entry can be retried after
         // an error.
-        let (reply, mut changed) = match &command.operation {
+        let mut changed = EntryRows::new();
+        let reply = match &command.operation {
             Operation::Write(ops) => {
-                let applied = &self.applied;
-                let changed = BTreeMap::new();
                 let max_value_bytes = u64::from(command.max_value_bytes);
-                TxnExecution { rows, applied, revision, max_value_bytes, changed }.run(ops)?
+                // Never start a TTL before the group's time, which would shorten it.
+                let time = ConfirmedTime {
+                    reached_ms: time_ms,
+                    ttl_start_ms: command.ttl_start_ms.max(time_ms),
+                };
+                let watermark = self.applied.tombstones.watermark;
+                let keys = KeyState::for_ops(ops);
+                let txn = TxnExecution { rows, revision, watermark, time, max_value_bytes, keys };
+                txn.run(ops, |row, replaced| {
+                    let change = StateDigest::of_record(&row.key, &row.record) - replaced;
+                    self.applied.digest += change;
+                    self.verification.on_row_changed(&row.key, change);
+                    changed.push(row);
+                })?
             }
-            Operation::ExpireSessions { .. } | Operation::DropKeyspace { .. } => {
-                (CommandReply::Written { revision, results: Vec::new() }, Vec::new())
+            Operation::RaiseWatermark { watermark } => {
+                self.applied.tombstones.raise_watermark(*watermark);
+                CommandReply::without_results(revision)
             }
+            Operation::HoldTombstones { holder, above } => {
+                self.applied.tombstones.place_hold(*holder, *above, time_ms);
+                CommandReply::without_results(revision)
+            }
+            Operation::ResetTime => {
+                let before_ms = time_ms;
+                if self.applied.is_time_ahead(command.ttl_start_ms) {
+                    time_ms = command.timestamp.wall_ms();
+                }
+                let count = i64::try_from(before_ms - time_ms).unwrap_or(i64::MAX);
+                let results = [TxnOpResult { count, ..TxnOpResult::default() }].into();
+                CommandReply::Written { revision, results }
+            }
+            Operation::RaiseRevision { floor } => {
+                // The revision is below the floor only if the floor is impossibly high.
+                self.applied.session_watermarks.record_restore(revision.min(*floor).wall_ms());
+                CommandReply::without_results(revision)
+            }
+            Operation::ExpireSessions { .. } => CommandReply::without_results(revision),
         };
+        self.applied.time_ms = time_ms;
         // Cache the reply in the client's session, even if it is a rejection, so that a retry of
         // the command gets the same result.
         if let Some(tag) = command.session {
-            changed.extend(self.sessions.cache_reply(tag, &reply, revision));
+            let watermarks = &mut self.applied.session_watermarks;
+            self.sessions.cache_reply(tag, &reply, revision, watermarks, &mut changed);
         }
         // Expire idle sessions only after caching the reply above. Caching marks the command's own
         // session as used, so a command never expires its own session.
         match command.operation {
-            Operation::Write(_) => {}
-            Operation::ExpireSessions { idle_since } => {
-                changed.extend(self.sessions.expire_idle_sessions(idle_since, revision));
+            Operation::RaiseWatermark { .. } | Operation::HoldTombstones { .. } => {}
+            Operation::Write(_) | Operation::ResetTime | Operation::RaiseRevision { .. } => {}
+            Operation::ExpireSessions { idle_since, max_bytes } => {
+                let watermarks = &mut self.applied.session_watermarks;
+                let rows =
+                    self.sessions.expire_sessions(idle_since, max_bytes, revision, watermarks);
+                changed.extend(rows);
             }
-            Operation::DropKeyspace { keyspace } => self.applied.record_dropped_keyspace(keyspace),
         }
         Ok(ApplyOutcome { reply: Some(reply), rows: changed })
     }
 
     /// Returns the reply if the command must not be executed, or `None` if it should be executed. A
-    /// command is not executed if it accesses an internal keyspace, is a retry of an executed
+    /// command is not executed if it accesses another keyspace, is a retry of an executed
     /// command, or fails the session table's checks, for example because its session has expired.
-    fn reply_without_executing<R: RowSource>(
-        &self,
-        command: &Command,
-        rows: &R,
-    ) -> Result<Option<CommandReply>, R::Error> {
-        if let Some(keyspace) = find_internal_keyspace(&command.operation) {
-            let detail = format!("keyspace {} is reserved for internal use", keyspace.0);
-            return Ok(Some(malformed_command_reply(detail)));
+    fn reply_without_executing(&self, command: &Command, time_ms: u64) -> Option<CommandReply> {
+        if let Some(keyspace) = find_other_keyspace(&command.operation, self.keyspace) {
+            let detail = format!("the group does not replicate keyspace {}", keyspace.0);
+            return Some(malformed_command_reply(detail));
         }
-        plant!(DedupeOnlyBeforePropose, return Ok(None));
-        let Some(tag) = command.session else { return Ok(None) };
-        match self.sessions.check_command(tag) {
-            Ok(SessionDecision::Execute) => Ok(None),
-            Ok(SessionDecision::Duplicate(reply)) => Ok(Some(reply)),
+        plant!(DedupeOnlyBeforePropose, return None);
+        let tag = command.session?;
+        let error = match self.sessions.check_command(tag) {
+            Ok(SessionDecision::Execute) => return None,
+            Ok(SessionDecision::Duplicate(reply)) => return Some(reply),
+            // The session is either new or forgotten. In the latter case, the command may be a
+            // retry whose cached reply was discarded, so executing it is not safe.
             Ok(SessionDecision::Open) => {
-                // The session is not in the session table. If a row is stored for it, that row is
-                // the tombstone left when the session expired. The command may then be a retry
-                // whose cached reply was discarded, so executing it is not safe.
-                let tombstone = rows.stored_value(KeyspaceId::SESSIONS, &session_key(tag.id()))?;
-                let sequence = tag.sequence;
-                Ok(tombstone
-                    .map(|_| CommandReply::Rejected(SessionError::Unknown { sequence }.into())))
+                self.applied.session_watermarks.check_new_session(tag, time_ms).err()?
             }
-            Err(error) => Ok(Some(CommandReply::Rejected(error.into()))),
-        }
+            Err(error) => error,
+        };
+        Some(CommandReply::Rejected(error.into()))
     }
 }
 
@@ -252,16 +354,10 @@ fn malformed_command_reply(detail: String) -> CommandReply {
     CommandReply::Rejected(WriteRejection::Malformed { detail })
 }
 
-/// Returns the first internal keyspace that the operation accesses, if any.
-fn find_internal_keyspace(operation: &Operation) -> Option<KeyspaceId> {
-    let is_internal = |keyspace: KeyspaceId| keyspace >= KeyspaceId::SESSIONS;
-    match operation {
-        Operation::Write(ops) => {
-            ops.iter().map(|op| op.keyspace).find(|keyspace| is_internal(*keyspace))
-        }
-        Operation::DropKeyspace { keyspace } => Some(*keyspace).filter(|id| is_internal(*id)),
-        Operation::ExpireSessions { .. } => None,
-    }
+/// Returns the first keyspace other than `own` that the operation accesses, if any.
+fn find_other_keyspace(operation: &Operation, own: KeyspaceId) -> Option<KeyspaceId> {
+    let Operation::Write(ops) = operation else { return None };
+    ops.iter().map(|op| op.keyspace).find(|keyspace| *keyspace != own)
 }
 
 /// The size limit for one transaction. It applies to the combined size of the returned values and
@@ -279,31 +375,70 @@ pub fn dry_run_transaction<R: RowSource>(
     ops: &[TxnOp],
     rows: &R,
     revision: Revision,
+    now_ms: u64,
     max_value_bytes: u64,
 ) -> Result<(CommandReply, Vec<Row>), R::Error> {
-    let applied = &AppliedState::default();
-    let changed = BTreeMap::new();
-    TxnExecution { rows, applied, revision, max_value_bytes, changed }.run(ops)
+    let time = ConfirmedTime { reached_ms: now_ms, ttl_start_ms: now_ms };
+    let watermark = Revision::default();
+    let keys = KeyState::for_ops(ops);
+    let txn = TxnExecution { rows, revision, watermark, time, max_value_bytes, keys };
+    let mut changed = Vec::new();
+    let reply = txn.run(ops, |row, _| changed.push(row))?;
+    Ok((reply, changed))
 }
 
 /// A transaction being executed. Each operation sees the effects of earlier ones, and either all or
 /// none take effect.
 struct TxnExecution<'a, R> {
     rows: &'a R,
-    applied: &'a AppliedState,
     revision: Revision,
+    /// The revision up to which tombstones may have been removed from `rows`.
+    watermark: Revision,
+    /// The group's time, and the time from which the transaction's TTLs count.
+    time: ConfirmedTime,
     max_value_bytes: u64,
-    /// The writes that the transaction has buffered so far, by key. A set that an update left
-    /// unchanged is also listed here, but with its old revision.
-    changed: BTreeMap<(KeyspaceId, &'a Key), StoredValue>,
+    keys: KeyStates<'a>,
+}
+
+/// The distinct keys of a transaction, in order.
+type KeyStates<'a> = SmallVec<[KeyState<'a>; 2]>;
+
+/// What a transaction has done to one key so far.
+struct KeyState<'a> {
+    id: (KeyspaceId, &'a Key),
+    /// The digest of the stored value. A transaction reads every key before it writes it.
+    stored_digest: StateDigest,
+    /// The buffered write. A set that an update left unchanged is also buffered, but with its old
+    /// revision.
+    written: Option<StoredValue>,
+}
+
+impl KeyState<'_> {
+    /// Returns the initial state of each distinct key of `ops`.
+    fn for_ops(ops: &[TxnOp]) -> KeyStates<'_> {
+        let stored_digest = StateDigest::default();
+        let mut keys = KeyStates::with_capacity(ops.len());
+        for op in ops {
+            keys.push(KeyState { id: (op.keyspace, &op.key), stored_digest, written: None });
+        }
+        keys.sort_unstable_by(|a, b| a.id.cmp(&b.id));
+        keys.dedup_by(|a, b| a.id == b.id);
+        keys
+    }
 }
 
 impl<'a, R: RowSource> TxnExecution<'a, R> {
-    /// Executes the operations in order, and returns the reply and the changed rows.
+    /// Executes the operations in order, and returns the reply.
     ///
-    /// If any operation is rejected, the reply is that rejection and there are no rows.
-    fn run(mut self, ops: &'a [TxnOp]) -> Result<(CommandReply, Vec<Row>), R::Error> {
-        let mut results = Vec::with_capacity(ops.len());
+    /// Once all operations have succeeded, calls `write` with each changed row in key order, and
+    /// with the digest of the value that the row replaces. If any operation is rejected, the reply
+    /// is that rejection and there are no rows.
+    fn run(
+        mut self,
+        ops: &'a [TxnOp],
+        mut write: impl FnMut(Row, StateDigest),
+    ) -> Result<CommandReply, R::Error> {
+        let mut results = TxnOpResults::with_capacity(ops.len());
         let mut result_bytes = 0;
         for (op_index, op) in ops.iter().enumerate() {
             let result = self.execute_op(op_index, op)?.and_then(|result| {
@@ -318,23 +453,22 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
             });
             match result {
                 Ok(result) => results.push(result),
-                Err(rejection) => return Ok((CommandReply::Rejected(rejection), Vec::new())),
+                Err(rejection) => return Ok(CommandReply::Rejected(rejection)),
             }
         }
         // Determine the revision to report in the reply. It is normally this entry's revision.
         // However, a set update that adds and removes nothing leaves the set at its old revision
         // and writes no row. If the transaction made only such updates, report the latest revision
         // among those sets.
-        let revision =
-            self.changed.values().map(|stored| stored.modified).max().unwrap_or(self.revision);
-        self.changed.retain(|_, stored| stored.modified == self.revision);
-        let changed = self.changed.into_iter();
-        let rows = changed.map(|((keyspace, key), stored)| Row {
-            keyspace,
-            key: key.clone(),
-            record: stored.to_record(),
-        });
-        Ok((CommandReply::Written { revision, results }, rows.collect()))
+        let written = self.keys.iter().filter_map(|state| state.written.as_ref());
+        let revision = written.map(|stored| stored.modified).max().unwrap_or(self.revision);
+        for KeyState { id: (keyspace, key), stored_digest, written } in self.keys {
+            if let Some(stored) = written.filter(|stored| stored.modified == self.revision) {
+                let row = Row { keyspace, key: key.clone(), record: stored.to_record() };
+                write(row, stored_digest);
+            }
+        }
+        Ok(CommandReply::Written { revision, results })
     }
 
     /// Reads the current state of the operation's key and executes the operation. The outer `Err`
@@ -344,39 +478,45 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
         op_index: usize,
         op: &'a TxnOp,
     ) -> Result<Result<TxnOpResult, WriteRejection>, R::Error> {
-        let keyspace = op.keyspace;
-        let key = &op.key;
-        if self.applied.dropped.contains(&keyspace) {
-            return Ok(Err(WriteRejection::KeyspaceDropped { op_index, keyspace }));
-        }
+        let slot = self.keys.binary_search_by(|state| state.id.cmp(&(op.keyspace, &op.key)));
+        let slot = slot.expect("invariant: every key of the transaction has a state");
         // Earlier writes in this transaction take precedence over stored rows.
-        let buffered = self.changed.get(&(keyspace, key));
+        let buffered = self.keys[slot].written.as_ref();
         plant!(EarlierOperationsInvisible, let buffered = None);
         let before = match buffered {
             Some(stored) => Some(stored.clone()),
-            None => self.rows.stored_value(keyspace, key)?,
+            None => self.rows.stored_value(op.keyspace, &op.key)?.inspect(|stored| {
+                self.keys[slot].stored_digest = StateDigest::of_value(&op.key, stored);
+            }),
         };
-        Ok(self.apply_op(op_index, op, before))
+        Ok(self.apply_op(op_index, &op.action, slot, before))
     }
 
-    /// Executes one operation against the key's stored state, and buffers the write.
+    /// Executes one operation against the key's stored state, and buffers the write in
+    /// `self.keys[slot]`.
     fn apply_op(
         &mut self,
         op_index: usize,
-        TxnOp { keyspace, key, action }: &'a TxnOp,
+        action: &Action,
+        slot: usize,
         stored: Option<StoredValue>,
     ) -> Result<TxnOpResult, WriteRejection> {
         let had_value = stored.as_ref().is_some_and(|stored| stored.value.is_some());
-        let last_modified = stored.as_ref().map(|stored| stored.modified).unwrap_or_default();
-        // Decide whether the value has expired using the time in the entry's revision, not the
-        // local clock, so that all replicas agree.
-        let before = stored.filter(|stored| stored.is_live_at(self.revision));
+        // A key without a value may have been deleted at any revision up to the watermark. Assume
+        // the latest, so that the outcome is the same whether or not this replica has removed the
+        // tombstone yet.
+        let last_written = stored.as_ref().map(|stored| stored.modified).unwrap_or_default();
+        let last_modified = if had_value { last_written } else { last_written.max(self.watermark) };
+        plant!(RemovedTombstoneForgotten, let last_modified = last_written);
+        // Decide whether the value has expired using the group's time, not the local clock, so that
+        // all replicas agree.
+        let before = stored.filter(|stored| stored.is_live_at(self.time.reached_ms));
         if let Action::CompareAndSet { expect, .. } | Action::Check(expect) = action
             && !condition_holds(expect, before.as_ref(), last_modified)
         {
             return Err(WriteRejection::ConditionFailed { op_index, current: before });
         }
-        let outcome = ActionOutcome::for_action(action, before.as_ref());
+        let outcome = ActionOutcome::for_action(action, before.as_ref(), self.time.ttl_start_ms);
         let ActionOutcome { value, is_set, expires_at, count, elements } =
             outcome.map_err(|error| WriteRejection::WrongValue { op_index, problem: error })?;
         let created = before.as_ref().map_or(self.revision, |before| before.created);
@@ -385,14 +525,14 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
         let modified = if is_unchanged { last_modified } else { self.revision };
         let after = StoredValue { created, modified, value, is_set, expires_at };
         // Setting an expiry in the past deletes the value.
-        let after = Some(after).filter(|after| after.is_live_at(self.revision));
+        let after = Some(after).filter(|after| after.is_live_at(self.time.reached_ms));
         let result =
             TxnOpResult { count, elements, ..build_op_result(action, before, after.as_ref()) };
         let bytes = result.value_bytes;
         let max_bytes = self.max_value_bytes;
         // Skip the size limit for actions that do not change the value's bytes (reads, checks and
         // expiry changes). The value may have been written when the limit was higher.
-        let keeps_value = action.is_read_only() || matches!(action, Action::SetExpiry(_));
+        let keeps_value = action.is_read_only() || action.changes_only_expiry();
         if bytes > max_bytes && !keeps_value {
             return Err(WriteRejection::ValueTooLarge { op_index, bytes, max_bytes });
         }
@@ -405,7 +545,7 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
             let revision = self.revision;
             let tombstone =
                 StoredValue { created: revision, modified: revision, ..StoredValue::default() };
-            self.changed.insert((*keyspace, key), after.unwrap_or(tombstone));
+            self.keys[slot].written = Some(after.unwrap_or(tombstone));
         }
         Ok(result)
     }
@@ -441,8 +581,9 @@ fn condition_holds(
     match (expect, before) {
         (Precondition::Absent, before) => before.is_none(),
         (Precondition::AbsentSince(revision), before) => {
-            before.is_none() && last_modified == *revision
+            before.is_none() && last_modified <= *revision
         }
+        (Precondition::UnmodifiedSince(revision), _) => last_modified <= *revision,
         (_, None) => false,
         (Precondition::Present, Some(_)) => true,
         (Precondition::Revision(revision), Some(before)) => before.modified == *revision,

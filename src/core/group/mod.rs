@@ -1,31 +1,41 @@
-//! The replicated key-value state machine that each partition's Raft group runs for strong
-//! keyspaces.
+//! The replicated key-value state machine that the Raft group of each shard of a strong keyspace
+//! runs.
 //!
 //! * [`command`]: the commands stored in the Raft log.
 //! * [`reply`] and `rejection`: the results of commands.
 //! * `machine`: applies log entries and returns the changed rows.
-//! * `sessions`: deduplication of retried commands (Ongaro 2014, section 6.3).
+//! * `sessions` and `cached_replies`: deduplication of retried commands (Ongaro 2014, section 6.3).
+//! * [`session_expiry`] and [`session_watermarks`]: when sessions are forgotten, and how their
+//!   retries are rejected afterwards.
 //! * [`stored`]: the row format of values, which are read through [`row_source`].
 //! * [`applied_state`]: the row that records the last applied entry.
 //! * [`apply_batch`]: batching of rows across entries.
+//! * [`digest`] and [`verification`]: detection of corrupt replicas.
 //! * `value`: the effect of each action on a value.
 //! * `expiry`: the index of values that expire next.
+//! * [`tombstones`]: the watermark behind which tombstones are removed.
 //!
 //! The state machine does no I/O: its rows are kept in the node's storage. Decision 0005 in
 //! `docs/decisions` describes how those rows are made durable.
 
 pub mod applied_state;
 pub mod apply_batch;
+mod cached_replies;
 mod codec;
 pub mod command;
+pub mod digest;
 pub mod expiry;
 pub mod machine;
 mod rejection;
 pub mod reply;
 pub mod row_source;
+pub mod session_expiry;
+pub mod session_watermarks;
 pub mod sessions;
 pub mod stored;
+pub mod tombstones;
 pub mod value;
+pub mod verification;
 
 pub use codec::StoredValueError;
 pub use rejection::{SessionError, ValueError, WriteRejection};

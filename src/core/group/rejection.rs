@@ -2,10 +2,12 @@
 
 use bytes::BufMut;
 
-use crate::group::codec::{DecodeError, Reader, put_bytes, put_option, put_tagged_bytes};
+use crate::group::codec::{
+    DecodeError, Reader, bytes_len, put_bytes, put_option, put_tagged_bytes,
+};
 use crate::group::command::SESSION_WINDOW;
 use crate::group::stored::StoredValue;
-use crate::types::{KeyspaceId, Revision};
+use crate::types::Revision;
 
 /// The reason why a command was rejected without changing anything.
 ///
@@ -48,19 +50,11 @@ pub enum WriteRejection {
         /// Why the operation cannot be applied to the value.
         problem: ValueError,
     },
-    /// An operation refers to a keyspace that the Raft group has already dropped.
-    #[error("keyspace {} was dropped", keyspace.0)]
-    KeyspaceDropped {
-        /// The zero-based index of the rejected operation in its transaction.
-        op_index: usize,
-        /// The ID of the dropped keyspace.
-        keyspace: KeyspaceId,
-    },
     /// The command failed the deduplication check of its client session.
     #[error(transparent)]
     Session(#[from] SessionError),
     /// The command cannot be decoded or is not allowed, for example because it refers to a keyspace
-    /// that is reserved for internal use.
+    /// that the group does not replicate.
     #[error("invalid command: {detail}")]
     Malformed {
         /// A human-readable description of the problem.
@@ -96,15 +90,39 @@ impl ValueError {
 /// the command's sequence number with the state that the group keeps for the client's session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SessionError {
-    /// The session has expired, and its cached replies were discarded. This attempt was not
+    /// The group does not know the session, and may have forgotten it. This attempt was not
     /// executed, but an earlier attempt may have been.
     #[error(
         "the session is unknown or has expired, so this attempt (sequence number {sequence}) was \
-         not executed; check whether an earlier attempt was applied, then open a new session"
+         not executed; check whether an earlier attempt was applied, then open a new session with \
+         a new ID and the start time {usable_start_ms}"
     )]
     Unknown {
         /// The sequence number of the rejected command within its session.
         sequence: u64,
+        /// A start time that the group accepts for a new session, in Unix milliseconds.
+        usable_start_ms: u64,
+    },
+    /// The session was not opened, because its start time is too far ahead of the group's time.
+    #[error(
+        "this attempt was not executed, because the session's start time {started_ms} is ahead of \
+         the cluster's time; open a new session with a new ID and the start time \
+         {usable_start_ms} (Unix milliseconds)"
+    )]
+    StartInFuture {
+        /// The start time in the rejected command.
+        started_ms: u64,
+        /// A start time that the group accepts for a new session.
+        usable_start_ms: u64,
+    },
+    /// The group knows the session ID with a different start time.
+    #[error(
+        "this attempt was not executed, because the session was opened with the start time \
+         {started_ms}; send the same start time with every write of a session"
+    )]
+    StartChanged {
+        /// The start time with which the session was opened.
+        started_ms: u64,
     },
     /// The client has already acknowledged this command, so its reply was discarded.
     #[error(
@@ -142,19 +160,46 @@ pub enum SessionError {
     },
 }
 
+impl SessionError {
+    /// Returns a start time that the group accepts, if the client must open a new session.
+    pub fn usable_start_ms(self) -> Option<u64> {
+        match self {
+            SessionError::Unknown { usable_start_ms, .. }
+            | SessionError::StartInFuture { usable_start_ms, .. } => Some(usable_start_ms),
+            _ => None,
+        }
+    }
+}
+
 // The byte that identifies each kind of rejection in an encoded reply. Kind 1 is a successful
 // reply; see `reply.rs`.
 const KIND_CONDITION_FAILED: u8 = 2;
 const KIND_VALUE_TOO_LARGE: u8 = 3;
-const KIND_KEYSPACE_DROPPED: u8 = 4;
 const KIND_SESSION_UNKNOWN: u8 = 5;
 const KIND_SESSION_ACKNOWLEDGED: u8 = 6;
 const KIND_SESSION_WINDOW_EXCEEDED: u8 = 7;
 const KIND_MALFORMED: u8 = 8;
 const KIND_SESSION_REUSED: u8 = 9;
 const KIND_WRONG_VALUE: u8 = 10;
+const KIND_SESSION_START_IN_FUTURE: u8 = 11;
+const KIND_SESSION_START_CHANGED: u8 = 12;
 
 impl WriteRejection {
+    /// Returns the number of bytes that [`WriteRejection::encode`] writes.
+    pub(super) fn encoded_len(&self) -> usize {
+        // Rejections are rare, so they are measured by encoding them. Only the current value of a
+        // key can be large, and it is not copied for this.
+        let mut out = Vec::new();
+        let WriteRejection::ConditionFailed { op_index, current: Some(current) } = self else {
+            self.encode(&mut out);
+            return out.len();
+        };
+        let without_value = Some(StoredValue { value: None, ..*current });
+        WriteRejection::ConditionFailed { op_index: *op_index, current: without_value }
+            .encode(&mut out);
+        out.len() + current.value.as_ref().map_or(0, bytes_len)
+    }
+
     /// Writes the rejection's kind and fields.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         match self {
@@ -179,12 +224,18 @@ impl WriteRejection {
                     out,
                 );
             }
-            WriteRejection::KeyspaceDropped { op_index, keyspace } => {
-                put_kind_and_numbers(KIND_KEYSPACE_DROPPED, &[*op_index as u64], out);
-                out.put_u32_le(keyspace.0);
+            WriteRejection::Session(SessionError::Unknown { sequence, usable_start_ms }) => {
+                put_kind_and_numbers(KIND_SESSION_UNKNOWN, &[*sequence, *usable_start_ms], out);
             }
-            WriteRejection::Session(SessionError::Unknown { sequence }) => {
-                put_kind_and_numbers(KIND_SESSION_UNKNOWN, &[*sequence], out);
+            WriteRejection::Session(SessionError::StartInFuture {
+                started_ms,
+                usable_start_ms,
+            }) => {
+                let numbers = [*started_ms, *usable_start_ms];
+                put_kind_and_numbers(KIND_SESSION_START_IN_FUTURE, &numbers, out);
+            }
+            WriteRejection::Session(SessionError::StartChanged { started_ms }) => {
+                put_kind_and_numbers(KIND_SESSION_START_CHANGED, &[*started_ms], out);
             }
             WriteRejection::Session(SessionError::Acknowledged { sequence, acknowledged }) => {
                 put_kind_and_numbers(KIND_SESSION_ACKNOWLEDGED, &[*sequence, *acknowledged], out);
@@ -226,11 +277,18 @@ impl WriteRejection {
                 bytes: reader.read_u64()?,
                 max_bytes: reader.read_u64()?,
             },
-            KIND_KEYSPACE_DROPPED => WriteRejection::KeyspaceDropped {
-                op_index: read_op_index(reader)?,
-                keyspace: KeyspaceId(reader.read_u32()?),
-            },
-            KIND_SESSION_UNKNOWN => SessionError::Unknown { sequence: reader.read_u64()? }.into(),
+            KIND_SESSION_UNKNOWN => {
+                let sequence = reader.read_u64()?;
+                SessionError::Unknown { sequence, usable_start_ms: reader.read_u64()? }.into()
+            }
+            KIND_SESSION_START_IN_FUTURE => {
+                let started_ms = reader.read_u64()?;
+                let usable_start_ms = reader.read_u64()?;
+                SessionError::StartInFuture { started_ms, usable_start_ms }.into()
+            }
+            KIND_SESSION_START_CHANGED => {
+                SessionError::StartChanged { started_ms: reader.read_u64()? }.into()
+            }
             KIND_SESSION_ACKNOWLEDGED => {
                 let sequence = reader.read_u64()?;
                 let acknowledged = reader.read_u64()?;

@@ -4,8 +4,9 @@
 pub(super) mod tests;
 
 use bytes::{BufMut, Bytes};
+use smallvec::SmallVec;
 
-use crate::group::codec::{DecodeError, Reader, put_bytes, put_list};
+use crate::group::codec::{COUNT_BYTES, DecodeError, Reader, bytes_len, put_bytes, put_list};
 use crate::group::rejection::WriteRejection;
 use crate::group::stored::StoredValue;
 use crate::types::{Expiry, Revision};
@@ -21,11 +22,14 @@ pub enum CommandReply {
         revision: Revision,
         /// One result per operation. Empty if this is the cached reply to a retry, and the results
         /// were too large to cache.
-        results: Vec<TxnOpResult>,
+        results: TxnOpResults,
     },
     /// The command was rejected and changed nothing.
     Rejected(WriteRejection),
 }
+
+/// The results of a transaction. Most commands have only one, which needs no allocation.
+pub type TxnOpResults = SmallVec<[TxnOpResult; 1]>;
 
 /// The result of one operation of a transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -67,18 +71,23 @@ const FLAG_EXPIRY: u8 = 1 << 4;
 const FLAG_COUNTS: u8 = 1 << 5;
 
 impl CommandReply {
+    /// Returns the reply to an executed command that has no operations on keys.
+    pub(super) fn without_results(revision: Revision) -> CommandReply {
+        CommandReply::Written { revision, results: TxnOpResults::new() }
+    }
+
     /// Shrinks a reply whose encoding exceeds `max_bytes`, for caching in a session.
     ///
     /// Values are dropped first. If that is not enough, the per-operation results are dropped too.
     #[must_use]
     pub(crate) fn truncated_to_fit(self, max_bytes: usize) -> CommandReply {
-        if self.encode().len() <= max_bytes {
+        if self.encoded_len() <= max_bytes {
             return self;
         }
         match self {
             CommandReply::Written { revision, mut results } => {
                 if results.iter().all(|result| result.previous.is_none()) {
-                    return CommandReply::Written { revision, results: Vec::new() };
+                    return CommandReply::without_results(revision);
                 }
                 results.iter_mut().for_each(|result| result.previous = None);
                 CommandReply::Written { revision, results }.truncated_to_fit(max_bytes)
@@ -93,16 +102,32 @@ impl CommandReply {
 
     /// Encodes the reply.
     pub fn encode(&self) -> Bytes {
-        let mut out = vec![VERSION];
+        let mut out = Vec::with_capacity(self.encoded_len());
+        self.encode_into(&mut out);
+        out.into()
+    }
+
+    /// Appends the encoded reply to `out`.
+    pub(super) fn encode_into(&self, out: &mut Vec<u8>) {
+        out.put_u8(VERSION);
         match self {
             CommandReply::Written { revision, results } => {
                 out.put_u8(KIND_WRITTEN);
                 out.put_u64_le(revision.0);
-                put_list(results.iter(), &mut out, put_txn_op_result);
+                put_list(results.iter(), out, put_txn_op_result);
             }
-            CommandReply::Rejected(rejection) => rejection.encode(&mut out),
+            CommandReply::Rejected(rejection) => rejection.encode(out),
         }
-        out.into()
+    }
+
+    /// Returns the length of the encoded reply.
+    pub(super) fn encoded_len(&self) -> usize {
+        match self {
+            CommandReply::Written { results, .. } => {
+                2 + 8 + COUNT_BYTES + results.iter().map(txn_op_result_len).sum::<usize>()
+            }
+            CommandReply::Rejected(rejection) => 1 + rejection.encoded_len(),
+        }
     }
 
     /// Decodes a reply.
@@ -131,6 +156,15 @@ fn result_flags(result: &TxnOpResult) -> u8 {
         | flag(FLAG_PREVIOUS, result.previous.is_some())
         | flag(FLAG_EXPIRY, result.expires_at.is_some())
         | flag(FLAG_COUNTS, result.count != 0 || result.elements != 0)
+}
+
+/// Returns the number of bytes that [`put_txn_op_result`] writes.
+fn txn_op_result_len(result: &TxnOpResult) -> usize {
+    let counts_len = if result_flags(result) & FLAG_COUNTS != 0 { 8 + 4 } else { 0 };
+    let optional_len = result.created.map_or(0, |_| 8)
+        + result.previous.as_ref().map_or(0, bytes_len)
+        + result.expires_at.map_or(0, |_| 8);
+    1 + 8 + optional_len + counts_len
 }
 
 fn put_txn_op_result(result: &TxnOpResult, out: &mut Vec<u8>) {

@@ -8,9 +8,7 @@ pub trait RowSource {
     /// The error returned when a read fails.
     type Error;
 
-    /// Returns the value or tombstone of a key, or `None` if it was never written.
-    ///
-    /// The state machine also reads session rows, from [`KeyspaceId::SESSIONS`].
+    /// Returns the value or tombstone of a key, or `None` if there is neither.
     ///
     /// # Errors
     /// Fails if storage cannot be read.

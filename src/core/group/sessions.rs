@@ -16,9 +16,10 @@
 //! per-operation results. The client can detect that they are missing.
 //!
 //! The session table is replicated state and changes only through log entries. A session is opened
-//! by whichever of its commands reaches the group first. An expired session leaves a tombstone, so
-//! that its later commands are rejected instead of opening a new session. Clients choose a new ID
-//! for each session, and abandon a session after [`SessionError::Unknown`].
+//! by whichever of its commands reaches the group first. Nothing is remembered about an expired
+//! session individually. Instead, [`SessionWatermarks`] keeps its later commands from opening it
+//! again. Clients choose a new ID for each session, and abandon a session after
+//! [`SessionError::Unknown`].
 //!
 //! With authentication enabled, sessions are scoped to a user, so another user who sends the same
 //! client ID cannot use up the session's sequence numbers. A reply is always cached with the
@@ -30,20 +31,28 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
-use bytes::{BufMut, Bytes};
+use bytes::BufMut;
 
-use crate::group::codec::{DecodeError, Reader, RowError, put_bytes, put_list, put_option};
+use crate::group::apply_batch::EntryRows;
+use crate::group::cached_replies::{CachedReplies, CachedReply};
+use crate::group::codec::{DecodeError, Reader, RowError};
 use crate::group::command::{SESSION_WINDOW, SessionId, SessionTag, session_key};
+use crate::group::digest::StateDigest;
 use crate::group::rejection::SessionError;
 use crate::group::reply::CommandReply;
-use crate::group::stored::StoredValue;
-use crate::types::{ClientId, KeyspaceId, Revision, Row, Timestamp};
+use crate::group::session_expiry::{MAX_EXPIRED_PER_ENTRY, SessionUsage};
+use crate::group::session_watermarks::SessionWatermarks;
+use crate::group::stored::{StoredValue, encode_internal_record};
+use crate::types::{ClientId, KeyspaceId, Record, Revision, Row, Timestamp};
 
-/// The maximum number of sessions that one `ExpireSessions` command removes. Each removed session
-/// writes a tombstone, so this bounds the number of rows that one log entry writes.
-pub(crate) const MAX_EXPIRED_PER_ENTRY: usize = 1000;
+/// The estimated memory use of a session without its cached replies. It includes the session's
+/// entries in the table, and the spare capacity of its [`CachedReplies`].
+pub(super) const SESSION_OVERHEAD_BYTES: usize = 700;
 
-/// Limits on the size of a Raft group's table of client sessions.
+/// Hard limits on the size of a Raft group's table of client sessions.
+///
+/// Normally the leader expires sessions before these limits are reached. See
+/// [`session_expiry`](crate::group::session_expiry).
 ///
 /// The limits affect which commands are executed, so they must be the same on all replicas. Nodes
 /// use the defaults, which may only change together with the command format version.
@@ -73,27 +82,29 @@ impl Default for SessionLimits {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Session {
     pub(super) id: SessionId,
+    /// The start time that the client chose, in Unix milliseconds.
+    started_ms: u64,
     opened: Revision,
     last_used: Revision,
     /// The client has acknowledged the replies to all commands up to this sequence number.
     acknowledged: u64,
-    /// The cached replies by sequence number, in the format of [`encode_cached_reply`].
-    replies: BTreeMap<u64, Bytes>,
+    replies: CachedReplies,
 }
 
 const SESSION_ROW_DESCRIPTION: &str = "a client session";
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 
 impl Session {
     /// Encodes the session as a row.
     pub(crate) fn to_row(&self) -> Row {
-        let mut value = vec![VERSION];
-        value.put_u64_le(self.acknowledged);
-        put_list(self.replies.iter(), &mut value, |(sequence, reply), out| {
-            out.put_u64_le(*sequence);
-            put_bytes(reply, out);
+        let value_bytes = 1 + 2 * 8 + self.replies.encoded_len();
+        let record = encode_internal_record(self.opened, self.last_used, value_bytes, |out| {
+            out.put_u8(VERSION);
+            out.put_u64_le(self.started_ms);
+            out.put_u64_le(self.acknowledged);
+            self.replies.encode(out);
         });
-        build_session_row(self.id, self.opened, self.last_used, Some(value.into()))
+        build_session_row(self.id, record)
     }
 
     /// Decodes a row of [`KeyspaceId::SESSIONS`]. Returns `None` for the tombstone of an expired
@@ -110,25 +121,26 @@ impl Session {
         let stored = StoredValue::from_record(&row.record)
             .map_err(|source| RowError::Record { what: SESSION_ROW_DESCRIPTION, source })?;
         let Some(value) = &stored.value else { return Ok(None) };
-        let (acknowledged, replies) = decode_replies(value)
-            .map_err(|source| RowError::Value { what: SESSION_ROW_DESCRIPTION, source })?;
-        let opened = stored.created;
-        let last_used = stored.modified;
-        Ok(Some(Session { id, opened, last_used, acknowledged, replies }))
+        decode_session(id, &stored, value)
+            .map(Some)
+            .map_err(|source| RowError::Value { what: SESSION_ROW_DESCRIPTION, source })
     }
 
-    fn cached_reply_bytes(&self) -> usize {
-        self.replies.values().map(Bytes::len).sum()
+    fn digest(&self) -> StateDigest {
+        StateDigest::of_session(self.id.client.0, self.id.user, self.last_used)
     }
 
     /// Determines whether the command with this tag is new, a retry with a cached reply, or
     /// invalid.
     fn check_command(&self, tag: SessionTag) -> Result<SessionDecision, SessionError> {
+        // With another start time, the command may belong to a forgotten session that had the same
+        // ID. This session's replies do not show whether it was executed.
+        if tag.started_ms != self.started_ms {
+            return Err(SessionError::StartChanged { started_ms: self.started_ms });
+        }
         let sequence = tag.sequence;
         let acknowledged = self.acknowledged.max(tag.acknowledged);
-        if let Some(reply) = self.replies.get(&sequence) {
-            let decoded = decode_cached_reply(reply);
-            let (request, reply) = decoded.expect("invariant: cached replies are valid encodings");
+        if let Some(CachedReply { request, reply }) = self.replies.get(sequence) {
             // Compare the hashes of the cached and the new request only if both are known.
             let hashes = request.zip(tag.request);
             let is_different_request =
@@ -151,7 +163,7 @@ pub(super) enum SessionDecision {
     /// Execute the command.
     Execute,
     /// The command's session is not in the table. Execute the command and open the session, unless
-    /// a stored tombstone shows that the session has expired.
+    /// [`SessionWatermarks::check_new_session`] rejects it.
     Open,
     /// The command is a duplicate. Return this cached reply.
     Duplicate(CommandReply),
@@ -166,6 +178,8 @@ pub(super) struct SessionTable {
     by_last_use: BTreeSet<(Revision, SessionId)>,
     /// The total size of all cached replies.
     replies_bytes: usize,
+    /// The sum of the sessions' digests.
+    digest: StateDigest,
 }
 
 impl SessionTable {
@@ -175,19 +189,26 @@ impl SessionTable {
         table
     }
 
-    /// Returns the revision of the latest command of the least recently used session, or `None` if
-    /// there are no sessions.
-    pub(super) fn lru_session_revision(&self) -> Option<Revision> {
-        self.by_last_use.first().map(|(last_used, _)| *last_used)
+    pub(super) fn digest(&self) -> StateDigest {
+        self.digest
+    }
+
+    /// Returns the size and age of the table, or `None` if there are no sessions.
+    pub(super) fn usage(&self) -> Option<SessionUsage> {
+        let (oldest_use, _) = *self.by_last_use.first()?;
+        Some(SessionUsage { count: self.sessions.len(), bytes: self.estimated_bytes(), oldest_use })
+    }
+
+    fn estimated_bytes(&self) -> u64 {
+        (self.sessions.len() * SESSION_OVERHEAD_BYTES + self.replies_bytes) as u64
     }
 
     /// Decides whether a command should be executed. Does not modify the table.
     pub(super) fn check_command(&self, tag: SessionTag) -> Result<SessionDecision, SessionError> {
         let mut decisions =
             self.sessions_matching_tag(tag).map(|session| session.check_command(tag)).peekable();
-        // The same client ID can have both an authenticated and an anonymous session, if the
-        // client's commands arrived while authentication was being enabled. Execute the command
-        // only if the check succeeds for every matching session.
+        // An anonymous command matches the sessions of all users with its client ID. Execute the
+        // command only if the check succeeds for every matching session.
         if decisions.peek().is_some() {
             let execute = Ok(SessionDecision::Execute);
             return decisions.find(|decision| *decision != execute).unwrap_or(execute);
@@ -206,56 +227,69 @@ impl SessionTable {
         sessions.filter(move |session| user == 0 || [0, user].contains(&session.id.user))
     }
 
-    /// Caches the reply to an executed command. Returns the session's row, and tombstones for any
-    /// evicted sessions.
+    /// Caches the reply to an executed command. Adds the session's row to `changed`, and
+    /// tombstones for any evicted sessions.
     pub(super) fn cache_reply(
         &mut self,
         tag: SessionTag,
         reply: &CommandReply,
         revision: Revision,
-    ) -> Vec<Row> {
-        let id = tag.id();
+        watermarks: &mut SessionWatermarks,
+        changed: &mut EntryRows,
+    ) {
+        // Stay in the existing session even if authentication was enabled after it was opened. If
+        // the replies were split between two sessions, one could expire without the other, and a
+        // retry would find a session that lacks its reply.
+        let id = self.sessions_matching_tag(tag).next().map_or(tag.id(), |session| session.id);
         let mut session = self.remove(id).unwrap_or_else(|| Session {
             id,
+            started_ms: tag.started_ms,
             opened: revision,
             last_used: revision,
             acknowledged: 0,
-            replies: BTreeMap::new(),
+            replies: CachedReplies::default(),
         });
         session.last_used = revision;
         // Commands can arrive out of order, so this one may acknowledge less than an earlier one
         // did. Never lower the acknowledged sequence number.
         session.acknowledged = session.acknowledged.max(tag.acknowledged);
-        session.replies.retain(|sequence, _| *sequence > session.acknowledged);
+        session.replies.discard_through(session.acknowledged);
         let reply = reply.clone().truncated_to_fit(self.limits.max_reply_bytes);
         let request = tag.request.map(|request| request.operation);
-        session.replies.insert(tag.sequence, encode_cached_reply(request, &reply));
-        let mut rows = vec![session.to_row()];
+        session.replies.insert(tag.sequence, &CachedReply { request, reply });
+        changed.push(session.to_row());
         self.insert(session);
         while self.is_over_limits() {
-            rows.extend(self.evict_lru_session(revision));
+            changed.extend(self.evict_lru_session(revision, watermarks));
         }
         debug_assert_eq!(
             self.by_last_use.len(),
             self.sessions.len(),
             "invariant: the LRU order lists every session once"
         );
-        rows
     }
 
-    /// Expires the sessions that were last used before `idle_since`, and returns their tombstones.
+    /// Expires the sessions that were last used before `idle_since`, and then the least recently
+    /// used ones while the table's estimated size exceeds `max_bytes`. Returns their tombstones.
     ///
     /// Expires at most [`MAX_EXPIRED_PER_ENTRY`] sessions. `revision` is the revision of the log
     /// entry that is being applied. If that entry used a session, the session is not expired.
-    pub(super) fn expire_idle_sessions(
+    pub(super) fn expire_sessions(
         &mut self,
         idle_since: Timestamp,
+        max_bytes: u64,
         revision: Revision,
+        watermarks: &mut SessionWatermarks,
     ) -> Vec<Row> {
-        let bound = Revision(idle_since.0).min(revision);
-        let oldest = self.by_last_use.iter().take(MAX_EXPIRED_PER_ENTRY);
-        let idle = oldest.take_while(|(last_used, _)| *last_used < bound).count();
-        (0..idle).filter_map(|_| self.evict_lru_session(revision)).collect()
+        let expire_next = || {
+            let SessionUsage { bytes, oldest_use, .. } = self.usage()?;
+            let is_due = oldest_use < Revision(idle_since.0) || bytes > max_bytes;
+            if !is_due || oldest_use >= revision {
+                return None;
+            }
+            self.evict_lru_session(revision, watermarks)
+        };
+        std::iter::from_fn(expire_next).take(MAX_EXPIRED_PER_ENTRY).collect()
     }
 
     /// Returns whether the table exceeds its limits, so that a session must be evicted. Returns
@@ -266,15 +300,21 @@ impl SessionTable {
         over && self.sessions.len() > 1
     }
 
-    fn evict_lru_session(&mut self, revision: Revision) -> Option<Row> {
+    fn evict_lru_session(
+        &mut self,
+        revision: Revision,
+        watermarks: &mut SessionWatermarks,
+    ) -> Option<Row> {
         let (_, id) = *self.by_last_use.first()?;
-        self.remove(id)?;
-        Some(build_session_row(id, revision, revision, None))
+        let session = self.remove(id)?;
+        watermarks.record_forgotten_session(id.user, session.started_ms);
+        Some(build_session_row(id, Record::new(revision.into(), None)))
     }
 
     fn insert(&mut self, session: Session) {
         self.by_last_use.insert((session.last_used, session.id));
-        self.replies_bytes += session.cached_reply_bytes();
+        self.replies_bytes += session.replies.reply_bytes();
+        self.digest += session.digest();
         self.sessions.insert(session.id, session);
     }
 
@@ -282,7 +322,8 @@ impl SessionTable {
         let session = self.sessions.remove(&id)?;
         let was_listed = self.by_last_use.remove(&(session.last_used, id));
         debug_assert!(was_listed, "invariant: a session is listed under its last use");
-        self.replies_bytes -= session.cached_reply_bytes();
+        self.replies_bytes -= session.replies.reply_bytes();
+        self.digest -= session.digest();
         debug_assert!(
             !self.sessions.is_empty() || self.replies_bytes == 0,
             "invariant: an empty session table has no cached replies"
@@ -302,15 +343,8 @@ fn check_sequence_in_window(sequence: u64, acknowledged: u64) -> Result<(), Sess
     }
 }
 
-fn build_session_row(
-    id: SessionId,
-    opened: Revision,
-    last_used: Revision,
-    value: Option<Bytes>,
-) -> Row {
-    let stored =
-        StoredValue { created: opened, modified: last_used, value, ..StoredValue::default() };
-    Row { keyspace: KeyspaceId::SESSIONS, key: session_key(id), record: stored.to_record() }
+fn build_session_row(id: SessionId, record: Record) -> Row {
+    Row { keyspace: KeyspaceId::SESSIONS, key: session_key(id), record }
 }
 
 /// Parses the session ID from a row's key. The inverse of [`session_key`].
@@ -324,35 +358,34 @@ fn parse_session_id(row: &Row) -> Option<SessionId> {
     (row.keyspace == KeyspaceId::SESSIONS).then_some(SessionId { client, user })
 }
 
-/// Encodes a reply for the cache, prefixed with the hash of its request if that is known.
-fn encode_cached_reply(request: Option<u64>, reply: &CommandReply) -> Bytes {
-    let mut out = Vec::new();
-    put_option(request.as_ref(), &mut out, |request, out| out.put_u64_le(*request));
-    out.extend_from_slice(&reply.encode());
-    out.into()
-}
-
-fn decode_cached_reply(bytes: &[u8]) -> Result<(Option<u64>, CommandReply), DecodeError> {
-    let mut reader = Reader::new(bytes);
-    let request = reader.read_option("a cached reply's request hash", Reader::read_u64)?;
-    Ok((request, CommandReply::decode(reader.into_remaining())?))
-}
-
-fn decode_replies(value: &[u8]) -> Result<(u64, BTreeMap<u64, Bytes>), DecodeError> {
+fn decode_session(
+    id: SessionId,
+    stored: &StoredValue,
+    value: &[u8],
+) -> Result<Session, DecodeError> {
     let mut reader = Reader::with_version_check(SESSION_ROW_DESCRIPTION, VERSION, value)?;
+    let started_ms = reader.read_u64()?;
     let acknowledged = reader.read_u64()?;
-    let list: Vec<_> = reader.read_list(|reader| Ok((reader.read_u64()?, reader.read_bytes()?)))?;
+    let list: Vec<_> = reader.read_list(|reader| Ok((reader.read_u64()?, reader.read_slice()?)))?;
     let list = reader.finish(list)?;
+    let mut replies = CachedReplies::default();
     for (sequence, reply) in &list {
         let reason = "a cached reply is outside the session's window";
         check_sequence_in_window(*sequence, acknowledged)
             .map_err(|_| DecodeError::Malformed { reason })?;
-        decode_cached_reply(reply)?;
+        replies.insert(*sequence, &CachedReply::decode(reply)?);
     }
     if !list.is_sorted_by(|(a, _), (b, _)| a < b) {
         return Err(DecodeError::Malformed {
             reason: "a client session's cached replies are not in sequence number order",
         });
     }
-    Ok((acknowledged, list.into_iter().collect()))
+    Ok(Session {
+        id,
+        started_ms,
+        opened: stored.created,
+        last_used: stored.modified,
+        acknowledged,
+        replies,
+    })
 }

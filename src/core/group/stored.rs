@@ -5,9 +5,9 @@
 //! little-endian) followed by the user's bytes. If the top bit of the creation revision is 1, the
 //! value is a set. A deleted key has a tombstone, as in a quorum keyspace.
 //!
-//! A value expires when the wall-clock part of the Raft group's revision reaches the value's expiry
-//! time. Revisions never decrease, so once a value has expired, it stays expired for every later
-//! log entry on every replica (see decision 0025 in `docs/decisions`).
+//! A value expires when the Raft group's time reaches the value's expiry time. That time is
+//! replicated state, so every replica expires a value at the same log entry (see decision 0046 in
+//! `docs/decisions`).
 
 use bytes::{Buf, BufMut, Bytes};
 
@@ -38,10 +38,9 @@ const CREATED_REVISION_BYTES: usize = 8;
 const SET_FLAG: u64 = 1 << 63;
 
 impl StoredValue {
-    /// Returns whether there is a value that has not expired by the wall-clock time contained in
-    /// `revision`.
-    pub fn is_live_at(&self, revision: Revision) -> bool {
-        self.value.is_some() && self.expires_at.is_none_or(|expiry| revision.wall_ms() < expiry.0)
+    /// Returns whether there is a value that has not expired at the Unix time `time_ms`.
+    pub fn is_live_at(&self, time_ms: u64) -> bool {
+        self.value.is_some() && self.expires_at.is_none_or(|expiry| time_ms < expiry.0)
     }
 
     /// Encodes the value as a record.
@@ -81,6 +80,21 @@ impl StoredValue {
         }
         Ok(StoredValue { created, modified, value: Some(value), is_set, expires_at })
     }
+}
+
+/// Builds the record of one of the state machine's internal rows, in the format of a
+/// [`StoredValue`]. `encode` writes the value straight into the record's buffer, which has capacity
+/// for `value_bytes`.
+pub(super) fn encode_internal_record(
+    created: Revision,
+    modified: Revision,
+    value_bytes: usize,
+    encode: impl FnOnce(&mut Vec<u8>),
+) -> Record {
+    let mut bytes = Vec::with_capacity(CREATED_REVISION_BYTES + value_bytes);
+    bytes.put_u64_le(created.0);
+    encode(&mut bytes);
+    Record::new(modified.into(), Some(bytes.into()))
 }
 
 #[cfg(test)]
@@ -125,10 +139,9 @@ mod tests {
             expires_at: Some(Expiry(expiry)),
             ..StoredValue::default()
         };
-        let revision = |ms, counter| Revision(Timestamp::from_wall_ms(ms).0 + counter);
-        assert!(stored(7).is_live_at(revision(6, 0xffff)));
-        assert!(!stored(7).is_live_at(revision(7, 0)) && !stored(7).is_live_at(revision(8, 0)));
-        assert!(!StoredValue::default().is_live_at(revision(0, 0)), "a tombstone is not live");
+        assert!(stored(7).is_live_at(6));
+        assert!(!stored(7).is_live_at(7) && !stored(7).is_live_at(8));
+        assert!(!StoredValue::default().is_live_at(0), "a tombstone is not live");
     }
 
     #[test]

@@ -34,9 +34,11 @@ pub struct ActionOutcome {
 impl ActionOutcome {
     /// Computes the effect of an action on a key. `current` is the key's value, or `None` if it has
     /// no value or the value has expired. The caller must have checked the action's condition.
+    /// A TTL counts from the Unix time `ttl_start_ms`.
     pub fn for_action(
         action: &Action,
         current: Option<&StoredValue>,
+        ttl_start_ms: u64,
     ) -> Result<ActionOutcome, ValueError> {
         let expiry = current.and_then(|current| current.expires_at);
         let new = |value: &Bytes| ActionOutcome {
@@ -81,6 +83,7 @@ impl ActionOutcome {
                 plant!(RenewalIgnored if expiry.is_some(), let new_expiry = &expiry);
                 unchanged(*new_expiry)
             }
+            Action::SetTtl(ttl_ms) => unchanged(Some(Expiry(ttl_start_ms.saturating_add(*ttl_ms)))),
         })
     }
 }

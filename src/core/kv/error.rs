@@ -17,7 +17,7 @@ use crate::group::stored::StoredValue;
 use crate::group::{SessionError, ValueError};
 use crate::message::ReplicaRejection;
 use crate::quorum::Outcome;
-use crate::types::{GroupId, MergeStrategy, NodeId, Version};
+use crate::types::{MergeStrategy, NodeId, Version};
 use crate::version::dvv::{MAX_SIBLINGS, MAX_SIBLINGS_BYTES};
 use crate::version::set::{MAX_SET_BYTES, MAX_SET_ELEMENTS};
 
@@ -103,16 +103,16 @@ pub enum RequestError {
         /// How long until the rate limiter has capacity again.
         retry_after: Duration,
     },
-    /// The partition's leader, or the node that hosts it, has too much work in flight. The request
+    /// The shard's leader, or the node that hosts it, has too much work in flight. The request
     /// was not started.
     #[error(
-        "partition {group} is overloaded; retry later. Either the leader's disk is falling behind, \
+        "shard {group} is overloaded; retry later. Either the leader's disk is falling behind, \
          or the leader has reached its limit of {max_uncommitted_bytes} uncommitted bytes, its \
          limit of {max_queued_requests} queued requests, or --max-pending-bytes"
     )]
     GroupOverloaded {
-        /// The partition's Raft group.
-        group: GroupId,
+        /// The name of the Raft group, such as `orders/3` or `system`.
+        group: String,
         /// The limit on uncommitted bytes per group.
         max_uncommitted_bytes: usize,
         /// The limit on queued requests per node.
@@ -145,6 +145,15 @@ pub enum RequestError {
     #[error("keyspace {name:?} does not exist")]
     UnknownKeyspace {
         /// The requested name.
+        name: String,
+    },
+    /// A restore into the keyspace is running or has failed. The request was not started.
+    #[error(
+        "keyspace {name:?} is being restored and serves no requests until the restore is \
+         complete; if `coterie restore` has failed, run it again"
+    )]
+    KeyspaceRestoring {
+        /// The name of the keyspace.
         name: String,
     },
     /// The operation or option is not supported in the keyspace's mode (quorum or strong).
@@ -191,7 +200,8 @@ pub enum RequestError {
         /// The conflict, and how to resolve it.
         reason: String,
     },
-    /// A long-running operation failed after it started, and may be partially applied.
+    /// The operation started, but did not finish or lost its response. It may have been applied in
+    /// part or in full.
     #[error("{reason}")]
     Unfinished {
         /// Which part did not complete, and why.
@@ -201,12 +211,12 @@ pub enum RequestError {
     /// number. This attempt had no effect.
     #[error("session: {0}")]
     Session(SessionError),
-    /// No leader of the partition's Raft group could be reached before the deadline. The request
+    /// No leader of the Raft group could be reached before the deadline. The request
     /// was not started.
-    #[error("{} has no leader: {reason}; safe to retry", format_group(*group))]
+    #[error("{} has no leader: {reason}; safe to retry", format_group(group))]
     NoLeader {
-        /// The partition's Raft group.
-        group: GroupId,
+        /// The name of the Raft group, such as `orders/3` or `system`.
+        group: String,
         /// A description of the replicas that are down or, if none are down, the error from the
         /// last attempt to reach a leader.
         reason: String,
@@ -216,11 +226,11 @@ pub enum RequestError {
     #[error(
         "no response from {} after {waited_ms} ms: the request timed out or the leader was lost; \
          a write may or may not have been applied",
-        format_group(*group)
+        format_group(group)
     )]
     OutcomeUnknown {
-        /// The partition's Raft group.
-        group: GroupId,
+        /// The name of the Raft group, such as `orders/3` or `system`.
+        group: String,
         /// How long the coordinator waited, in milliseconds.
         waited_ms: u64,
     },
@@ -404,11 +414,8 @@ fn format_operation_label(index: Option<usize>) -> String {
     index.map_or_else(|| "the operation".to_owned(), |index| format!("operation {index}"))
 }
 
-fn format_group(group: GroupId) -> String {
-    match group {
-        GroupId::SYSTEM => "the system group".to_owned(),
-        partition => format!("partition {partition}"),
-    }
+fn format_group(name: &str) -> String {
+    if name == "system" { "the system group".to_owned() } else { format!("shard {name}") }
 }
 
 fn format_current_state(current: Option<&StoredValue>) -> String {
@@ -524,6 +531,12 @@ impl RequestError {
             // the end of this file.
             _ => self.kind().outcome.unwrap_or(Outcome::Unknown),
         }
+    }
+
+    /// Returns a start time for a new session, in Unix milliseconds, if the error requires one.
+    pub fn usable_session_start_ms(&self) -> Option<u64> {
+        let RequestError::Session(error) = self else { return None };
+        error.usable_start_ms()
     }
 
     /// Returns how long a client should wait before it retries, or `None` if waiting does not help.
@@ -658,6 +671,7 @@ kinds! {
     E::Rejected { .. } => "rejected", NOT_ATTEMPTED, FailedPrecondition, 409, EXIT_FAILED;
     E::QuorumUnavailable { .. } => "quorum_unavailable", NOT_ATTEMPTED, Unavailable, 503, None;
     E::NotServing { .. } => NOT_SERVING, NOT_ATTEMPTED, Unavailable, 503, None;
+    E::KeyspaceRestoring { .. } => "keyspace_restoring", NOT_ATTEMPTED, Unavailable, 503, None;
     E::NoLeader { .. } => "no_leader", NOT_ATTEMPTED, Unavailable, 503, None;
     E::Overloaded { .. } | E::ShareExceeded { .. } | E::GroupOverloaded { .. } =>
         OVERLOADED, NOT_ATTEMPTED, ResourceExhausted, 429, None;
@@ -665,13 +679,13 @@ kinds! {
     E::ConditionFailed { .. } =>
         CONDITION_FAILED, FAILED, FailedPrecondition, 412, Some(CliExitCode::Condition);
     E::WrongValue { .. } => "wrong_value", FAILED, FailedPrecondition, 409, EXIT_FAILED;
-    E::Session(SessionError::Unknown { .. }) =>
+    E::Session(SessionError::Unknown { .. } | SessionError::StartInFuture { .. }) =>
         SESSION_UNKNOWN, FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::Session(SessionError::Acknowledged { .. }) =>
         SESSION_ACKNOWLEDGED, FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::Session(SessionError::WindowExceeded { .. }) =>
         SESSION_WINDOW_EXCEEDED, FAILED, FailedPrecondition, 409, EXIT_FAILED;
-    E::Session(SessionError::Reused { .. }) =>
+    E::Session(SessionError::Reused { .. } | SessionError::StartChanged { .. }) =>
         SESSION_REUSED, FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::TooManySiblings => "too_many_siblings", FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::SetTooLarge => "set_too_large", FAILED, FailedPrecondition, 409, EXIT_FAILED;

@@ -5,7 +5,8 @@ use serde::{Serialize, Serializer};
 
 use crate::group::reply::TxnOpResult;
 use crate::group::value::decode_set_elements;
-use crate::types::{Expiry, NodeId, Version};
+use crate::quorum::level::ReplicaList;
+use crate::types::{Expiry, NodeId, Revision, Version};
 
 /// The result of a successful request. Each operation sets only the fields that apply to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,6 +30,9 @@ pub struct Reply {
     /// request is a retry of an already applied write whose original results were too large to be
     /// cached.
     pub results: Vec<TxnOpResult>,
+    /// The revision of the key's shard as of which a read in a strong keyspace was served. Unlike
+    /// the version in the receipt, it is also known for a missing key.
+    pub read_revision: Option<Revision>,
     /// How the request was served, and with which guarantee.
     pub receipt: Receipt,
 }
@@ -65,7 +69,7 @@ pub struct Receipt {
     /// members if that is smaller.
     pub replicas: u32,
     /// The nodes whose responses counted toward the quorum.
-    pub acknowledged: Vec<NodeId>,
+    pub acknowledged: ReplicaList<NodeId>,
     /// The primary replicas for which the write had been stored as a hint by the time the reply was
     /// sent.
     pub hinted: Vec<NodeId>,
@@ -74,7 +78,8 @@ pub struct Receipt {
     pub fallbacks: Vec<NodeId>,
     /// The stale replicas that were repaired before the reply was sent.
     pub repaired: Vec<NodeId>,
-    /// True while the cluster has fewer members than the replication factor.
+    /// True if the key has fewer replicas than the replication factor, because the cluster is too
+    /// small or new replicas are still being added.
     pub under_replicated: bool,
     /// The consistency that was provided: `linearizable`, `lease` or `stale`. Strong keyspaces
     /// only.

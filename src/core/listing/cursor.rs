@@ -20,7 +20,7 @@ use crate::listing::ListPosition;
 use crate::types::{Key, KeyspaceId, PartitionId, from_hex, hex};
 
 /// The format version of cursors and watch resume tokens.
-const FORMAT_VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 2;
 
 /// The reason a list cursor or a watch resume token is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -47,17 +47,6 @@ pub enum CursorError {
     UnknownPartition {
         /// The zero-based partition number in the cursor or token.
         partition: u16,
-        /// The number of partitions in this cluster.
-        partitions: u32,
-    },
-    /// The token was issued by a cluster with a different number of partitions.
-    #[error(
-        "issued by a cluster with {issued_with} partitions, but this cluster has {partitions}; \
-         omit it to start over"
-    )]
-    PartitionCountMismatch {
-        /// The number of partitions in the cluster that issued the token.
-        issued_with: u32,
         /// The number of partitions in this cluster.
         partitions: u32,
     },
@@ -89,11 +78,12 @@ pub fn decode_cursor(
     prefix: &[u8],
     partitions: u32,
 ) -> Result<ListPosition, CursorError> {
-    let mut rest = decode_payload(text, keyspace, crc32c::crc32c(prefix))?;
+    let (header, mut rest) = decode_payload(text)?;
+    header.check_matches(keyspace, crc32c::crc32c(prefix))?;
     let partition = rest.try_get_u16()?;
     let after = match (rest.try_get_u8()?, rest.is_empty()) {
         (0, true) => None,
-        (1, false) => Some(Key(rest)),
+        (1, false) => Some(Key::from(rest)),
         _ => return Err(CursorError::Malformed),
     };
     if u32::from(partition) >= partitions {
@@ -117,25 +107,40 @@ pub(crate) fn encode_with_checksum(mut bytes: Vec<u8>) -> String {
     hex(&bytes)
 }
 
-/// Decodes a cursor or watch token, verifies its checksum and its header (see [`encode_header`]),
-/// and returns the bytes after the header.
-pub(crate) fn decode_payload(
-    text: &str,
+/// The listing or watch that a cursor or token was issued for (see [`encode_header`]).
+pub(crate) struct CursorHeader {
     keyspace: KeyspaceId,
     selection_checksum: u32,
-) -> Result<Bytes, CursorError> {
+}
+
+impl CursorHeader {
+    /// Checks that the cursor or token was issued for this keyspace and this key or prefix.
+    pub(crate) fn check_matches(
+        &self,
+        keyspace: KeyspaceId,
+        selection_checksum: u32,
+    ) -> Result<(), CursorError> {
+        if self.keyspace != keyspace {
+            return Err(CursorError::WrongKeyspace);
+        }
+        if self.selection_checksum != selection_checksum {
+            return Err(CursorError::WrongKeyOrPrefix);
+        }
+        Ok(())
+    }
+}
+
+/// Decodes a cursor or watch token, verifies its checksum and its version, and returns its header
+/// and the bytes after the header.
+pub(crate) fn decode_payload(text: &str) -> Result<(CursorHeader, Bytes), CursorError> {
     let mut bytes = Bytes::from(decode_with_checksum(text).ok_or(CursorError::Malformed)?);
     let version = bytes.try_get_u8()?;
     if version != FORMAT_VERSION {
         return Err(CursorError::UnsupportedVersion(version));
     }
-    if bytes.try_get_u32()? != keyspace.0 {
-        return Err(CursorError::WrongKeyspace);
-    }
-    if bytes.try_get_u32()? != selection_checksum {
-        return Err(CursorError::WrongKeyOrPrefix);
-    }
-    Ok(bytes)
+    let keyspace = KeyspaceId(bytes.try_get_u32()?);
+    let selection_checksum = bytes.try_get_u32()?;
+    Ok((CursorHeader { keyspace, selection_checksum }, bytes))
 }
 
 fn decode_with_checksum(text: &str) -> Option<Vec<u8>> {
@@ -189,10 +194,10 @@ mod tests {
     #[test]
     fn cursor_with_unknown_format_version_is_rejected() {
         let mut bytes = decode_with_checksum(&sample_cursor(3, None)).expect("the cursor is valid");
-        bytes[0] = 2;
+        bytes[0] = 1;
         assert_eq!(
             decode_cursor(&encode_with_checksum(bytes)),
-            Err(CursorError::UnsupportedVersion(2))
+            Err(CursorError::UnsupportedVersion(1))
         );
     }
 
@@ -202,7 +207,7 @@ mod tests {
             partition in 0..16_u16,
             after in proptest::option::of(proptest::collection::vec(any::<u8>(), 1..40)),
         ) {
-            let after = after.map(|bytes| Key(Bytes::from(bytes)));
+            let after = after.map(|bytes| Key::new(&bytes));
             let position = ListPosition { partition: PartitionId(partition), after };
             let text = encode_cursor(KEYSPACE, b"user:", &position);
             prop_assert_eq!(decode_cursor(&text), Ok(position));

@@ -163,7 +163,6 @@ impl<T: PageRow> PageBuilder<T> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use bytes::Bytes;
     use proptest::prelude::*;
 
     use super::*;
@@ -276,7 +275,7 @@ mod tests {
         request: &PartitionRowsRequest,
         at_most: usize,
     ) -> (Vec<Key>, Option<Key>) {
-        let key = |number: &u8| Key(Bytes::copy_from_slice(&[*number]));
+        let key = |number: &u8| Key::new(&[*number]);
         let above = |key: &Key| request.position.after.as_ref().is_none_or(|after| key > after);
         let mut rest = keys.iter().map(key).filter(above);
         let max_rows = at_most.min(request.max_rows as usize);

@@ -10,11 +10,12 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::consistency::Consistency;
+use crate::group::verification::ReplicaReport;
 use crate::message::replica::{PeerReply, RequestId};
 use crate::message::{ListPage, ListRange};
 use crate::raft;
 use crate::raft::entry::LogStart;
-use crate::types::{GroupId, Key, KeyspaceId, LogIndex, NodeId, Record, ReplicaId, Row};
+use crate::types::{GroupId, Key, KeyspaceId, LogIndex, NodeId, Record, ReplicaId, Revision, Row};
 use crate::watch::{WatchPage, WatchPoll};
 
 /// A Raft message and the group that it belongs to.
@@ -60,7 +61,7 @@ pub enum GroupRequest {
         /// The consistency level of the read.
         consistency: Consistency,
     },
-    /// Lists keys in the partition.
+    /// Lists keys in the shard.
     List {
         /// The keyspace of the keys.
         keyspace: KeyspaceId,
@@ -72,6 +73,9 @@ pub enum GroupRequest {
     /// Returns the changes to watched keys after a Raft log index, and waits if there are none yet.
     /// Any replica can serve this request.
     Watch(Box<WatchPoll>),
+    /// Returns the digests of the receiving node's replica, whether or not it is the leader. The
+    /// request does not wake a quiet group.
+    Digests,
 }
 
 /// The reply to a [`Forward`].
@@ -84,10 +88,12 @@ pub enum GroupResponse {
     Proposed(Bytes),
     /// The result of a read.
     Read {
-        /// The key's record, or `None` if it was never written.
+        /// The key's record, or `None` if it was never written or its tombstone was removed.
         record: Option<Record>,
         /// The applied index that the result reflects.
         applied: LogIndex,
+        /// The group's revision at that index.
+        revision: Revision,
     },
     /// A page of the keys that have a value. The version of each key is the revision that the Raft
     /// group assigned to the key's last change.
@@ -99,10 +105,12 @@ pub enum GroupResponse {
     },
     /// The changes found by a watch request.
     Watched(WatchPage),
+    /// The digests of the responding replica.
+    Digests(ReplicaReport),
 }
 
-/// The reason why a forwarded request failed. For every variant except `Unknown`, the request had
-/// no effect.
+/// The reason why a forwarded request failed. The request had no effect, unless
+/// [`ForwardRejection::may_have_taken_effect`] returns true.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ForwardRejection {
     /// The receiver is not the group's leader. The sender can retry on the leader.
@@ -133,6 +141,22 @@ pub enum ForwardRejection {
     /// The node is shutting down or has not joined the cluster yet.
     #[error("the node is not serving requests")]
     NotServing,
+    /// The command needs the current time, and the leader knows too few clocks to confirm it.
+    #[error(
+        "the leader cannot start a TTL because it has clock readings from fewer than half of the \
+         members; reconnect or remove the members that are down"
+    )]
+    TimeUnconfirmed,
+    /// The command was applied, but its response did not fit in the leader's memory budget.
+    #[error("the response did not fit in the leader's memory budget (--max-pending-bytes)")]
+    ResponseDropped,
+}
+
+impl ForwardRejection {
+    /// Returns whether the request may have taken effect although it failed.
+    pub fn may_have_taken_effect(self) -> bool {
+        matches!(self, ForwardRejection::Unknown | ForwardRejection::ResponseDropped)
+    }
 }
 
 /// The group, sender and receiver of a [`SnapshotChunk`].
@@ -220,7 +244,7 @@ impl SnapshotChunk {
 
     /// Computes the CRC32C of every field except the checksum itself.
     fn compute_checksum(&self) -> u32 {
-        let ids = [u64::from(self.group.0), self.to.0, self.from.0, self.transfer];
+        let ids = [self.group.to_bits(), self.to.0, self.from.0, self.transfer];
         let position = [u64::from(self.number), self.log_start.0, u64::from(self.last)];
         let header_crc = ids.into_iter().chain(position).fold(0, crc_append_u64);
         crc_append_rows(
@@ -249,8 +273,7 @@ pub struct SnapshotReply {
     pub outcome: Result<(), SnapshotRejection>,
 }
 
-/// The reason why a snapshot chunk was rejected. The discriminants match
-/// `proto/coterie/cluster/v1/cluster.proto`.
+/// The reason why a snapshot chunk was rejected. The discriminants are part of the peer protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotRejection {
     /// The chunk does not match its CRC32C. The sender resends it after a timeout.
@@ -388,7 +411,8 @@ mod tests {
     #[test]
     fn modified_row_fails_checksum() {
         let rows = vec![sample_row("a", Some("1")), sample_row("b", Some("2"))];
-        let route = ChunkRoute { group: GroupId(1), from: ReplicaId(2), to: ReplicaId(1) };
+        let route =
+            ChunkRoute { group: GroupId::for_test(1), from: ReplicaId(2), to: ReplicaId(1) };
         let mut chunk = SnapshotChunk::new(route, 9, 0, LogIndex(4), rows, None);
         assert!(chunk.has_valid_checksum());
         chunk.rows[1].record.value = Some(Bytes::from_static(b"3"));
@@ -404,7 +428,8 @@ mod tests {
             membership: Membership::initial([(ReplicaId(1), NodeId(1))].into()),
             membership_index: LogIndex(2),
         };
-        let route = ChunkRoute { group: GroupId(1), from: ReplicaId(2), to: ReplicaId(1) };
+        let route =
+            ChunkRoute { group: GroupId::for_test(1), from: ReplicaId(2), to: ReplicaId(1) };
         let chunk = SnapshotChunk::new(route, 9, 4, LogIndex(5), Vec::new(), Some(start()));
         assert!(chunk.has_valid_checksum());
         let changed = |change: fn(&mut SnapshotChunk)| {

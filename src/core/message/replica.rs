@@ -23,8 +23,8 @@ use crate::version::merging::CrdtChange;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// The priority of a message. Earlier variants are served first. The order matches
-/// `proto/coterie/cluster/v1/rows.proto`.
+/// The priority of a message. Earlier variants are served first. The discriminants are part of
+/// the peer protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TrafficClass {
     /// Client requests and Raft messages.
@@ -261,7 +261,7 @@ pub struct RangeDigest {
 /// The reason why a replica rejected a request.
 ///
 /// The request had no effect unless [`ReplicaRejection::is_in_doubt`] is true. The discriminants
-/// match `proto/coterie/cluster/v1/rows.proto`.
+/// are part of the peer protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReplicaRejection {
     /// A queue, memory or other resource limit was reached. It is safe to retry after a backoff.
@@ -319,11 +319,15 @@ pub enum ReplicaRejection {
     /// The increment would move the counter outside the range of a signed 64-bit integer.
     #[error("increment would overflow a signed 64-bit integer")]
     OutOfRange = 22,
+    /// The replica acknowledged the write, but has a newer version of the key. Replicas report this
+    /// as [`VersionRank::SupersededBy`], and the coordinator lists it in the error of a failed write.
+    #[error("the replica has a newer version of the key")]
+    Superseded = 24,
 }
 
 impl ReplicaRejection {
     /// Every variant, in declaration order, which differs from the order of the discriminants.
-    pub const ALL: [ReplicaRejection; 15] = [
+    pub const ALL: [ReplicaRejection; 16] = [
         ReplicaRejection::Overloaded,
         ReplicaRejection::DiskFull,
         ReplicaRejection::LogFailed,
@@ -339,6 +343,7 @@ impl ReplicaRejection {
         ReplicaRejection::TooManySiblings,
         ReplicaRejection::ContextNotReached,
         ReplicaRejection::OutOfRange,
+        ReplicaRejection::Superseded,
     ];
 
     /// Returns whether the row may be stored despite the rejection, now or after a restart.

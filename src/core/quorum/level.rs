@@ -3,8 +3,15 @@
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 use crate::types::NodeId;
+
+/// A list with up to one item for each replica of a key.
+///
+/// Every request builds several such lists. They allocate only if they have more items than the
+/// default replication factor.
+pub type ReplicaList<T> = SmallVec<[T; 3]>;
 
 /// A named quorum size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

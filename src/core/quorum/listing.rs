@@ -24,7 +24,7 @@ use std::time::Duration;
 use crate::kv::RequestError;
 use crate::message::{ListPage, ReplicaRejection};
 use crate::plant;
-use crate::quorum::level::{Outcome, PrimaryReplica};
+use crate::quorum::level::{Outcome, PrimaryReplica, ReplicaList};
 use crate::quorum::timeout_error;
 use crate::types::{Key, MergeStrategy, Moment, NodeId, Record};
 use crate::version::merging::merge_records;
@@ -34,7 +34,7 @@ use crate::version::merging::merge_records;
 pub struct ListParams {
     /// The first N distinct nodes of the preference list, in the order to contact them (nearest
     /// first).
-    pub primaries: Vec<PrimaryReplica>,
+    pub primaries: ReplicaList<PrimaryReplica>,
     /// The read quorum (R). At least 1.
     pub required: u32,
     /// The keyspace's merge policy.

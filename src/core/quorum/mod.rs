@@ -15,7 +15,7 @@ pub mod write;
 
 use crate::kv::RequestError;
 use crate::message::ReplicaRejection;
-pub use level::{Outcome, PrimaryReplica};
+pub use level::{Outcome, PrimaryReplica, ReplicaList};
 
 /// Creates a timeout error with the required and received number of responses. The coordinator
 /// fills in the elapsed time.

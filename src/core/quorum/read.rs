@@ -58,7 +58,7 @@ use std::time::Duration;
 use self::replica::{ReadReplicaState, ReadRole, RepairState, RequestState, ResponseState};
 use crate::kv::RequestError;
 use crate::message::{ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, VersionRank};
-use crate::quorum::level::{Outcome, PrimaryReplica, TransferOwnerSet};
+use crate::quorum::level::{Outcome, PrimaryReplica, ReplicaList, TransferOwnerSet};
 use crate::quorum::timeout_error;
 use crate::types::{MergeStrategy, Moment, NodeId, Record, Version};
 use crate::version::dvv::Context;
@@ -68,7 +68,7 @@ use crate::version::dvv::Context;
 pub struct ReadParams {
     /// The first N distinct nodes of the preference list, in the order to contact them (nearest
     /// first). Any other nodes in `second_owners` come after them.
-    pub primaries: Vec<PrimaryReplica>,
+    pub primaries: ReplicaList<PrimaryReplica>,
     /// The read quorum (R). At least 1.
     pub required: u32,
     /// The keyspace's merge strategy. In a siblings keyspace, the result is the merge of all
@@ -81,6 +81,9 @@ pub struct ReadParams {
     /// Whether read repair is blocking: the response to the client waits until `required` replicas
     /// store the record that is returned.
     pub blocking_repair: bool,
+    /// Whether only the newest version is needed, and no value. Such a read cannot repair replicas,
+    /// so `blocking_repair` must not be set.
+    pub version_only: bool,
     /// During a partition transfer, the set of owners that receives writes but does not serve this
     /// read. A quorum of these owners must also store the returned record. Used only with
     /// `blocking_repair`.
@@ -122,8 +125,10 @@ pub enum ReadEffect {
 pub struct ReadSuccess {
     /// The newest record, which may be a tombstone. `None` if no contacted replica has a record.
     pub record: Option<Record>,
+    /// The newest version. Unlike `record`, it is also set by a `version_only` read.
+    pub version: Option<Version>,
     /// The replicas whose responses counted toward the quorum.
-    pub responded: Vec<NodeId>,
+    pub responded: ReplicaList<NodeId>,
     /// The replicas that acknowledged a repair before the response.
     pub repaired: Vec<NodeId>,
 }
@@ -134,7 +139,7 @@ pub struct ReadQuorum {
     /// The parameters of the read. The client's causal context in `setup.seen` is cleared once the
     /// merged record covers every write in it.
     setup: ReadParams,
-    replicas: Vec<ReadReplicaState>,
+    replicas: ReplicaList<ReadReplicaState>,
     /// The quorum size for each `ReadRole`, indexed by role: R, and the quorum of the second owner
     /// set during a partition transfer.
     required: [usize; 2],
@@ -314,7 +319,7 @@ enum ReplicaSelector {
 
 /// Creates the tracking state for each primary, and records whether it counts toward R, belongs to
 /// the second owner set of a transfer, or both.
-fn initial_replica_states(setup: &ReadParams) -> Vec<ReadReplicaState> {
+fn initial_replica_states(setup: &ReadParams) -> ReplicaList<ReadReplicaState> {
     let roles = |index, node| match &setup.second_owners {
         None => [true, false],
         Some(second_owners) => {
@@ -423,8 +428,8 @@ impl ReadQuorum {
         // Request only the version if a value has arrived or is expected. CRDT rows are always
         // needed in full, because they are merged.
         let has_value = self.value_counted && !self.needs_full_record();
-        let version_only =
-            !self.setup.merge.is_crdt() && (has_value || self.may_still_receive_value());
+        let version_only = self.setup.version_only
+            || (!self.setup.merge.is_crdt() && (has_value || self.may_still_receive_value()));
         let want = if version_only { ReadMode::Version } else { ReadMode::Value };
         let mut uncontacted = self.replicas.iter_mut().filter(|replica| replica.is_uncontacted());
         let next = uncontacted.find(|replica| match selector {
@@ -474,12 +479,15 @@ impl ReadQuorum {
     }
 
     fn build_success(&self) -> ReadSuccess {
+        let responded = self.nodes_matching(|replica| {
+            replica.has_role(ReadRole::Responder) && replica.counts_toward_quorum()
+        });
+        let repaired = self.nodes_matching(|replica| replica.repair == RepairState::Done);
         ReadSuccess {
             record: self.newest_record().cloned(),
-            responded: self.nodes_matching(|replica| {
-                replica.has_role(ReadRole::Responder) && replica.counts_toward_quorum()
-            }),
-            repaired: self.nodes_matching(|replica| replica.repair == RepairState::Done),
+            version: self.newest,
+            responded: responded.collect(),
+            repaired: repaired.collect(),
         }
     }
 

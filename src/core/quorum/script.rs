@@ -7,7 +7,7 @@
 
 use crate::kv::RequestError;
 use crate::message::ReplicaRejection;
-use crate::quorum::level::PrimaryReplica;
+use crate::quorum::level::{PrimaryReplica, ReplicaList};
 use crate::types::{Moment, NodeId};
 
 /// The deadline of every scripted request.
@@ -60,7 +60,7 @@ pub(super) fn numbers_after_keyword(setup: &str, name: &str) -> Vec<i64> {
     words.map_while(|word| word.parse().ok()).collect()
 }
 
-pub(super) fn parse_primaries(setup: &str) -> Vec<PrimaryReplica> {
+pub(super) fn parse_primaries(setup: &str) -> ReplicaList<PrimaryReplica> {
     let primary = |n: i64| PrimaryReplica { node: NodeId(n.unsigned_abs()), reachable: n > 0 };
     numbers_after_keyword(setup, "primaries").into_iter().map(primary).collect()
 }

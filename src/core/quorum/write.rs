@@ -28,13 +28,21 @@
 //! To detect this, each replica reports whether the current write is the newest version of the key
 //! on that replica. If that is true on a majority, the write supersedes every write that a majority
 //! acknowledged earlier. Success therefore requires that W replicas store the write and that it was
-//! the newest version on min(W, majority) of them. Otherwise the write fails as
-//! [superseded](WriteError), and the coordinator retries it with a timestamp above the reported
-//! version.
+//! the newest version on min(W, majority) of them.
 //!
-//! The check never requires more than a majority, because an unnecessary retry can be harmful.
-//! Another client may already have read the current write and overwritten it. The retry's higher
-//! timestamp would then undo that client's write.
+//! Otherwise the coordinator may retry the write with a timestamp above the reported version, but
+//! only if no quorum read can return the first version. If one could, another client might already
+//! have read and overwritten it, and the retry would undo that client's write. A quorum read
+//! returns only a version that has been the newest on a majority. The retry is therefore
+//! [allowed](WriteError) once so many replicas have reported a newer version that the others are
+//! not a majority. A replica that does not reply counts as one of the others. If the replies allow
+//! neither success nor a retry, the outcome is unknown.
+//!
+//! That would be common for contended keys while a replica is down. When
+//! [`WriteParams::needs_version_fetch`] predicts it, the coordinator first fetches the newest
+//! version from the replicas and writes above it (Attiya, Bar-Noy and Dolev, "Sharing Memory
+//! Robustly in Message-Passing Systems", 1995). Any newer version then belongs to a concurrent
+//! write, so every acknowledgment counts and the write is never retried.
 //!
 //! # Partition transfers
 //!
@@ -48,23 +56,14 @@ mod slot;
 #[cfg(test)]
 mod tests;
 
-use std::time::Duration;
-
 use self::slot::{MissedWriteDestination, PrimaryState, PrimaryWriteProgress};
 use crate::kv::RequestError;
 use crate::message::{ReplicaRejection, VersionRank};
 use crate::plant;
-use crate::quorum::level::{Outcome, PrimaryReplica, TransferOwnerSet, majority_size};
+use crate::quorum::level::{Outcome, PrimaryReplica, ReplicaList, TransferOwnerSet, majority_size};
 use crate::quorum::timeout_error;
 use crate::types::{Moment, NodeId, Version};
 pub use slot::WriteEffect;
-
-/// How long a write waits for the remaining replicas after one replica reports that it already has
-/// a newer version.
-///
-/// The write can still succeed if it is the newest version on enough of the remaining replicas. All
-/// requests were sent together, so most replicas reply within this time.
-pub const SUPERSEDED_GRACE_PERIOD: Duration = Duration::from_millis(20);
 
 /// The parameters of one write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -72,7 +71,7 @@ pub struct WriteParams {
     /// The replicas to write to: the first N distinct nodes of the key's preference list. If the
     /// partition is being transferred, the list continues with those future owners that are not
     /// among these N nodes.
-    pub primaries: Vec<PrimaryReplica>,
+    pub primaries: ReplicaList<PrimaryReplica>,
     /// The reachable nodes that follow the first N in the preference list, in order. In a sloppy
     /// quorum, they store hints in place of unavailable primaries. Used only if `sloppy` is set.
     pub fallbacks: Vec<NodeId>,
@@ -82,8 +81,41 @@ pub struct WriteParams {
     pub next_owners: Option<TransferOwnerSet>,
     /// Whether fallbacks count toward W (a sloppy quorum).
     pub sloppy: bool,
+    /// Whether the write's version is above the versions that min(W, majority) replicas reported
+    /// after the request started. If so, newer versions on replicas are ignored.
+    pub is_version_fetched: bool,
     /// The deadline of the client request.
     pub deadline: Moment,
+}
+
+impl WriteParams {
+    /// Returns whether the coordinator should fetch the key's newest version before it writes,
+    /// because the replicas' replies may allow neither success nor a retry. `is_responsive` returns
+    /// whether a reachable primary is expected to acknowledge the write.
+    pub fn needs_version_fetch(&self, is_responsive: impl Fn(NodeId) -> bool) -> bool {
+        let reachable = || self.primaries.iter().filter(|primary| primary.reachable);
+        if reachable().count() < self.required as usize {
+            // Either the write is not attempted, or it depends on fallbacks, which have no versions.
+            return false;
+        }
+        // Future owners may lack the key, and then cannot rule out that the write is readable.
+        if self.next_owners.is_some() {
+            return true;
+        }
+        let replicas = self.primaries.len();
+        let fallbacks = if self.sloppy { self.fallbacks.len() } else { 0 };
+        let substitutes = fallbacks.min(replicas - reachable().count());
+        let replies =
+            reachable().filter(|primary| is_responsive(primary.node)).count() + substitutes;
+        // The replies are inconclusive if both kinds, newest and superseded, are one short.
+        let required_newest = self.required.clamp(1, majority_size(replicas as u32)) as usize;
+        replies < required_newest + blocking_size(replicas) - 1
+    }
+}
+
+/// Returns the smallest number of `replicas` that intersects every majority.
+fn blocking_size(replicas: usize) -> usize {
+    replicas.div_ceil(2)
 }
 
 /// The result of a successful write: which nodes acknowledged it, and which replicas get a hint.
@@ -91,17 +123,30 @@ pub struct WriteParams {
 pub struct WriteSuccess {
     /// The nodes whose acknowledgments counted toward the quorum. Each is a primary, or the
     /// fallback that substituted for one.
-    pub acknowledged: Vec<NodeId>,
+    pub acknowledged: ReplicaList<NodeId>,
     /// The primaries that missed the write and have a hint stored for them. Each hint is either on
     /// the coordinator or on a fallback node.
     pub hinted: Vec<NodeId>,
     /// The nodes in `acknowledged` that are fallbacks rather than primaries.
     pub fallbacks: Vec<NodeId>,
+    /// The nodes in `acknowledged` that counted only toward the quorum of the next owners, while
+    /// the partition is being transferred.
+    pub for_next_owners: Vec<NodeId>,
 }
 
-/// A failed write. The first element is the error. The second is set if the write failed because
-/// replicas already had newer versions, and holds the newest of those versions. A retry needs a
-/// timestamp above that version.
+impl WriteSuccess {
+    /// Removes the acknowledgments that did not count toward the quorum of the current owners.
+    pub fn for_current_owners(mut self) -> WriteSuccess {
+        let for_next_owners = std::mem::take(&mut self.for_next_owners);
+        self.acknowledged.retain(|node| !for_next_owners.contains(node));
+        self.fallbacks.retain(|node| !for_next_owners.contains(node));
+        self
+    }
+}
+
+/// A failed write. The first element is the error. The second is set if so many replicas had newer
+/// versions that no quorum read can return this one, and holds the newest of those versions. The
+/// write can then be retried with a timestamp above that version.
 pub type WriteError = (RequestError, Option<Version>);
 
 /// The state machine for one quorum write.
@@ -110,15 +155,16 @@ pub struct WriteQuorum {
     /// The parameters of the write. A node is removed from `setup.fallbacks` once it substitutes
     /// for a primary.
     setup: WriteParams,
-    slots: Vec<PrimaryWriteProgress>,
+    slots: ReplicaList<PrimaryWriteProgress>,
     /// The acknowledgments required from the partition's current owners (index 0) and from the
     /// future owners to which it is being transferred (index 1). If there is no transfer, index 1
     /// requires none.
     quorums: [OwnerSetQuorum; 2],
     rejections: Vec<(NodeId, ReplicaRejection)>,
-    /// Set once a replica reports a version newer than this write. Holds the newest such version,
-    /// and the time until which to wait for the remaining replicas.
-    superseded: Option<(Version, Moment)>,
+    /// The newest version that a replica has reported as superseding this write.
+    superseded_by: Option<Version>,
+    /// A bitmask of the primaries that have reported a newer version, indexed like `slots`.
+    superseded_slots: u64,
     /// Whether any node may have applied the write. Once true, it stays true.
     may_be_applied: bool,
     /// Whether the result of the write has been determined.
@@ -162,20 +208,21 @@ impl WriteQuorum {
     /// is a fallback). `rank` indicates whether the write is the newest version of the key on that
     /// node.
     pub fn on_ack(&mut self, from: NodeId, rank: VersionRank, now: Moment) {
+        let rank = if self.setup.is_version_fetched { VersionRank::Newest } else { rank };
         // Duplicate and unsolicited acknowledgments match no outstanding request, and are ignored.
-        let mut is_expected = false;
-        for slot in &mut self.slots {
-            is_expected |= slot.record_ack(from, rank == VersionRank::Newest);
+        let mut acked_slots = 0;
+        for (index, slot) in self.slots.iter_mut().enumerate() {
+            if slot.record_ack(from, rank == VersionRank::Newest) {
+                acked_slots |= primary_bit(index);
+            }
         }
+        let is_expected = acked_slots != 0;
         self.may_be_applied |= is_expected;
         match rank {
             VersionRank::SupersededBy(newer) if is_expected => {
-                // The wait for the remaining replicas (`SUPERSEDED_GRACE_PERIOD`) starts when the
-                // first replica reports a newer version. Later reports do not extend it.
-                let until =
-                    self.superseded.map_or(now + SUPERSEDED_GRACE_PERIOD, |(_, until)| until);
-                let newest = self.superseded.map_or(newer, |(before, _)| before.max(newer));
-                self.superseded = Some((newest, until));
+                self.superseded_by = self.superseded_by.max(Some(newer));
+                self.superseded_slots |= acked_slots;
+                self.rejections.push((from, ReplicaRejection::Superseded));
             }
             // The replica stored the write but cannot determine whether it is the newest version of
             // the key. Record this as a rejection, so that it appears in the error if the write
@@ -216,8 +263,7 @@ impl WriteQuorum {
         self.check_for_completion(now);
     }
 
-    /// Advances the state machine's clock to `now`. This can time out the write, or end the
-    /// [`SUPERSEDED_GRACE_PERIOD`].
+    /// Advances the state machine's clock to `now`. This can time out the write.
     pub fn on_tick(&mut self, now: Moment) {
         self.check_for_completion(now);
     }
@@ -242,10 +288,7 @@ impl WriteQuorum {
     /// Returns the time at which `on_tick` must next be called.
     #[cfg(test)]
     pub(crate) fn next_deadline(&self) -> Option<Moment> {
-        let grace_deadline = self.superseded.filter(|_| !self.decided).map(|(_, until)| until);
-        let next =
-            grace_deadline.map_or(self.setup.deadline, |until| until.min(self.setup.deadline));
-        (!self.expired && !self.is_done()).then_some(next)
+        (!self.expired && !self.is_done()).then_some(self.setup.deadline)
     }
 
     /// Returns true once no further event can have an effect, so the state machine can be dropped.
@@ -409,19 +452,16 @@ impl WriteQuorum {
             };
             let is_impossible =
                 |quorum: &OwnerSetQuorum| !self.would_meet_quorum(quorum, open(quorum));
-            if let Some(quorum) = self.quorums.into_iter().find(is_impossible) {
+            if self.quorums.iter().all(|quorum| self.would_meet_quorum(quorum, 0)) {
+                self.set_result(Ok(self.build_success()));
+            } else if self.is_unreadable() {
+                self.fail_write(&self.quorums[0].clone(), self.superseded_by);
+            } else if let Some(quorum) = self.quorums.into_iter().find(is_impossible)
+                && !self.may_become_unreadable()
+            {
                 // Fail early: the partition's current owners, or its future owners during a
                 // transfer, cannot reach their quorum even if all outstanding requests succeed.
-                self.fail_write(&quorum);
-            } else if self.quorums.iter().all(|quorum| self.would_meet_quorum(quorum, 0)) {
-                self.set_result(Ok(self.build_success()));
-            } else if self.superseded.is_some_and(|(_, until)| now >= until)
-                && self.is_stored_on_quorum()
-            {
-                // W replicas store the write, but some have a newer version, and the remaining
-                // replicas did not reply within `SUPERSEDED_GRACE_PERIOD`. Fail now, so that the
-                // coordinator has time to retry with a higher timestamp.
-                self.fail_write(&self.quorums[0].clone());
+                self.fail_write(&quorum, None);
             }
         }
         // Check the deadline last, so that an acknowledgment that arrives at the deadline still
@@ -442,14 +482,39 @@ impl WriteQuorum {
         self.count_primaries(quorum, |slot| quorum.counts_ack_from(slot))
     }
 
-    /// Returns true if at least W of the partition's current owners have stored the write,
-    /// including those that reported a newer version.
-    fn is_stored_on_quorum(&self) -> bool {
-        let current = &self.quorums[0];
-        let has_write = |slot: &PrimaryWriteProgress| {
-            current.counts_ack_from(slot) || slot.state == PrimaryState::Superseded
-        };
-        self.count_primaries(current, has_write) >= current.required
+    /// Returns the number of acknowledgments to report in an error. If enough replicas stored the
+    /// write but too few had it as their newest version, only the latter are counted.
+    fn reported_ack_count(&self, quorum: &OwnerSetQuorum) -> u32 {
+        let stored = self.ack_count(quorum);
+        let newest =
+            self.count_primaries(quorum, |slot| slot.node_counted_toward_quorum().is_some());
+        (if stored < quorum.required { stored } else { newest }) as u32
+    }
+
+    /// Returns true if no quorum read can have returned this version of the write, or ever will.
+    fn is_unreadable(&self) -> bool {
+        plant!(ReadableWriteRetried, return self.superseded_by.is_some());
+        self.intersects_every_majority(self.superseded_slots)
+    }
+
+    /// Returns true if a replica has reported a newer version, and the outstanding replies could
+    /// still show that the write is unreadable.
+    fn may_become_unreadable(&self) -> bool {
+        let slots = self.slots.iter().enumerate();
+        let in_flight = slots.filter(|(_, slot)| slot.state == PrimaryState::InFlight);
+        let possible =
+            in_flight.fold(self.superseded_slots, |slots, (index, _)| slots | primary_bit(index));
+        self.superseded_by.is_some() && self.intersects_every_majority(possible)
+    }
+
+    /// Returns true if the primaries in the bitmask `slots` intersect every majority of the current
+    /// owners. During a transfer the same must hold for the future owners, which may serve reads
+    /// on their own by the time the replies arrive.
+    fn intersects_every_majority(&self, slots: u64) -> bool {
+        self.quorums.iter().filter(|quorum| quorum.required > 0).all(|quorum| {
+            let owners = self.count_primaries(quorum, |_| true);
+            (slots & quorum.slots).count_ones() as usize >= blocking_size(owners).max(1)
+        })
     }
 
     /// Returns the quorum that is missing more acknowledgments: either that of the partition's
@@ -467,10 +532,7 @@ impl WriteQuorum {
     }
 
     fn build_success(&self) -> WriteSuccess {
-        let mut success = WriteSuccess {
-            acknowledged: Vec::with_capacity(self.slots.len()),
-            ..WriteSuccess::default()
-        };
+        let mut success = WriteSuccess::default();
         for (index, slot) in self.slots.iter().enumerate() {
             if self
                 .quorums
@@ -479,6 +541,9 @@ impl WriteQuorum {
             {
                 let node = slot.node_counted_toward_quorum().unwrap_or(slot.primary);
                 success.acknowledged.push(node);
+                if !self.quorums[0].contains_primary(index) {
+                    success.for_next_owners.push(node);
+                }
                 if node != slot.primary {
                     success.fallbacks.push(node);
                 }
@@ -490,29 +555,22 @@ impl WriteQuorum {
         success
     }
 
-    /// Fails the write because `quorum` cannot be met.
-    fn fail_write(&mut self, quorum: &OwnerSetQuorum) {
+    /// Fails the write because `quorum` was not met. `retry_above` is set if the write may be
+    /// retried with a timestamp above that version.
+    fn fail_write(&mut self, quorum: &OwnerSetQuorum, retry_above: Option<Version>) {
         // Cancel the requests that have not been sent yet. Their primaries get a hint instead, but
         // only if it turns out that some node may have applied the write.
         for slot in &mut self.slots {
             slot.cancel_queued_send();
         }
         let in_flight = self.slots.iter().any(PrimaryWriteProgress::is_in_flight);
-        let required = quorum.required as u32;
-        let received = self.ack_count(quorum) as u32;
-        self.set_result(Err(match self.superseded {
-            // A replica has a newer version. Return that version so that the coordinator can retry
-            // with a higher timestamp. The client sees the accompanying timeout error only if the
-            // coordinator cannot retry.
-            Some((newer, _)) if quorum.required_newest > 0 => {
-                (timeout_error(required, received, Outcome::Unknown), Some(newer))
-            }
-            _ => {
-                let outcome = failure_outcome(self.may_be_applied || in_flight);
-                let rejections = self.rejections.clone();
-                (RequestError::quorum_failed(required, received, rejections, outcome), None)
-            }
-        }));
+        let error = RequestError::quorum_failed(
+            quorum.required as u32,
+            self.reported_ack_count(quorum),
+            self.rejections.clone(),
+            failure_outcome(self.may_be_applied || in_flight),
+        );
+        self.set_result(Err((error, retry_above)));
     }
 
     /// Ends the write at its deadline. A node may have applied the write without replying, so a
@@ -525,7 +583,7 @@ impl WriteQuorum {
         }
         if !self.decided {
             let quorum = self.quorum_missing_most_acks();
-            let received = self.ack_count(&quorum) as u32;
+            let received = self.reported_ack_count(&quorum);
             let error = timeout_error(
                 quorum.required as u32,
                 received,

@@ -141,6 +141,7 @@ impl Membership {
         if next == *self {
             return Ok(None);
         }
+        plant!(JointConsensusSkipped, return Ok(Some(next)));
         // Adding or removing several voters at once could allow disjoint majorities. Use joint
         // consensus, in which a majority of the old voters is also required.
         if self.voters.symmetric_difference(&next.voters).count() > 1 {
@@ -284,9 +285,8 @@ impl Raft {
                 return Ok(());
             });
             // Disable lease reads. A lease is safe only because voters do not vote for another
-            // candidate within an election timeout of their last contact with the leader. Voters
-            // make an exception for the target of a transfer, so the target could be elected before
-            // the lease expires.
+            // candidate while it lasts. Voters make an exception for the target of a transfer, so
+            // the target could be elected before the lease expires.
             leader_state.lease_revoked = true;
             self.maybe_send_timeout_now(None);
         }

@@ -6,7 +6,8 @@
 //!
 //! A replica that has had contact with a leader within the election timeout ignores vote and
 //! pre-vote requests for higher terms, and does not adopt the candidate's term (section 4.2.3).
-//! Leader leases depend on this rule (section 6.4.1).
+//! Leader leases depend on this rule (section 6.4.1). If the connection to the leader closes, the
+//! replica waits only for as long as a lease can last.
 //!
 //! Like any other vote, a candidate's vote for itself counts only once it is durable. Otherwise the
 //! candidate could crash, forget that it voted, and vote again in the same term.
@@ -18,7 +19,11 @@ use crate::raft::membership::VoteResult;
 use crate::raft::message::{Append, AppendOutcome, AppendReply, Body, Heartbeat, Vote};
 use crate::raft::reads::Freshness;
 use crate::raft::replica::{Raft, RoleState};
-use crate::types::{LogIndex, ReplicaId, Term};
+use crate::types::{GroupId, LogIndex, ReplicaId, Term};
+
+/// The delay between the early elections of two followers, in ticks. It lets the first one win
+/// before the second one starts.
+const EARLY_ELECTION_STAGGER_TICKS: u64 = 2;
 
 impl Raft {
     /// Handles an append from the leader of the current term (Ongaro 2014, section 3.5).
@@ -32,7 +37,10 @@ impl Raft {
         // Detect a change to the log by comparing its last index and term. This also detects
         // truncation, because truncated entries are always replaced by entries with a different
         // term.
-        self.outbox.log_changed |= self.log.last_position() != last_before;
+        if self.log.last_position() != last_before {
+            self.outbox.log_changed = true;
+            self.last_append_tick = self.now;
+        }
         let (outcome, through) = match appended {
             Ok(matched) => {
                 // Entries after `matched` may be left over from a deposed leader, so the leader's
@@ -75,6 +83,7 @@ impl Raft {
         }
         self.state = RoleState::Follower;
         self.leader = Some(leader);
+        self.early_election_until = 0;
         // The response to this message may extend the leader's read lease, so this replica must not
         // vote for another candidate until that lease has expired.
         self.no_votes_before = self.no_votes_before.max(self.now + self.options.election_ticks);
@@ -114,6 +123,46 @@ impl Raft {
         }
     }
 
+    /// Reports that the connection to the node of [`Raft::leader`] has closed, which suggests that
+    /// the leader's process has exited. The follower then campaigns and votes as soon as any lease
+    /// that it has confirmed has expired, unless the leader contacts it first.
+    ///
+    /// The hint may be wrong. A pre-vote succeeds only if a majority has lost the leader, so one
+    /// broken connection causes no election. A quiet follower ignores the call, because it gets the
+    /// hint from [`NodeLiveness`](crate::raft::liveness::NodeLiveness).
+    ///
+    /// Followers campaign one after another. `group` varies their order, so that the groups of a
+    /// failed node get their new leaders on different nodes.
+    pub fn on_leader_disconnected(&mut self, group: GroupId) {
+        let Some(leader) = self.leader.filter(|_| !self.is_leader() && !self.quiet) else { return };
+        let lease_expiry = self.now + self.options.lease_ticks;
+        plant!(VoteBeforeLeaseExpiry, let lease_expiry = self.now);
+        self.no_votes_before = self.no_votes_before.min(lease_expiry);
+        let followers = || self.log.membership().voters.iter().filter(|voter| **voter != leader);
+        let Some(position) = followers().position(|voter| *voter == self.id) else { return };
+        let rotation = u64::from(group.keyspace.0) + u64::from(group.shard.0);
+        let rank = (position as u64 + rotation) % followers().count() as u64;
+        // Wait one more tick, because the other followers do not tick at the same instant.
+        let deadline = lease_expiry + 1 + rank * EARLY_ELECTION_STAGGER_TICKS;
+        self.election_deadline = self.election_deadline.min(deadline);
+        self.early_election_until = self.now + self.options.election_ticks;
+    }
+
+    /// Postpones an election that is due at tick `now` by another timeout, if the log has not
+    /// changed for several timeouts and `may_start` returns false. The replica still votes.
+    ///
+    /// Call this before [`Raft::tick`] to limit how many idle groups campaign at the same time.
+    pub fn postpone_idle_election_unless(&mut self, now: u64, may_start: impl FnOnce() -> bool) {
+        const MIN_IDLE_TIMEOUTS: u64 = 3;
+        let is_due = !self.is_leader() && !self.quiet && now >= self.election_deadline;
+        let is_idle =
+            now >= self.last_append_tick + MIN_IDLE_TIMEOUTS * self.options.election_ticks;
+        if is_due && is_idle && !may_start() {
+            self.leader = None;
+            self.election_deadline = now + self.random_election_timeout();
+        }
+    }
+
     /// Starts a pre-vote after the election timeout elapsed without leader contact or an election
     /// win.
     pub(super) fn on_election_timeout(&mut self) {
@@ -122,6 +171,12 @@ impl Raft {
         if !self.can_start_election() {
             self.state = RoleState::Follower;
             return;
+        }
+        if self.now < self.early_election_until {
+            // The other followers may notice the closed connection later than this one. Retry once
+            // each of them has had its turn.
+            let followers = self.log.membership().voters.len().saturating_sub(1).max(1) as u64;
+            self.election_deadline = self.now + followers * EARLY_ELECTION_STAGGER_TICKS;
         }
         // The replica's own pre-vote counts immediately, because pre-votes are not persisted.
         let votes = BTreeMap::from([(self.id, true)]);
@@ -182,9 +237,9 @@ impl Raft {
     }
 
     /// Returns whether this replica is the leader or had leader contact within the election
-    /// timeout.
+    /// timeout. A quiet follower has that contact through node heartbeats.
     fn has_recent_leader(&self) -> bool {
-        self.is_leader() || self.now < self.no_votes_before
+        self.is_leader() || self.quiet || self.now < self.no_votes_before
     }
 
     /// Starts an election in the next term. `transfer` is true if the current leader requested the

@@ -23,7 +23,7 @@ use crate::raft::change::LeaderRequestError;
 use crate::raft::entry::{Entry, LogPosition, Payload};
 use crate::raft::log::RaftLog;
 use crate::raft::message::{Append, AppendOutcome, AppendReply, Body, Heartbeat, Message};
-use crate::raft::progress::{FollowerProgress, LeaderState};
+use crate::raft::progress::{FollowerProgress, LeaderState, ProgressState};
 use crate::raft::reads::{Freshness, HeartbeatRoundHistory};
 use crate::raft::replica::{Raft, RoleState};
 use crate::types::{LogIndex, ReplicaId};
@@ -79,6 +79,7 @@ impl Raft {
             leader_state.appends_pending = true;
         }
         self.log.append(entry);
+        self.last_append_tick = self.now;
         self.outbox.log_changed = true;
         position
     }
@@ -261,7 +262,7 @@ impl Raft {
     ///
     /// Heartbeats are aligned to multiples of the interval, so that the heartbeats of all groups on
     /// a node can be batched into a few frames per peer.
-    fn next_heartbeat_tick(&self) -> u64 {
+    pub(super) fn next_heartbeat_tick(&self) -> u64 {
         let interval = self.options.heartbeat_ticks.max(1);
         (self.now / interval + 1) * interval
     }
@@ -328,7 +329,11 @@ impl Raft {
         // it is still unacknowledged at two consecutive checks. Linearizable reads cause extra
         // heartbeats, which can complete faster than a disk write. Checking on those heartbeats
         // would make a slow append look lost.
-        if round >= leader_state.heartbeat_round && !peer.heartbeat_acked {
+        //
+        // A probe is retried after a response to any round. If the round trip takes longer than the
+        // heartbeat interval, no response is to the latest periodic round.
+        let awaits_probe = peer.state == ProgressState::Probe { sent: true };
+        if (round >= leader_state.heartbeat_round || awaits_probe) && !peer.heartbeat_acked {
             peer.heartbeat_acked = true;
             peer.on_heartbeat_reply(round, last);
             leader_state.appends_pending |= peer.should_send_append(self.log.last_index());
@@ -369,14 +374,16 @@ impl Raft {
     /// at its commit index without contacting a quorum.
     ///
     /// The lease is measured from the send time of the latest heartbeats acknowledged by a quorum.
-    /// It lasts one tick less than the election timeout, because another replica's next tick can
-    /// occur up to one tick earlier than the leader's.
+    /// It lasts one tick less than `lease_ticks`, because another replica's next tick can occur up
+    /// to one tick earlier than the leader's. A quiet leader sends no heartbeats, so its lease
+    /// expires.
     pub fn has_lease(&self, now: u64) -> bool {
         let RoleState::Leader(leader_state) = &self.state else { return false };
         let lease_start = self
             .last_quorum_confirmation_tick()
             .filter(|_| self.options.lease_reads && !leader_state.lease_revoked);
-        lease_start.is_some_and(|tick| now + 1 < tick + self.options.election_ticks)
+        plant!(QuietLeaderKeepsLease if self.quiet, return lease_start.is_some());
+        lease_start.is_some_and(|tick| now + 1 < tick + self.options.lease_ticks)
     }
 
     /// Returns a bound on how stale this replica is, for reads with bounded staleness, or `None` if
@@ -388,10 +395,10 @@ impl Raft {
         if !self.is_leader() {
             return self.freshness;
         }
-        Some(Freshness {
-            tick: self.last_quorum_confirmation_tick()?,
-            commit: self.log.commit_index(),
-        })
+        let tick = self.last_quorum_confirmation_tick()?;
+        // While the group is idle, node heartbeats provide a more recent bound.
+        let renewed = self.freshness.filter(|fresh| fresh.tick > tick);
+        renewed.or(Some(Freshness { tick, commit: self.log.commit_index() }))
     }
 
     /// Returns whether heartbeats should be sent now, ahead of the timer, to confirm leadership for
@@ -412,10 +419,7 @@ impl Raft {
         let confirmed = self.highest_value_reached_by_quorum(current_round, |peer| peer.round);
         plant!(ReadIndexWithoutQuorum, let confirmed = current_round);
         let RoleState::Leader(leader_state) = &mut self.state else { return };
-        self.outbox
-            .ready
-            .reads
-            .append(&mut leader_state.reads.confirm_reads_through_round(confirmed));
+        leader_state.reads.confirm_reads_through_round(confirmed, &mut self.outbox.ready.reads);
     }
 
     /// Returns whether this leader may serve linearizable reads, which requires a committed entry

@@ -277,8 +277,7 @@ impl RaftLog {
     /// Returns the uncompacted entries in `from..=through`.
     pub(crate) fn entries_between(&self, from: LogIndex, through: LogIndex) -> &[Entry] {
         let entries = self.entries_from(from);
-        let count = entries.partition_point(|entry| entry.index <= through);
-        &entries[..count]
+        &entries[..count_through(entries, through)]
     }
 
     /// Returns the index of the last `Payload::Command` entry at or before `through`, or the log's
@@ -391,14 +390,14 @@ impl RaftLog {
             self.committed
         );
         let last = LogIndex(index.0 - 1);
-        self.entries.truncate(self.entries.partition_point(|entry| entry.index <= last));
+        self.entries.truncate(count_through(&self.entries, last));
         // Truncating a membership entry reverts to the previous membership (section 4.1).
         self.memberships.truncate(self.membership_offset(last) + 1);
         self.stable = self.stable.min(last);
     }
 
     fn drop_entries_through(&mut self, index: LogIndex) {
-        let count = self.entries.partition_point(|entry| entry.index <= index);
+        let count = count_through(&self.entries, index);
         if let Some(last) = self.entries.drain(..count).next_back() {
             self.start = last.position();
         }
@@ -406,4 +405,10 @@ impl RaftLog {
         // one in effect there, even though its entry is compacted.
         self.memberships.drain(..self.membership_offset(index));
     }
+}
+
+/// Returns how many of the consecutive `entries` have an index of at most `through`.
+fn count_through(entries: &[Entry], through: LogIndex) -> usize {
+    let offset = entries.first().and_then(|first| through.0.checked_sub(first.index.0));
+    offset.map_or(0, |offset| offset.saturating_add(1).min(entries.len() as u64) as usize)
 }

@@ -8,6 +8,18 @@
 use crate::raft::entry::{Entry, LogPosition};
 use crate::types::{LogIndex, ReplicaId, Term};
 
+/// A replica's statement that it is idle: it knows the leader of `term`, and its log ends at the
+/// committed entry `last`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IdleReport {
+    /// The idle replica.
+    pub replica: ReplicaId,
+    /// The replica's current term.
+    pub term: Term,
+    /// The index of the replica's last entry.
+    pub last: LogIndex,
+}
+
 /// A message between two replicas of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {

@@ -33,7 +33,7 @@
 //!    `RestoredState::applied` are returned again.
 //! 5. Persist each write (the hard state and the entries) atomically, after all earlier writes.
 //!    Call [`Raft::advance`] only once it is durable. Any other method may be called in the
-//!    meantime.
+//!    meantime. A driver that batches writes can take them later, with [`Raft::take_write`].
 //! 6. Send a snapshot to each replica that needs one. It must cover at least the requested index
 //!    and carry the `LogStart` from [`log::RaftLog::log_start_at`]. Report the outcome to
 //!    [`Raft::on_snapshot_transfer_finished`].
@@ -46,6 +46,9 @@
 //!    may be persisted lazily.
 //! 9. Never run two replicas with the same ID, and never restart a replica without all of its
 //!    durable state. A replica that lost its disk must rejoin under a new ID.
+//!
+//! Two features are optional. A driver that calls [`Raft::on_leader_disconnected`] gets faster
+//! failover, and one that uses [`liveness::NodeLiveness`] lets idle groups stop their timers.
 //!
 //! # Limitations
 //!
@@ -61,18 +64,22 @@ mod change;
 pub mod entry;
 mod follower;
 mod leader;
+pub mod liveness;
 pub mod log;
 pub mod membership;
 pub mod message;
 mod progress;
+mod quiet;
 pub mod reads;
 mod ready;
 mod recovery;
 mod replica;
+pub mod retention;
 #[cfg(test)]
 mod tests;
 
 pub use change::LeaderRequestError;
+pub use message::IdleReport;
 pub use reads::Freshness;
 pub use ready::{RaftWrite, Ready};
 pub use replica::{Raft, RaftOptions, Role};

@@ -31,11 +31,15 @@ pub struct ConfirmedRead {
     pub index: LogIndex,
 }
 
+/// The number of reads for which an emptied list in a replica keeps its capacity.
+pub(super) const MAX_RETAINED_READS: usize = 64;
+
 /// A leader's pending read index requests.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReadQueue {
+    /// The pending reads in arrival order.
+    tokens: Vec<u64>,
     in_flight: Option<ReadBatch>,
-    waiting: Vec<u64>,
 }
 
 /// The reads that wait for a quorum to respond to the same heartbeat round (one broadcast of
@@ -44,24 +48,25 @@ pub(crate) struct ReadQueue {
 struct ReadBatch {
     round: u64,
     index: LogIndex,
-    tokens: Vec<u64>,
+    /// The number of reads. They are the oldest ones in the queue.
+    count: usize,
 }
 
 impl ReadQueue {
     /// Returns whether there are no pending reads.
     pub(crate) fn is_empty(&self) -> bool {
-        self.in_flight.is_none() && self.waiting.is_empty()
+        self.tokens.is_empty()
     }
 
     /// Returns whether the leader should start a heartbeat round for reads: some reads are waiting,
     /// and no earlier batch of reads is still waiting for confirmation.
     pub(crate) fn needs_heartbeat_round(&self) -> bool {
-        self.in_flight.is_none() && !self.waiting.is_empty()
+        self.in_flight.is_none() && !self.tokens.is_empty()
     }
 
     /// Queues the read identified by `token`, to be confirmed by the next heartbeat round.
     pub(crate) fn push(&mut self, token: u64) {
-        self.waiting.push(token);
+        self.tokens.push(token);
     }
 
     /// Assigns all waiting reads to heartbeat round `round`, with `commit` as their read index. The
@@ -71,28 +76,29 @@ impl ReadQueue {
     pub(crate) fn assign_waiting_reads_to_round(&mut self, round: u64, commit: LogIndex) -> bool {
         let should_start = self.needs_heartbeat_round();
         if should_start {
-            let tokens = std::mem::take(&mut self.waiting);
-            self.in_flight = Some(ReadBatch { round, index: commit, tokens });
+            self.in_flight = Some(ReadBatch { round, index: commit, count: self.tokens.len() });
         }
         should_start
     }
 
-    /// Reports that a quorum has responded to heartbeat round `round`. Returns the reads that this
-    /// confirms, in arrival order.
-    pub(crate) fn confirm_reads_through_round(&mut self, round: u64) -> Vec<ConfirmedRead> {
-        match self.in_flight.take_if(|in_flight| in_flight.round <= round) {
-            Some(ReadBatch { index, tokens, .. }) => {
-                tokens.into_iter().map(|token| ConfirmedRead { token, index }).collect()
-            }
-            None => Vec::new(),
+    /// Reports that a quorum has responded to heartbeat round `round`. Moves the reads that this
+    /// confirms to `confirmed`, in arrival order.
+    pub(crate) fn confirm_reads_through_round(
+        &mut self,
+        round: u64,
+        confirmed: &mut Vec<ConfirmedRead>,
+    ) {
+        let Some(batch) = self.in_flight.take_if(|batch| batch.round <= round) else { return };
+        let tokens = self.tokens.drain(..batch.count);
+        confirmed.extend(tokens.map(|token| ConfirmedRead { token, index: batch.index }));
+        if self.tokens.is_empty() {
+            self.tokens.shrink_to(MAX_RETAINED_READS);
         }
     }
 
     /// Removes and returns all pending reads in arrival order. Called when leadership is lost.
     pub(crate) fn take_all(&mut self) -> Vec<u64> {
-        let mut tokens = self.in_flight.take().map_or_else(Vec::new, |round| round.tokens);
-        tokens.append(&mut self.waiting);
-        tokens
+        std::mem::take(self).tokens
     }
 }
 

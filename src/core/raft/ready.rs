@@ -5,9 +5,21 @@
 //! the following write. Messages that depend on no write are released immediately.
 
 use crate::raft::entry::{Entry, HardState, LogPosition};
-use crate::raft::message::Message;
-use crate::raft::reads::ConfirmedRead;
+use crate::raft::message::{AppendOutcome, AppendReply, Body, Message};
+use crate::raft::reads::{ConfirmedRead, MAX_RETAINED_READS};
 use crate::types::{LogIndex, ReplicaId};
+
+/// The number of items for which each list of a cleared [`Ready`] keeps its capacity.
+const MAX_RETAINED_ITEMS: usize = 256;
+
+/// The number of messages for which a replica's outbox keeps its capacity. It is small because a
+/// node can have thousands of replicas.
+const MAX_RETAINED_MESSAGES: usize = 8;
+
+/// The maximum number of messages that wait for one disk write. Without a limit, a replica whose
+/// disk has stalled would queue a reply to every heartbeat. Beyond the limit the oldest message is
+/// dropped, which Raft tolerates like any other lost message.
+const MAX_DEFERRED_MESSAGES: usize = 256;
 
 /// A batch of work for the driver.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,6 +40,24 @@ pub struct Ready {
     /// Each request is returned once and is completed by
     /// [`Raft::on_snapshot_transfer_finished`](crate::raft::Raft::on_snapshot_transfer_finished).
     pub snapshot_requests: Vec<(ReplicaId, LogIndex)>,
+}
+
+impl Ready {
+    /// Empties the batch, so that
+    /// [`Raft::ready_without_write`](crate::raft::Raft::ready_without_write) can reuse a bounded
+    /// amount of its memory.
+    pub fn clear(&mut self) {
+        fn clear<T>(items: &mut Vec<T>) {
+            items.clear();
+            items.shrink_to(MAX_RETAINED_ITEMS);
+        }
+        self.write = None;
+        clear(&mut self.messages);
+        clear(&mut self.committed);
+        clear(&mut self.reads);
+        clear(&mut self.reads_lost);
+        clear(&mut self.snapshot_requests);
+    }
 }
 
 /// State to persist atomically, after all earlier writes.
@@ -67,4 +97,43 @@ pub(super) struct Outbox {
     pub(super) last_hard_state: HardState,
     /// Whether the log has changed since the last disk write was handed to the driver.
     pub(super) log_changed: bool,
+}
+
+impl Outbox {
+    /// Moves the work that the driver can do immediately to `ready`.
+    pub(super) fn drain_into(&mut self, ready: &mut Ready) {
+        ready.messages.append(&mut self.ready.messages);
+        self.ready.messages.shrink_to(MAX_RETAINED_MESSAGES);
+        ready.reads.append(&mut self.ready.reads);
+        self.ready.reads.shrink_to(MAX_RETAINED_READS);
+        ready.reads_lost = std::mem::take(&mut self.ready.reads_lost);
+        ready.snapshot_requests = std::mem::take(&mut self.ready.snapshot_requests);
+    }
+}
+
+/// Adds a message to those that wait for one disk write.
+///
+/// Acknowledgments are cumulative, so a new one replaces the one that was queued before it. A
+/// follower thus acknowledges each disk write once, however many appends the write covers.
+pub(super) fn defer_message(queue: &mut Vec<Message>, message: Message) {
+    queue.pop_if(|earlier| supersedes(&message, earlier));
+    if queue.len() >= MAX_DEFERRED_MESSAGES {
+        queue.remove(0);
+    }
+    queue.push(message);
+}
+
+/// Returns whether both messages acknowledge appends, and `later` makes `earlier` redundant.
+fn supersedes(later: &Message, earlier: &Message) -> bool {
+    let acknowledged = |message: &Message| match message.body {
+        Body::AppendReply(AppendReply { round, outcome: AppendOutcome::Matches(index) }) => {
+            Some((round, index))
+        }
+        _ => None,
+    };
+    let Some((round, index)) = acknowledged(later) else { return false };
+    let Some((earlier_round, earlier_index)) = acknowledged(earlier) else { return false };
+    (later.to, later.term) == (earlier.to, earlier.term)
+        && round >= earlier_round
+        && index > earlier_index
 }

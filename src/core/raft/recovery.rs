@@ -46,16 +46,6 @@ impl LogPosition {
             term: Term(term.0.saturating_add(GENERATION_TERM_GAP)),
         }
     }
-
-    /// Returns whether a forced recovery happened between this position and a log that starts at
-    /// `start`.
-    ///
-    /// A recovery is recognized by a distance of at least half of `GENERATION_INDEX_GAP`. If a
-    /// group really wrote that many entries, the result would be a false positive. The only
-    /// consequence is that rows would be copied unnecessarily.
-    pub fn predates_forced_recovery_of(self, start: LogIndex) -> bool {
-        start.0.saturating_sub(self.index.0) >= GENERATION_INDEX_GAP / 2
-    }
 }
 
 impl Raft {

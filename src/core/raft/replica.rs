@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use crate::plant;
 use crate::raft::entry::{Entry, HardState, LogPosition, LogStart, RestoredState};
 use crate::raft::log::RaftLog;
-use crate::raft::message::{Append, Body, Message};
+use crate::raft::message::{Append, Body, IdleReport, Message};
 use crate::raft::progress::{FollowerProgress, LeaderState};
 use crate::raft::reads::{Freshness, HeartbeatRoundHistory};
-use crate::raft::ready::{InFlightWrite, Outbox, RaftWrite, Ready};
+use crate::raft::ready::{InFlightWrite, Outbox, RaftWrite, Ready, defer_message};
 use crate::rng::SplitMix64;
 use crate::types::{LogIndex, ReplicaId, Term};
 
@@ -22,6 +22,9 @@ pub struct RaftOptions {
     pub election_ticks: u64,
     /// The heartbeat interval.
     pub heartbeat_ticks: u64,
+    /// The duration of a leader's lease, which is also how long a follower that has lost its
+    /// connection to the leader waits before it votes. Must not exceed `election_ticks`.
+    pub lease_ticks: u64,
     /// The maximum total size of the entries in one append, as measured by [`Entry::size_bytes`]. A
     /// larger entry is sent on its own.
     pub max_append_bytes: usize,
@@ -51,6 +54,8 @@ pub struct Raft {
     pub(super) state: RoleState,
     /// The tick at which the election timeout expires. Unused on a leader.
     pub(super) election_deadline: u64,
+    /// Until this tick, the replica retries the group's first election on every tick.
+    pub(super) first_election_until: u64,
     /// This replica ignores vote requests for higher terms until this tick, because a leader's read
     /// lease is safe only if its followers do not elect another leader while the lease lasts. The
     /// field is set on each contact with a leader, and also at startup if leases are enabled.
@@ -63,6 +68,15 @@ pub struct Raft {
     pub(super) responded_rounds: HeartbeatRoundHistory,
     /// The latest point at which this replica is known to have been up to date, if any.
     pub(super) freshness: Option<Freshness>,
+    /// Until this tick, a pre-vote that gets no response is retried without waiting for a full
+    /// election timeout. Set when the connection to the leader closes.
+    pub(super) early_election_until: u64,
+    /// The tick at which entries were last appended, or at which the replica started.
+    pub(super) last_append_tick: u64,
+    /// The report that this replica's node currently sends to the other nodes.
+    pub(super) reported: Option<IdleReport>,
+    /// Whether the timers are suspended. See the `quiet` module.
+    pub(super) quiet: bool,
     pub(super) outbox: Outbox,
 }
 
@@ -147,10 +161,15 @@ impl Raft {
             leader: None,
             state: RoleState::Follower,
             election_deadline: now,
+            first_election_until: 0,
             no_votes_before,
             startup_term: term,
             responded_rounds: HeartbeatRoundHistory::default(),
             freshness: None,
+            early_election_until: 0,
+            last_append_tick: now,
+            reported: None,
+            quiet: false,
             outbox: Outbox { last_hard_state: hard_state, ..Outbox::default() },
         };
         raft.reset_election_timer();
@@ -163,10 +182,25 @@ impl Raft {
         raft
     }
 
+    /// Starts the first election of a new group without waiting for an election timeout. Does
+    /// nothing if this replica has seen a term. Call it on only one replica, to avoid split votes.
+    ///
+    /// The other replicas may not exist yet, so the pre-vote is repeated on every tick for up to
+    /// two election timeouts.
+    pub fn start_first_election(&mut self) {
+        if self.term == Term(0) {
+            self.first_election_until = self.now + 2 * self.options.election_ticks;
+            self.on_election_timeout();
+        }
+    }
+
     /// Advances the clock to tick `now` and runs expired timers. The clock may skip ticks but never
     /// moves backward.
     pub fn tick(&mut self, now: u64) {
         self.now = self.now.max(now);
+        if self.quiet {
+            return;
+        }
         if self.is_leader() {
             self.on_leader_tick();
         } else if self.now >= self.election_deadline {
@@ -178,6 +212,7 @@ impl Raft {
     /// none. The result may change after any call that modifies the replica.
     pub fn next_timer_deadline(&self) -> u64 {
         match &self.state {
+            _ if self.quiet => u64::MAX,
             RoleState::Leader(leader_state) => {
                 let transfer_deadline =
                     leader_state.transfer.map_or(u64::MAX, |transfer| transfer.deadline);
@@ -324,6 +359,7 @@ impl Raft {
         assert!(term > self.term, "invariant: the term only increases");
         self.term = term;
         self.voted_for = None;
+        self.early_election_until = 0;
         self.leader = None;
         self.responded_rounds = HeartbeatRoundHistory::default();
         // Drop the responses from older terms that are waiting for the next disk write. They may
@@ -346,8 +382,16 @@ impl Raft {
     /// Resets the election timer to a random value between one and two election timeouts, which
     /// makes split votes unlikely (section 3.4).
     pub(super) fn reset_election_timer(&mut self) {
+        if self.term == Term(0) && self.now < self.first_election_until {
+            self.election_deadline = self.now + 1;
+            return;
+        }
+        self.election_deadline = self.now + self.random_election_timeout();
+    }
+
+    pub(super) fn random_election_timeout(&mut self) -> u64 {
         let timeout = self.options.election_ticks.max(1);
-        self.election_deadline = self.now + timeout + self.rng.random_below(timeout);
+        timeout + self.rng.random_below(timeout)
     }
 
     pub(super) fn is_voter(&self) -> bool {
@@ -387,8 +431,13 @@ impl Raft {
 
     /// Returns whether [`Raft::ready`] has work to return.
     pub fn has_ready(&self) -> bool {
+        self.has_write() || self.has_ready_without_write()
+    }
+
+    /// Returns whether [`Raft::ready_without_write`] has work to return.
+    pub fn has_ready_without_write(&self) -> bool {
         self.outbox.ready != Ready::default()
-            || self.should_start_disk_write()
+            || self.can_release_deferred_messages()
             || self.highest_index_ready_to_apply() > self.applied
             || self.needs_heartbeat_for_reads()
             || matches!(&self.state, RoleState::Leader(leader_state) if leader_state.appends_pending)
@@ -396,6 +445,20 @@ impl Raft {
 
     /// Returns the pending work for the driver.
     pub fn ready(&mut self) -> Ready {
+        let mut ready = Ready::default();
+        self.ready_without_write(&mut ready);
+        ready.write = self.take_write();
+        ready
+    }
+
+    /// Like [`Raft::ready`], but omits the state to persist, and reuses the memory of `ready`,
+    /// which must be empty (see [`Ready::clear`]).
+    ///
+    /// Only one write can be in flight. A driver that cannot start a write right away should use
+    /// this method, and call [`Raft::take_write`] once it can. The write then includes the entries
+    /// that were appended in the meantime.
+    pub fn ready_without_write(&mut self, ready: &mut Ready) {
+        debug_assert!(*ready == Ready::default(), "invariant: no earlier work is overwritten");
         // Appends and read-confirming heartbeats are delayed until this point, to batch all
         // requests since the last call. Start the heartbeat round first. The appends then carry the
         // new round number, so their responses also count toward confirming the reads.
@@ -403,9 +466,12 @@ impl Raft {
             self.start_heartbeat_round();
         }
         self.send_appends();
-        let write = self.take_next_disk_write();
-        let committed = self.take_entries_to_apply();
-        Ready { write, committed, ..std::mem::take(&mut self.outbox.ready) }
+        if self.can_release_deferred_messages() {
+            self.outbox.log_changed = false;
+            self.outbox.ready.messages.append(&mut self.outbox.after_next_write);
+        }
+        ready.committed.extend_from_slice(self.take_entries_to_apply());
+        self.outbox.drain_into(ready);
     }
 
     /// Reports that the in-flight write is durable.
@@ -494,9 +560,9 @@ impl Raft {
         } else if needs_current_write {
             &mut self.outbox.after_current_write
         } else {
-            &mut self.outbox.ready.messages
+            return self.outbox.ready.messages.push(message);
         };
-        queue.push(message);
+        defer_message(queue, message);
     }
 
     /// Returns whether the term or vote has changed since the last disk write was handed to the
@@ -506,11 +572,16 @@ impl Raft {
         (last_hard_state.term, last_hard_state.voted_for) != (self.term, self.voted_for)
     }
 
-    fn should_start_disk_write(&self) -> bool {
+    /// Returns whether [`Raft::take_write`] has a write to return.
+    pub fn has_write(&self) -> bool {
         self.outbox.write.is_none()
-            && (self.has_unwritten_vote()
-                || !self.log.unstable_entries().is_empty()
-                || !self.outbox.after_next_write.is_empty())
+            && (self.has_unwritten_vote() || !self.log.unstable_entries().is_empty())
+    }
+
+    /// Returns whether messages wait for the next write although everything that they depend on is
+    /// already durable.
+    fn can_release_deferred_messages(&self) -> bool {
+        !self.outbox.after_next_write.is_empty() && self.outbox.write.is_none() && !self.has_write()
     }
 
     /// Returns the highest index that may be applied: it must be both committed and locally
@@ -521,18 +592,13 @@ impl Raft {
 
     /// Returns the next batch of state for the driver to persist. Returns `None` if a write is
     /// already in flight or there is nothing to persist.
-    fn take_next_disk_write(&mut self) -> Option<RaftWrite> {
-        if !self.should_start_disk_write() {
+    pub fn take_write(&mut self) -> Option<RaftWrite> {
+        if !self.has_write() {
             return None;
         }
         self.outbox.log_changed = false;
         let entries = self.log.unstable_entries().to_vec();
         let includes_vote = self.has_unwritten_vote();
-        if entries.is_empty() && !includes_vote {
-            // Everything that the waiting messages depend on is already durable.
-            self.outbox.ready.messages.append(&mut self.outbox.after_next_write);
-            return None;
-        }
         debug_assert!(
             self.outbox.after_current_write.is_empty(),
             "invariant: no message waits for a write that has completed"
@@ -557,12 +623,12 @@ impl Raft {
         changed.then_some(current)
     }
 
-    fn take_entries_to_apply(&mut self) -> Vec<Entry> {
+    fn take_entries_to_apply(&mut self) -> &[Entry] {
         let through = self.highest_index_ready_to_apply();
         if through <= self.applied {
-            return Vec::new();
+            return &[];
         }
-        let committed = self.log.entries_between(self.applied.next(), through).to_vec();
+        let committed = self.log.entries_between(self.applied.next(), through);
         assert_eq!(
             committed.len() as u64,
             through.0 - self.applied.0,

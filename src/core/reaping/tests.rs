@@ -124,3 +124,18 @@ fn partition_is_in_sync_up_to_the_minimum_timestamp_over_its_peers() {
     let reported = partition_sync_marks(&marks, partitions, compared, local);
     assert_eq!(reported, BTreeMap::from([(PartitionId(3), local)]));
 }
+
+#[test]
+fn fence_follows_a_clock_jump_at_limited_speed() {
+    let next_s = |current_s: u64, elapsed_s: u64, wall_s: u64| {
+        let current = timestamp_at_ms(current_s * 1000);
+        let elapsed = Duration::from_secs(elapsed_s);
+        next_fence(current, elapsed, wall_s * 1000, REAP_AFTER).wall_ms() / 1000
+    };
+    assert_eq!(next_s(0, 99, 11_600), 0, "the node has just started");
+    assert_eq!(next_s(0, 100, 11_600), 10_000, "the first fence");
+    assert_eq!(next_s(10_000, 0, 11_750), 10_100, "an ordinary step");
+    assert_eq!(next_s(10_000, 10, 9_000_000), 10_000);
+    assert_eq!(next_s(10_000, 150, 9_000_000), 10_300);
+    assert_eq!(next_s(10_000, 5000, 13_600), 12_000, "the fence has caught up");
+}

@@ -107,7 +107,8 @@ impl Partitioning {
         Ok(Partitioning { count })
     }
 
-    pub(crate) fn partition_count(self) -> u32 {
+    /// Returns the number of partitions.
+    pub fn partition_count(self) -> u32 {
         self.count.get()
     }
 

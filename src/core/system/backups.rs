@@ -1,10 +1,10 @@
 //! The replicated backup state: backup schedules, and the keyspaces that are being restored.
 //!
 //! A keyspace is marked as restoring before its first row is restored, and the mark is cleared
-//! after its last row is restored. The mark lets an interrupted restore resume, and prevents a
-//! partly restored keyspace from being treated as complete. Each restore attempt, called a run, has
-//! a number. If several runs restore the same keyspace, the most recently started one continues and
-//! the others abort.
+//! after its last row is restored. A marked keyspace serves no clients, so an interrupted restore
+//! can resume without overwriting their writes (decision 0047). Each restore attempt, called a run,
+//! has a number. If several runs restore the same keyspace, the most recently started one continues
+//! and the others abort.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use crate::system::keyspace::{Keyspace, Mode, ReplicationOptions};
 use crate::system::limits::{KeyspaceLimits, LimitOptions};
 use crate::system::rejection::{SystemRejection, ensure};
 use crate::system::replication::Replication;
-use crate::types::{KeyspaceId, LogIndex, MergeStrategy};
+use crate::types::{KeyspaceId, LogIndex, MergeStrategy, is_default};
 
 /// Maximum number of backup schedules. The number of schedules and the length of their destinations
 /// are limited because every node stores them.
@@ -37,7 +37,8 @@ pub struct BackupState {
     /// The index in the system group's Raft log at which each keyspace was last restored.
     ///
     /// Backups use this to detect a restore. Restored rows keep their old timestamps, so an
-    /// incremental backup would miss them if its base backup was taken before the restore.
+    /// incremental backup would miss them if its base backup was taken before the restore. Watch
+    /// tokens contain it too, so that a watch cannot resume across a restore.
     pub restored: BTreeMap<KeyspaceId, LogIndex>,
 }
 
@@ -54,7 +55,9 @@ pub struct BackupSchedule {
     pub full_every: u32,
     /// The keyspaces to back up. If empty, all keyspaces are backed up.
     pub keyspaces: BTreeSet<String>,
-    /// The scheduled time of the last successful backup, in Unix milliseconds.
+    /// The time for which the last successful backup was scheduled, in Unix milliseconds.
+    pub last_scheduled_ms: Option<u64>,
+    /// The time at which the last successful backup completed, in Unix milliseconds.
     pub last_success_ms: Option<u64>,
     /// The error of the last attempt, if it failed.
     pub error: Option<String>,
@@ -79,6 +82,9 @@ pub enum BackupCommand {
         destination: String,
         /// The time for which the backup was scheduled (not when it ran), in Unix milliseconds.
         scheduled_ms: u64,
+        /// The time at which the attempt ended, in Unix milliseconds.
+        #[serde(default)]
+        ended_ms: u64,
         /// The error message if the attempt failed, or `None` if it succeeded.
         error: Option<String>,
     },
@@ -100,6 +106,12 @@ pub enum BackupCommand {
         /// [`BackupCommand::Restore`].
         run: u64,
     },
+    /// Ends the unfinished restores of keyspaces, which then serve the rows that they have.
+    AbortRestore {
+        /// The names of the keyspaces. Those that are not being restored are ignored, because the
+        /// request may be a retry.
+        keyspaces: BTreeSet<String>,
+    },
 }
 
 /// A keyspace to restore from a backup. It is created if it does not exist.
@@ -110,33 +122,45 @@ pub struct RestoreTarget {
     pub name: String,
     pub(crate) mode: Mode,
     pub(crate) merge: MergeStrategy,
+    /// The shard count of a strong keyspace, used if the keyspace is created. If absent, the
+    /// cluster's default is used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shards: Option<u32>,
     /// N, R and W, used if the keyspace is created.
     pub(crate) replication: ReplicationOptions,
     pub(crate) limits: LimitOptions,
     /// Whether the keys of an existing keyspace may be overwritten.
     pub(crate) overwrite: bool,
+    /// Whether the backup was taken in this cluster from a keyspace with this name. If so, and the
+    /// keyspace has to be created, roles regain the grants that they lost when it was dropped.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub reinstate_grants: bool,
 }
 
 impl RestoreTarget {
-    /// Returns a target with the settings of the backed-up keyspace. `strong_factor` is the
-    /// replication factor that all strong keyspaces in the cluster share, or `None` if it is not
-    /// set yet.
-    pub fn new(keyspace: Keyspace, strong_factor: Option<u32>, overwrite: bool) -> RestoreTarget {
-        let Keyspace { id, name, mode, replication, limits, .. } = keyspace;
+    /// Returns a target with the settings of the backed-up keyspace.
+    pub fn new(keyspace: Keyspace, overwrite: bool) -> RestoreTarget {
+        let Keyspace { id, name, mode, shards, replication, limits, .. } = keyspace;
         let Replication { factor, read_quorum, write_quorum } = replication;
-        let replication = match (mode, strong_factor) {
-            // All strong keyspaces in the cluster share one replication factor, which is already
-            // set, so do not use the one from the backup.
-            (Mode::Strong, Some(_)) => ReplicationOptions::default(),
-            _ => ReplicationOptions {
-                factor: Some(factor),
-                read_quorum: Some(read_quorum),
-                write_quorum: Some(write_quorum),
-            },
+        let replication = ReplicationOptions {
+            factor: Some(factor),
+            read_quorum: Some(read_quorum),
+            write_quorum: Some(write_quorum),
         };
         let KeyspaceLimits { operations_per_second, bytes_per_second } = limits;
         let limits = LimitOptions { operations_per_second, bytes_per_second };
-        RestoreTarget { name, mode, merge: id.merge_strategy(), replication, limits, overwrite }
+        let merge = id.merge_strategy();
+        let reinstate_grants = false;
+        RestoreTarget {
+            name,
+            mode,
+            merge,
+            shards,
+            replication,
+            limits,
+            overwrite,
+            reinstate_grants,
+        }
     }
 }
 
@@ -145,6 +169,11 @@ impl BackupState {
     /// in progress.
     pub fn is_current_restore_attempt(&self, keyspace: KeyspaceId, run: u64) -> bool {
         self.runs.get(&keyspace) == Some(&run)
+    }
+
+    /// Returns whether a restore into the keyspace has started and is not complete.
+    pub fn is_restoring(&self, keyspace: KeyspaceId) -> bool {
+        self.restoring.contains_key(&keyspace)
     }
 
     /// Clears the restore state of a keyspace that has been fully restored or dropped.
@@ -165,9 +194,10 @@ impl BackupState {
             let name = destination.to_owned();
             return previous.map(drop).ok_or(SystemRejection::NotFound { kind, name });
         };
-        let last_success_ms = previous.and_then(|previous| previous.last_success_ms);
-        self.schedules
-            .insert(destination.to_owned(), BackupSchedule { last_success_ms, ..schedule.clone() });
+        let BackupSchedule { last_scheduled_ms, last_success_ms, .. } =
+            previous.unwrap_or_default();
+        let updated = BackupSchedule { last_scheduled_ms, last_success_ms, ..schedule.clone() };
+        self.schedules.insert(destination.to_owned(), updated);
         let BackupSchedule { interval_ms, keep, full_every, .. } = *schedule;
         let reason = format!("must be at least {MIN_INTERVAL_MS}");
         ensure(interval_ms >= MIN_INTERVAL_MS, "interval_ms", interval_ms, reason)?;
@@ -183,18 +213,21 @@ impl BackupState {
         ensure(count <= MAX_SCHEDULES, "number of schedules", count, reason)
     }
 
-    /// Records the result of a scheduled backup. Does nothing if the schedule has been removed.
+    /// Records when a scheduled backup completed, or why it failed. Does nothing if the schedule
+    /// has been removed.
     pub(super) fn record_scheduled_backup_result(
         &mut self,
         destination: &str,
         scheduled_ms: u64,
-        error: Option<&String>,
+        result: Result<u64, String>,
     ) {
         let Some(schedule) = self.schedules.get_mut(destination) else { return };
-        schedule.error = error.cloned();
-        if error.is_none() {
-            schedule.last_success_ms = schedule.last_success_ms.max(Some(scheduled_ms));
+        if let Ok(completed_ms) = result {
+            schedule.last_scheduled_ms =
+                schedule.plausible_last_scheduled_ms(scheduled_ms).max(Some(scheduled_ms));
+            schedule.last_success_ms = Some(completed_ms);
         }
+        schedule.error = result.err();
     }
 }
 
@@ -206,7 +239,15 @@ impl BackupSchedule {
     /// therefore resume a backup that another node started.
     pub fn due_backup_time_ms(&self, now_ms: u64) -> Option<u64> {
         let scheduled_ms = now_ms - now_ms.checked_rem(self.interval_ms)?;
-        (self.last_success_ms < Some(scheduled_ms)).then_some(scheduled_ms)
+        (self.plausible_last_scheduled_ms(scheduled_ms) < Some(scheduled_ms))
+            .then_some(scheduled_ms)
+    }
+
+    /// Returns the scheduled time of the last success, unless it is far after `scheduled_ms`. Such
+    /// a time comes from a wrong clock, and would suspend the schedule until it is reached.
+    fn plausible_last_scheduled_ms(&self, scheduled_ms: u64) -> Option<u64> {
+        let limit_ms = scheduled_ms.saturating_add(self.interval_ms.saturating_mul(2));
+        self.last_scheduled_ms.filter(|last_ms| *last_ms <= limit_ms)
     }
 
     /// Returns whether the backup scheduled at `scheduled_ms` is a full backup.
@@ -233,13 +274,14 @@ mod tests {
             |backups: &BackupState, now_ms| backups.schedules["/b"].due_backup_time_ms(now_ms);
         assert_eq!(pending(&backups, 7 * HOUR_MS + 1), Some(7 * HOUR_MS));
         assert_eq!(pending(&backups, 8 * HOUR_MS - 1), Some(7 * HOUR_MS));
-        backups.record_scheduled_backup_result("/b", 7 * HOUR_MS, Some(&"disk full".to_owned()));
+        backups.record_scheduled_backup_result("/b", 7 * HOUR_MS, Err("disk full".to_owned()));
         assert_eq!(
             pending(&backups, 8 * HOUR_MS - 1),
             Some(7 * HOUR_MS),
             "a failed backup is still pending"
         );
-        backups.record_scheduled_backup_result("/b", 7 * HOUR_MS, None);
+        backups.record_scheduled_backup_result("/b", 7 * HOUR_MS, Ok(7 * HOUR_MS + 9));
+        assert_eq!(backups.schedules["/b"].last_success_ms, Some(7 * HOUR_MS + 9));
         assert_eq!(backups.schedules["/b"].error, None);
         assert_eq!(pending(&backups, 8 * HOUR_MS - 1), None);
         assert_eq!(pending(&backups, 8 * HOUR_MS), Some(8 * HOUR_MS));

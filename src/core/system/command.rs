@@ -10,6 +10,7 @@ use crate::compatibility::ProtocolVersion;
 use crate::membership::Member;
 use crate::reaping::SyncMark;
 use crate::system::backups::BackupCommand;
+use crate::system::group_moves::GroupMove;
 use crate::system::keyspace::{Mode, ReplicationOptions};
 use crate::system::limits::LimitOptions;
 use crate::system::rejection::SystemRejection;
@@ -87,22 +88,29 @@ pub enum SystemCommand {
     /// longer holds any needed data.
     Retire { node: NodeId },
     /// Permanently removes a member without waiting for its data to move. Each of its Raft replicas
-    /// is reassigned to the next node in the partition's preference list that does not already have
-    /// a replica of that partition, if there is such a node.
-    Remove { node: NodeId, expected_epoch: Option<Epoch> },
+    /// is reassigned to a node that has no replica of that group, if there is such a node.
+    Remove {
+        node: NodeId,
+        expected_epoch: Option<Epoch>,
+        /// Whether to remove the member even if it has the only replica of a shard. Such a shard
+        /// is unavailable until a forced recovery restarts it.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        abandon_shards: bool,
+    },
     /// Creates a keyspace.
     CreateKeyspace {
         name: String,
         mode: Mode,
         /// How conflicting writes are merged. Strong keyspaces have no conflicts.
         merge: MergeStrategy,
-        /// N, R and W. Absent values come from the default keyspace. For a strong keyspace, N
-        /// defaults to the replication factor of the existing partition Raft groups.
+        /// The number of shards of a strong keyspace. If absent, it depends on the cluster's size.
+        shards: Option<u32>,
+        /// N, R and W. Absent values come from the default keyspace.
         replication: Option<ReplicationOptions>,
         limits: LimitOptions,
     },
-    /// Changes the rate limits of a keyspace, or N, R and W of a quorum keyspace. Absent values are
-    /// left unchanged.
+    /// Changes N or the rate limits of a keyspace, or R and W of a quorum keyspace. Absent values
+    /// are left unchanged.
     AlterKeyspace { name: String, replication: ReplicationOptions, limits: LimitOptions },
     /// Drops a keyspace and all of its keys. Its name may be reused, but its ID never is.
     DropKeyspace { name: String },
@@ -110,14 +118,9 @@ pub enum SystemCommand {
     /// to the generation (version) of the placement that its committed membership now matches. A
     /// placement lists the nodes that should host a group's replicas.
     ReportConverged { groups: BTreeMap<GroupId, u64> },
-    /// Moves the replicas of a group.
-    PlaceGroup {
-        group: GroupId,
-        expected_generation: u64,
-        /// All nodes that should have a replica. Their number must equal the replication factor, or
-        /// the number of nodes on the ring if that is smaller.
-        nodes: BTreeSet<NodeId>,
-    },
+    /// Starts moving the replicas of groups. A move that has become invalid since it was proposed
+    /// is ignored, so that it does not delay the others.
+    PlaceGroups { moves: Vec<GroupMove> },
     /// Forces the recovery of Raft groups that have permanently lost their majority, using the data
     /// on `node`. `groups` maps each group to the expected generation (version) of its placement.
     RecoverGroups { node: NodeId, groups: BTreeMap<GroupId, u64> },
@@ -171,7 +174,7 @@ pub enum SystemReply {
         /// The ID that the keyspace had. A later keyspace with the same name gets a different ID.
         keyspace: KeyspaceId,
     },
-    /// The requested placement of a Raft group was recorded. Its replicas move asynchronously.
+    /// The requested placements of Raft groups were recorded. Their replicas move asynchronously.
     Placed {
         /// The placement's generation (version): the log index of the entry that set the placement.
         generation: u64,

@@ -7,6 +7,7 @@ use crate::compatibility::ProtocolVersion;
 use crate::membership::Member;
 use crate::reaping::{ReapFloor, ReapState};
 use crate::ring::RingMember;
+use crate::system::group_moves::pending_group_moves;
 use crate::system::keyspace::{Mode, ReplicationOptions};
 use crate::system::limits::LimitOptions;
 use crate::system::member_report::MemberReport;
@@ -135,6 +136,20 @@ impl ClusterFixture {
         }
     }
 
+    /// Reports that every Raft group has converged on its current placement.
+    pub fn converge_groups(&mut self) {
+        let groups = self.state.groups().iter();
+        let groups = groups.map(|(group, placement)| (*group, placement.generation)).collect();
+        self.apply(SystemCommand::ReportConverged { groups }).unwrap();
+    }
+
+    /// Moves every Raft group to its target nodes.
+    pub fn complete_group_moves(&mut self) {
+        let moves = pending_group_moves(&self.state);
+        self.apply(SystemCommand::PlaceGroups { moves }).unwrap();
+        self.converge_groups();
+    }
+
     /// Returns a report for each member, stating that the member is up and uses the current ring
     /// epoch.
     pub fn up_to_date_reports(&self) -> BTreeMap<NodeId, MemberReport> {
@@ -200,7 +215,27 @@ pub fn create_keyspace_command(
     let name = name.to_owned();
     let limits = LimitOptions::default();
     let merge = MergeStrategy::Lww;
-    SystemCommand::CreateKeyspace { name, mode, merge, replication: Some(options), limits }
+    let replication = Some(options);
+    SystemCommand::CreateKeyspace { name, mode, merge, shards: None, replication, limits }
+}
+
+/// Returns a command that creates a strong keyspace with the given shard count and N.
+pub fn create_sharded_keyspace_command(name: &str, shards: u32, factor: u32) -> SystemCommand {
+    SystemCommand::CreateKeyspace {
+        name: name.to_owned(),
+        mode: Mode::Strong,
+        merge: MergeStrategy::Lww,
+        shards: Some(shards),
+        replication: Some(replication_options(Some(factor), None, None)),
+        limits: LimitOptions::default(),
+    }
+}
+
+/// Returns a command that changes N of the named keyspace.
+pub fn set_replication_factor_command(name: &str, factor: u32) -> SystemCommand {
+    let replication = replication_options(Some(factor), None, None);
+    let limits = LimitOptions::default();
+    SystemCommand::AlterKeyspace { name: name.to_owned(), replication, limits }
 }
 
 /// Returns a command that creates a strong keyspace with the given N.
@@ -216,7 +251,7 @@ pub fn drop_keyspace_command(name: &str) -> SystemCommand {
 /// Returns a command that permanently removes a node without waiting for its data to move and
 /// without checking the ring epoch.
 pub fn remove_node_command(node: u64) -> SystemCommand {
-    SystemCommand::Remove { node: NodeId(node), expected_epoch: None }
+    SystemCommand::Remove { node: NodeId(node), expected_epoch: None, abandon_shards: false }
 }
 
 /// Returns a command that registers a node, with `change` applied to its default metadata.

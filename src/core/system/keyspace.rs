@@ -3,14 +3,26 @@
 pub use coterie_primitives::DEFAULT_KEYSPACE_NAME;
 use serde::{Deserialize, Serialize};
 
+use crate::plant;
+use crate::ring::{Partitioning, partition_ids};
 use crate::system::limits::KeyspaceLimits;
 use crate::system::rejection::{SystemRejection, ensure};
 use crate::system::replication::{PreviousReplication, Replication, ReplicationByLayout};
-use crate::types::{KeyspaceId, LogIndex};
+use crate::types::{GroupId, Key, KeyspaceId, LogIndex, MAX_SHARDS};
 
 /// The maximum number of keyspaces, not counting dropped ones. The number is limited because each
 /// keyspace needs a Merkle tree per partition.
-pub(crate) const MAX_KEYSPACES: usize = 1024;
+pub const MAX_KEYSPACES: usize = 1024;
+
+/// The maximum number of shards of all strong keyspaces together. The number is limited because
+/// every node stores the placement of every shard.
+pub const MAX_TOTAL_SHARDS: usize = 16_384;
+
+/// The default shard count on a small cluster. With more shards, fewer writes share a batch.
+const MIN_DEFAULT_SHARDS: u32 = 16;
+
+/// The default shard count on a large cluster. 500 such keyspaces fit in [`MAX_TOTAL_SHARDS`].
+const MAX_DEFAULT_SHARDS: u32 = 32;
 
 /// The maximum number of dropped keyspaces to keep metadata for. The metadata is needed to
 /// recognize a retried create or drop request. The oldest keyspaces are pruned first.
@@ -25,7 +37,7 @@ pub(crate) const RESERVED_KEYSPACE_NAMES: [&str; 3] = ["admin", "cluster", "syst
 pub enum Mode {
     /// Leaderless replication with tunable N, R and W.
     Quorum,
-    /// Linearizable: each partition's replicas run Raft.
+    /// Linearizable: each shard is a Raft group.
     Strong,
 }
 
@@ -59,6 +71,10 @@ pub struct Keyspace {
     pub name: String,
     /// The consistency model.
     pub mode: Mode,
+    /// The number of shards of a strong keyspace: a power of two up to [`MAX_SHARDS`], fixed at
+    /// creation. `None` for a quorum keyspace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shards: Option<u32>,
     /// N, R and W. In a strong keyspace, R and W are a majority of N.
     pub replication: Replication,
     /// The replication settings from before the replication factor was last changed. They are kept
@@ -79,7 +95,7 @@ pub struct Keyspace {
 }
 
 impl Keyspace {
-    /// Creates the metadata of a new keyspace without rate limits.
+    /// Creates the metadata of a new keyspace without shards or rate limits.
     pub(super) fn new(
         id: KeyspaceId,
         name: String,
@@ -87,11 +103,39 @@ impl Keyspace {
         replication: Replication,
         created: SystemLogEntryRef,
     ) -> Keyspace {
-        let previous = None;
-        let dropped = None;
-        let altered_by = Vec::new();
-        let limits = KeyspaceLimits::default();
-        Keyspace { id, name, mode, replication, previous, created, dropped, altered_by, limits }
+        Keyspace {
+            id,
+            name,
+            mode,
+            shards: None,
+            replication,
+            previous: None,
+            created,
+            dropped: None,
+            altered_by: Vec::new(),
+            limits: KeyspaceLimits::default(),
+        }
+    }
+
+    /// Returns the division of the token space into shards, or `None` for a quorum keyspace.
+    pub fn shard_partitioning(&self) -> Option<Partitioning> {
+        Partitioning::new(self.shards?).ok()
+    }
+
+    /// Returns the Raft group that stores a key, taking its hash tag into account. Returns `None`
+    /// for a quorum keyspace.
+    pub fn group_for_key(&self, key: &Key) -> Option<GroupId> {
+        let shards = self.shard_partitioning()?;
+        plant!(RoutedByWrongShardCount, let shards = {
+            Partitioning::new(self.shards?.div_ceil(2)).ok()?
+        });
+        Some(GroupId::new(self.id, shards.partition_for_tagged_key(key)))
+    }
+
+    /// Returns the keyspace's Raft groups in shard order. A quorum keyspace has none.
+    pub fn groups(&self) -> impl Iterator<Item = GroupId> + use<> {
+        let id = self.id;
+        partition_ids(self.shards.unwrap_or(0)).map(move |shard| GroupId::new(id, shard))
     }
 
     /// Returns whether the keyspace has not been dropped.
@@ -177,4 +221,16 @@ pub fn check_replication(replication: Replication) -> Result<(), SystemRejection
 pub(super) fn check_replication_factor(factor: u32) -> Result<(), SystemRejection> {
     let reason = format!("must be between 1 and {}", Replication::MAX_FACTOR);
     ensure((1..=Replication::MAX_FACTOR).contains(&factor), "n", factor, reason)
+}
+
+/// Validates the shard count of a strong keyspace.
+pub fn check_shard_count(shards: u32) -> Result<(), SystemRejection> {
+    let reason = format!("must be a power of two between 1 and {MAX_SHARDS}");
+    ensure(shards.is_power_of_two() && shards <= MAX_SHARDS, "shards", shards, reason)
+}
+
+/// Returns the default shard count for a cluster with the given numbers of nodes and partitions.
+pub(super) fn default_shard_count(nodes: u32, partitions: u32) -> u32 {
+    let shards = nodes.saturating_mul(2).clamp(MIN_DEFAULT_SHARDS, MAX_DEFAULT_SHARDS);
+    shards.next_power_of_two().min(partitions)
 }

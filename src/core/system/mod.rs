@@ -3,12 +3,12 @@
 //! The system group, [`GroupId::SYSTEM`](crate::types::GroupId::SYSTEM), is a Raft group that spans
 //! all nodes. Every node applies the group's commands in log order to a [`SystemState`]: the
 //! members, the ring epoch (the ring's version number), the keyspaces, and the replicas of each
-//! partition's Raft group. Gossip carries only liveness and never ownership, so nodes cannot
+//! shard's Raft group. Gossip carries only liveness and never ownership, so nodes cannot
 //! diverge on where data is placed.
 //!
 //! * `command` defines the commands, `apply` executes them, and `rejection` defines their errors.
 //! * [`voters`] chooses the voters of the system group.
-//! * `group_moves` finds the partition groups that need to move.
+//! * [`planner`] chooses the nodes of each shard, and [`group_moves`] decides when shards move.
 //!
 //! # Invariants
 //!
@@ -21,12 +21,7 @@
 //! * The ring epoch increases exactly when a command changes the ring or raises a reap floor (the
 //!   timestamp below which a partition's tombstones may be purged). The epoch also jumps ahead
 //!   after a forced recovery of the system group.
-//! * Creating the first strong keyspace creates the Raft groups of all partitions, with that
-//!   keyspace's replication factor.
-//! * Those groups are never deleted, even when the last strong keyspace is dropped. A replica
-//!   stores its rows, sessions and applied index under the partition number, so a recreated group
-//!   could conflict with state that its predecessor left on some node. Keeping the idle groups is
-//!   cheap and avoids such conflicts.
+//! * A Raft group exists for each shard of each live strong keyspace, and for nothing else.
 //!
 //! # Caveats
 //!
@@ -34,13 +29,11 @@
 //!   must then carry out its own membership change (Ongaro 2014, chapter 4). A group has
 //!   *converged* once its leader reports that change as committed. An operator who removes several
 //!   nodes must wait for the groups to converge after each removal, or a group may lose its
-//!   majority. A node that leaves gracefully waits automatically until all groups have converged.
+//!   majority. A node that leaves gracefully waits automatically until its groups have converged.
 //! * A group stays without a leader if a majority of its voters lose their state. Their nodes get
 //!   new replica IDs, but no quorum remains to add the new replicas. This is intentional, because
 //!   acknowledged writes may have been lost. The group resumes once an operator accepts that risk
 //!   ([`RecoverGroups`](SystemCommand::RecoverGroups)).
-//! * All strong keyspaces use the replication factor of the first one, even after that keyspace has
-//!   been dropped.
 
 mod apply;
 pub mod backups;
@@ -52,6 +45,8 @@ pub mod member_report;
 pub mod member_validation;
 pub mod partition_map;
 pub mod placement;
+mod placement_encoding;
+pub mod planner;
 pub mod rejection;
 pub mod replication;
 pub mod ring_change_plan;

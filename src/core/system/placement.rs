@@ -1,11 +1,18 @@
-//! The placement of a partition's Raft group: its replicas, their IDs and their nodes.
+//! The placement of a shard's Raft group: its replicas, their IDs and their nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
-
 use crate::plant;
 use crate::types::{LogIndex, NodeId, ReplicaId};
+
+/// The placement that the planner chose for a group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct GroupTarget {
+    /// The nodes that should have a replica.
+    pub(super) nodes: BTreeSet<NodeId>,
+    /// The preferred leader, which is one of `nodes`.
+    pub(super) leader: NodeId,
+}
 
 /// Allocates the next replica ID. IDs are never reused.
 pub(super) fn allocate_replica_id(next: &mut ReplicaId) -> ReplicaId {
@@ -17,7 +24,7 @@ pub(super) fn allocate_replica_id(next: &mut ReplicaId) -> ReplicaId {
 /// The desired placement of a Raft group's replicas.
 ///
 /// Invariant: no two replicas of a group are on the same node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupPlacement {
     /// The replicas that the group should have, each with the node that hosts it. The group's Raft
     /// membership may differ until `is_converged` returns true.
@@ -37,6 +44,15 @@ pub struct GroupPlacement {
     /// The replica from which the group was last recovered after it permanently lost its majority.
     /// `None` if the group has never been recovered.
     pub survivor: Option<ReplicaId>,
+    /// The node that should lead the group. It is one of the target nodes, so it may not have a
+    /// replica yet.
+    pub preferred_leader: NodeId,
+    /// While the group grows: the fewest voters that it may still have.
+    pub(super) growing_from: Option<u32>,
+    /// The nodes that the planner chose, if they differ from the nodes of `replicas`.
+    pub(super) pending_target: Option<BTreeSet<NodeId>>,
+    /// Until the group converges: the nodes of its earlier placements, which may still be voters.
+    pub(super) former_nodes: BTreeSet<NodeId>,
 }
 
 impl GroupPlacement {
@@ -45,14 +61,32 @@ impl GroupPlacement {
         self.converged_generation == self.generation
     }
 
-    /// Creates the initial placement of a Raft group, with a new replica ID on each of `nodes`.
+    /// Returns the number of voters that the group is known to have. It is less than the number of
+    /// assigned replicas until the group has committed their addition.
+    pub fn guaranteed_voters(&self) -> u32 {
+        self.growing_from.unwrap_or(self.replicas.len() as u32)
+    }
+
+    /// Records that the Raft group has committed the membership change to this placement.
+    pub(super) fn mark_converged(&mut self) {
+        self.converged_generation = self.generation;
+        self.growing_from = None;
+        self.former_nodes.clear();
+    }
+
+    /// Records that the group has `voters` voters until it converges on the assigned replicas.
+    fn set_voters_until_converged(&mut self, voters: u32) {
+        self.growing_from = (voters < self.replicas.len() as u32).then_some(voters);
+    }
+
+    /// Creates the initial placement of a Raft group, with a new replica ID on each target node.
     pub(super) fn create(
-        nodes: &BTreeSet<NodeId>,
+        target: &GroupTarget,
         index: LogIndex,
         next: &mut ReplicaId,
     ) -> GroupPlacement {
         let initial_replicas: BTreeMap<ReplicaId, NodeId> =
-            nodes.iter().map(|node| (allocate_replica_id(next), *node)).collect();
+            target.nodes.iter().map(|node| (allocate_replica_id(next), *node)).collect();
         let generation = index.0;
         let replicas = initial_replicas.clone();
         let converged_generation = generation;
@@ -62,7 +96,31 @@ impl GroupPlacement {
             generation,
             converged_generation,
             survivor: None,
+            preferred_leader: target.leader,
+            growing_from: None,
+            pending_target: None,
+            former_nodes: BTreeSet::new(),
         }
+    }
+
+    /// Returns the nodes that host the group's replicas once it has finished moving.
+    pub fn target_nodes(&self) -> BTreeSet<NodeId> {
+        self.pending_target.clone().unwrap_or_else(|| self.nodes())
+    }
+
+    /// Returns whether the group has a move that is in progress or has not started yet.
+    pub fn is_moving(&self) -> bool {
+        !self.is_converged() || self.pending_target.is_some()
+    }
+
+    /// Records the planner's choice. The replicas change later, when the group starts its move.
+    pub(super) fn set_target(&mut self, target: GroupTarget) {
+        self.preferred_leader = target.leader;
+        self.set_target_nodes(target.nodes);
+    }
+
+    fn set_target_nodes(&mut self, nodes: BTreeSet<NodeId>) {
+        self.pending_target = (nodes != self.nodes()).then_some(nodes);
     }
 
     /// Returns the nodes that should host a replica of the group. Each hosts exactly one.
@@ -88,6 +146,9 @@ impl GroupPlacement {
         if current == *nodes {
             return;
         }
+        let voters = self.guaranteed_voters();
+        let target = self.target_nodes();
+        self.former_nodes.extend(&current);
         plant!(ReusedReplicaId, let current = {
             let removed = self.replicas.values_mut().rev().filter(|node| !nodes.contains(&**node));
             removed.zip(nodes.difference(&current)).for_each(|(old, new)| *old = *new);
@@ -97,6 +158,8 @@ impl GroupPlacement {
         for node in nodes.difference(&current) {
             self.replicas.insert(allocate_replica_id(next), *node);
         }
+        self.set_voters_until_converged(voters);
+        self.set_target_nodes(target);
         self.generation = index.0;
     }
 
@@ -114,9 +177,13 @@ impl GroupPlacement {
         index: LogIndex,
         next: &mut ReplicaId,
     ) {
+        let target = self.target_nodes();
         let nodes: BTreeSet<NodeId> = self.nodes().into_iter().chain([node]).collect();
         self.replicas = nodes.into_iter().map(|node| (allocate_replica_id(next), node)).collect();
         self.survivor = self.replica_on(node);
+        self.set_voters_until_converged(1);
+        self.set_target_nodes(target);
+        self.former_nodes = BTreeSet::from([node]);
         self.generation = index.0;
     }
 

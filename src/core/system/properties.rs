@@ -10,11 +10,12 @@ use crate::access::{AccessCommand, Grant, Permission};
 use crate::reaping::SyncMark;
 use crate::system::fixtures::{
     ClusterFixture, create_keyspace_command, create_strong_keyspace_command, drop_keyspace_command,
-    node_id_set, register_node_command, replication_options,
+    node_id_set, register_node_command, replication_options, set_replication_factor_command,
 };
+use crate::system::group_moves::GroupMove;
 use crate::system::keyspace::Mode;
 use crate::system::limits::LimitOptions;
-use crate::system::{SystemCommand, SystemRejection, SystemReply, SystemRequest, SystemState};
+use crate::system::{SystemCommand, SystemReply, SystemRequest, SystemState};
 use crate::types::{
     Epoch, GroupId, Incarnation, KeyspaceId, NodeId, PartitionId, ReplicaId, Timestamp,
 };
@@ -34,6 +35,7 @@ fn arbitrary_member_command() -> impl Strategy<Value = SystemCommand> {
     });
     let removed = (1_u64..=7, prop::option::weighted(0.2, 1_u64..=9));
     let removed = removed.prop_map(|(node, epoch)| SystemCommand::Remove {
+        abandon_shards: false,
         node: NodeId(node),
         expected_epoch: epoch.map(Epoch),
     });
@@ -65,12 +67,11 @@ fn arbitrary_limit_options() -> impl Strategy<Value = LimitOptions> {
 
 fn arbitrary_place_group_command() -> impl Strategy<Value = SystemCommand> {
     let hosts = prop::collection::btree_set(1_u64..=7, 1..=3);
-    (0_u16..=8, 1_u64..=40, hosts).prop_map(|(group, expected_generation, hosts)| {
-        SystemCommand::PlaceGroup {
-            group: GroupId(group),
-            expected_generation,
-            nodes: node_id_set(hosts),
-        }
+    (1_u32..=2, 0_u16..=8, 1_u64..=40, hosts).prop_map(|(keyspace, shard, generation, hosts)| {
+        let group = GroupId::new(KeyspaceId(keyspace), PartitionId(shard));
+        let nodes = node_id_set(hosts);
+        let moves = vec![GroupMove { group, expected_generation: generation, nodes }];
+        SystemCommand::PlaceGroups { moves }
     })
 }
 
@@ -129,18 +130,17 @@ fn arbitrary_request_sequence() -> impl Strategy<Value = Vec<SystemRequest>> {
     prop::collection::vec(request, 1..60)
 }
 
-/// Rewrites half of the `PlaceGroup` commands to expect the current generation (version) of the
-/// group's placement. With random generations, nearly all of them would be rejected.
-fn with_current_generation(command: SystemCommand, state: &SystemState) -> SystemCommand {
-    match command {
-        SystemCommand::PlaceGroup { group, expected_generation, nodes }
-            if expected_generation % 2 == 0 && state.groups().contains_key(&group) =>
-        {
-            let expected_generation = state.groups()[&group].generation;
-            SystemCommand::PlaceGroup { group, expected_generation, nodes }
+/// Rewrites half of the group moves to expect the current generation (version) of the group's
+/// placement. With random generations, nearly all of them would be ignored.
+fn with_current_generation(mut command: SystemCommand, state: &SystemState) -> SystemCommand {
+    if let SystemCommand::PlaceGroups { moves } = &mut command {
+        for group_move in moves.iter_mut().filter(|entry| entry.expected_generation % 2 == 0) {
+            if let Some(placement) = state.groups().get(&group_move.group) {
+                group_move.expected_generation = placement.generation;
+            }
         }
-        command => command,
     }
+    command
 }
 
 /// The history of all states seen so far, such as which node had each replica ID. Used to check
@@ -151,8 +151,6 @@ struct IdHistory {
     keyspaces: BTreeMap<KeyspaceId, String>,
     /// The replica IDs that appeared in an earlier state but have since disappeared.
     retired_replicas: BTreeSet<ReplicaId>,
-    /// N of the first strong keyspace.
-    strong_factor: Option<u32>,
     initial_replicas: BTreeMap<GroupId, BTreeMap<ReplicaId, NodeId>>,
 }
 
@@ -174,13 +172,8 @@ impl IdHistory {
         self.record_and_check_groups(state);
     }
 
-    /// Checks that the groups keep their N and initial replicas as keyspaces are created and
-    /// dropped.
+    /// Checks that the groups keep their initial replicas as keyspaces are created and dropped.
     fn record_and_check_groups(&mut self, state: &SystemState) {
-        self.strong_factor =
-            self.strong_factor.or(replication_factors_of_strong_keyspaces(state).first().copied());
-        assert_eq!(state.strong_keyspace_replication_factor(), self.strong_factor);
-        assert_eq!(state.groups().len(), if self.strong_factor.is_some() { 8 } else { 0 });
         for (group, placement) in state.groups() {
             let initial_replicas =
                 self.initial_replicas.entry(*group).or_insert(placement.initial_replicas.clone());
@@ -190,12 +183,6 @@ impl IdHistory {
             );
         }
     }
-}
-
-/// Returns N of each strong keyspace.
-fn replication_factors_of_strong_keyspaces(state: &SystemState) -> Vec<u32> {
-    let strong = state.keyspaces().filter(|keyspace| keyspace.mode == Mode::Strong);
-    strong.map(|keyspace| keyspace.replication.factor).collect()
 }
 
 /// Returns the replicas of all groups. Panics if two have the same ID.
@@ -220,15 +207,16 @@ fn check_state_invariants(state: &SystemState) {
     assert!(state.keyspace_named("default").is_some_and(|k| k.id == KeyspaceId::DEFAULT));
     assert!(!state.members().is_empty());
     assert!(state.members().keys().all(|node| !state.removed_nodes().contains(node)));
-    assert!(
-        replication_factors_of_strong_keyspaces(state)
-            .iter()
-            .all(|factor| Some(*factor) == state.strong_keyspace_replication_factor())
-    );
-    for placement in state.groups().values() {
+    let shards = state.keyspaces().flat_map(|keyspace| keyspace.groups());
+    assert!(shards.eq(state.groups().keys().copied()));
+    let ring: BTreeSet<NodeId> = state.active_layout().iter().map(|member| member.node).collect();
+    for (group, placement) in state.groups() {
         let hosts = placement.nodes();
         assert!(!hosts.is_empty() && hosts.len() == placement.replicas.len());
-        assert!(Some(hosts.len() as u32) <= state.strong_keyspace_replication_factor());
+        let factor = state.keyspace(group.keyspace).unwrap().replication.factor as usize;
+        let target = placement.target_nodes();
+        assert_eq!(target.len(), factor.min(ring.len()));
+        assert!(target.is_subset(&ring) && target.contains(&placement.preferred_leader));
         assert!(hosts.iter().all(|node| state.members().contains_key(node)));
     }
 }
@@ -291,11 +279,12 @@ proptest! {
     }
 }
 
-/// Generates sequences that create and drop one strong keyspace with varying N, mixed with
+/// Generates sequences that create, alter and drop one strong keyspace with varying N, mixed with
 /// membership changes.
 fn arbitrary_strong_keyspace_commands() -> impl Strategy<Value = Vec<SystemCommand>> {
     let command = prop_oneof![
         2 => (1_u32..=3).prop_map(|factor| create_strong_keyspace_command("a", factor)),
+        2 => (1_u32..=5).prop_map(|factor| set_replication_factor_command("a", factor)),
         2 => Just(drop_keyspace_command("a")),
         1 => arbitrary_member_command(),
     ];
@@ -306,28 +295,22 @@ fn arbitrary_strong_keyspace_commands() -> impl Strategy<Value = Vec<SystemComma
 fn groups_are_created_only_once() {
     let mut runner = TestRunner::deterministic();
     let mut recreated = 0;
-    let mut factor_rejections = 0;
     for _ in 0..200 {
         let mut cluster = ClusterFixture::with_nodes(3);
         let mut history = IdHistory::default();
         for command in arbitrary_strong_keyspace_commands().new_tree(&mut runner).unwrap().current()
         {
-            let before = cluster.state.clone();
             let outcome = cluster.apply(command);
             check_state_invariants(&cluster.state);
             history.record_state(&cluster.state);
-            if !before.groups().is_empty()
-                && replication_factors_of_strong_keyspaces(&before).is_empty()
-            {
-                recreated += usize::from(
-                    !replication_factors_of_strong_keyspaces(&cluster.state).is_empty(),
-                );
-                factor_rejections +=
-                    usize::from(matches!(outcome, Err(SystemRejection::FactorFixed { .. })));
+            cluster.complete_group_moves();
+            history.record_state(&cluster.state);
+            if let Ok(SystemReply::Created { keyspace }) = outcome {
+                recreated += usize::from(keyspace > KeyspaceId(1));
             }
         }
     }
-    assert!(recreated > 100 && factor_rejections > 100, "{recreated} {factor_rejections}");
+    assert!(recreated > 100, "{recreated}");
 }
 
 /// Returns the label under which a successful reply is counted.

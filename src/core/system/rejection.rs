@@ -84,16 +84,28 @@ pub enum SystemRejection {
         /// The only remaining member, which the command tried to remove.
         node: NodeId,
     },
-    /// Removing the node would lose a partition of the strong keyspaces.
+    /// Removing the node would lose a shard of a strong keyspace.
     #[error(
-        "node {node} holds the only replica of group {group}; move the group to another node \
-         first"
+        "node {node} holds the only replica of shard {shard}; let the node leave gracefully, or, \
+         if it is down and permanently lost, remove it with --force and run `coterie raft \
+         recover`, which restarts the shard empty"
     )]
     SoleReplica {
         /// The node that the command tried to remove.
         node: NodeId,
-        /// The Raft group whose only replica is on that node.
-        group: GroupId,
+        /// The name of the shard whose only replica is on that node.
+        shard: String,
+    },
+    /// A shard is moving to the node, and all other nodes may still have its previous replicas.
+    #[error(
+        "shard {shard} is moving to node {node}, and no other node can take it over; add a node \
+         to the cluster first"
+    )]
+    NoNodeForShard {
+        /// The node that the command tried to remove.
+        node: NodeId,
+        /// The name of the shard that would have no replica.
+        shard: String,
     },
     /// The ring changed after the request was prepared, so its epoch (version number) no longer
     /// matches.
@@ -133,17 +145,18 @@ pub enum SystemRejection {
         /// The maximum number of keyspaces in a cluster.
         max_keyspaces: usize,
     },
-    /// A strong keyspace was given a replication factor (N) that differs from the existing one. All
-    /// strong keyspaces share the same Raft groups, and therefore the same N.
+    /// Creating a strong keyspace would exceed the cluster's limit on shards.
     #[error(
-        "cannot use n = {requested}: all strong keyspaces share the same Raft groups, whose \
-         replication factor is fixed at {current}; omit n or use n = {current}"
+        "too many shards: {count} exist, {requested} more were requested, and the limit is \
+         {max_shards}; use fewer shards, or drop a strong keyspace first"
     )]
-    FactorFixed {
-        /// The replication factor that the command specified.
+    TooManyShards {
+        /// The number of shards of all existing strong keyspaces.
+        count: usize,
+        /// The shard count of the rejected keyspace.
         requested: u32,
-        /// The replication factor of the existing Raft groups.
-        current: u32,
+        /// The maximum number of shards in a cluster.
+        max_shards: usize,
     },
     /// The command tried to create an object under a name that is already in use.
     #[error("{kind} {name:?} already exists")]
@@ -161,8 +174,7 @@ pub enum SystemRejection {
         /// The name that matches no object of that type.
         name: String,
     },
-    /// The Raft group does not exist, because no strong keyspace has been created yet or there is
-    /// no such partition.
+    /// The Raft group does not exist, because its keyspace was dropped or has no such shard.
     #[error("group {group} does not exist")]
     UnknownGroup {
         /// The group ID that the command specified.
@@ -170,12 +182,12 @@ pub enum SystemRejection {
     },
     /// The group's placement changed after the request was prepared.
     #[error(
-        "the placement of group {group} has changed: expected generation {requested}, found {current}; \
-         review the group and retry"
+        "the placement of shard {shard} has changed: expected generation {requested}, found \
+         {current}; review the shard and retry"
     )]
     StaleGeneration {
-        /// The Raft group whose placement (the nodes that hold its replicas) has changed.
-        group: GroupId,
+        /// The name of the shard whose placement (the nodes that hold its replicas) has changed.
+        shard: String,
         /// The placement generation (version number) that the request expected.
         requested: u64,
         /// The group's placement generation when the command was applied.

@@ -11,7 +11,7 @@ use crate::system::placement::GroupPlacement;
 use crate::system::rejection::SystemRejection;
 use crate::system::replication::Replication;
 use crate::system::state::SystemState;
-use crate::types::{GroupId, LogIndex, NodeId};
+use crate::types::{LogIndex, NodeId};
 
 /// The moves that a ring change would cause, and the keyspaces that it puts at risk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct DataLossRisk {
     pub degraded: usize,
     /// The number of partitions with no remaining owner.
     pub lost: usize,
-    /// The number of partitions of a strong keyspace that lose their majority. They are unavailable
+    /// The number of shards of a strong keyspace that lose their majority. They are unavailable
     /// until they are recovered.
     pub leaderless: usize,
 }
@@ -65,12 +65,10 @@ pub fn plan_ring_change(
         rings.owner_change(layout, &next_rings, next.partition_map().target_layout_id(), partition)
     });
     let moves = moves.filter(|entry| !entry.gained.is_empty() || !entry.lost.is_empty()).collect();
-    let target_ring =
-        next.strong_keyspace_replication_factor().map(|factor| next.build_target_ring(factor));
-    let needs_move = |(group, placement): &(&GroupId, &GroupPlacement)| {
-        target_ring.as_ref().is_some_and(|ring| ring.owners(group.partition()) != placement.nodes())
-    };
-    let groups = state.groups().iter().filter(needs_move).count();
+    let groups = state.groups().iter().filter(|(group, placement)| {
+        next.groups().get(group).is_some_and(|next| next.target_nodes() != placement.nodes())
+    });
+    let groups = groups.count();
     // Only nodes that are still members after the commands can transfer their data. This includes a
     // node that leaves gracefully, because it remains a member until its data has moved.
     let stays_member = |node: &&NodeId| next.members().contains_key(node);
@@ -112,17 +110,22 @@ fn quorum_keyspace_risk(
     (degraded + lost > 0).then_some(DataLossRisk { keyspace, degraded, lost, leaderless: 0 })
 }
 
-/// Counts the Raft groups that lose their majority if only the given nodes remain.
+/// Counts the keyspace's shards that lose their majority if only the given nodes remain.
 fn strong_keyspace_risk(
     state: &SystemState,
     keyspace: &Keyspace,
     remaining: &BTreeSet<NodeId>,
 ) -> Option<DataLossRisk> {
-    let has_majority = |placement: &&GroupPlacement| {
-        let voters = placement.nodes();
+    let has_majority = |voters: &BTreeSet<NodeId>| {
         voters.intersection(remaining).count() >= majority_size(voters.len() as u32) as usize
     };
-    let leaderless = state.groups().values().filter(|entry| !has_majority(entry)).count();
+    // A group that is moving may still depend on the voters that it had before the move.
+    let survives = |placement: &GroupPlacement| {
+        let former = &placement.former_nodes;
+        has_majority(&placement.nodes()) && (former.is_empty() || has_majority(former))
+    };
+    let placements = keyspace.groups().filter_map(|group| state.groups().get(&group));
+    let leaderless = placements.filter(|placement| !survives(placement)).count();
     let keyspace = keyspace.name.clone();
     (leaderless > 0).then_some(DataLossRisk { keyspace, degraded: 0, lost: 0, leaderless })
 }

@@ -12,10 +12,11 @@ use crate::compatibility::ProtocolVersion;
 use crate::membership::Member;
 use crate::raft::membership::TargetMembership;
 use crate::reaping::ReapState;
-use crate::ring::{MAX_PARTITIONS, Ring, RingMember};
+use crate::ring::{MAX_PARTITIONS, Partitioning, Ring, RingMember};
 use crate::system::backups::BackupState;
 use crate::system::keyspace::{
     DEFAULT_KEYSPACE_NAME, Keyspace, Mode, SystemLogEntryRef, check_replication,
+    default_shard_count,
 };
 use crate::system::member_validation::validate_member_metadata;
 use crate::system::partition_map::{Layout, PartitionMap, RingsByFactor};
@@ -24,11 +25,11 @@ use crate::system::rejection::{SystemRejection, ensure};
 use crate::system::replication::{FactorByLayout, Replication, ReplicationByLayout};
 use crate::system::settings::ClusterSettings;
 use crate::types::{
-    ClusterId, Epoch, GroupId, Incarnation, KeyspaceId, LogIndex, NodeId, ReplicaId,
+    ClusterId, Epoch, GroupId, Incarnation, KeyspaceId, LogIndex, NodeId, PartitionId, ReplicaId,
 };
 
 /// The version of the state encoding that this binary reads and writes.
-pub(crate) const STATE_FORMAT: u32 = 1;
+pub(crate) const STATE_FORMAT: u32 = 2;
 
 /// A member as recorded in the system state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,8 +80,7 @@ pub struct SystemState {
     pub(super) epoch: Epoch,
     pub(super) keyspaces: BTreeMap<KeyspaceId, Keyspace>,
     pub(super) next_keyspace: KeyspaceId,
-    /// N of all strong keyspaces. Set when the first one is created.
-    pub(super) strong_factor: Option<u32>,
+    #[serde(with = "crate::system::placement_encoding")]
     pub(super) groups: BTreeMap<GroupId, GroupPlacement>,
     /// The next replica ID to allocate.
     pub(super) next_replica: ReplicaId,
@@ -90,6 +90,19 @@ pub struct SystemState {
     pub(super) version: ProtocolVersion,
     pub(super) access: AccessControl,
     pub(super) backups: BackupState,
+    /// The number of nodes that a new cluster waits for before it serves keys. It is cleared
+    /// permanently once the cluster has formed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    expected_nodes: Option<u32>,
+}
+
+/// The size of a new cluster that does not serve keys yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FormationProgress {
+    /// The number of members that have been added to the ring.
+    pub joined: u32,
+    /// The number of members that the cluster waits for.
+    pub expected: u32,
 }
 
 /// An error from decoding a stored [`SystemState`].
@@ -98,7 +111,7 @@ pub enum SystemStateDecodeError {
     /// The state was encoded in a format version that this binary does not support.
     #[error(
         "system state has format {got}, but this binary supports format {STATE_FORMAT}; \
-         run the version that wrote it, or a newer one"
+         run the version that wrote it"
     )]
     UnknownFormat {
         /// The format version found in the stored state.
@@ -165,7 +178,6 @@ impl SystemState {
             epoch: Epoch(0),
             keyspaces: BTreeMap::from([(id, default)]),
             next_keyspace: KeyspaceId(id.0 + 1),
-            strong_factor: None,
             groups: BTreeMap::new(),
             // Replica IDs start at 1.
             next_replica: ReplicaId(1),
@@ -174,6 +186,7 @@ impl SystemState {
             version: ProtocolVersion::FIRST,
             access: AccessControl::default(),
             backups: BackupState::default(),
+            expected_nodes: None,
         }
     }
 
@@ -181,6 +194,35 @@ impl SystemState {
     /// enabled.
     pub fn with_access(self, access: AccessControl) -> SystemState {
         SystemState { access, ..self }
+    }
+
+    /// Makes a new cluster wait until its partitions are placed on `count` nodes.
+    pub fn with_expected_nodes(mut self, count: u32) -> SystemState {
+        self.expected_nodes = Some(count);
+        self.finish_forming_if_complete();
+        self
+    }
+
+    /// Returns how far a new cluster is from its expected size, or `None` if it has formed.
+    pub fn formation_progress(&self) -> Option<FormationProgress> {
+        let expected = self.expected_nodes?;
+        Some(FormationProgress { joined: self.active_layout().len() as u32, expected })
+    }
+
+    /// Marks the cluster as formed if the expected nodes are on the ring, and every partition and
+    /// Raft group has all of its replicas. Counting members would not be enough, because a
+    /// partition has a single replica until it has moved.
+    pub(super) fn finish_forming_if_complete(&mut self) {
+        let Some(FormationProgress { joined, expected }) = self.formation_progress() else {
+            return;
+        };
+        let is_complete = |group: &GroupPlacement| {
+            group.guaranteed_voters() as usize >= group.target_nodes().len()
+        };
+        let is_placed = self.partition_map.is_settled() && self.groups.values().all(is_complete);
+        if joined >= expected && is_placed {
+            self.expected_nodes = None;
+        }
     }
 
     /// Encodes the state as JSON, for the storage engine and for snapshots.
@@ -309,27 +351,43 @@ impl SystemState {
         id.number() < self.next_keyspace.number() && self.keyspace(id).is_none()
     }
 
-    /// Returns the dropped strong keyspaces whose metadata is still retained.
-    pub fn dropped_strong_keyspaces(&self) -> impl Iterator<Item = KeyspaceId> + '_ {
-        let dropped = self.keyspaces.values().filter(|keyspace| !keyspace.is_live());
-        dropped.filter(|keyspace| keyspace.mode == Mode::Strong).map(|keyspace| keyspace.id)
+    /// Returns the shard count of a strong keyspace that is created without one. It depends on the
+    /// number of nodes that the cluster has, or waits for.
+    pub fn default_shard_count(&self) -> u32 {
+        let nodes = (self.active_layout().len() as u32).max(self.expected_nodes.unwrap_or(0));
+        default_shard_count(nodes, self.partitions)
     }
 
-    /// Returns whether the keyspace is strong, was strong until it was dropped, or is too new for
-    /// this node to know.
-    pub fn may_be_strong_keyspace(&self, id: KeyspaceId) -> bool {
-        let is_unknown = id.number() >= self.next_keyspace.number();
-        self.keyspaces.get(&id).map_or(is_unknown, |entry| entry.mode == Mode::Strong)
+    /// Returns how a keyspace's keys are divided: into its shards if it is strong, and otherwise
+    /// into the ring's partitions.
+    pub fn partitioning_of(&self, keyspace: &Keyspace) -> Partitioning {
+        keyspace.shard_partitioning().unwrap_or_else(|| {
+            Partitioning::new(self.partitions)
+                .expect("invariant: the partition count was validated at bootstrap")
+        })
     }
 
-    /// Returns N of all current and future strong keyspaces, or `None` if none has ever been
-    /// created.
-    pub fn strong_keyspace_replication_factor(&self) -> Option<u32> {
-        self.strong_factor
+    /// Returns the name of a group for use in messages, such as `orders/3` or `system`. If the
+    /// keyspace is unknown, its ID is shown instead of its name.
+    pub fn group_name(&self, group: GroupId) -> String {
+        match self.keyspaces.get(&group.keyspace) {
+            Some(keyspace) => format!("{}/{}", keyspace.name, group.shard.0),
+            None => group.to_string(),
+        }
     }
 
-    /// Returns the partition Raft groups. They are created with the first strong keyspace and never
-    /// deleted.
+    /// Parses the result of [`SystemState::group_name`]. Returns `None` if no such group exists.
+    pub fn parse_group_name(&self, name: &str) -> Option<GroupId> {
+        if name == "system" {
+            return Some(GroupId::SYSTEM);
+        }
+        let (keyspace, shard) = name.split_once('/')?;
+        let shard = PartitionId(shard.parse().ok()?);
+        let group = GroupId::new(self.keyspace_named(keyspace)?.id, shard);
+        self.groups.contains_key(&group).then_some(group)
+    }
+
+    /// Returns the placement of every shard of every live strong keyspace.
     pub fn groups(&self) -> &BTreeMap<GroupId, GroupPlacement> {
         &self.groups
     }

@@ -366,6 +366,29 @@ impl Siblings {
         self
     }
 
+    /// Returns the row with every timestamp after the millisecond `latest_ms` moved back into that
+    /// millisecond. The timestamps stay distinct and in order, so the row keeps all its values.
+    ///
+    /// The result is superseded by the original row, by any later state of it, and by either of
+    /// those clamped to a later time.
+    #[must_use]
+    pub fn with_clamped_timestamps(&self, latest_ms: u64) -> Siblings {
+        let dots = self.values.keys().map(|dot| dot.timestamp);
+        let all: BTreeSet<Timestamp> = dots.chain(self.clock.0.values().copied()).collect();
+        let mut next = Timestamp::from_wall_ms(latest_ms);
+        let mut clamped = BTreeMap::new();
+        for old in all {
+            let new = if old.wall_ms() > latest_ms { next } else { old };
+            next = next.max(Timestamp(new.0.saturating_add(1)));
+            clamped.insert(old, new);
+        }
+        let clock = self.clock.0.iter().map(|(incarnation, seen)| (*incarnation, clamped[seen]));
+        let values = self.values.iter().map(|(dot, value)| {
+            (Version { timestamp: clamped[&dot.timestamp], ..*dot }, value.clone())
+        });
+        Siblings { clock: Context(clock.collect()), values: values.collect(), height: self.height }
+    }
+
     /// Encodes the row as a storage [`Record`], or returns `None` if nothing was ever written.
     ///
     /// If all values were deleted, the record's expiry time is set to the time of the row's latest

@@ -22,6 +22,8 @@ mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 
+use smallvec::SmallVec;
+
 use crate::plant;
 use crate::types::{GroupId, KeyspaceId, LogIndex, Revision, Row};
 use crate::watch::{WatchEntry, WatchEvent, WatchPage, WatchTarget};
@@ -63,7 +65,7 @@ struct GroupHistory {
 struct HistoryEntry {
     index: LogIndex,
     revision: Revision,
-    events: Vec<(KeyspaceId, WatchEvent)>,
+    events: SmallVec<[(KeyspaceId, WatchEvent); 1]>,
     cost_bytes: usize,
 }
 
@@ -106,7 +108,7 @@ impl WatchHistory {
         debug_assert!(index > group_history.through, "invariant: entries are applied in order");
         group_history.through = group_history.through.max(index);
         let mut revision = Revision::default();
-        let mut events = Vec::new();
+        let mut events: SmallVec<[_; 1]> = SmallVec::new();
         for (keyspace, modified, event) in rows.iter().filter_map(WatchEvent::from_row) {
             // All rows of an entry have the same revision.
             revision = modified;

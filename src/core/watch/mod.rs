@@ -123,7 +123,7 @@ impl KeySelection {
     }
 
     /// Returns the key or the prefix.
-    pub fn key_or_prefix(&self) -> &Bytes {
+    pub fn key_or_prefix(&self) -> &[u8] {
         match self {
             KeySelection::Key(key) => &key.0,
             KeySelection::Prefix(prefix) => prefix,

@@ -1,8 +1,7 @@
-use std::collections::BTreeMap;
-use std::mem::discriminant;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::group::verification::RowCondition;
 use coterie_core::message::{
     CrdtUpdate, CrdtUpdateReply, OpaqueMessage, RangeDigest, Read, ReadMode, ReadReply,
     RecordOrVersion, ReplicaReadResult, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply,
@@ -11,14 +10,15 @@ use coterie_core::message::{
 use coterie_core::raft::message::Body;
 use coterie_core::types::tampering::any_tampered_copy;
 use coterie_core::types::{
-    Epoch, Expiry, Incarnation, Key, KeyspaceId, NodeId, PartitionId, Record, Row, Timestamp,
-    Version,
+    Epoch, Expiry, Incarnation, Key, KeyspaceId, Moment, NodeId, PartitionId, Record, Row,
+    Timestamp, Version,
 };
 use coterie_core::version::dvv::Siblings;
 use coterie_core::version::merging::CrdtChange;
 use proptest::prelude::*;
 use prost::Message as _;
 
+use super::wire::MIN_LARGE_VALUE_BYTES;
 use super::*;
 
 mod groups;
@@ -54,7 +54,7 @@ fn write_request_strategy() -> impl Strategy<Value = Message> {
     (ids, bytes_strategy(), record_strategy(), class, seen).prop_map(
         |(ids, key, record, class, seen)| {
             let (request, keyspace, hint_for, time_left_us, epoch) = ids;
-            let row = Row { keyspace: KeyspaceId(keyspace), key: Key(key), record };
+            let row = Row { keyspace: KeyspaceId(keyspace), key: Key::from(key), record };
             Message::Write(Write {
                 request: RequestId(request),
                 row,
@@ -110,7 +110,7 @@ fn crdt_update_strategy() -> impl Strategy<Value = Message> {
             Message::CrdtUpdate(CrdtUpdate {
                 request: RequestId(request),
                 keyspace: KeyspaceId(keyspace),
-                key: Key(key),
+                key: Key::from(key),
                 change,
                 context,
                 epoch: Epoch(request ^ 1),
@@ -133,7 +133,7 @@ fn read_request_strategy() -> impl Strategy<Value = Message> {
             Message::Read(Read {
                 request: RequestId(request),
                 keyspace: KeyspaceId(keyspace),
-                key: Key(key),
+                key: Key::from(key),
                 mode: if value { ReadMode::Value } else { ReadMode::Version },
                 epoch: Epoch(u64::from(time_left_us) + 1),
                 time_left: Duration::from_micros(u64::from(time_left_us)),
@@ -159,7 +159,7 @@ fn read_reply_strategy() -> impl Strategy<Value = Message> {
 }
 
 fn scan_request_strategy() -> impl Strategy<Value = Message> {
-    let up_to = prop::option::of(bytes_strategy().prop_map(Key));
+    let up_to = prop::option::of(bytes_strategy().prop_map(Key::from));
     let compare = (up_to, any::<u64>()).prop_map(|(up_to, digest)| RangeDigest { up_to, digest });
     let bounds = (prop::option::of(bytes_strategy()), prop::option::of(compare));
     (any::<(u64, u32, u16, u32)>(), bounds).prop_map(
@@ -168,7 +168,7 @@ fn scan_request_strategy() -> impl Strategy<Value = Message> {
                 request: RequestId(request),
                 keyspace: KeyspaceId(keyspace),
                 partition: PartitionId(partition),
-                after: after.map(Key),
+                after: after.map(Key::from),
                 max_page_bytes,
                 epoch: Epoch(request ^ 1),
                 compare,
@@ -178,8 +178,9 @@ fn scan_request_strategy() -> impl Strategy<Value = Message> {
 }
 
 fn scan_reply_strategy() -> impl Strategy<Value = Message> {
-    let rows = prop::collection::vec((bytes_strategy().prop_map(Key), record_strategy()), 0..4);
-    let corrupt = prop::collection::vec(bytes_strategy().prop_map(Key), 0..3);
+    let rows =
+        prop::collection::vec((bytes_strategy().prop_map(Key::from), record_strategy()), 0..4);
+    let corrupt = prop::collection::vec(bytes_strategy().prop_map(Key::from), 0..3);
     let page = (rows, corrupt, any::<(bool, bool)>()).prop_map(|(rows, corrupt, (done, same))| {
         ScanPage { rows, done, same, corrupt_keys: corrupt }
     });
@@ -205,6 +206,33 @@ fn trace_message_strategy() -> impl Strategy<Value = Message> {
     })
 }
 
+fn node_heartbeat_strategy() -> impl Strategy<Value = Message> {
+    use coterie_core::raft::IdleReport;
+    use coterie_core::raft::liveness::{HeartbeatPosition, NodeHeartbeat};
+    use coterie_core::types::{GroupId, LogIndex, ReplicaId, Term};
+
+    let position = || {
+        any::<[u64; 3]>().prop_map(|[session, tick, version]| HeartbeatPosition {
+            session,
+            tick,
+            version,
+        })
+    };
+    let report = any::<[u64; 3]>().prop_map(|[replica, term, last]| IdleReport {
+        replica: ReplicaId(replica),
+        term: Term(term),
+        last: LogIndex(last),
+    });
+    let change = ((0..1024_u16).prop_map(GroupId::for_test), prop::option::of(report));
+    let changes = prop::collection::vec(change, 0..4);
+    (position(), prop::option::of(position()), changes, any::<(u64, bool)>()).prop_map(
+        |(position, echo, changes, (base_version, is_complete))| {
+            let heartbeat = NodeHeartbeat { position, echo, base_version, changes, is_complete };
+            Message::NodeHeartbeat(Box::new(heartbeat))
+        },
+    )
+}
+
 fn message_strategy() -> impl Strategy<Value = Message> {
     prop_oneof![
         write_request_strategy(),
@@ -218,6 +246,7 @@ fn message_strategy() -> impl Strategy<Value = Message> {
         listing::list_request_strategy(),
         listing::list_reply_strategy(),
         groups::raft_message_strategy(),
+        node_heartbeat_strategy(),
         groups::forwarded_request_strategy(),
         groups::forward_reply_strategy(),
         groups::snapshot_chunk_strategy(),
@@ -229,57 +258,40 @@ fn message_strategy() -> impl Strategy<Value = Message> {
     ]
 }
 
-/// Returns a label that distinguishes messages that belong to the same `Message` variant but are
-/// stored in different fields of a frame, such as heartbeats and other Raft messages. The label is
-/// empty if no distinction is needed.
-fn frame_field_label(message: &Message) -> &'static str {
-    match message {
-        Message::WriteReply(WriteReply { outcome: Ok(stored), .. }) => match *stored {
-            WriteAck { conflict: None, rank: VersionRank::Newest } => "acknowledgement",
-            _ => "version met",
-        },
-        Message::Group(group) => match group.message.body {
-            Body::Heartbeat(_) => "heartbeat",
-            Body::HeartbeatReply { .. } => "heartbeat reply",
-            _ => "",
-        },
-        _ => "",
-    }
-}
-
-/// Groups messages by the frame field in which they are encoded. A frame preserves order only
-/// within such a group.
-fn group_by_kind(messages: &[Message]) -> BTreeMap<String, Vec<Message>> {
-    let mut kinds: BTreeMap<String, Vec<Message>> = BTreeMap::new();
-    for message in messages {
-        let kind = format!("{:?} {}", discriminant(message), frame_field_label(message));
-        kinds.entry(kind).or_default().push(message.clone());
-    }
-    kinds
+fn encode(messages: impl IntoIterator<Item = Message>) -> Frame {
+    FrameEncoder::default().encode(&Vec::from_iter(messages))
 }
 
 fn encode_then_decode(messages: Vec<Message>) -> Vec<Message> {
-    let bytes = encode(messages.into_iter()).encode_to_vec();
-    decode(wire::Frame::decode(bytes.as_slice()).unwrap()).unwrap()
+    let bytes = encode(messages).encode_to_vec();
+    decode(&Frame::decode(bytes.as_slice()).unwrap()).unwrap()
 }
 
 proptest! {
     #[test]
-    fn frame_round_trip_preserves_order_of_messages_of_the_same_kind(
+    fn frame_round_trip_preserves_messages_and_their_order(
         messages in prop::collection::vec(message_strategy(), 0..24),
     ) {
-        let decoded = encode_then_decode(messages.clone());
-        prop_assert_eq!(group_by_kind(&decoded), group_by_kind(&messages));
-        prop_assert_eq!(decoded.len(), messages.len());
+        prop_assert_eq!(encode_then_decode(messages.clone()), messages);
+    }
+
+    #[test]
+    fn truncated_message_is_rejected(message in message_strategy()) {
+        let mut frame = encode([message]);
+        while !frame.messages.is_empty() {
+            frame.messages.truncate(frame.messages.len() - 1);
+            let is_missing = matches!(decode(&frame), Err(FrameDecodeError::Missing { .. }));
+            prop_assert!(is_missing, "{:?}", frame);
+        }
     }
 
     #[test]
     fn corrupt_frames_do_not_panic(
         bytes in prop::collection::vec(message_strategy(), 1..8)
-            .prop_flat_map(|sent| any_tampered_copy(encode(sent.into_iter()).encode_to_vec())),
+            .prop_flat_map(|sent| any_tampered_copy(encode(sent).encode_to_vec())),
     ) {
-        if let Ok(frame) = wire::Frame::decode(bytes.as_slice()) {
-            let _ = decode(frame);
+        if let Ok(frame) = Frame::decode(bytes.as_slice()) {
+            let _ = decode(&frame);
         }
     }
 }
@@ -295,21 +307,26 @@ fn every_replica_rejection_survives_encoding_and_decoding() {
     }
 }
 
+/// These enums are encoded as their discriminants, so reordering their variants changes the format.
 #[test]
-fn rust_enum_discriminants_match_the_protobuf_enums() {
-    let normalize = |name: &str| name.replace('_', "").to_lowercase();
-    for value in ReplicaRejection::ALL {
-        let name = wire::RejectReason::try_from(value as i32).unwrap().as_str_name();
-        assert_eq!(normalize(name), normalize(&format!("RejectReason{value:?}")));
+fn enum_discriminants_are_unchanged() {
+    macro_rules! discriminants {
+        ($name:ident) => {
+            $name::ALL.map(|variant| format!("{variant:?}={}", variant as u8)).join(" ")
+        };
     }
-    for value in SnapshotRejection::ALL {
-        let name = wire::SnapshotRejection::try_from(value as i32).unwrap().as_str_name();
-        assert_eq!(normalize(name), normalize(&format!("SnapshotRejection{value:?}")));
-    }
-    for value in TrafficClass::ALL {
-        let name = wire::Class::try_from(value as i32).unwrap().as_str_name();
-        assert_eq!(normalize(name), normalize(&format!("Class{value:?}")));
-    }
+    assert_eq!(discriminants!(TrafficClass), "Client=0 Repair=1 Hint=2 Transfer=3 AntiEntropy=4");
+    assert_eq!(discriminants!(RowCondition), "Unverified=1 Intact=2 Corrupt=3 Installing=4");
+    assert_eq!(
+        discriminants!(SnapshotRejection),
+        "ChecksumMismatch=1 NotNeeded=2 Storage=3 Overloaded=4 SnapshotNeeded=5"
+    );
+    assert_eq!(
+        discriminants!(ReplicaRejection),
+        "Overloaded=1 DiskFull=2 LogFailed=3 InDoubt=11 ClockOffset=4 Corrupt=5 Expired=6 \
+         HintNotAdmitted=7 Storage=8 NotServing=9 KeyspaceDropped=10 StaleRing=20 \
+         TooManySiblings=21 ContextNotReached=23 OutOfRange=22 Superseded=24"
+    );
 }
 
 /// Golden frames of protocol version 1, one message per line. Each line contains the frame in hex,
@@ -322,12 +339,12 @@ fn golden_frames_round_trip_unchanged() {
         let (hex, expected) = line.split_once(' ').unwrap_or((line, ""));
         let byte = |index| u8::from_str_radix(&hex[index..index + 2], 16).unwrap();
         let bytes: Vec<u8> = (0..hex.len()).step_by(2).map(byte).collect();
-        let messages = decode(wire::Frame::decode(bytes.as_slice()).unwrap()).unwrap();
+        let messages = decode(&Frame::decode(bytes.as_slice()).unwrap()).unwrap();
         let debug = format!("{messages:?}");
         let numbers =
             debug.split(|value: char| !value.is_ascii_digit()).filter(|value| !value.is_empty());
         assert_eq!(numbers.collect::<Vec<_>>().join(" "), expected, "{debug}");
-        assert_eq!(encode(messages.into_iter()).encode_to_vec(), bytes, "{debug}");
+        assert_eq!(encode(messages).encode_to_vec(), bytes, "{debug}");
     }
 }
 
@@ -343,52 +360,97 @@ fn clock_reading_round_trips() {
 }
 
 #[test]
-fn write_acknowledgment_takes_eight_bytes() {
+fn write_acknowledgment_takes_nine_bytes() {
     let acknowledgement = |request| {
         let outcome = Ok(WriteAck::default());
         Message::WriteReply(WriteReply { request: RequestId(request), outcome })
     };
-    let length = |count: u64| encode((0..count).map(acknowledgement)).encoded_len();
-    assert_eq!(length(15) - length(5), 80);
+    let length = |count: u64| encode((0..count).map(acknowledgement)).messages.len();
+    assert_eq!(length(15) - length(5), 90);
 }
 
-fn decode_error_for_frame(frame: wire::Frame) -> String {
-    decode(frame).unwrap_err().to_string()
+fn report_with_body(body: &Bytes) -> Message {
+    Message::Report(OpaqueMessage { request: RequestId(1), body: body.clone() })
+}
+
+#[test]
+fn large_values_are_not_copied_by_the_encoder() {
+    let lengths = [MIN_LARGE_VALUE_BYTES + 1, MIN_LARGE_VALUE_BYTES - 1, MIN_LARGE_VALUE_BYTES];
+    let values = lengths.map(|length| Bytes::from(vec![7; length]));
+    let messages = values.each_ref().map(report_with_body).to_vec();
+    let frame = encode(messages.clone());
+    let addresses: Vec<_> = frame.large_values.iter().map(|value| value.as_ptr()).collect();
+    assert_eq!(addresses, [values[0].as_ptr(), values[2].as_ptr()]);
+    assert_eq!(encode_then_decode(messages.clone()), messages);
+}
+
+#[test]
+fn large_values_must_match_the_messages() {
+    let value = Bytes::from(vec![7; MIN_LARGE_VALUE_BYTES]);
+    let frame = encode([report_with_body(&value)]);
+    let error = |large_values| decode(&Frame { large_values, ..frame.clone() }).unwrap_err();
+    assert!(matches!(error(vec![]), FrameDecodeError::Missing { .. }));
+    assert!(matches!(error(vec![value.slice(1..)]), FrameDecodeError::Missing { .. }));
+    assert!(matches!(error(vec![value.clone(), value]), FrameDecodeError::TrailingData));
+}
+
+#[test]
+fn encoder_keeps_its_buffer_only_after_a_small_frame() {
+    let message = report_with_body(&Bytes::from(vec![7; 1024]));
+    let mut encoder = FrameEncoder::default();
+    encoder.encode(std::slice::from_ref(&message));
+    assert!(encoder.writer.buffer.try_reclaim(1024));
+    encoder.encode(&vec![message; MAX_REUSED_FRAME_BYTES / 1024]);
+    assert!(!encoder.writer.buffer.try_reclaim(1024));
+}
+
+/// The encoding of an 8-byte field, such as a request ID.
+const ID: [u8; 8] = [1; 8];
+
+fn varint(value: u64) -> Vec<u8> {
+    let mut writer = Writer::default();
+    value.write(&mut writer);
+    writer.buffer.to_vec()
+}
+
+/// Returns the error for a frame with one message, which is the concatenation of `parts`.
+fn decode_error(parts: &[&[u8]]) -> String {
+    let messages = Bytes::from([varint(1), parts.concat()].concat());
+    decode(&Frame { messages, ..Frame::default() }).unwrap_err().to_string()
 }
 
 #[test]
 fn malformed_frame_error_names_the_field() {
-    let write = wire::Frame { writes: vec![wire::Write::default()], ..Default::default() };
-    assert_eq!(decode_error_for_frame(write), "Write.version is missing");
+    assert_eq!(decode_error(&[&[0]]), "Frame.messages has unknown value 0");
+    assert_eq!(decode_error(&[&[3], &ID, &[0]]), "unexpected data after the last message");
 
-    let rejection = wire::WriteRejection { request: 1, reason: 99 };
-    let rejected = wire::Frame { write_rejections: vec![rejection], ..Default::default() };
-    assert_eq!(decode_error_for_frame(rejected), "WriteRejection.reason has unknown value 99");
+    let write = |rest: &[u8]| decode_error(&[&[2], &ID, &[0, 1, b'k'], rest]);
+    assert_eq!(write(&[]), "Version.timestamp is missing");
+    let with_class = [&ID[..], &ID[..], &[0, 0, 1, 0, 0, 9][..]].concat();
+    assert_eq!(write(&with_class), "Write.class has unknown value 9");
 
-    let unset = wire::WriteRejection { request: 1, reason: 0 };
-    let rejected = wire::Frame { write_rejections: vec![unset], ..Default::default() };
-    assert_eq!(decode_error_for_frame(rejected), "WriteRejection.reason is missing");
+    let write_reply = |outcome: &[u8]| decode_error(&[&[4], &ID, outcome]);
+    assert_eq!(write_reply(&[1, 99]), "WriteReply.outcome has unknown value 99");
+    assert_eq!(write_reply(&[1]), "WriteReply.outcome is missing");
 
-    let reply = wire::ReadReply { holding: 9, ..Default::default() };
-    let replied = wire::Frame { read_replies: vec![reply], ..Default::default() };
-    assert_eq!(decode_error_for_frame(replied), "ReadReply.holding has unknown value 9");
+    let read_reply = |outcome: &[u8]| decode_error(&[&[8], &ID, outcome]);
+    assert_eq!(read_reply(&[0, 1, 9]), "ReplicaReadResult.record has unknown value 9");
+    assert_eq!(read_reply(&[0, 1, 0]), "Version.timestamp is missing");
 
-    let unversioned = wire::ReadReply { holding: 2, ..Default::default() };
-    let replied = wire::Frame { read_replies: vec![unversioned], ..Default::default() };
-    assert_eq!(decode_error_for_frame(replied), "ReadReply.version is missing");
+    let scan = |partition: &[u8]| decode_error(&[&[9], &ID, &[0], partition]);
+    assert_eq!(scan(&varint(70_000)), "Scan.partition has unknown value 70000");
+    assert_eq!(scan(&[0xff; 10]), "Scan.partition exceeds 64 bits");
+}
 
-    let bad_class = wire::Write { version: Some(wire::Version::default()), ..Default::default() };
-    let bad_class = wire::Write { class: 9, ..bad_class };
-    let write = wire::Frame { writes: vec![bad_class], ..Default::default() };
-    assert_eq!(decode_error_for_frame(write), "Write.class has unknown value 9");
-
-    let scan = wire::Scan { partition: 70_000, ..Default::default() };
-    let scanned = wire::Frame { scans: vec![scan], ..Default::default() };
-    assert_eq!(decode_error_for_frame(scanned), "Scan.partition has unknown value 70000");
+#[test]
+fn list_length_from_the_peer_is_not_trusted() {
+    let messages = Bytes::from(varint(u64::from(u32::MAX)));
+    let error = decode(&Frame { messages, ..Frame::default() }).unwrap_err();
+    assert!(matches!(error, FrameDecodeError::Missing { field: "Frame.messages" }));
 }
 
 #[test]
 fn frame_with_hello_after_the_handshake_is_rejected() {
-    let frame = wire::Frame { hello: Some(wire::Hello::default()), ..Default::default() };
-    assert_eq!(decode_error_for_frame(frame), "unexpected Hello after the handshake");
+    let frame = Frame { hello: Some(crate::proto::Hello::default()), ..Frame::default() };
+    assert!(matches!(decode(&frame), Err(FrameDecodeError::UnexpectedHello)));
 }

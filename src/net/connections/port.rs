@@ -25,7 +25,8 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::bodies::{ResponseBody, ResponseFuture, is_grpc};
-use crate::connections::{ConnectionGuard, ConnectionState, PortConnections};
+use crate::connections::stream::MeteredStream;
+use crate::connections::{ConnectionGuard, ConnectionState, FAIR_SHARE_BYTES, PortConnections};
 use crate::tls::peer_certificate::PeerCertificate;
 use crate::tls::{MaybeTlsStream, NodeTls, PortKind};
 
@@ -41,6 +42,12 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Delay after a failed accept, for example when file descriptors run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Estimated memory of an HTTP/2 stream whose response is waiting to be written.
+const STREAM_OVERHEAD_BYTES: usize = 2 << 10;
+
+/// The smallest maximum frame size that HTTP/2 allows (RFC 9113, section 4.2).
+const MIN_HTTP2_FRAME_BYTES: u32 = 16 << 10;
 
 /// The first byte of a RESP command. No HTTP request starts with it.
 const RESP_FIRST_BYTE: u8 = b'*';
@@ -76,9 +83,9 @@ pub trait ConnectionHandler: Send + Sync {
 pub type RedisFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A new client connection that uses the Redis protocol (RESP), as detected from its first byte.
-pub struct RedisClient {
+pub struct RedisClient<S = MeteredStream> {
     /// The byte stream to the client, either TLS or plaintext.
-    pub stream: MaybeTlsStream,
+    pub stream: S,
     /// The state shared with the accept loop, which tracks whether the connection is idle or has
     /// requests in flight.
     pub connection: Arc<ConnectionState>,
@@ -88,6 +95,16 @@ pub struct RedisClient {
     /// Notified once, when the server shuts down or evicts this connection. The task that serves
     /// the connection should then close it gracefully.
     pub finish: Arc<Notify>,
+}
+
+#[cfg(feature = "testing")]
+impl<S> RedisClient<S> {
+    /// Creates a client on any byte stream. It uses the memory budgets of `connections`, but does
+    /// not count toward the connection limit.
+    pub fn with_stream(stream: S, connections: &Arc<PortConnections>) -> RedisClient<S> {
+        let connection = Arc::clone(&connections.register().0);
+        RedisClient { stream, connection, is_rejected: false, finish: Arc::default() }
+    }
 }
 
 /// Serves a port until `shutdown` resolves, then waits up to `max_drain_time` for in-flight
@@ -159,7 +176,7 @@ fn log_task_panic(result: Result<(), JoinError>) {
 /// HTTP, depending on the first application byte.
 async fn serve_connection(
     stream: TcpStream,
-    protocol: HttpServerBuilder,
+    mut protocol: HttpServerBuilder,
     mut service: ConnectionService,
     listener_tls: ListenerTls,
     mut stopped: watch::Receiver<()>,
@@ -198,7 +215,10 @@ async fn serve_connection(
     let is_rejected = matches!(stream, Either::Left(_)) && tls.is_required();
     if is_rejected {
         service.handler.on_connection_rejected(address);
+        // The connection will only receive errors, so do not let it buffer a large frame.
+        protocol.http2().max_frame_size(MIN_HTTP2_FRAME_BYTES);
     }
+    let stream = MeteredStream::new(stream, &state);
     if first_byte == Some(RESP_FIRST_BYTE) {
         let connection = Arc::clone(&state);
         let finish = Arc::new(Notify::new());
@@ -241,7 +261,7 @@ async fn negotiate_tls(
 /// calls `finish` to start a graceful close, and lets in-flight requests complete.
 ///
 /// Returns `None` if an evicted connection is dropped before it completes, because it never had a
-/// request or did not close in time.
+/// request, was not entitled to a graceful close, or did not close in time.
 async fn drive_connection<F: Future>(
     mut connection: Pin<&mut F>,
     finish: impl FnOnce(Pin<&mut F>),
@@ -255,9 +275,14 @@ async fn drive_connection<F: Future>(
             Some(connection.await)
         }
         () = state.close_requested.notified() => {
-            if !state.had_request.load(Ordering::Relaxed) {
+            if state.is_aborted() || !state.had_request.load(Ordering::Relaxed) {
                 return None;
             }
+            let _permit = match state.is_authenticated() {
+                true => None,
+                false if state.unauthenticated_bytes() > FAIR_SHARE_BYTES => return None,
+                false => Some(state.connections.graceful_evictions.try_acquire().ok()?),
+            };
             finish(connection.as_mut());
             tokio::time::timeout(CLOSE_TIMEOUT, connection).await.ok()
         }
@@ -314,12 +339,19 @@ impl hyper::service::Service<Request<Incoming>> for ConnectionService {
     type Future = ResponseFuture;
 
     fn call(&self, request: Request<Incoming>) -> ResponseFuture {
-        let Some(message) = self.rejection else {
-            return self.handler.handle(request, &self.guard.0);
+        let connection = &self.guard.0;
+        connection.charge_buffers(STREAM_OVERHEAD_BYTES);
+        let (rejection, http_status) = if connection.is_aborted() {
+            // The connection is about to be dropped, so do not start work that allocates memory.
+            let message = "too many unauthenticated requests; the connection is being closed";
+            (Status::unavailable(message), StatusCode::SERVICE_UNAVAILABLE)
+        } else if let Some(message) = self.rejection {
+            (Status::failed_precondition(message), StatusCode::UPGRADE_REQUIRED)
+        } else {
+            return self.handler.handle(request, connection);
         };
-        let rejection = Status::failed_precondition(message);
-        let rejection = error_response(request.headers(), rejection, StatusCode::UPGRADE_REQUIRED);
-        ResponseFuture::new(Box::pin(std::future::ready(Ok(rejection))), &self.guard.0, None)
+        let rejection = error_response(request.headers(), rejection, http_status);
+        ResponseFuture::rejection(Box::pin(std::future::ready(Ok(rejection))), connection)
     }
 }
 

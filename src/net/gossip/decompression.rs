@@ -24,7 +24,7 @@ const ACK_MESSAGE_KIND: u8 = 2;
 
 /// Returns whether a gossip message has more than [`MAX_COMPRESSED_BLOCKS`] compressed blocks, and
 /// may therefore be a decompression bomb.
-pub(super) fn has_too_many_blocks(message: &[u8]) -> bool {
+pub(crate) fn has_too_many_blocks(message: &[u8]) -> bool {
     let mut compressed = 0;
     // Ignore a parse error. Chitchat stops parsing at the same point, so it never decompresses the
     // blocks that were not counted.

@@ -28,5 +28,6 @@ pub fn test_node_metadata(node: u64) -> NodeMetadata {
         requires_tls: false,
         ca_version: 0,
         drained: false,
+        disk_stalled: false,
     }
 }

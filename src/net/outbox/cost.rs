@@ -44,13 +44,17 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
             GroupRequest::Read { key, .. } => key.0.len(),
             GroupRequest::List { range, .. } => estimated_list_range_bytes(range),
             GroupRequest::Watch(request) => request.target.selection.key_or_prefix().len(),
+            GroupRequest::Digests => 0,
         },
         Message::ForwardReply(reply) => {
             reply.outcome.as_ref().map_or(0, estimated_group_response_bytes)
         }
+        Message::NodeHeartbeat(heartbeat) => size_of_val(heartbeat.changes.as_slice()),
         Message::Snapshot(chunk) => chunk.rows.iter().map(Row::cost_bytes).sum(),
         Message::BackupTask(task)
         | Message::BackupTaskReply(task)
+        | Message::AccessRevision(task)
+        | Message::AccessRevisionReply(task)
         | Message::Report(task)
         | Message::ReportReply(task) => task.body.len(),
         Message::ClockReading(_)
@@ -101,6 +105,7 @@ fn estimated_group_response_bytes(response: &GroupResponse) -> usize {
             entries.iter().map(WatchEntry::estimated_size_bytes).sum()
         }
         GroupResponse::Watched(WatchPage::Gone { .. }) => 0,
+        GroupResponse::Digests(report) => size_of_val(&report.samples[..]),
         GroupResponse::Read { record, .. } => record.as_ref().map_or(0, Record::value_len),
     }
 }

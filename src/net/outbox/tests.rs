@@ -174,7 +174,10 @@ fn raft_entries_count_toward_estimated_message_size() {
         let to = ReplicaId(2);
         let term = Term(1);
         let message = RaftMessage { from, to, term, body };
-        estimated_message_bytes(&Message::Group(GroupMessage { group: GroupId(1), message }))
+        estimated_message_bytes(&Message::Group(GroupMessage {
+            group: GroupId::for_test(1),
+            message,
+        }))
     };
     assert_eq!(cost(3) - cost(0), 3 * entry.size_bytes());
 }

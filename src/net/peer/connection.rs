@@ -8,7 +8,7 @@ use coterie_core::types::NodeId;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::codec;
+use crate::codec::FrameEncoder;
 use crate::outbox::Outbox;
 use crate::proto::Frame;
 use crate::tls::peer_certificate::PeerCertificate;
@@ -41,11 +41,16 @@ impl Connection {
 /// The sending half of a peer stream, which encodes queued messages into frames. Dropping it closes
 /// the connection, so a failure in either the sending or the receiving half closes both.
 pub(crate) struct FrameSender {
-    pub(crate) connection: Arc<Connection>,
-    pub(crate) batch: Vec<Message>,
+    connection: Arc<Connection>,
+    batch: Vec<Message>,
+    encoder: FrameEncoder,
 }
 
 impl FrameSender {
+    pub(crate) fn new(connection: Arc<Connection>) -> FrameSender {
+        FrameSender { connection, batch: Vec::new(), encoder: FrameEncoder::default() }
+    }
+
     /// Waits for the next frame. Returns `None` once the connection is closed and the outbox is
     /// empty.
     pub(crate) async fn next_frame(mut self) -> Option<(Frame, Self)> {
@@ -65,9 +70,14 @@ impl FrameSender {
         if self.batch.is_empty() {
             return None;
         }
-        counters.lock().frames_sent += 1;
-        counters.lock().messages_sent += self.batch.len() as u64;
-        Some((codec::encode(self.batch.drain(..)), self))
+        {
+            let mut counters = counters.lock();
+            counters.frames_sent += 1;
+            counters.messages_sent += self.batch.len() as u64;
+        }
+        let frame = self.encoder.encode(&self.batch);
+        self.batch.clear();
+        Some((frame, self))
     }
 }
 

@@ -28,6 +28,7 @@ use tokio::sync::watch;
 
 use self::dialer::PeerDialer;
 use self::registry::PeerRegistry;
+pub use self::rejections::REMOVED_NODE_REASON;
 use crate::peer::link::PeerInfo;
 use crate::tls::NodeTls;
 use crate::tls::peer_certificate::MemberKeys;

@@ -234,7 +234,7 @@ impl PeerConnectionGuard {
                     return Ok(());
                 }
             };
-            let messages = codec::decode(frame)
+            let messages = codec::decode(&frame)
                 .map_err(|cause| MalformedFrame { peer: *peer, cause: Box::new(cause) })?;
             counters.lock().messages_received += messages.len() as u64;
             self.registry.inbox.on_messages(*peer, messages);
@@ -248,7 +248,7 @@ impl PeerConnectionGuard {
     pub(crate) fn outgoing_frames(&self) -> impl Stream<Item = Frame> + Send + use<> {
         let hello = handshake::build_hello(&self.registry.local_info(), self.connection.peer);
         let first = Frame { hello: Some(hello), ..Frame::default() };
-        let outgoing = FrameSender { connection: Arc::clone(&self.connection), batch: Vec::new() };
+        let outgoing = FrameSender::new(Arc::clone(&self.connection));
         stream::once(ready(first)).chain(stream::unfold(outgoing, FrameSender::next_frame))
     }
 

@@ -17,6 +17,12 @@ const REJECTION_TTL: Duration = Duration::from_secs(30);
 /// can connect with arbitrarily many node IDs.
 const MAX_REJECTIONS: usize = 64;
 
+/// The reason given when rejecting a removed node.
+///
+/// Such a rejection is routine and needs no operator: a node that has just left may reconnect before
+/// it learns that its removal was committed, and then stops by itself.
+pub const REMOVED_NODE_REASON: &str = "it has left or was removed from this cluster";
+
 /// The most recent connection rejection for each peer, kept for the node's status.
 #[derive(Debug, Default)]
 pub(crate) struct PeerRejectionLog {
@@ -42,7 +48,9 @@ impl PeerRejectionLog {
         let is_repeat = entries
             .get(&peer)
             .is_some_and(|entry| entry.reason == reason && last - entry.last < REJECTION_TTL);
-        if !is_repeat {
+        if !is_repeat && reason.ends_with(REMOVED_NODE_REASON) {
+            tracing::info!(%peer, %reason, "closed a connection of a former member");
+        } else if !is_repeat {
             tracing::warn!(%peer, %reason, "peer connection rejected");
         }
         if entries.len() >= MAX_REJECTIONS && !entries.contains_key(&peer) {

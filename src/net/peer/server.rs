@@ -14,7 +14,7 @@ use coterie_core::compatibility::ProtocolVersion;
 use coterie_core::kv::RequestError;
 use coterie_core::types::NodeId;
 use hyper::body::Incoming;
-use hyper::{HeaderMap, StatusCode};
+use hyper::{HeaderMap, StatusCode, Version, header};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use tokio::net::TcpListener;
 use tonic::body::Body;
@@ -48,6 +48,9 @@ const MAX_PEER_CONNECTIONS: usize = 128;
 /// Maximum number of bytes that a node may send before the handshake completes. The handshake
 /// message (`Hello`) is only a few hundred bytes.
 const MAX_HELLO_BYTES: usize = 64 << 10;
+
+/// Maximum size of the head of an HTTP/1 request. Such a request only ever receives an error.
+const MAX_HTTP1_HEAD_BYTES: usize = 16 << 10;
 
 /// Provides the cluster information and certificates that the peer server returns to other nodes.
 #[async_trait]
@@ -89,20 +92,13 @@ pub trait ClusterInfoProvider: Send + Sync {
 pub struct PeerServer {
     info_provider: Arc<dyn ClusterInfoProvider>,
     transport: OnceLock<Arc<PeerTransport>>,
-    handshake_budget: Arc<ByteBudget>,
 }
 
 impl PeerServer {
     /// Creates a server that responds to requests for cluster information. It accepts peer streams
     /// only after [`PeerServer::attach_transport`] is called.
-    ///
-    /// `handshake_budget` limits the total memory used by data that is received before a handshake
-    /// completes.
-    pub fn new(
-        info_provider: Arc<dyn ClusterInfoProvider>,
-        handshake_budget: Arc<ByteBudget>,
-    ) -> Arc<Self> {
-        Arc::new(PeerServer { info_provider, transport: OnceLock::new(), handshake_budget })
+    pub fn new(info_provider: Arc<dyn ClusterInfoProvider>) -> Arc<Self> {
+        Arc::new(PeerServer { info_provider, transport: OnceLock::new() })
     }
 
     /// Starts accepting streams for `transport`. Only the first call has an effect, because a node
@@ -156,10 +152,11 @@ pub async fn serve(
     tls: Arc<NodeTls>,
     shutdown: impl Future<Output = ()> + Send,
 ) {
-    let connections =
-        PortConnections::new(MAX_PEER_CONNECTIONS, Arc::clone(&server.handshake_budget));
+    // Until a peer has completed the handshake, the port's budget for unauthenticated clients
+    // limits its memory. Afterward, flow control and the outbox do.
+    let connections = PortConnections::new(MAX_PEER_CONNECTIONS, ByteBudget::unlimited());
     let limits = Arc::new(BodyLimits {
-        budget: Arc::clone(&server.handshake_budget),
+        budget: Arc::clone(&connections.pending),
         max_request_bytes: MAX_HELLO_BYTES,
         max_request_time: HANDSHAKE_TIMEOUT,
         reject: |exceeded| Status::resource_exhausted(exceeded.to_string()),
@@ -184,7 +181,11 @@ fn peer_http_server_builder() -> HttpServerBuilder {
     let mut http_builder = HttpServerBuilder::new(TokioExecutor::new());
     // Nodes use HTTP/2. HTTP/1 is enabled only to return a helpful error when an HTTP client
     // connects to the peer port by mistake.
-    http_builder.http1().timer(TokioTimer::new()).header_read_timeout(HANDSHAKE_TIMEOUT);
+    http_builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HANDSHAKE_TIMEOUT)
+        .max_buf_size(MAX_HTTP1_HEAD_BYTES);
     http_builder
         .http2()
         .timer(TokioTimer::new())
@@ -225,16 +226,21 @@ impl ConnectionHandler for PeerHandler {
         from: &Arc<ConnectionState>,
     ) -> ResponseFuture {
         let service = request.uri().path().split('/').nth(1);
-        if service != Some(PeerService::<PeerServer>::NAME) {
+        // Nodes use HTTP/2 and send no `Origin` header. Rejecting other requests keeps out web
+        // pages, which can reach a plaintext port through DNS rebinding.
+        let may_be_browser =
+            request.version() != Version::HTTP_2 || request.headers().contains_key(header::ORIGIN);
+        if may_be_browser || service != Some(PeerService::<PeerServer>::NAME) {
             let rejection =
                 wrong_port_response(request.headers(), self.info_provider.client_address());
-            return ResponseFuture::new(Box::pin(std::future::ready(Ok(rejection))), from, None);
+            return ResponseFuture::rejection(Box::pin(std::future::ready(Ok(rejection))), from);
         }
         let exemption = LimitExemption::default();
         request.extensions_mut().insert(exemption.clone());
         request.extensions_mut().insert(from.remote_identity());
-        let request = LimitedBody::wrap(request, &self.limits, Some(exemption));
-        ResponseFuture::new(self.service.clone().call(request), from, None)
+        request.extensions_mut().insert(Arc::clone(from));
+        let request = LimitedBody::wrap(request, &self.limits, Some(exemption.clone()));
+        ResponseFuture::unauthenticated(self.service.clone().call(request), from, Some(exemption))
     }
 
     fn on_connection_rejected(&self, from: Option<SocketAddr>) {
@@ -255,6 +261,7 @@ impl Peer for PeerServer {
         };
         let exemption = request.extensions().get::<LimitExemption>().cloned().unwrap_or_default();
         let (_, certificate) = remote_identity_of_request(&request);
+        let connection = request.extensions().get::<Arc<ConnectionState>>().cloned();
         let mut incoming = request.into_inner();
         let hello = incoming.message().await?.and_then(|frame| frame.hello).ok_or_else(|| {
             Status::invalid_argument(
@@ -262,7 +269,11 @@ impl Peer for PeerServer {
             )
         })?;
         exemption.grant();
-        transport.registry.accept_incoming_stream(&hello, &certificate, incoming).map(Response::new)
+        let outgoing = transport.registry.accept_incoming_stream(&hello, &certificate, incoming)?;
+        if let Some(connection) = connection {
+            connection.mark_authenticated();
+        }
+        Ok(Response::new(outgoing))
     }
 
     async fn introduce(

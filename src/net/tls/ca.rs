@@ -259,6 +259,9 @@ fn ca_params(cluster: ClusterId) -> Result<CertificateParams, Error> {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     set_validity(&mut params, CA_VALIDITY);
+    // Clients keep a CA certificate for years, so it must be valid even if it was created with a
+    // clock that was far ahead.
+    params.not_before = rcgen::date_time_ymd(2000, 1, 1);
     Ok(params)
 }
 

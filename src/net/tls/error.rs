@@ -89,11 +89,12 @@ pub enum TlsError {
         /// The I/O or signing error.
         cause: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// The node's certificate has expired, and the node cannot sign a new one.
+    /// The node's certificate has expired or is not yet valid, and the node cannot sign a new one.
     #[error(
-        "{path} has expired, and this node has no CA key to renew it; start a node that has \
-         ca.key, run `coterie cluster remove {node}` there, and rejoin this node with an empty \
-         data directory and --join-token"
+        "{path} has expired or is not yet valid, and this node has no CA key to renew it; check \
+         this machine's date; if it is correct, start a node that has ca.key, run `coterie \
+         cluster remove {node}` there, and rejoin this node with an empty data directory and \
+         --join-token"
     )]
     ExpiredWithoutCaKey {
         /// The certificate file.

@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use coterie_core::names;
 
+use crate::tls::sealed_keys::KeySealer;
+
 /// Whether plaintext connections are accepted in addition to TLS.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TlsMode {
@@ -29,4 +31,6 @@ pub struct TlsOptions {
     pub mode: Option<TlsMode>,
     /// Whether clients must present a certificate.
     pub client_certs: bool,
+    /// Decrypts the private key in `key`, if it is encrypted at rest.
+    pub key_sealer: Option<KeySealer>,
 }

@@ -343,7 +343,7 @@ fn voter_renews_expired_certificate_with_the_same_key() {
     let text = || std::fs::read_to_string(dir.node_certificate_path()).expect("read file");
     let renew = |days: u64| {
         let then = UnixTime::now().as_secs() + days * 86_400;
-        dir.renew_if_expired(Vec::new(), Duration::from_secs(then))
+        dir.renew_if_not_valid_at(Vec::new(), Duration::from_secs(then))
     };
     let before = text();
     let key_hash = certificate().key_hash;

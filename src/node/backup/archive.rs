@@ -1,17 +1,30 @@
 //! Backup destinations: a directory, or a bucket in cloud storage.
+//!
+//! The contents of a destination are untrusted, so every read and every listing has a limit.
 
 mod bucket;
 mod directory;
 
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt::Display;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 pub use self::bucket::ServiceError;
 use self::bucket::{BucketStore, RequestPolicy, Service};
 use self::directory::DirectoryStore;
+
+/// Maximum number of objects in one listing, which bounds its memory use. The largest manifest
+/// describes fewer files than this.
+const MAX_LISTED_OBJECTS: usize = 400_000;
+
+/// Maximum length of an object name. The longest name in a backup has about 170 bytes.
+const MAX_OBJECT_NAME_BYTES: usize = 255;
+
+/// The sizes of objects in bytes, by name.
+pub(crate) type ObjectSizes = BTreeMap<String, u64>;
 
 /// Why an operation on a backup destination failed.
 #[derive(Debug, thiserror::Error)]
@@ -46,6 +59,25 @@ pub enum ArchiveError {
         /// The object name.
         name: String,
     },
+    /// An object is larger than the caller allows.
+    #[error(
+        "{name} in {destination} exceeds its size limit of {max_bytes} bytes; it was modified or \
+         replaced, so use another backup"
+    )]
+    TooLarge {
+        /// The destination.
+        destination: String,
+        /// The object name.
+        name: String,
+        /// The limit.
+        max_bytes: u64,
+    },
+    /// A listing of this destination has too many objects.
+    #[error(
+        "{0} has more than {MAX_LISTED_OBJECTS} files in one backup; use a destination that \
+         contains only backups"
+    )]
+    TooManyObjects(String),
     /// The file system, the network or the storage service reported an error.
     #[error("{destination}: cannot {operation} {name:?}: {cause}")]
     Operation {
@@ -69,6 +101,12 @@ pub enum DestinationError {
          az://CONTAINER/PREFIX"
     )]
     Unrecognized,
+    /// The destination is not under any of these allowed destinations.
+    #[error("--backup-destinations allows only destinations under {}", .0.join(", "))]
+    NotAllowed(Vec<String>),
+    /// The destination is the node's data directory or is inside it.
+    #[error("it is in the node's data directory; choose a directory outside of it")]
+    InDataDirectory,
     /// The bucket name or the prefix is malformed.
     #[error("invalid bucket or prefix; expected {scheme}BUCKET/PREFIX")]
     InvalidBucket {
@@ -139,11 +177,21 @@ pub(crate) trait ObjectStore: Send + Sync {
     /// Stores an object atomically, replacing any object with the same name.
     fn put(&self, name: &str, bytes: &[u8]) -> Result<(), ArchiveError>;
 
-    /// Reads an object. Fails if it does not exist.
-    fn get(&self, name: &str) -> Result<Vec<u8>, ArchiveError>;
+    /// Reads an object. Fails if it does not exist or is larger than `max_bytes`.
+    fn get(&self, name: &str, max_bytes: u64) -> Result<Vec<u8>, ArchiveError>;
 
-    /// Returns the sorted names of all objects with the given prefix.
-    fn list(&self, prefix: &str) -> Result<Vec<String>, ArchiveError>;
+    /// Returns the objects with the given prefix whose names `filter` accepts. Fails if there are
+    /// more than [`MAX_LISTED_OBJECTS`].
+    fn list_matching(
+        &self,
+        prefix: &str,
+        filter: fn(&str) -> bool,
+    ) -> Result<ObjectSizes, ArchiveError>;
+
+    /// Returns all objects with the given prefix.
+    fn list(&self, prefix: &str) -> Result<ObjectSizes, ArchiveError> {
+        self.list_matching(prefix, |_| true)
+    }
 
     /// Deletes an object. Succeeds if it does not exist.
     fn delete(&self, name: &str) -> Result<(), ArchiveError>;
@@ -160,11 +208,56 @@ pub(crate) fn open(destination: &str) -> Result<Arc<dyn ObjectStore>, ArchiveErr
             return Ok(Arc::new(bucket.map_err(invalid)?));
         }
     }
-    let path = Path::new(destination.strip_prefix("file://").unwrap_or(destination));
-    if !path.is_absolute() {
-        return Err(invalid(DestinationError::Unrecognized));
-    }
+    let path =
+        directory_path(destination).ok_or_else(|| invalid(DestinationError::Unrecognized))?;
     Ok(Arc::new(DirectoryStore(path.to_owned())))
+}
+
+/// Checks that a node may access a destination: it must be outside the node's data directory, and
+/// under one of the `allowed` destinations unless there are none. Blocks, because it resolves
+/// symbolic links.
+pub(crate) fn check_allowed(
+    destination: &str,
+    allowed: &[String],
+    data_dir: &Path,
+) -> Result<(), ArchiveError> {
+    let invalid = |cause| ArchiveError::Open { destination: destination.to_owned(), cause };
+    let path = directory_path(destination).map(resolve_links);
+    let is_under = |root: &String| match (&path, directory_path(root)) {
+        // `..` remains only after a directory that does not exist yet, so it cannot be resolved.
+        (Some(path), Some(root)) => {
+            path.starts_with(resolve_links(root))
+                && !path.components().any(|component| component == Component::ParentDir)
+        }
+        // Opening a bucket rejects `..` segments, so comparing the text is enough.
+        (None, None) => {
+            format!("{destination}/").starts_with(&format!("{}/", root.trim_end_matches('/')))
+        }
+        _ => false,
+    };
+    if !allowed.is_empty() && !allowed.iter().any(is_under) {
+        return Err(invalid(DestinationError::NotAllowed(allowed.to_vec())));
+    }
+    match (path, data_dir.canonicalize()) {
+        (Some(path), Ok(data_dir)) if path.starts_with(&data_dir) => {
+            Err(invalid(DestinationError::InDataDirectory))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the path of a destination that is a directory.
+fn directory_path(destination: &str) -> Option<&Path> {
+    let path = Path::new(destination.strip_prefix("file://").unwrap_or(destination));
+    path.is_absolute().then_some(path)
+}
+
+/// Resolves symbolic links and `..` in the longest leading part of `path` that exists.
+fn resolve_links(path: &Path) -> PathBuf {
+    let resolve = |ancestor: &Path| {
+        Some(ancestor.canonicalize().ok()?.join(path.strip_prefix(ancestor).ok()?))
+    };
+    path.ancestors().find_map(resolve).unwrap_or_else(|| path.to_owned())
 }
 
 /// Returns whether `name` is a valid object name.
@@ -173,8 +266,9 @@ pub(crate) fn open(destination: &str) -> Result<Arc<dyn ObjectStore>, ArchiveErr
 /// temporary files.
 fn is_valid_object_name(name: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "_-.".contains(c);
-    name.split('/')
-        .all(|segment| segment.starts_with(|c: char| c != '.') && segment.chars().all(is_allowed))
+    let is_valid_segment =
+        |segment: &str| segment.starts_with(|c: char| c != '.') && segment.chars().all(is_allowed);
+    name.len() <= MAX_OBJECT_NAME_BYTES && name.split('/').all(is_valid_segment)
 }
 
 fn validate_object_name(destination: &dyn Display, name: &str) -> Result<(), ArchiveError> {
@@ -201,6 +295,22 @@ fn operation_error(
 
 fn not_found_error(destination: &dyn Display, name: &str) -> ArchiveError {
     ArchiveError::NotFound { destination: destination.to_string(), name: name.to_owned() }
+}
+
+fn too_large_error(destination: &dyn Display, name: &str, max_bytes: u64) -> ArchiveError {
+    let destination = destination.to_string();
+    ArchiveError::TooLarge { destination, name: name.to_owned(), max_bytes }
+}
+
+/// Rejects a listing that was cut off because it exceeded [`MAX_LISTED_OBJECTS`].
+fn check_listing(
+    destination: &dyn Display,
+    objects: ObjectSizes,
+) -> Result<ObjectSizes, ArchiveError> {
+    if objects.len() > MAX_LISTED_OBJECTS {
+        return Err(ArchiveError::TooManyObjects(destination.to_string()));
+    }
+    Ok(objects)
 }
 
 #[cfg(test)]

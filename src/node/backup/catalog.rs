@@ -11,19 +11,18 @@ use serde::de::DeserializeOwned;
 use crate::backup::archive::{self, ArchiveError, ObjectStore};
 use crate::backup::chunk::{decode_chunk, object_name};
 use crate::backup::encryption::{BackupFileError, BackupKeys};
-use crate::backup::manifest::{BackupChunk, BackupPart, Manifest, decode_document};
+use crate::backup::manifest::{
+    BackupChunk, BackupPart, MANIFEST_FILE, MAX_CHUNK_FILE_BYTES, MAX_DOCUMENT_BYTES, Manifest,
+    ManifestSummary, START_FILE, decode_document, decrypt_document, is_backup_file,
+};
 use crate::backup::{Backup, BackupProgress};
 
-/// Name of the file that is written when a backup starts. Like the other file names here, it is
-/// relative to the backup's directory.
-pub(crate) const START_FILE: &str = "begun.json";
-/// Name of the backup file that contains the users and roles.
-pub(crate) const USERS_FILE: &str = "users.json";
-/// Name of the manifest file, which is written last and marks a backup as complete.
-pub(crate) const MANIFEST_FILE: &str = "manifest.json";
+/// How far in the future a backup may be dated before its date is considered wrong. The margin
+/// allows for the clocks of different clusters.
+const MAX_CLOCK_LEAD_MS: u64 = 3_600_000;
 
 /// The name prefix of scheduled backups.
-pub(crate) const SCHEDULED_PREFIX: &str = "scheduled-";
+const SCHEDULED_PREFIX: &str = "scheduled-";
 
 /// Backups by name. For an unreadable backup, only the name and the error are set.
 pub type BackupCatalog = BTreeMap<String, Backup>;
@@ -74,6 +73,30 @@ pub enum RepositoryError {
     /// The destination has no complete backup, and others are unreadable for these reasons.
     #[error("no complete, readable backup found: {}", .0.join("; "))]
     NoReadableBackup(Vec<String>),
+    /// The destination has complete backups of these clusters, but none of this cluster.
+    #[error(
+        "this destination has backups of several clusters ({}); choose one from `coterie backup \
+         list` with --name",
+        .0.join(", ")
+    )]
+    SeveralClusters(Vec<String>),
+    /// The backup with this name seems to be the latest, but its date cannot be correct.
+    #[error(
+        "cannot determine the latest backup, because {0:?} is dated in the future; choose one \
+         from `coterie backup list` with --name"
+    )]
+    DatedInFuture(String),
+    /// The backup that has the name of a base is not the one that the incremental backup builds on.
+    #[error(
+        "base backup {base:?} was replaced by another backup with the same name after {backup:?} \
+         was started; put the original back, or use another backup"
+    )]
+    BaseReplaced {
+        /// The name of the incremental backup.
+        backup: String,
+        /// The name of its base.
+        base: String,
+    },
     /// The parts of a partition do not cover its whole history.
     #[error(
         "the backup is missing rows of partition {partition} of keyspace {keyspace:?}: its chain \
@@ -107,27 +130,53 @@ impl BackupRepository {
         // and from its manifest, which is written when the backup completes. If both exist, the
         // manifest's summary overwrites the other, because the files are listed in name order and
         // the manifest's name sorts later.
-        for file in self.store.list("")? {
-            if let Some((name, START_FILE | MANIFEST_FILE)) = file.split_once('/') {
+        for file in self.store.list_matching("", is_summary_file)?.into_keys() {
+            if let Some((name, _)) = file.split_once('/') {
                 let unreadable = |error: RepositoryError| Backup {
                     name: name.to_owned(),
                     error: error.to_string(),
                     ..Backup::default()
                 };
-                let backup =
-                    self.read_json_document(&file).map(|manifest: Manifest| manifest.summary);
+                let backup = self.read_summary(name, &file);
                 backups.insert(name.to_owned(), backup.unwrap_or_else(unreadable));
             }
         }
         Ok(backups)
     }
 
-    pub(crate) fn read_json_document<T: DeserializeOwned>(
-        &self,
-        name: &str,
-    ) -> Result<T, RepositoryError> {
-        decode_document(name, self.store.get(name)?, &self.keys)
-            .map_err(|cause| RepositoryError::File { name: name.to_owned(), cause })
+    /// Reads the summary of a backup from `file`, which is its start file or its manifest.
+    fn read_summary(&self, backup: &str, file: &str) -> Result<Backup, RepositoryError> {
+        let summary: ManifestSummary = self.read_document(file)?;
+        summary.validate(backup).map_err(|cause| file_error(file, cause))
+    }
+
+    fn read_document<T: DeserializeOwned>(&self, name: &str) -> Result<T, RepositoryError> {
+        decode_document(name, self.store.get(name, MAX_DOCUMENT_BYTES)?, &self.keys)
+            .map_err(|cause| file_error(name, cause))
+    }
+
+    /// Returns the decrypted contents of a JSON file without decoding them.
+    pub(crate) fn read_document_json(&self, name: &str) -> Result<Vec<u8>, RepositoryError> {
+        decrypt_document(name, self.store.get(name, MAX_DOCUMENT_BYTES)?, &self.keys)
+            .map_err(|cause| file_error(name, cause))
+    }
+
+    /// Deletes a backup, provided that its manifest or its start file proves that the directory is
+    /// that backup. Files that are not part of a backup are kept. Returns whether there was such
+    /// proof.
+    ///
+    /// The manifest is removed first and the start file last, so an interrupted deletion leaves a
+    /// backup that is listed as incomplete and can be deleted again.
+    pub(crate) fn delete_backup(&self, backup: &str) -> Result<bool, RepositoryError> {
+        let [manifest, start] = [MANIFEST_FILE, START_FILE].map(|file| object_name(backup, file));
+        if [&start, &manifest].iter().all(|file| self.read_summary(backup, file).is_err()) {
+            return Ok(false);
+        }
+        let files = self.store.list_matching(&object_name(backup, ""), is_backup_file)?;
+        let mut files: Vec<String> = files.into_keys().collect();
+        files.sort_by_key(|file| (*file != manifest, *file == start));
+        files.iter().try_for_each(|file| self.store.delete(file))?;
+        Ok(true)
     }
 
     /// Reads and verifies one chunk file.
@@ -137,12 +186,12 @@ impl BackupRepository {
         chunk: &BackupChunk,
     ) -> Result<Vec<(Key, Record)>, RepositoryError> {
         let name = object_name(backup, &chunk.file);
-        let rows = decode_chunk(self.store.get(&name)?, &name, chunk, &self.keys);
-        rows.map_err(|cause| RepositoryError::File { name, cause })
+        let file = self.store.get(&name, chunk.bytes.min(MAX_CHUNK_FILE_BYTES))?;
+        decode_chunk(file, &name, chunk, &self.keys).map_err(|cause| file_error(&name, cause))
     }
 
-    /// Verifies one part of a backup (its copy of one partition) by reading and decoding all of the
-    /// part's chunk files.
+    /// Verifies one part of a backup (its copy of one partition) by reading all of its chunk files
+    /// with [`Self::read_chunk`].
     pub(crate) fn verify_part(
         &self,
         backup: &str,
@@ -152,13 +201,16 @@ impl BackupRepository {
     }
 
     /// Verifies a backup by reading every chunk file that a restore would read, including those of
-    /// its base backups.
-    pub fn verify(&self, name: &str) -> Result<BackupProgress, RepositoryError> {
+    /// its base backups. `now_ms` is the current Unix time in milliseconds.
+    pub fn verify(&self, name: &str, now_ms: u64) -> Result<BackupProgress, RepositoryError> {
         let backups = self.list_backups()?;
-        let (name, note) = resolve_backup_name(&backups, name)?;
-        let mut manifests = Vec::<Manifest>::new();
+        let (name, note) = resolve_backup_name(&backups, name, "", now_ms)?;
+        let mut manifests = Vec::new();
         for name in backup_lineage(&backups, name)? {
-            manifests.push(self.read_json_document(&object_name(&name, MANIFEST_FILE))?);
+            let manifest = self.read_document(&object_name(&name, MANIFEST_FILE))?;
+            check_manifest(&name, &manifest)?;
+            manifests.last().map_or(Ok(()), |dependent| check_base(dependent, &manifest))?;
+            manifests.push(manifest);
         }
         let name = name.to_owned();
         let mut progress = BackupProgress { name, note, done: true, ..BackupProgress::default() };
@@ -171,6 +223,59 @@ impl BackupRepository {
         }
         Ok(progress)
     }
+}
+
+fn file_error(name: &str, cause: BackupFileError) -> RepositoryError {
+    RepositoryError::File { name: name.to_owned(), cause }
+}
+
+fn is_summary_file(name: &str) -> bool {
+    matches!(name.split_once('/'), Some((_, START_FILE | MANIFEST_FILE)))
+}
+
+/// Checks the manifest that was read for the complete backup called `backup`.
+pub(crate) fn check_manifest(backup: &str, manifest: &Manifest) -> Result<(), RepositoryError> {
+    if manifest.summary.name == backup && manifest.is_consistent() {
+        return Ok(());
+    }
+    Err(file_error(&object_name(backup, MANIFEST_FILE), BackupFileError::Corrupt))
+}
+
+/// Checks that `base` is the backup that `dependent` builds on, and not another one with its name.
+pub(crate) fn check_base(dependent: &Manifest, base: &Manifest) -> Result<(), RepositoryError> {
+    if dependent.base_id.is_none_or(|id| id == base.random_id) {
+        return Ok(());
+    }
+    Err(RepositoryError::BaseReplaced {
+        backup: dependent.summary.name.clone(),
+        base: base.summary.name.clone(),
+    })
+}
+
+/// Returns, for each backup in `lineage` (newest first), the latest Unix millisecond in which its
+/// restored rows may be dated. This is when the backup was completed, but no later than `now_ms`,
+/// plus `max_offset_ms`.
+///
+/// Whatever the manifests claim, a base gets an earlier time than the backups that build on it, so
+/// that its rows cannot supersede theirs.
+pub(crate) fn latest_row_times(
+    lineage: &[Manifest],
+    now_ms: u64,
+    max_offset_ms: u64,
+) -> BTreeMap<&str, u64> {
+    let mut times = BTreeMap::new();
+    let mut bound_ms = now_ms;
+    for Manifest { summary, .. } in lineage {
+        let completed_ms = summary.completed_ms.unwrap_or(bound_ms).min(bound_ms);
+        times.insert(&*summary.name, completed_ms.saturating_add(max_offset_ms));
+        bound_ms = completed_ms.saturating_sub(1);
+    }
+    times
+}
+
+/// Returns whether a backup was dated by a wrong clock, so that its age is unknown.
+pub(crate) fn is_dated_in_future(backup: &Backup, now_ms: u64) -> bool {
+    backup.started_ms > now_ms.saturating_add(MAX_CLOCK_LEAD_MS)
 }
 
 /// Returns the chain of an incremental backup, newest first: the backup's own name, followed by the
@@ -203,35 +308,53 @@ pub(crate) fn backup_lineage(
     Ok(found)
 }
 
-/// Returns the name of the most recent complete backup.
-pub(crate) fn latest_complete_backup_name<'b>(
+/// Returns the most recent complete backup.
+pub(crate) fn latest_complete_backup<'b>(
     summaries: impl IntoIterator<Item = &'b Backup>,
-) -> Option<&'b str> {
+) -> Option<&'b Backup> {
     let complete = summaries.into_iter().filter(|summary| summary.completed_ms.is_some());
-    complete.max_by_key(|summary| summary.started_ms).map(|summary| &*summary.name)
+    complete.max_by_key(|summary| summary.started_ms)
 }
 
 /// Returns `name`, or the name of the most recent complete backup if `name` is empty.
 ///
-/// The second return value is a note for the user that lists the unreadable backups that were
-/// skipped in that search. The note is empty if none were skipped.
+/// If several clusters share the destination, only backups of the cluster `cluster_id` are chosen.
+/// The second return value is a note for the user about the backups that were skipped in the search.
+/// The note is empty if none were skipped.
 pub(crate) fn resolve_backup_name<'b>(
     backups: &'b BackupCatalog,
     name: &'b str,
+    cluster_id: &str,
+    now_ms: u64,
 ) -> Result<(&'b str, String), RepositoryError> {
     if !name.is_empty() {
         return Ok((name, String::new()));
     }
     let errors = backups.values().map(|backup| &backup.error).filter(|error| !error.is_empty());
     let errors: Vec<String> = errors.cloned().collect();
-    match (latest_complete_backup_name(backups.values()), errors.is_empty()) {
-        (Some(name), true) => Ok((name, String::new())),
-        (Some(name), false) => {
-            Ok((name, format!("skipped unreadable backups: {}", errors.join("; "))))
+    let complete = || backups.values().filter(|backup| backup.completed_ms.is_some());
+    let clusters: BTreeSet<&String> = complete().map(|backup| &backup.cluster_id).collect();
+    let is_shared = clusters.len() > 1;
+    let candidates = complete().filter(|backup| !is_shared || backup.cluster_id == cluster_id);
+    let latest = match latest_complete_backup(candidates) {
+        Some(latest) if is_dated_in_future(latest, now_ms) => {
+            return Err(RepositoryError::DatedInFuture(latest.name.clone()));
         }
-        (None, true) => Err(RepositoryError::NoCompleteBackup),
-        (None, false) => Err(RepositoryError::NoReadableBackup(errors)),
+        Some(latest) => latest,
+        None if is_shared => {
+            return Err(RepositoryError::SeveralClusters(clusters.into_iter().cloned().collect()));
+        }
+        None if errors.is_empty() => return Err(RepositoryError::NoCompleteBackup),
+        None => return Err(RepositoryError::NoReadableBackup(errors)),
+    };
+    let mut notes = Vec::new();
+    if is_shared {
+        notes.push("skipped the backups of other clusters; choose one with --name".to_owned());
     }
+    if !errors.is_empty() {
+        notes.push(format!("skipped unreadable backups: {}", errors.join("; ")));
+    }
+    Ok((&latest.name, notes.join("; ")))
 }
 
 /// Returns, for each partition of `keyspace`, the backup parts that a restore must apply, oldest
@@ -244,8 +367,13 @@ pub(crate) fn resolve_part_chains<'b>(
     keyspace: &str,
 ) -> Result<Vec<PartChain<'b>>, RepositoryError> {
     let mut chains: BTreeMap<u16, PartChain<'b>> = BTreeMap::new();
-    for backup in lineage {
+    for (age, backup) in lineage.iter().enumerate() {
         for part in backup.parts.iter().filter(|part| part.keyspace == keyspace) {
+            // A base backup can have more parts if the keyspace was recreated with fewer shards.
+            // Those parts hold rows of the dropped keyspace.
+            if age > 0 && !chains.contains_key(&part.partition) {
+                continue;
+            }
             let chain = chains.entry(part.partition).or_default();
             // Backups are visited newest first. Once the chain has a full copy of the partition,
             // skip the older copies, which a restore does not need.
@@ -272,17 +400,21 @@ pub(crate) fn resolve_part_chains<'b>(
 
 /// Returns the names of this cluster's scheduled backups that the retention policy should delete.
 /// The newest `keep` complete scheduled backups are retained, as are all manual backups and all
-/// backups of other clusters. Every backup that a retained backup is based on is also retained.
+/// backups of other clusters. Every backup that a retained backup is based on is also retained. A
+/// backup that is dated in the future is retained without displacing the ones taken after it.
 ///
 /// The names are ordered newest first, so that a backup is deleted before its base.
 pub(crate) fn backups_to_prune(
     backups: &BackupCatalog,
     cluster_id: &str,
     keep: usize,
+    now_ms: u64,
 ) -> Vec<String> {
     let summaries = || backups.values().rev().filter(|backup| backup.error.is_empty());
     let is_own_scheduled = |summary: &&Backup| {
-        summary.cluster_id == cluster_id && summary.name.starts_with(SCHEDULED_PREFIX)
+        summary.cluster_id == cluster_id
+            && summary.name.starts_with(SCHEDULED_PREFIX)
+            && !is_dated_in_future(summary, now_ms)
     };
     // `summaries` yields backups in reverse name order. A scheduled backup is named after its start
     // time, so the newest comes first.
@@ -304,16 +436,27 @@ pub(crate) fn backups_to_prune(
     // Delete nothing if a scheduled backup is unreadable and not older than the oldest retained
     // one. The unreadable backup may become readable again, and its base could be any of the older
     // backups.
-    let oldest = needed.iter().copied().find(|name| name.starts_with(SCHEDULED_PREFIX));
+    let may_be_own = |name: &str| {
+        let time_and_cluster = name.strip_prefix(SCHEDULED_PREFIX);
+        time_and_cluster
+            .is_some_and(|rest| rest.split_once('-').is_none_or(|(_, id)| id == cluster_id))
+    };
+    let oldest = needed.iter().copied().find(|name| may_be_own(name));
     let may_need_bases = |backup: &Backup| {
         let is_recent = oldest.is_some_and(|oldest| &*backup.name >= oldest);
-        !backup.error.is_empty() && backup.name.starts_with(SCHEDULED_PREFIX) && is_recent
+        !backup.error.is_empty() && may_be_own(&backup.name) && is_recent
     };
     if backups.values().any(may_need_bases) {
         return Vec::new();
     }
     let prunable = scheduled().filter(|summary| !needed.contains(&*summary.name));
     prunable.map(|summary| summary.name.clone()).collect()
+}
+
+/// Returns the name of a scheduled backup. It includes the cluster ID, because several clusters may
+/// have the same schedule and destination.
+pub(crate) fn scheduled_backup_name(scheduled_ms: u64, cluster_id: &str) -> String {
+    format!("{SCHEDULED_PREFIX}{}-{cluster_id}", backup_name_for_time(scheduled_ms))
 }
 
 /// Formats a time as a backup name, such as `20261223t005403z`.
@@ -327,13 +470,6 @@ pub(crate) fn backup_name_for_time(unix_ms: u64) -> String {
 pub(crate) fn add_note(progress: &mut BackupProgress, note: &str) {
     let separator = if progress.note.is_empty() { "" } else { "; " };
     progress.note = format!("{}{separator}{note}", progress.note);
-}
-
-impl BackupPart {
-    /// Returns the total size of this part's chunk files.
-    pub(crate) fn stored_bytes(&self) -> u64 {
-        self.chunks.iter().map(|chunk| chunk.bytes).sum()
-    }
 }
 
 #[cfg(test)]
@@ -395,17 +531,43 @@ mod tests {
     #[test]
     fn empty_name_selects_latest_complete_and_readable_backup() {
         let mut all = build_catalog(&[("a", None, 1), ("b", None, 0)]);
-        assert_eq!(resolve_backup_name(&all, "").unwrap(), ("a", String::new()));
+        assert_eq!(resolve_backup_name(&all, "", "1", 9).unwrap(), ("a", String::new()));
         all.extend([unreadable_backup("c", "c is corrupt")]);
         let expected = "skipped unreadable backups: c is corrupt";
-        assert_eq!(resolve_backup_name(&all, "").unwrap(), ("a", expected.to_owned()));
+        assert_eq!(resolve_backup_name(&all, "", "1", 9).unwrap(), ("a", expected.to_owned()));
         all.remove("a");
         assert!(
-            resolve_backup_name(&all, "")
+            resolve_backup_name(&all, "", "1", 9)
                 .unwrap_err()
                 .to_string()
                 .ends_with("readable backup found: c is corrupt")
         );
+    }
+
+    #[test]
+    fn empty_name_never_guesses_between_clusters_or_trusts_a_future_date() {
+        let mut all = build_catalog(&[("a", None, 1), ("b", None, 2)]);
+        all.get_mut("b").unwrap().cluster_id = "2".to_owned();
+        let resolve = |all: &BackupCatalog, cluster| {
+            resolve_backup_name(all, "", cluster, 9).map(|(name, _)| name.to_owned())
+        };
+        assert_eq!(resolve(&all, "1").unwrap(), "a");
+        assert_eq!(resolve(&all, "2").unwrap(), "b");
+        assert!(matches!(resolve(&all, "3"), Err(RepositoryError::SeveralClusters(_))));
+        all.get_mut("a").unwrap().started_ms = u64::MAX;
+        assert!(matches!(resolve(&all, "1"), Err(RepositoryError::DatedInFuture(_))));
+    }
+
+    #[test]
+    fn retention_ignores_future_dates_and_unreadable_backups_of_other_clusters() {
+        let mut all = build_catalog(&[
+            ("scheduled-1-1", None, 1),
+            ("scheduled-2-1", None, 2),
+            ("scheduled-9-1", None, 3),
+        ]);
+        all.get_mut("scheduled-9-1").unwrap().started_ms = u64::MAX;
+        all.extend([unreadable_backup("scheduled-3-2", "it has another key")]);
+        assert_eq!(backups_to_prune(&all, "1", 1, 9), ["scheduled-1-1"]);
     }
 
     #[test]
@@ -425,7 +587,7 @@ mod tests {
         let mut lineage = vec![
             backup("c", vec![part(1, Some(19), 30), part(2, Some(20), 30)]),
             backup("b", vec![part(1, Some(10), 20), part(2, None, 20)]),
-            backup("a", vec![part(1, None, 10), part(2, None, 10)]),
+            backup("a", vec![part(1, None, 10), part(2, None, 10), part(3, None, 10)]),
         ];
         let names = |lineage: &[Manifest]| -> Result<Vec<String>, RepositoryError> {
             let chains = resolve_part_chains(lineage, "orders")?;
@@ -442,6 +604,18 @@ mod tests {
     }
 
     #[test]
+    fn row_times_increase_along_a_chain_and_never_pass_the_present() {
+        let backup = |(name, completed_ms): (&str, u64)| {
+            let completed_ms = Some(completed_ms);
+            let summary = Backup { name: name.to_owned(), completed_ms, ..Backup::default() };
+            Manifest { summary, ..Manifest::default() }
+        };
+        let lineage = [("d", u64::MAX), ("c", 5000), ("b", 300), ("a", 400)].map(backup);
+        let expected = [("a", 309), ("b", 310), ("c", 1009), ("d", 1010)];
+        assert_eq!(latest_row_times(&lineage, 1000, 10), BTreeMap::from(expected));
+    }
+
+    #[test]
     fn retention_keeps_bases_of_retained_backups() {
         let all = build_catalog(&[
             ("mine", Some("scheduled-1"), 1),
@@ -452,10 +626,10 @@ mod tests {
             ("scheduled-5", None, 0),
             ("scheduled-6", Some("scheduled-4"), 6),
         ]);
-        assert_eq!(backups_to_prune(&all, "1", 1), ["scheduled-5", "scheduled-2"]);
-        assert_eq!(backups_to_prune(&all, "1", 4), ["scheduled-5"]);
+        assert_eq!(backups_to_prune(&all, "1", 1, 9), ["scheduled-5", "scheduled-2"]);
+        assert_eq!(backups_to_prune(&all, "1", 4, 9), ["scheduled-5"]);
         assert!(
-            backups_to_prune(&all, "2", 1).is_empty(),
+            backups_to_prune(&all, "2", 1, 9).is_empty(),
             "backups of another cluster are never deleted"
         );
         let mut chain = build_catalog(&[
@@ -463,12 +637,12 @@ mod tests {
             ("scheduled-2", Some("scheduled-1"), 2),
             ("scheduled-3", None, 3),
         ]);
-        assert_eq!(backups_to_prune(&chain, "1", 1), ["scheduled-2", "scheduled-1"]);
+        assert_eq!(backups_to_prune(&chain, "1", 1, 9), ["scheduled-2", "scheduled-1"]);
         chain.extend([unreadable_backup("scheduled-0", "it is corrupt")]);
-        assert_eq!(backups_to_prune(&chain, "1", 1), ["scheduled-2", "scheduled-1"]);
+        assert_eq!(backups_to_prune(&chain, "1", 1, 9), ["scheduled-2", "scheduled-1"]);
         chain.extend([unreadable_backup("scheduled-4", "the disk did not respond")]);
         assert!(
-            backups_to_prune(&chain, "1", 1).is_empty(),
+            backups_to_prune(&chain, "1", 1, 9).is_empty(),
             "the unreadable backup may depend on any of them"
         );
     }

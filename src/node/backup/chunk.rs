@@ -102,7 +102,7 @@ pub(crate) fn decode_chunk(
 }
 
 /// Decompresses and decodes the rows. Returns `None` if they are malformed.
-fn decompress_rows(mut file: &[u8]) -> Option<Vec<(Key, Record)>> {
+pub(super) fn decompress_rows(mut file: &[u8]) -> Option<Vec<(Key, Record)>> {
     let length = file.try_get_u32_le().ok()? as usize;
     if length > MAX_CHUNK_BYTES {
         return None;
@@ -113,7 +113,12 @@ fn decompress_rows(mut file: &[u8]) -> Option<Vec<(Key, Record)>> {
     let mut remaining = &bytes[..];
     let mut rows = Vec::new();
     while !remaining.is_empty() {
-        let key = Key(take_length_prefixed_bytes(&mut remaining)?);
+        // No row follows once a chunk is full. Enforcing that bounds the number of rows, each of
+        // which takes more memory when decoded than in the file.
+        if length - remaining.len() >= TARGET_CHUNK_BYTES as usize {
+            return None;
+        }
+        let key = Key::from(take_length_prefixed_bytes(&mut remaining)?);
         let record =
             record_codec::decode(&key, &take_length_prefixed_bytes(&mut remaining)?).ok()?;
         if key.0.is_empty() || std::str::from_utf8(&key.0).is_err() {

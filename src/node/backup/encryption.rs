@@ -90,6 +90,9 @@ pub enum BackupFileError {
         /// The version that this binary writes.
         supported: u32,
     },
+    /// The file describes a backup whose name is not that of its directory.
+    #[error("belongs to a backup with another name; give its directory the original name")]
+    Renamed,
     /// The contents are malformed.
     #[error("is corrupt and cannot be decoded; use another backup")]
     Corrupt,

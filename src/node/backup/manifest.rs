@@ -8,15 +8,18 @@
 //! NAME/rows/KEYSPACE.PARTITION.ATTEMPT.NUMBER   a chunk of rows
 //! ```
 //!
+//! In a strong keyspace, `PARTITION` is a shard. Backups that predate shards record no shard count,
+//! and divide a strong keyspace into the partitions of the ring.
+//!
 //! By default, `NAME` is the start time followed by random digits, as in `20261223t005403z-4f09c1`.
 //! An interrupted backup can be resumed under the same name, and keeps the parts that were already
 //! written.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use coterie_core::system::keyspace::Keyspace;
+use coterie_core::system::keyspace::{Keyspace, MAX_KEYSPACES};
 use coterie_core::types::{LogIndex, ReplicaId, Sha256};
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -27,6 +30,58 @@ use crate::backup::encryption::{BackupFileError, BackupKeys};
 /// the first release.
 pub(crate) const BACKUP_FORMAT: u32 = 2;
 
+/// Maximum size of a JSON file in a backup. A manifest of this size describes about 100,000 chunks.
+pub(crate) const MAX_DOCUMENT_BYTES: u64 = 32 << 20;
+
+/// Upper bound on the size of a chunk file: 80 MiB of rows, plus what compression and encryption
+/// can add.
+pub(crate) const MAX_CHUNK_FILE_BYTES: u64 = 81 << 20;
+
+/// Upper bound on the number of rows in a chunk, which is full at 16 MiB.
+const MAX_CHUNK_ROWS: u64 = 16 << 20;
+
+/// Maximum length of a backup name, and of the other names in a backup's summary.
+pub(crate) const MAX_BACKUP_NAME_BYTES: usize = 64;
+
+/// Name of the file that is written when a backup starts. Like the other file names here, it is
+/// relative to the backup's directory.
+pub(crate) const START_FILE: &str = "begun.json";
+/// Name of the backup file that contains the users and roles.
+pub(crate) const USERS_FILE: &str = "users.json";
+/// Name of the manifest file, which is written last and marks a backup as complete.
+pub(crate) const MANIFEST_FILE: &str = "manifest.json";
+
+/// The decrypted contents of a JSON file in a backup, apart from its format version.
+#[derive(Deserialize)]
+pub(crate) struct DocumentFile<T> {
+    pub(crate) document: T,
+}
+
+/// The summary in a [`Manifest`]. Decoding only this skips the parts without allocating them.
+#[derive(Deserialize)]
+pub(crate) struct ManifestSummary {
+    #[serde(rename = "head")]
+    summary: Backup,
+}
+
+impl ManifestSummary {
+    /// Returns the summary if it is well-formed and describes the backup called `name`.
+    pub(crate) fn validate(self, name: &str) -> Result<Backup, BackupFileError> {
+        let Backup { cluster_id, base, keyspaces, error, .. } = &self.summary;
+        let is_valid = error.is_empty()
+            && keyspaces.len() <= MAX_KEYSPACES
+            && keyspaces.iter().chain([cluster_id]).all(|name| is_valid_name(name))
+            && (base.is_empty() || is_valid_name(base));
+        if !is_valid {
+            return Err(BackupFileError::Corrupt);
+        }
+        if self.summary.name != name {
+            return Err(BackupFileError::Renamed);
+        }
+        Ok(self.summary)
+    }
+}
+
 /// Describes one backup and all its parts. A part is the copy of one partition of one keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Manifest {
@@ -36,6 +91,9 @@ pub(crate) struct Manifest {
     /// A random ID that distinguishes two backups started concurrently under the same name.
     #[serde(rename = "mark")]
     pub(crate) random_id: u64,
+    /// The `random_id` of the base backup, whose name may be reused after it has been removed.
+    /// `None` for a full backup, or if an older version of Coterie wrote the manifest.
+    pub(crate) base_id: Option<u64>,
     /// The keyspaces that the user requested to back up. An empty set means all keyspaces.
     #[serde(rename = "asked")]
     pub(crate) requested_keyspaces: BTreeSet<String>,
@@ -104,6 +162,78 @@ pub(crate) struct BackupChunk {
     pub(crate) rows: u64,
 }
 
+impl Manifest {
+    /// Returns whether the summary, the keyspaces and the parts of a complete backup agree. If they
+    /// do not, a restore could report success although it has skipped rows.
+    pub(crate) fn is_consistent(&self) -> bool {
+        let names = self.keyspaces.iter().map(|entry| &entry.keyspace.name);
+        let ids: BTreeSet<(&str, u16)> =
+            self.parts.iter().map(|part| (&*part.keyspace, part.partition)).collect();
+        let shards: BTreeMap<&str, Option<u32>> = (self.keyspaces.iter())
+            .map(|entry| (&*entry.keyspace.name, entry.keyspace.shards))
+            .collect();
+        // A keyspace has one part for each of its shards. Without shards, it has one for each
+        // partition of the ring, from 0 to the highest.
+        let on_ring = ids.iter().filter(|(keyspace, _)| shards.get(keyspace) == Some(&None));
+        let partitions = on_ring.map(|(_, partition)| u32::from(*partition) + 1).max().unwrap_or(1);
+        let part_count = |shards: &Option<u32>| shards.unwrap_or(partitions);
+        let is_expected = |(keyspace, partition): &(&str, u16)| {
+            shards.get(keyspace).is_some_and(|shards| u32::from(*partition) < part_count(shards))
+        };
+        let expected: u64 = shards.values().map(|shards| u64::from(part_count(shards))).sum();
+        names.eq(&self.summary.keyspaces)
+            && shards.len() == self.keyspaces.len()
+            && shards.values().all(|shards| part_count(shards).is_power_of_two())
+            && ids.iter().all(is_expected)
+            && ids.len() == self.parts.len()
+            && ids.len() as u64 == expected
+            && self.parts.iter().all(BackupPart::is_consistent)
+            && self.parts.iter().map(|part| part.rows).sum::<u64>() == self.summary.rows
+    }
+}
+
+impl BackupPart {
+    /// Returns whether the chunks have possible sizes and add up to the part's number of rows.
+    pub(crate) fn is_consistent(&self) -> bool {
+        let is_possible = |chunk: &BackupChunk| {
+            chunk.bytes <= MAX_CHUNK_FILE_BYTES && chunk.rows <= MAX_CHUNK_ROWS
+        };
+        self.chunks.iter().all(is_possible)
+            && self.chunks.iter().map(|chunk| chunk.rows).sum::<u64>() == self.rows
+    }
+
+    /// Returns the total size of this part's chunk files.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self.chunks.iter().map(|chunk| chunk.bytes).fold(0, u64::saturating_add)
+    }
+}
+
+/// Returns whether `name` is valid as the name of a backup, which is also a directory name.
+pub(crate) fn is_valid_name(name: &str) -> bool {
+    let is_allowed =
+        |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '_' | '-');
+    (1..=MAX_BACKUP_NAME_BYTES).contains(&name.len()) && name.chars().all(is_allowed)
+}
+
+/// Returns whether an object name, including the backup's directory, has the form of one of the
+/// files that a backup consists of.
+pub(crate) fn is_backup_file(name: &str) -> bool {
+    let is_number = |text: &str| text.parse::<u32>().is_ok();
+    let Some((_backup, file)) = name.split_once('/') else { return false };
+    let (directory, file) = file.split_once('/').unwrap_or(("", file));
+    match (directory, &file.split('.').collect::<Vec<_>>()[..]) {
+        ("", _) => [START_FILE, USERS_FILE, MANIFEST_FILE].contains(&file),
+        ("parts", [keyspace, partition, "json"]) => is_valid_name(keyspace) && is_number(partition),
+        ("rows", [keyspace, partition, attempt, number]) => {
+            is_valid_name(keyspace)
+                && is_number(partition)
+                && u64::from_str_radix(attempt, 16).is_ok()
+                && is_number(number)
+        }
+        _ => false,
+    }
+}
+
 /// Returns the name of a part's metadata file, relative to the backup's directory.
 pub(crate) fn part_metadata_file_name(keyspace: &str, partition: u16) -> String {
     format!("parts/{keyspace}.{partition}.json")
@@ -128,15 +258,33 @@ pub(crate) fn decode_document<T: DeserializeOwned>(
     file: Vec<u8>,
     keys: &BackupKeys,
 ) -> Result<T, BackupFileError> {
-    let file = serde_json::from_slice(&keys.decrypt(name, file)?);
-    let mut file: Value = file.map_err(|_| BackupFileError::Corrupt)?;
-    let found = file["format"].as_u64().and_then(|format| u32::try_from(format).ok());
-    match found {
-        None => Err(BackupFileError::NotABackupFile),
-        Some(BACKUP_FORMAT) => {
-            serde_json::from_value(file["document"].take()).map_err(|_| BackupFileError::Corrupt)
+    let file = serde_json::from_slice::<DocumentFile<T>>(&decrypt_document(name, file, keys)?);
+    file.map(|file| file.document).map_err(|_| BackupFileError::Corrupt)
+}
+
+/// Decrypts a document and checks its format version. Returns the JSON of a [`DocumentFile`].
+///
+/// The JSON is never decoded into a [`Value`], which could take 100 times the size of the file.
+pub(crate) fn decrypt_document(
+    name: &str,
+    file: Vec<u8>,
+    keys: &BackupKeys,
+) -> Result<Vec<u8>, BackupFileError> {
+    #[derive(Deserialize)]
+    struct Header {
+        format: u32,
+    }
+
+    let json = keys.decrypt(name, file)?;
+    match serde_json::from_slice(&json) {
+        Ok(Header { format: BACKUP_FORMAT }) => Ok(json),
+        Ok(Header { format: found }) => {
+            Err(BackupFileError::UnsupportedFormat { found, supported: BACKUP_FORMAT })
         }
-        Some(found) => Err(BackupFileError::UnsupportedFormat { found, supported: BACKUP_FORMAT }),
+        Err(_) if serde_json::from_slice::<IgnoredAny>(&json).is_ok() => {
+            Err(BackupFileError::NotABackupFile)
+        }
+        Err(_) => Err(BackupFileError::Corrupt),
     }
 }
 

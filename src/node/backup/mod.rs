@@ -7,6 +7,8 @@ pub mod archive;
 pub mod catalog;
 pub(crate) mod chunk;
 pub mod encryption;
+#[cfg(feature = "testing")]
+pub mod fuzzing;
 pub(crate) mod manifest;
 
 // Requests, progress and summaries reuse the protobuf messages of the client API, which are plain

@@ -1,11 +1,12 @@
 //! The errors of backup and restore tasks.
 
 use coterie_core::kv::RequestError;
-use coterie_core::types::{GroupId, Key};
+use coterie_core::types::Key;
 
 use crate::backup::archive::ArchiveError;
 use crate::backup::catalog::RepositoryError;
 use crate::backup::encryption::BackupKeyError;
+use crate::backup::manifest::MAX_DOCUMENT_BYTES;
 
 /// Why a backup or restore task failed on this node.
 #[derive(Debug, thiserror::Error)]
@@ -42,16 +43,21 @@ pub(crate) enum BackupJobError {
          while it was running; take a full backup instead"
     )]
     TombstonesReaped,
-    /// Another node leads the partition. `leader` has the form `node NAME`.
-    #[error("partition {group} must be backed up by its leader, {leader}")]
-    NotLeader { group: GroupId, leader: String },
-    /// The partition's Raft group rejected a request. `reason` refers to nodes by name.
-    #[error("partition {group} cannot be backed up from this node: {reason}")]
-    Rejected { group: GroupId, reason: String },
+    /// Another node leads the shard. `leader` has the form `node NAME`.
+    #[error("the shard must be backed up by its leader, {leader}")]
+    NotLeader { leader: String },
+    /// The shard's Raft group rejected a request. `reason` refers to nodes by name.
+    #[error("the shard cannot be backed up from this node: {reason}")]
+    Rejected { reason: String },
+    #[error("the stored record of {key:?} is corrupt on this node")]
+    CorruptRecord { key: Key },
     #[error(
-        "cannot back up partition {group}: the stored record of {key:?} is corrupt on this node"
+        "cannot store {name}: its {bytes} bytes exceed the limit of {MAX_DOCUMENT_BYTES} bytes; \
+         back up fewer keyspaces at a time with --keyspace"
     )]
-    CorruptRecord { group: GroupId, key: Key },
+    DocumentTooLarge { name: String, bytes: usize },
+    #[error("the base backup is newer than the shard itself; take a full backup instead")]
+    BaseAhead,
     #[error("cannot restore: the target keyspace was dropped")]
     TargetDropped,
     #[error(
@@ -62,8 +68,8 @@ pub(crate) enum BackupJobError {
     #[error("cannot decode the backed-up record of {key:?}: {cause}")]
     UndecodableRecord { key: Key, cause: Box<dyn std::error::Error + Send + Sync> },
     #[error(
-        "the restore was cancelled: another restore into the same keyspace has started, or the \
-         keyspace was dropped"
+        "the restore was cancelled: another restore into the same keyspace has started, the \
+         restore was aborted, or the keyspace was dropped"
     )]
     Superseded,
 }

@@ -1,8 +1,7 @@
 //! Runs backup and restore tasks on one node. [`crate::backup`] defines the file formats and the
 //! destinations (where backup files are stored).
 //!
-//! The node that coordinates a backup does not access all files itself, because a destination may
-//! be a directory that only one node can reach. Instead it sends tasks to the other nodes. A task
+//! The node that coordinates a backup distributes the work by sending tasks to the members. A task
 //! is a JSON array that contains a destination and a [`BackupJob`]. Results are also JSON, and
 //! errors are messages for the operator.
 
@@ -10,6 +9,7 @@ mod error;
 pub(crate) mod parts;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use coterie_core::types::KeyspaceId;
 use serde::{Deserialize, Serialize};
@@ -18,10 +18,13 @@ use tokio::sync::Semaphore;
 
 pub(crate) use self::error::BackupJobError;
 use self::parts::PartitionBackupRequest;
+use crate::backup::archive;
 use crate::backup::catalog::BackupRepository;
 use crate::backup::chunk::object_name;
 use crate::backup::encryption::BackupKeys;
-use crate::backup::manifest::{BackupPart, encode_document, part_metadata_file_name};
+use crate::backup::manifest::{
+    BackupPart, MAX_DOCUMENT_BYTES, encode_document, part_metadata_file_name,
+};
 use crate::config::Config;
 use crate::context::env::run_blocking;
 use crate::context::pacing::PacedRateLimiter;
@@ -34,6 +37,9 @@ use crate::replica::ownership_check::OwnershipCheckedReplica;
 /// the backup of one partition of one keyspace. The limit bounds memory use: processing a part
 /// keeps a whole chunk file in memory, and briefly several copies of that file.
 pub(crate) const MAX_CONCURRENT_PARTS: usize = 2;
+
+/// How long a node waits for its copy of the system state to show that a restore has started.
+const RESTORE_MARK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Executes backup and restore tasks on this node.
 pub(crate) struct BackupWorker {
@@ -57,9 +63,12 @@ pub(crate) enum BackupJob {
     /// Backs up one partition of a keyspace. The result is the [`BackupPart`] that describes the
     /// written files.
     Write(PartitionBackupRequest),
-    /// Restores one backed-up partition into the keyspace `into`. The result is the number of rows
-    /// written. `run` identifies the restore attempt that this job belongs to.
-    Restore { backup: String, part: BackupPart, into: KeyspaceId, run: u64 },
+    /// Restores one backed-up partition into the keyspace `into`. The result is a
+    /// [`parts::RestoredRows`]. `run` identifies the restore attempt that this job belongs to.
+    /// Rows that are dated after the Unix millisecond `latest_ms` are backdated to it.
+    Restore { backup: String, part: BackupPart, into: KeyspaceId, run: u64, latest_ms: u64 },
+    /// Waits until this node rejects client requests for the keyspaces of the restore attempt `run`.
+    AwaitRestoreMark { into: Vec<KeyspaceId>, run: u64 },
     /// An operation on the backup files that neither reads nor writes the cluster's data.
     Files(BackupFileJob),
 }
@@ -73,14 +82,16 @@ pub(crate) enum BackupFileJob {
     CheckKeyFingerprint { keys: String },
     /// Lists the backups.
     ListBackups,
-    /// Lists the files of one backup.
+    /// Lists the files in the directory of one backup, with their sizes.
     List { backup: String },
-    /// Reads the JSON file `name` from the backup destination.
+    /// Reads the JSON file `name` from the backup destination. The result is a `DocumentFile`.
     Read { name: String },
     /// Writes `document` to the JSON file `name` at the backup destination.
     Store { name: String, document: Value },
-    /// Deletes files in the given order.
+    /// Deletes files that the sender has just written.
     Remove { names: Vec<String> },
+    /// Deletes a backup. The result is whether the node found a backup with this name.
+    DeleteBackup { backup: String },
     /// Verifies one backed-up partition by reading all of its rows.
     VerifyPart { backup: String, part: BackupPart },
 }
@@ -93,14 +104,19 @@ impl BackupWorker {
         Ok(run_blocking(&*self.ownership.env, read).await?)
     }
 
-    /// Opens a destination on a blocking thread.
+    /// Opens a destination on a blocking thread, if this node may access it.
     async fn open_repository(
         &self,
         destination: &str,
         keys: BackupKeys,
     ) -> Result<BackupRepository, BackupJobError> {
         let destination = destination.to_owned();
-        let open = move || BackupRepository::open(&destination, keys);
+        let allowed = self.config.backup_destinations.clone();
+        let data_dir = self.config.data_dir.clone();
+        let open = move || {
+            archive::check_allowed(&destination, &allowed, &data_dir)?;
+            BackupRepository::open(&destination, keys)
+        };
         Ok(run_blocking(&*self.ownership.env, open).await?)
     }
 
@@ -121,16 +137,24 @@ impl BackupWorker {
             Ok((destination, job)) => self.run_job(destination, job).await,
             Err(error) => Err(BackupJobError::UndecodableTask(error)),
         };
-        let result = result.map_err(|error| error.to_string());
-        serde_json::to_vec(&result).expect("invariant: a JSON value always serializes")
+        match result {
+            // Embed the result without decoding it, because it may be a large file.
+            Ok(json) => [br#"{"Ok":"#, &json[..], b"}"].concat(),
+            Err(error) => to_json(Err::<(), _>(error.to_string())),
+        }
     }
 
     /// Runs `job` against the backup destination, and returns its result as JSON.
-    async fn run_job(&self, destination: String, job: BackupJob) -> Result<Value, BackupJobError> {
+    async fn run_job(
+        &self,
+        destination: String,
+        job: BackupJob,
+    ) -> Result<Vec<u8>, BackupJobError> {
         // Only tasks that hold rows in memory count against the concurrency limit.
         let has_rows = match &job {
             BackupJob::Files(job) => matches!(job, BackupFileJob::VerifyPart { .. }),
-            _ => true,
+            BackupJob::AwaitRestoreMark { .. } => false,
+            BackupJob::Write(_) | BackupJob::Restore { .. } => true,
         };
         let _permit = if has_rows { self.permits.acquire().await.ok() } else { None };
         match job {
@@ -142,18 +166,41 @@ impl BackupWorker {
                     &part_metadata_file_name(&part.keyspace, part.partition),
                 );
                 let document = json!(part);
-                self.run_file_job(
-                    destination,
-                    BackupFileJob::Store { name, document: document.clone() },
-                )
-                .await?;
-                Ok(document)
+                self.run_file_job(destination, BackupFileJob::Store { name, document }).await?;
+                Ok(to_json(part))
             }
-            BackupJob::Restore { backup, part, into, run } => {
-                let restoring = self.restore_partition_backup(&destination, &backup, &part, into);
-                Ok(json!(self.run_unless_superseded(&[into], run, restoring).await?))
+            BackupJob::Restore { backup, part, into, run, latest_ms } => {
+                let restoring = self.restore_partition_backup(
+                    &destination,
+                    &backup,
+                    &part,
+                    into,
+                    run,
+                    latest_ms,
+                );
+                Ok(to_json(self.run_unless_superseded(&[into], run, restoring).await?))
+            }
+            BackupJob::AwaitRestoreMark { into, run } => {
+                self.run_unless_superseded(&into, run, self.wait_for_restore_mark(&into)).await?;
+                Ok(to_json(()))
             }
             BackupJob::Files(job) => self.run_file_job(destination, job).await,
+        }
+    }
+
+    /// Waits until this node's copy of the system state marks the keyspaces as being restored.
+    async fn wait_for_restore_mark(&self, into: &[KeyspaceId]) -> Result<(), BackupJobError> {
+        let mut states = self.groups.gateway.subscribe_to_system_state();
+        let marked = states.wait_for(|state| {
+            let state = state.as_deref();
+            state.is_some_and(|state| into.iter().all(|id| state.backups().is_restoring(*id)))
+        });
+        let env = &self.ownership.env;
+        tokio::select! { biased;
+            marked = marked => marked.map(drop).map_err(|_| BackupJobError::NoSystemState),
+            () = env.sleep_until(env.now() + RESTORE_MARK_TIMEOUT) => {
+                Err(BackupJobError::NoSystemState)
+            }
         }
     }
 
@@ -161,8 +208,8 @@ impl BackupWorker {
     /// keyspaces in `into`.
     ///
     /// If the node that coordinates a restore fails, another node may restart or finish the
-    /// restore. Jobs of the old attempt must then stop. Otherwise, in a strong keyspace, they would
-    /// overwrite rows that the new attempt or a client has written since.
+    /// restore. Jobs of the old attempt then stop. Cancellation can come too late, so writes to a
+    /// strong keyspace are also fenced (see `acquire_restore_fence`).
     pub(crate) async fn run_unless_superseded<T, E: From<BackupJobError>>(
         &self,
         into: &[KeyspaceId],
@@ -198,35 +245,46 @@ impl BackupWorker {
         &self,
         destination: String,
         job: BackupFileJob,
-    ) -> Result<Value, BackupJobError> {
+    ) -> Result<Vec<u8>, BackupJobError> {
         let keys = match job {
             BackupFileJob::Store { .. } => self.encryption_keys_for_writing().await?,
             _ => self.read_encryption_keys().await?,
         };
+        let repository = self.open_repository(&destination, keys).await?;
         let env = Arc::clone(&self.ownership.env);
-        let blocking_task = move || -> Result<Value, BackupJobError> {
-            let repository = BackupRepository::open(&destination, keys)?;
+        let blocking_task = move || -> Result<Vec<u8>, BackupJobError> {
             Ok(match job {
                 BackupFileJob::CheckKeyFingerprint { keys } => {
-                    json!(repository.keys.check_fingerprint(&keys)?)
+                    repository.keys.check_fingerprint(&keys).map(to_json)?
                 }
-                BackupFileJob::ListBackups => json!(repository.list_backups()?),
+                BackupFileJob::ListBackups => to_json(repository.list_backups()?),
                 BackupFileJob::List { backup } => {
-                    json!(repository.store.list(&format!("{backup}/"))?)
+                    to_json(repository.store.list(&object_name(&backup, ""))?)
                 }
-                BackupFileJob::Read { name } => repository.read_json_document(&name)?,
+                BackupFileJob::Read { name } => repository.read_document_json(&name)?,
                 BackupFileJob::Store { name, document } => {
                     let file = encode_document(&document, &name, &repository.keys, || env.random());
-                    json!(repository.store.put(&name, &file)?)
+                    // Never write a file that a restore would reject.
+                    if file.len() as u64 > MAX_DOCUMENT_BYTES {
+                        return Err(BackupJobError::DocumentTooLarge { name, bytes: file.len() });
+                    }
+                    repository.store.put(&name, &file).map(to_json)?
                 }
                 BackupFileJob::Remove { names } => {
-                    json!(names.iter().try_for_each(|name| repository.store.delete(name))?)
+                    names.iter().try_for_each(|name| repository.store.delete(name)).map(to_json)?
+                }
+                BackupFileJob::DeleteBackup { backup } => {
+                    to_json(repository.delete_backup(&backup)?)
                 }
                 BackupFileJob::VerifyPart { backup, part } => {
-                    json!(repository.verify_part(&backup, &part)?)
+                    repository.verify_part(&backup, &part).map(to_json)?
                 }
             })
         };
         run_blocking(&*self.ownership.env, blocking_task).await
     }
+}
+
+fn to_json(result: impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(&result).expect("invariant: all map keys in a task's result are strings")
 }

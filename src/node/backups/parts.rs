@@ -5,31 +5,37 @@
 //! request. For each key, the backup therefore contains the last write that was acknowledged before
 //! the backup started, or a newer write. A restore writes each row with its original version. A
 //! replica accepts a restored row regardless of its age, unless the replica already has a newer
-//! version of that key.
+//! version of that key. The exception is a row that a wrong clock has dated after the backup, which
+//! is backdated (see [`backdate_record`]).
 //!
-//! **Strong keyspaces** are read by the leader of the partition's Raft group, as a consistent
-//! snapshot of the partition (see `raft::outgoing`). A row that changed while the backup ran
+//! **Strong keyspaces** are have one part per shard. The shard's leader reads it as a consistent
+//! snapshot (see `raft::outgoing`). A row that changed while the backup ran
 //! can appear in the files more than once, and the last entry must win. A restore therefore writes
 //! the rows in file order, using transactions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::consistency::Consistency;
-use coterie_core::group::command::{Action, SessionTag};
+use coterie_core::group::SessionError;
+use coterie_core::group::command::Operation::HoldTombstones;
+use coterie_core::group::command::{Action, Command, Precondition, SessionTag};
+use coterie_core::group::session_watermarks::MAX_START_LEAD_MS;
 use coterie_core::group::stored::StoredValue;
 use coterie_core::kv::{Guarantee, Operation, QuorumSize, Request, RequestError, RequestOptions};
 use coterie_core::message::{ForwardRejection, GroupRequest, ListRange, TrafficClass};
+use coterie_core::plant;
 use coterie_core::quorum::level::Level;
 use coterie_core::quorum::listing::MergedPage;
 use coterie_core::system::SystemState;
 use coterie_core::system::keyspace::{Keyspace, Mode};
 use coterie_core::types::{
-    ClientId, GroupId, Key, KeyspaceId, KeyspacePartition, PartitionId, Record, Revision, Row,
-    Timestamp, cost_bytes,
+    ClientId, GroupId, Key, KeyspaceId, KeyspacePartition, MergeStrategy, PartitionId, Record,
+    Revision, Row, Sha256, Timestamp, cost_bytes,
 };
+use coterie_core::version::dvv::Siblings;
 use coterie_core::version::merging::is_valid_record;
 use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -42,7 +48,9 @@ use crate::backups::{BackupFileJob, BackupJobError, BackupWorker};
 use crate::config::Limits;
 use crate::context::env::run_blocking;
 use crate::raft::client::GroupRoute;
-use crate::raft::strong::{MAX_TRANSACTION_BYTES, StrongKeyspaceCoordinator, check_disk_space};
+use crate::raft::strong::{
+    MAX_TRANSACTION_BYTES, StrongKeyspaceCoordinator, check_disk_space, raise_group_revision,
+};
 
 /// Maximum size of one page of rows that a backup reads.
 const PAGE_BYTES: u32 = 256 << 10;
@@ -71,6 +79,10 @@ const TRANSACTION_ROWS: usize = 500;
 /// transaction of its own.
 const TRANSACTION_BYTES: usize = 512 << 10;
 
+/// How often one restore transaction is attempted with a new fence. An attempt fails if one of its
+/// keys has expired since the fence was acquired, or was written by an earlier transaction.
+const MAX_FENCE_ATTEMPTS: usize = 20;
+
 /// A request to back up one partition of a keyspace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PartitionBackupRequest {
@@ -86,7 +98,22 @@ pub(crate) struct PartitionBackupRequest {
     pub(crate) key_fingerprint: String,
 }
 
+/// The result of restoring one backup part.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RestoredRows {
+    /// The number of rows that were written.
+    pub(crate) written: u64,
+    /// The number of rows of a quorum keyspace that were dated after the backup.
+    pub(crate) backdated: u64,
+}
+
 impl BackupWorker {
+    /// Returns the latest time, in Unix milliseconds, that a correct clock can have reached.
+    fn latest_correct_time_ms(&self) -> u64 {
+        let offset_ms = self.config.limits.max_clock_offset.as_millis() as u64;
+        self.ownership.replica.clock.corrected_wall_ms().saturating_add(offset_ms)
+    }
+
     /// Writes the rows of a partition to the backup destination. For a strong keyspace, this node
     /// must lead the partition; otherwise the error names the leader, if known.
     pub(crate) async fn write_partition_backup(
@@ -115,7 +142,13 @@ impl BackupWorker {
             },
         };
         match self.copy_partition(keyspace, request.base.as_ref(), &mut writer).await {
-            Ok(()) => Ok(writer.part),
+            Ok(()) => {
+                if keyspace.mode == Mode::Strong {
+                    let group = GroupId::new(id, PartitionId(partition));
+                    self.hold_tombstones(group, destination, Revision(writer.part.through)).await;
+                }
+                Ok(writer.part)
+            }
             Err(failure) => {
                 let chunks = writer.part.chunks.iter();
                 let names = chunks.map(|chunk| object_name(&request.backup, &chunk.file)).collect();
@@ -164,6 +197,9 @@ impl BackupWorker {
         writer: &mut PartitionBackupWriter<'_>,
     ) -> Result<(), BackupJobError> {
         let partition = PartitionId(writer.part.partition);
+        // A base that is dated in the future would hide every change until then.
+        let latest_ms = self.latest_correct_time_ms();
+        let base = base.filter(|base| Timestamp(base.through).wall_ms() <= latest_ms);
         let incremental_start = || {
             let floor = self.ownership.topology.load().reap_floor(partition).at;
             let reap_after = self.ownership.fence.reap_after;
@@ -171,7 +207,7 @@ impl BackupWorker {
             incremental_start_timestamp(Timestamp(base?.through), floor, reap_after, hint_window)
         };
         let since = incremental_start();
-        let now_ms = self.ownership.replica.clock.corrected_wall_ms();
+        let now_ms = self.ownership.replica.clock.expiry_check_ms();
         let options = request_options_for_keyspace(keyspace, Guarantee::Default);
         let mut after = None;
         let mut done = false;
@@ -224,7 +260,7 @@ impl BackupWorker {
         writer: &mut PartitionBackupWriter<'_>,
     ) -> Result<(), BackupJobError> {
         let partition = PartitionId(writer.part.partition);
-        let group = GroupId::from_partition(partition);
+        let group = GroupId::new(keyspace, partition);
         let gateway = &self.groups.gateway;
         let to_error = |rejection: ForwardRejection| {
             let state = gateway.durable_system_state();
@@ -235,9 +271,9 @@ impl BackupWorker {
             match rejection {
                 ForwardRejection::NotLeader { leader: Some(leader) } => {
                     let leader = with_names(format!("node {leader}"));
-                    BackupJobError::NotLeader { group, leader }
+                    BackupJobError::NotLeader { leader }
                 }
-                other => BackupJobError::Rejected { group, reason: with_names(other.to_string()) },
+                other => BackupJobError::Rejected { reason: with_names(other.to_string()) },
             }
         };
         // Perform a linearizable read first. After it, the local store has applied all previously
@@ -254,6 +290,12 @@ impl BackupWorker {
         // backup. A recovery can lose writes without leaving tombstones, so restoring an
         // incremental backup would not remove those rows. Take a full backup in that case.
         let since = base.filter(|base| base.generation == generation).map(|base| base.through);
+        // The same applies if the tombstones of deletes since the base may have been removed.
+        let lacks_deletes = |since: u64, watermark: Revision| {
+            plant!(IncrementalBehindWatermark, return false);
+            since < watermark.0
+        };
+        let since = since.filter(|since| !lacks_deletes(*since, copy.watermark));
         writer.part.generation = generation;
         writer.part.since = since;
         // Phase 1: scan the store while the group keeps applying writes.
@@ -270,7 +312,7 @@ impl BackupWorker {
                 // Read the corrupt key through the Raft group, so that the group's local replica
                 // also detects the corruption and transfers leadership to another replica.
                 let _result = self.read_as_leader(group, keyspace, key.clone()).await;
-                return Err(BackupJobError::CorruptRecord { group, key });
+                return Err(BackupJobError::CorruptRecord { key });
             }
             if !copy.is_still_leader() {
                 return Err(to_error(ForwardRejection::NotLeader {
@@ -293,9 +335,31 @@ impl BackupWorker {
             let rows = changes.rows.into_iter().map(|row| (row.key, row.record));
             writer.add_rows(rows.collect()).await?;
             if let Some(through) = changes.through {
+                if since > Some(through.0) {
+                    return Err(BackupJobError::BaseAhead);
+                }
+                // The leader does not raise the watermark during a copy, but it may have proposed
+                // that just before. The next attempt then takes a full copy.
+                if since.is_some_and(|since| lacks_deletes(since, changes.watermark)) {
+                    return Err(BackupJobError::TombstonesReaped);
+                }
                 writer.part.through = through.0;
                 return Ok(());
             }
+        }
+    }
+
+    /// Makes a shard keep the tombstones above the revision `above`, which the next incremental
+    /// backup to `destination` needs. A failure only makes that backup a full one.
+    async fn hold_tombstones(&self, group: GroupId, destination: &str, above: Revision) {
+        let hash = Sha256::digest(destination.as_bytes()).0;
+        let holder = hash.into_iter().take(8).fold(0, |sum, byte| (sum << 8) | u64::from(byte));
+        let request =
+            || GroupRequest::Propose(Command::new(HoldTombstones { holder, above }).encode());
+        let deadline = self.ownership.env.now() + REQUEST_TIMEOUT;
+        if let Err(error) = self.groups.client.send(group, &request, deadline, true).await {
+            tracing::warn!(%group, %error,
+                "cannot make a shard keep its tombstones; its next backup may be a full copy");
         }
     }
 
@@ -321,7 +385,7 @@ impl BackupWorker {
         self.rate.scale_batch_size(PAGE_BYTES).max(MIN_PAGE_BYTES)
     }
 
-    /// Runs a request, retrying it for up to [`RETRY_TIMEOUT`].
+    /// Runs a request, retrying it for up to [`RETRY_TIMEOUT`] unless a retry cannot succeed.
     async fn with_retries<T, F>(&self, request: impl Fn() -> F) -> Result<T, BackupJobError>
     where
         F: Future<Output = Result<T, RequestError>>,
@@ -330,6 +394,13 @@ impl BackupWorker {
         let deadline = env.now() + RETRY_TIMEOUT;
         loop {
             match request().await {
+                Err(
+                    error @ (RequestError::Invalid { .. }
+                    | RequestError::TooLarge { .. }
+                    | RequestError::WrongValue { .. }
+                    | RequestError::Session(_)
+                    | RequestError::ConditionFailed { .. }),
+                ) => return Err(error.into()),
                 Err(_) if env.now() < deadline => env.sleep_until(env.now() + RETRY_BACKOFF).await,
                 result => return Ok(result?),
             }
@@ -344,10 +415,11 @@ impl BackupWorker {
         state.ok_or(BackupJobError::NoSystemState)
     }
 
-    /// Restores the rows of one backed-up partition and returns the number of rows written. The
+    /// Restores the rows of one backed-up partition and counts them. The
     /// target keyspace must have the same mode and merge strategy as the keyspace that was backed
-    /// up. The cluster's partition count may differ from that of the cluster where the backup was
-    /// taken.
+    /// up. Its number of partitions or shards may differ from that of the keyspace that was backed
+    /// up. `run` identifies the restore attempt. Rows of a quorum keyspace that are dated after
+    /// the Unix millisecond `latest_ms` are backdated to it.
     ///
     /// After an error, some rows may have been written. The call is safe to retry.
     pub(crate) async fn restore_partition_backup(
@@ -356,24 +428,63 @@ impl BackupWorker {
         backup: &str,
         part: &BackupPart,
         into: KeyspaceId,
-    ) -> Result<u64, BackupJobError> {
+        run: u64,
+        latest_ms: u64,
+    ) -> Result<RestoredRows, BackupJobError> {
         let repository = self.open_repository(source, self.read_encryption_keys().await?).await?;
         let state = self.fetch_system_state().await?;
         let keyspace = state.keyspace(into).ok_or(BackupJobError::TargetDropped)?;
-        let mut restored = 0;
+        let mut restored = RestoredRows::default();
         for chunk in part.chunks.clone() {
             let repository = repository.clone();
             let backup = backup.to_owned();
             let read = move || repository.read_chunk(&backup, &chunk);
             let rows = run_blocking(&*self.ownership.env, read).await?;
-            restored += match keyspace.mode {
+            restored.written += match keyspace.mode {
                 Mode::Quorum => {
-                    self.restore_quorum_rows(rows, keyspace, part.since.is_none()).await?
+                    let times = rows.iter().map(|(_, record)| record.version.timestamp.wall_ms());
+                    restored.backdated += times.filter(|ms| *ms > latest_ms).count() as u64;
+                    self.restore_quorum_rows(rows, keyspace, part.since.is_none(), latest_ms)
+                        .await?
                 }
-                Mode::Strong => self.restore_strong_rows(rows, keyspace).await?,
+                Mode::Strong => self.restore_strong_rows(rows, keyspace, run).await?,
             };
         }
         Ok(restored)
+    }
+
+    /// Makes every later version in the strong keyspace `keyspace` higher than `floor`.
+    ///
+    /// Versions follow the clock, but those in a backup can be ahead of it. A restore therefore
+    /// raises all shards above all revisions in the backup. It includes shards that receive no
+    /// rows, because the keys of released locks are not in the backup, and their fencing tokens
+    /// must keep increasing too.
+    ///
+    /// The shards also raise their session watermarks to [`MAX_START_LEAD_MS`] after `floor`. If
+    /// the backup is very recent, this waits for that time, so that new sessions are accepted.
+    pub(crate) async fn raise_revisions(
+        &self,
+        keyspace: KeyspaceId,
+        floor: Revision,
+    ) -> Result<(), BackupJobError> {
+        let state = self.fetch_system_state().await?;
+        let keyspace = state.keyspace(keyspace).ok_or(BackupJobError::TargetDropped)?;
+        let raise = |group| {
+            self.with_retries(move || {
+                let deadline = self.ownership.env.now() + REQUEST_TIMEOUT;
+                raise_group_revision(&self.groups.client, group, floor, deadline)
+            })
+        };
+        try_join_all(keyspace.groups().map(raise)).await?;
+        let now_ms = self.ownership.replica.clock.corrected_wall_ms();
+        let wait_ms = (floor.wall_ms() + MAX_START_LEAD_MS + 1).saturating_sub(now_ms);
+        // Do not wait for a backup that is dated in the future. New sessions then use the start
+        // time that a rejection suggests.
+        if (1..=2 * MAX_START_LEAD_MS).contains(&wait_ms) {
+            let env = &self.ownership.env;
+            env.sleep_until(env.now() + Duration::from_millis(wait_ms)).await;
+        }
+        Ok(())
     }
 
     /// Restores rows into a quorum keyspace by writing them to their replicas concurrently.
@@ -388,6 +499,7 @@ impl BackupWorker {
         rows: Vec<(Key, Record)>,
         keyspace: &Keyspace,
         is_full_part: bool,
+        latest_ms: u64,
     ) -> Result<u64, BackupJobError> {
         let options = |replicas| {
             request_options_for_keyspace(
@@ -397,7 +509,7 @@ impl BackupWorker {
         };
         let default_level = options(None);
         let all_replicas = options(Some(QuorumSize::Level(Level::All)));
-        let now_ms = self.ownership.replica.clock.corrected_wall_ms();
+        let now_ms = self.ownership.replica.clock.expiry_check_ms();
         let merge = keyspace.id.merge_strategy();
         let name = &keyspace.name;
         let mut in_flight = FuturesUnordered::new();
@@ -408,6 +520,7 @@ impl BackupWorker {
             {
                 return Err(BackupJobError::IncompatibleRow { key, keyspace: name.clone() });
             }
+            let record = backdate_record(record, merge, latest_ms);
             let is_deleted = is_deleted_or_expired(&record, now_ms);
             if is_deleted && is_full_part {
                 continue;
@@ -440,15 +553,15 @@ impl BackupWorker {
         Ok(row.cost_bytes())
     }
 
-    /// Restores rows into a strong keyspace using transactions. Partitions are restored
-    /// concurrently. Within a partition, rows are written in order.
+    /// Restores rows into a strong keyspace using transactions. Shards are restored
+    /// concurrently. Within a shard, rows are written in order.
     async fn restore_strong_rows(
         &self,
         rows: Vec<(Key, Record)>,
         keyspace: &Keyspace,
+        run: u64,
     ) -> Result<u64, BackupJobError> {
-        let topology = self.ownership.topology.load();
-        let partitioning = topology.ring.partitioning();
+        let partitioning = self.ownership.topology.load().state.partitioning_of(keyspace);
         let mut operations = BTreeMap::<PartitionId, Vec<_>>::new();
         let restored = rows.len() as u64;
         for (key, record) in rows {
@@ -471,21 +584,38 @@ impl BackupWorker {
         let client = &*self.groups.client;
         let clock = &*self.ownership.replica.clock;
         let timeout = self.ownership.replica.live.request_timeout.get();
-        let strong = StrongKeyspaceCoordinator {
-            client,
-            clock,
-            limits: &limits,
-            timeout,
-            ring: &topology.ring,
-            keyspace,
-        };
-        try_join_all(
-            operations
-                .into_values()
-                .map(|operations| self.write_in_transactions(&strong, operations)),
-        )
-        .await?;
+        let strong =
+            StrongKeyspaceCoordinator { client, clock, limits: &limits, timeout, keyspace };
+        let write = |(partition, rows)| self.write_in_transactions(&strong, partition, rows, run);
+        try_join_all(operations.into_iter().map(write)).await?;
         Ok(restored)
+    }
+
+    /// Returns a revision of the partition that is lower than that of every client write after the
+    /// restore attempt `run`. Fails if that attempt is over.
+    ///
+    /// The order of the two steps matters. The attempt is confirmed to be in progress after the
+    /// revision was committed, and clients can write only after the attempt has ended. A transaction
+    /// that requires its keys to be unmodified since the revision therefore cannot overwrite a
+    /// client's write, however long it is delayed.
+    async fn acquire_restore_fence(
+        &self,
+        strong: &StrongKeyspaceCoordinator<'_>,
+        partition: PartitionId,
+        run: u64,
+    ) -> Result<Revision, BackupJobError> {
+        let options = request_options_for_keyspace(strong.keyspace, Guarantee::Default);
+        let fence = self.with_retries(|| strong.current_revision(partition, &options)).await?;
+        plant!(RestoreUnfenced, return Ok(fence));
+        let read_state = || async {
+            let state = self.groups.system.read_committed_state().await;
+            state.ok_or_else(|| RequestError::not_serving("the system group did not respond"))
+        };
+        let state = self.with_retries(read_state).await?;
+        match state.backups().is_current_restore_attempt(strong.keyspace.id, run) {
+            true => Ok(fence),
+            false => Err(BackupJobError::Superseded),
+        }
     }
 
     /// Writes restored rows in a series of transactions. Each element of `rows` holds the
@@ -495,12 +625,21 @@ impl BackupWorker {
     async fn write_in_transactions(
         &self,
         strong: &StrongKeyspaceCoordinator<'_>,
+        partition: PartitionId,
         rows: Vec<Vec<(Key, Action)>>,
+        run: u64,
     ) -> Result<(), BackupJobError> {
+        let mut fence = self.acquire_restore_fence(strong, partition, run).await?;
         // Use a client session with sequence numbers. It ensures that a retried transaction is
         // applied only once, and never after a later transaction.
-        let client = ClientId(self.ownership.env.random());
-        let mut acknowledged = 0;
+        let new_session = |started_ms| SessionTag {
+            client: ClientId(self.ownership.env.random()),
+            started_ms,
+            sequence: 1,
+            acknowledged: 0,
+            request: None,
+        };
+        let mut session = new_session(strong.clock.corrected_wall_ms());
         let mut rows = rows.into_iter().peekable();
         while rows.peek().is_some() {
             let mut bytes = 0;
@@ -517,19 +656,49 @@ impl BackupWorker {
             let batch: Vec<_> = batch.collect();
             self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
             check_disk_space(&batch, &self.ownership.replica.health, self.ownership.local_id)?;
-            let sequence = acknowledged + 1;
-            let request = None;
-            let session = SessionTag { client, sequence, acknowledged, request };
-            let options = request_options_for_keyspace(
-                strong.keyspace,
-                Guarantee::for_strong_write(None, Some(session)),
-            );
-            let key = batch[0].0.clone();
-            let request = Request { key, operation: Operation::Transact(batch), options };
-            self.with_retries(|| strong.serve(request.clone())).await?;
-            acknowledged = sequence;
+            for attempt in 1.. {
+                let request = fenced_transaction(strong.keyspace, &batch, fence, session);
+                let result = self.with_retries(|| strong.serve(request.clone())).await;
+                session.acknowledged = session.sequence;
+                session.sequence += 1;
+                match result {
+                    Ok(_) => break,
+                    Err(BackupJobError::Request(RequestError::ConditionFailed { .. }))
+                        if attempt < MAX_FENCE_ATTEMPTS =>
+                    {
+                        fence = self.acquire_restore_fence(strong, partition, run).await?;
+                    }
+                    // Sending the transaction again in a new session is safe. If an earlier attempt
+                    // was applied, it modified the keys after the fence, so the condition fails.
+                    Err(BackupJobError::Request(RequestError::Session(
+                        SessionError::Unknown { usable_start_ms, .. }
+                        | SessionError::StartInFuture { usable_start_ms, .. },
+                    ))) if attempt < MAX_FENCE_ATTEMPTS => session = new_session(usable_start_ms),
+                    Err(error) => return Err(error),
+                }
+            }
         }
         Ok(())
+    }
+}
+
+/// Returns a transaction that applies `operations` only if none of their keys has been modified
+/// after the revision `fence`.
+fn fenced_transaction(
+    keyspace: &Keyspace,
+    operations: &[(Key, Action)],
+    fence: Revision,
+    session: SessionTag,
+) -> Request {
+    let keys: BTreeSet<&Key> = operations.iter().map(|(key, _)| key).collect();
+    plant!(RestoreUnfenced, let keys = BTreeSet::new());
+    let check = |key: &Key| (key.clone(), Action::Check(Precondition::UnmodifiedSince(fence)));
+    let transaction = keys.into_iter().map(check).chain(operations.iter().cloned()).collect();
+    let guarantee = Guarantee::for_strong_write(None, Some(session));
+    Request {
+        key: operations[0].0.clone(),
+        operation: Operation::Transact(transaction),
+        options: request_options_for_keyspace(keyspace, guarantee),
     }
 }
 
@@ -606,6 +775,25 @@ fn incremental_start_timestamp(
     };
     let has_tombstones = !reap_after.is_zero() && floor <= before(hint_window);
     has_tombstones.then(|| before(reap_after))
+}
+
+/// Moves the timestamps of a valid record that are after the Unix millisecond `latest_ms` back into
+/// that millisecond.
+///
+/// Replicas would store a row from the future, but their clocks would start above its timestamp
+/// after a restart. A wrong clock, or a forged backup, would thus affect the cluster permanently.
+fn backdate_record(mut record: Record, merge: MergeStrategy, latest_ms: u64) -> Record {
+    if record.version.timestamp.wall_ms() <= latest_ms {
+        return record;
+    }
+    if merge.is_crdt() {
+        let row = Siblings::from_record(&record).ok();
+        let backdated = row.and_then(|row| row.with_clamped_timestamps(latest_ms).to_record());
+        return backdated.expect("invariant: a valid CRDT record decodes and contains a write");
+    }
+    // Use the last timestamp of the millisecond, which no row that keeps its timestamp exceeds.
+    record.version.timestamp = Timestamp(Timestamp::from_wall_ms(latest_ms + 1).0 - 1);
+    record
 }
 
 /// Returns whether a record is a tombstone or has expired.

@@ -66,6 +66,9 @@ live_settings! {
     "anti-entropy-read-bytes-per-second"
         anti_entropy_read_bytes_per_second: u64 = anti_entropy.read_bytes_per_second;
     "scrub-interval" scrub_interval: Duration = anti_entropy.scrub_interval;
+    "tombstone-retention" tombstone_retention: Duration = anti_entropy.tombstone_retention;
+    "backup-tombstone-retention"
+        backup_tombstone_retention: Duration = anti_entropy.backup_tombstone_retention;
     "hint-window" hint_window: Duration = hints.window;
     "max-hint-size-per-node" max_hint_bytes_per_target: u64 = hints.max_bytes_per_target;
     "hint-replay-bytes-per-second"

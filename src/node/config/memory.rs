@@ -16,6 +16,10 @@ const MIB: u64 = 1 << 20;
 /// The minimum memory limit of a node.
 pub(super) const MIN_MEMORY_BYTES: u64 = 256 * MIB;
 
+/// The memory that no setting limits: the binary, its threads, and sled's write buffers and page
+/// table. The memtables and the engine cache, which are the largest shares, leave it free.
+const BASELINE_BYTES: u64 = 128 * MIB;
+
 /// The amount of memory that the machine is assumed to have if the actual amount cannot be
 /// determined.
 const FALLBACK_MACHINE_BYTES: u64 = 4096 * MIB;
@@ -34,10 +38,12 @@ pub(super) struct DerivedSetting {
 /// Each derived value is capped at the setting's fixed default in [`Config`], because larger values
 /// do not improve performance. The exception is the engine cache, which keeps growing with the
 /// memory limit.
-pub(super) const DERIVED_SETTINGS: [DerivedSetting; 7] = [
+pub(super) const DERIVED_SETTINGS: [DerivedSetting; 9] = [
     DerivedSetting {
         setting: "max-memtable-size",
-        set: |config, memory| lower_limit_to(&mut config.storage.max_memtable_bytes, memory / 32),
+        set: |config, memory| {
+            lower_limit_to(&mut config.storage.max_memtable_bytes, above_baseline(memory) / 32)
+        },
     },
     DerivedSetting {
         setting: "max-wal-queue-size",
@@ -59,6 +65,14 @@ pub(super) const DERIVED_SETTINGS: [DerivedSetting; 7] = [
         },
     },
     DerivedSetting {
+        setting: "max-session-memory",
+        set: |config, memory| lower_limit_to(&mut config.groups.sessions.max_bytes, memory / 32),
+    },
+    DerivedSetting {
+        setting: "max-raft-log-size",
+        set: |config, memory| lower_limit_to(&mut config.groups.max_log_bytes, memory / 32),
+    },
+    DerivedSetting {
         setting: "max-connections",
         set: |config, memory| {
             lower_limit_to(&mut config.limits.max_connections, memory / (256 << 10))
@@ -73,11 +87,15 @@ pub(super) const DERIVED_SETTINGS: [DerivedSetting; 7] = [
     DerivedSetting {
         setting: "engine-cache-size",
         set: |config, memory| {
-            let bytes = (memory / 8).max(memory.saturating_sub(512 * MIB) / 2);
+            let bytes = (above_baseline(memory) / 8).max(memory.saturating_sub(512 * MIB) / 2);
             config.storage.engine_cache_bytes = bytes / MIB * MIB;
         },
     },
 ];
+
+fn above_baseline(memory: u64) -> u64 {
+    memory.saturating_sub(BASELINE_BYTES)
+}
 
 fn lower_limit_to(limit: &mut usize, max: u64) {
     *limit = (*limit).min(usize::try_from(max).unwrap_or(usize::MAX));

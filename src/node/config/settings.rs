@@ -17,7 +17,9 @@ use coterie_storage::EngineKind;
 use crate::config::live::LiveSettings;
 use crate::config::memory::DERIVED_SETTINGS;
 use crate::config::units::{format_duration, format_size, parse_duration, parse_size};
-use crate::config::{Config, LogFormat, LogOptions, MultiPolicy, ParseError, Trigger};
+use crate::config::{
+    Config, LogFormat, LogOptions, MultiPolicy, ParseError, PipelineOrder, Trigger,
+};
 
 /// The name of the log level setting. Unlike the other dynamic settings, its current value is held
 /// by the logger and not in `LiveSettings`.
@@ -135,6 +137,12 @@ settings! {
         "bootstrap-node" "NAME" config.bootstrap_node as NAME,
             "Let the node with this name bootstrap the cluster if all seeds report that they are \
              new";
+        "expected-nodes" "COUNT" config.expected_nodes as number(),
+            "Serve no keys in a new cluster until this many nodes have joined. The bootstrap \
+             node's value applies";
+        "allowed-hosts" "NAME,..." config.allowed_hosts as HOST_PATTERNS,
+            "Without TLS, also accept HTTP and gRPC requests for these host names, such as \
+             kv.example.com, *.example.com or *";
         "worker-threads" "COUNT" worker_threads as THREADS,
             "Serve requests with this many threads. Defaults to one per core";
         "memory" "SIZE" config.memory as OPTIONAL_SIZE,
@@ -176,7 +184,8 @@ settings! {
         "audit-writes" "KEYSPACE,..." config.audit.writes as NAMES,
             "Also audit every write to these keyspaces. Use `*` for all";
         "audit-reads" "KEYSPACE,..." config.audit.reads as NAMES,
-            "Also audit every read, scan and watch of these keyspaces. Use `*` for all";
+            "Also audit every read, scan and watch of these keyspaces, and every write that \
+             reveals their data. Use `*` for all";
     }
     "traces" {
         "otlp-endpoint" "URL" config.otlp_endpoint as COLLECTOR,
@@ -208,17 +217,26 @@ settings! {
     }
     "replication" {
         "anti-entropy-interval" "DURATION" config.anti_entropy.interval as DURATION,
-            "Compare each partition with its other replicas at this interval. 0s means on demand \
-             only";
+            "Compare each partition and shard with its other replicas at this interval. 0s means \
+             on demand only";
         "anti-entropy-bytes-per-second" "SIZE" config.anti_entropy.bytes_per_second as SIZE,
             "Limit the rows copied by anti-entropy repair to this rate";
         "anti-entropy-read-bytes-per-second" "SIZE" config.anti_entropy.read_bytes_per_second
             as SIZE,
-            "Limit reads for scheduled anti-entropy, and for tombstone reaping, to this rate";
+            "Limit reads for scheduled anti-entropy, for verifying shards, and for tombstone \
+             reaping, each to this rate";
         "scrub-interval" "DURATION" config.anti_entropy.scrub_interval as DURATION,
-            "Read and verify all rows of each partition at this interval. 0s disables scrubbing";
+            "Read and verify all rows of each partition and shard at this interval. 0s disables \
+             scrubbing";
         "reap-after" "DURATION" config.anti_entropy.reap_after as DURATION,
-            "Permanently remove tombstones after this time. 0s keeps them forever";
+            "Permanently remove the tombstones of quorum keyspaces after this time. 0s keeps them \
+             forever";
+        "tombstone-retention" "DURATION" config.anti_entropy.tombstone_retention as DURATION,
+            "Permanently remove the tombstones of strong keyspaces after this time";
+        "backup-tombstone-retention" "DURATION" config.anti_entropy.backup_tombstone_retention
+            as DURATION,
+            "Keep the tombstones of strong keyspaces for this long after a backup, so that the \
+             next one can be incremental";
         "replication-factor" "N" replication_factor as FACTOR,
             "Store this many replicas of each key. The bootstrap node's value applies to the \
              cluster";
@@ -264,18 +282,27 @@ settings! {
              low";
         "max-pending-bytes" "SIZE" config.limits.max_pending_bytes as MEMORY_SIZE,
             "Buffer at most this amount of partially received requests and unread responses";
+        "session-timeout" "DURATION" config.groups.sessions.idle_timeout as DURATION,
+            "Expire a client session in a strong keyspace after it has been idle for this long";
+        "max-session-memory" "SIZE" config.groups.sessions.max_bytes as MEMORY_SIZE,
+            "Expire the least recently used client sessions when all sessions exceed this size";
         "max-watches" "COUNT" config.limits.max_watches as number(),
             "Allow at most this many open watches. 0 disables watches";
         "max-watch-history-events" "COUNT" config.groups.watch_history.max_events as number(),
             "Keep at most this many recent changes in memory for watches";
         "max-watch-history-size" "SIZE" config.groups.watch_history.max_bytes as MEMORY_SIZE,
             "Keep at most this amount of recent changes in memory for watches";
+        "max-raft-log-size" "SIZE" config.groups.max_log_bytes as MEMORY_SIZE,
+            "Keep at most this amount of applied Raft log entries in memory. A replica that falls \
+             further behind receives a snapshot";
     }
     "redis" {
         "redis-keyspace" "NAME" config.redis.keyspace as TEXT,
             "Use this keyspace for new Redis connections and for SELECT 0";
         "redis-multi" "each|reject" config.redis.multi as MULTI_POLICY,
             "Run a MULTI that spans partitions separately on each partition, or reject it";
+        "redis-pipeline-order" "partition|strict" config.redis.pipeline_order as PIPELINE_ORDER,
+            "Keep pipelined commands in order within each partition, or across all partitions";
     }
     "storage" {
         "wal-segment-size" "SIZE" config.storage.wal_segment_bytes as SIZE,
@@ -301,6 +328,9 @@ settings! {
     "backup" {
         "backup-key-file" "FILE" config.backup_key_file as FILE,
             "Encrypt backups with the key in this file (64 hex digits). Must match on all nodes";
+        "backup-destinations" "DESTINATIONS" config.backup_destinations as DESTINATIONS,
+            "Access backups only under these comma-separated directories and bucket prefixes. By \
+             default, any destination is allowed";
     }
 }
 
@@ -342,6 +372,10 @@ const NAMES: ValueType<Vec<String>> = ValueType {
     read: |text| Ok(split_comma_list(text).map(str::to_owned).collect()),
     show: SEEDS.show,
 };
+const HOST_PATTERNS: ValueType<Vec<String>> =
+    ValueType { read: parse_host_patterns, show: SEEDS.show };
+const DESTINATIONS: ValueType<Vec<String>> =
+    ValueType { read: parse_backup_destinations, show: SEEDS.show };
 const SIZE: ValueType<u64> = ValueType { read: parse_size, show: |bytes| format_size(*bytes) };
 const BOOL: ValueType<bool> =
     ValueType { read: |text| parse_or_error(text, "true or false"), show: bool::to_string };
@@ -354,6 +388,10 @@ const TRIGGER: ValueType<Trigger> =
     ValueType { read: |text| parse_choice(text, &Trigger::ALL), show: Trigger::to_string };
 const MULTI_POLICY: ValueType<MultiPolicy> =
     ValueType { read: |text| parse_choice(text, &MultiPolicy::ALL), show: MultiPolicy::to_string };
+const PIPELINE_ORDER: ValueType<PipelineOrder> = ValueType {
+    read: |text| parse_choice(text, &PipelineOrder::ALL),
+    show: PipelineOrder::to_string,
+};
 
 /// Returns the choice whose name is `text`.
 fn parse_choice<T: Copy + Display>(text: &str, choices: &[T]) -> Result<T, ParseError> {
@@ -497,6 +535,32 @@ fn parse_seeds(text: &str) -> Result<Vec<String>, ParseError> {
         _ => Err(ParseError::InvalidSeed(seed.to_owned())),
     });
     seeds.collect()
+}
+
+/// Parses a list of host names, each of which may be `*` or start with `*.`.
+fn parse_host_patterns(text: &str) -> Result<Vec<String>, ParseError> {
+    let patterns = split_comma_list(text).map(|pattern| {
+        let name = pattern.strip_prefix("*.").unwrap_or(pattern);
+        let is_name = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+        match pattern == "*" || (is_name && !name.is_empty()) {
+            true => Ok(pattern.trim_end_matches('.').to_ascii_lowercase()),
+            false => Err(ParseError::Expected(
+                "host names without a scheme or port, such as kv.example.com or *.example.com",
+            )),
+        }
+    });
+    patterns.collect()
+}
+
+fn parse_backup_destinations(text: &str) -> Result<Vec<String>, ParseError> {
+    let prefixes = ["/", "file:///", "s3://", "gs://", "az://"];
+    let is_valid = |entry: &str| prefixes.iter().any(|prefix| entry.starts_with(prefix));
+    if !split_comma_list(text).all(is_valid) {
+        return Err(ParseError::Expected(
+            "absolute directory paths or bucket URLs, such as /backups,s3://BUCKET/PREFIX",
+        ));
+    }
+    (NAMES.read)(text)
 }
 
 fn split_comma_list(list: &str) -> impl Iterator<Item = &str> {

@@ -86,6 +86,14 @@ pub fn human_millis(ms: u64) -> String {
     format!("{} {}", ms / unit_ms, if *name == "m" { "min" } else { name })
 }
 
+/// Formats Unix milliseconds as a UTC time in RFC 3339, such as `2026-01-31T08:00:00Z`.
+pub fn human_timestamp(unix_ms: u64) -> String {
+    // The last time that RFC 3339 can express, at the end of the year 9999.
+    const MAX_UNIX_MS: u64 = 253_402_300_799_000;
+    let time = std::time::UNIX_EPOCH + Duration::from_millis(unix_ms.min(MAX_UNIX_MS));
+    humantime::format_rfc3339_seconds(time).to_string()
+}
+
 /// Formats a latency given in microseconds: `420 µs`, `3.5 ms`, `120 ms`, `1.2 s`.
 pub fn human_latency(us: u64) -> String {
     match us {

@@ -173,6 +173,7 @@ fn check_ring_settings(config: &Config) -> Result<(), ConfigError> {
         "provide a name, or omit the setting",
     )?;
     check_label_syntax("zone", &config.zone)?;
+    require_valid_setting(config.expected_nodes > 0, "expected-nodes", 0, "must be at least 1")?;
     let vnodes = (1..=MAX_VNODES).contains(&config.vnodes);
     require_valid_setting(
         vnodes,
@@ -246,6 +247,19 @@ fn check_limit_settings(config: &Config) -> Result<(), ConfigError> {
         "must be at least 1",
     )?;
     require_valid_setting(limits.max_connections > 0, "max-connections", 0, "must be at least 1")?;
+    let sessions = config.groups.sessions;
+    require_valid_setting(
+        sessions.idle_timeout >= Duration::from_secs(1),
+        "session-timeout",
+        format_duration(sessions.idle_timeout),
+        "must be at least 1s, so that a session outlasts the retries of a write",
+    )?;
+    require_valid_setting(
+        sessions.max_bytes > 0,
+        "max-session-memory",
+        0,
+        "must be at least 1 byte",
+    )?;
     let history = config.groups.watch_history;
     require_valid_setting(
         history.max_events > 0,
@@ -386,7 +400,9 @@ fn risky_setting_warnings(config: &Config, replication: Replication) -> Vec<Stri
     // Up to four memtables can be waiting for a flush.
     let memtables = storage.max_memtable_bytes.saturating_mul(4);
     let parts = [memtables, storage.max_wal_queue_bytes, limits.max_pending_bytes];
-    let parts = parts.into_iter().chain([groups.watch_history.max_bytes]).map(|bytes| bytes as u64);
+    let group_parts =
+        [groups.watch_history.max_bytes, groups.max_log_bytes, groups.sessions.max_bytes];
+    let parts = parts.into_iter().chain(group_parts).map(|bytes| bytes as u64);
     let sum = parts.fold(storage.engine_cache_bytes, u64::saturating_add);
     if let Some(memory) = config.memory.filter(|memory| sum > *memory) {
         warnings.push(format!(

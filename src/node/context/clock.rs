@@ -3,11 +3,15 @@
 //! Every second the node sends its wall clock reading to its peers. If there are at least three
 //! nodes and only this node's clock disagrees with the others, the node uses the peers' time
 //! instead and logs a warning.
+//!
+//! Code that persists a time, or makes another decision that cannot be undone, uses the confirmed
+//! time instead (see [`ConfirmedTime`]).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::clock_skew::{ClockReading, PeerClocks};
+use coterie_core::clock_skew::{ClockReading, ConfirmedTime, PeerClocks};
 use coterie_core::hlc::Hlc;
 use coterie_core::message::{Message, TrafficClass};
 use coterie_core::types::{NodeId, Timestamp};
@@ -28,6 +32,8 @@ pub struct Clock {
     env: Arc<dyn Env>,
     hlc: Mutex<Hlc>,
     peers: RwLock<PeerClocks>,
+    /// The members whose clocks confirm the time, or `None` until the node has joined a cluster.
+    other_members: RwLock<Option<BTreeSet<NodeId>>>,
     skew: Mutex<ClockSkew>,
 }
 
@@ -46,7 +52,7 @@ impl Clock {
     pub(crate) fn new(env: Arc<dyn Env>, floor: Timestamp, max_offset: Duration) -> Self {
         let hlc = Mutex::new(Hlc::new(floor, max_offset));
         let peers = RwLock::new(PeerClocks::new(max_offset));
-        Clock { env, hlc, peers, skew: Mutex::default() }
+        Clock { env, hlc, peers, other_members: RwLock::default(), skew: Mutex::default() }
     }
 
     /// Returns a new timestamp that is greater than every timestamp observed so far. It is also
@@ -67,7 +73,11 @@ impl Clock {
     /// Advances the HLC to a timestamp received from another node, unless the timestamp is too far
     /// in the future.
     pub(crate) fn observe_remote_timestamp(&self, remote: Timestamp) {
-        self.hlc.lock().observe(self.corrected_wall_ms(), remote);
+        let mut hlc = self.hlc.lock();
+        // Read the wall clock only if the timestamp could advance the HLC.
+        if remote > hlc.highest_timestamp() {
+            hlc.observe(self.corrected_wall_ms(), remote);
+        }
     }
 
     /// Returns whether `timestamp` is too far in the future to come from a correct clock.
@@ -86,6 +96,29 @@ impl Clock {
         let wall_ms = self.env.wall_ms();
         let now = self.env.now();
         self.peers.read().corrected_time_ms(wall_ms, now)
+    }
+
+    /// Returns the time that the members' clocks confirm, or `None` if too few of them are known.
+    pub(crate) fn confirmed_time(&self) -> Option<ConfirmedTime> {
+        let others = self.other_members.read();
+        self.peers.read().confirmed_time(others.as_ref()?, self.env.wall_ms(), self.env.now())
+    }
+
+    /// Returns a Unix time in milliseconds that has certainly been reached, or 0 if none is known.
+    pub(crate) fn confirmed_reached_ms(&self) -> u64 {
+        self.confirmed_time().map_or(0, |time| time.reached_ms)
+    }
+
+    /// Returns the Unix time in milliseconds from which a new TTL counts. This is for requests that
+    /// must also succeed without a confirmed time, and then uses the corrected wall clock.
+    pub(crate) fn ttl_start_ms(&self) -> u64 {
+        self.confirmed_time().map_or_else(|| self.corrected_wall_ms(), |time| time.ttl_start_ms)
+    }
+
+    /// Returns the Unix time in milliseconds with which expiry times are compared. Like
+    /// `ttl_start_ms`, it falls back to the corrected wall clock.
+    pub fn expiry_check_ms(&self) -> u64 {
+        self.confirmed_time().map_or_else(|| self.corrected_wall_ms(), |time| time.reached_ms)
     }
 
     /// Records a wall clock reading received from `peer`. If the message shows that the peer has no
@@ -129,14 +162,17 @@ impl Clock {
         Some(*self.skew.lock()).filter(|skew| skew.ahead_ms != 0).map(describe_skew)
     }
 
-    /// Periodically sends the clock reading to all live peers and checks for skew.
+    /// Periodically sends the clock reading to all live peers and checks for skew. Also refreshes
+    /// the set of members whose clocks confirm the time.
     pub(crate) async fn run(
         self: Arc<Self>,
         transport: Arc<dyn Transport>,
         live_peers: impl Fn() -> Vec<NodeId>,
+        other_members: impl Fn() -> BTreeSet<NodeId>,
     ) {
         let mut skewed_checks = 0;
         loop {
+            *self.other_members.write() = Some(other_members());
             for peer in live_peers() {
                 self.send_clock_reading(&*transport, peer);
             }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use coterie_core::types::Moment;
+use futures_util::future::Either;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -12,6 +13,10 @@ use crate::context::observer::GroupObserver;
 
 /// A closure that may block, and therefore runs on the blocking thread pool.
 pub type BlockingJob = Box<dyn FnOnce() + Send>;
+
+/// The future that [`Env::sleep_until`] returns: a Tokio timer in production, and any future in a
+/// simulation. The timer is not boxed, because most requests create one.
+pub type Sleep = Either<tokio::time::Sleep, Pin<Box<dyn Future<Output = ()> + Send>>>;
 
 /// A node's source of time, randomness and blocking threads.
 pub trait Env: Send + Sync {
@@ -30,7 +35,7 @@ pub trait Env: Send + Sync {
     fn random(&self) -> u64;
 
     /// Sleeps until the given monotonic time.
-    fn sleep_until(&self, moment: Moment) -> Pin<Box<dyn Future<Output = ()> + Send>>;
+    fn sleep_until(&self, moment: Moment) -> Sleep;
 
     /// Runs a job that may block on disk I/O. The future resolves when the job has finished.
     fn run_blocking(&self, job: BlockingJob) -> Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -112,8 +117,9 @@ impl Env for SystemEnv {
         Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers())
     }
 
-    fn sleep_until(&self, moment: Moment) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        Box::pin(tokio::time::sleep(moment.since(self.now())))
+    fn sleep_until(&self, moment: Moment) -> Sleep {
+        let deadline = self.started + moment.since(Moment::default());
+        Sleep::Left(tokio::time::sleep_until(deadline.into()))
     }
 
     fn run_blocking(&self, job: BlockingJob) -> Pin<Box<dyn Future<Output = ()> + Send>> {

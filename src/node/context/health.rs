@@ -1,6 +1,7 @@
 //! Conditions that stop a node from acknowledging writes, or from serving at all.
 //!
 //! * A full disk stops writes until space is freed.
+//! * A stalled disk delays writes until it recovers.
 //! * A WAL failure stops writes until the node is restarted.
 //! * A node is disabled, and serves no requests, if it is no longer a member, if another process
 //!   uses its node ID, if its peers belong to a different cluster, or if its binary is too old for
@@ -36,6 +37,7 @@ pub(crate) struct NodeHealth {
     /// Whether the node has failed or has been disabled. In both cases it rejects writes.
     failed: AtomicBool,
     rebuilding: AtomicBool,
+    disk_stalled: AtomicBool,
     failure: Mutex<Option<String>>,
     disabled_reason: OnceLock<String>,
     notices: Mutex<Vec<String>>,
@@ -111,6 +113,21 @@ impl NodeHealth {
         self.disk_space.load(Ordering::Acquire) != DiskSpace::Available as u8
     }
 
+    /// Sets whether the disk has stalled or is persistently slow. Returns whether that is a change.
+    pub(crate) fn set_disk_stalled(&self, stalled: bool) -> bool {
+        let changed = self.disk_stalled.swap(stalled, Ordering::AcqRel) != stalled;
+        if changed && stalled {
+            tracing::warn!("{DISK_STALLED}");
+        } else if changed {
+            tracing::info!("disk has recovered from a stall");
+        }
+        changed
+    }
+
+    pub(crate) fn is_disk_stalled(&self) -> bool {
+        self.disk_stalled.load(Ordering::Acquire)
+    }
+
     /// Sets whether the node is rebuilding its data by copying its partitions from other nodes.
     /// This happens after data loss and when a node first receives its data.
     pub(crate) fn set_rebuilding(&self, rebuilding: bool) {
@@ -154,7 +171,7 @@ impl NodeHealth {
         self.notices.lock().clone()
     }
 
-    /// Returns warnings for a node failure and for a full disk.
+    /// Returns warnings for a node failure and for a full or stalled disk.
     pub(crate) fn fault_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::from_iter(self.failure_cause());
         if self.check_disk_space(DiskSpace::ReserveOnly) == Err(ReplicaRejection::DiskFull) {
@@ -162,10 +179,14 @@ impl NodeHealth {
         } else if self.is_disk_full() {
             warnings.push(DISK_FULL.to_owned());
         }
+        warnings.extend(self.is_disk_stalled().then(|| DISK_STALLED.to_owned()));
         warnings
     }
 }
 
+/// The warning for a disk that has stalled or is persistently slow.
+pub(crate) const DISK_STALLED: &str = "disk is stalled: WAL commits hang or are persistently slow; \
+     check the disk that holds the data directory";
 /// The warning for a full disk whose reserved space is still available for deletes.
 const DISK_FULL: &str = "disk is full: writes are rejected, reads and deletes still work; delete keys or drop \
      keyspaces";

@@ -25,8 +25,10 @@ pub enum StartMode {
 pub struct IdentityStore {
     files: Arc<dyn Files>,
     identity: Mutex<NodeIdentity>,
-    /// A copy of the deny list in `identity`. Requests read this copy, because the `identity` lock
-    /// is held while the file is written.
+    /// Serializes updates. It is held while the file is written, and the `identity` lock is not, so
+    /// that a stalled disk does not block readers.
+    updating: Mutex<()>,
+    /// A copy of the deny list in `identity`, which requests can share without copying it.
     denied: RwLock<Arc<BTreeSet<DenyEntry>>>,
 }
 
@@ -38,7 +40,12 @@ impl IdentityStore {
     ) -> Result<Self, IdentityError> {
         identity.store(&*files)?;
         let denied = RwLock::new(Arc::new(identity.denied.clone()));
-        Ok(IdentityStore { files, identity: Mutex::new(identity), denied })
+        Ok(IdentityStore {
+            files,
+            identity: Mutex::new(identity),
+            updating: Mutex::new(()),
+            denied,
+        })
     }
 
     /// Returns the ID that identifies this node in the cluster. It is preserved across restarts.
@@ -55,8 +62,7 @@ impl IdentityStore {
         self.identity.lock().generation
     }
 
-    /// Returns a copy of the current identity from memory. Blocks while an update is being written
-    /// to disk.
+    /// Returns a copy of the current identity from memory.
     pub fn get(&self) -> NodeIdentity {
         self.identity.lock().clone()
     }
@@ -83,13 +89,14 @@ impl IdentityStore {
         &self,
         modify: impl FnOnce(&mut NodeIdentity),
     ) -> Result<(), IdentityError> {
-        let mut identity = self.identity.lock();
-        let mut next = identity.clone();
+        let _updating = self.updating.lock();
+        let current = self.get();
+        let mut next = current.clone();
         modify(&mut next);
-        if next != *identity {
+        if next != current {
             next.store(&*self.files)?;
             *self.denied.write() = Arc::new(next.denied.clone());
-            *identity = next;
+            *self.identity.lock() = next;
         }
         Ok(())
     }

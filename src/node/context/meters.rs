@@ -80,6 +80,7 @@ mod tests {
             let operations_per_second = *operations_per_second;
             let bytes_per_second = None;
             SystemCommand::CreateKeyspace {
+                shards: None,
                 name: (*name).to_owned(),
                 mode: Mode::Quorum,
                 merge: MergeStrategy::Lww,

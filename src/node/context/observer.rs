@@ -47,6 +47,9 @@ pub struct AppliedEntry {
 pub trait GroupObserver: Send + Sync {
     /// Called after a group has processed its input and produced its output.
     fn on_step(&self, observation: &GroupObservation<'_>);
+
+    /// Called when the replica of `group` on `node` has failed verification.
+    fn on_digest_mismatch(&self, node: NodeId, group: GroupId, problem: &str);
 }
 
 /// A [`GroupObserver`], with the node ID and Raft logs that are included in each of its

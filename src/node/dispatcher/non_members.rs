@@ -204,7 +204,7 @@ mod tests {
         };
         let reply = WriteReply { request: RequestId(1), outcome: Ok(WriteAck::default()) };
         let system = GroupId::SYSTEM;
-        let other = GroupId(3);
+        let other = GroupId::for_test(3);
         let state = GroupRequest::Read { keyspace, key, consistency: Consistency::Linearizable };
         let secure = SystemCommand::Access(AccessCommand::EnableAuth {});
         let timeout_now = || Body::TimeoutNow { manual: false };
@@ -244,7 +244,7 @@ mod tests {
         for (group, body, expected) in [
             (GroupId::SYSTEM, Body::Vote(vote), false),
             (GroupId::SYSTEM, append(), true),
-            (GroupId(3), append(), false),
+            (GroupId::for_test(3), append(), false),
         ] {
             assert_eq!(is_from_system_leader(&group_message(group, body)), expected);
         }

@@ -4,6 +4,7 @@
 //! the same key run in order, so the last write to a key wins. A protocol server parses the items
 //! and supplies a [`BatchEncoder`] for their results.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -120,14 +121,20 @@ pub trait BatchEncoder {
 /// items, and the remaining ones never start.
 ///
 /// # Errors
-/// [`RequestError::Denied`] if the caller may not perform one of the items, in which case none is
-/// executed. Every other error is reported in the result of its item.
+/// [`RequestError::Denied`] if the caller may not perform one of the items, and
+/// [`RequestError::Overloaded`] if the items do not fit in the node's memory budget. No item is
+/// executed in either case. Every other error is reported in the result of its item.
 pub async fn execute_batch<E: BatchEncoder>(
     node: &Node,
     items: Vec<BatchItem>,
     options: &RequestOptions,
 ) -> Result<Vec<E::Encoded>, RequestError> {
     node.kv().authorize_batch(options, items.iter().map(|item| to_request(item, options)))?;
+    // The coordinator counts only the running items, but all of them are in memory until the end.
+    let mut reservation = node.clients.pending.new_reservation();
+    if !reservation.try_grow(items.iter().map(|item| item_bytes(item, options)).sum()) {
+        return Err(memory_budget_exhausted_error(node.clients.pending.max_bytes));
+    }
     let budget = ResponseBudget::new(node.limits(), &node.clients.pending);
     let timeout = options.timeout.unwrap_or_else(|| node.requests().request_timeout());
     let start = |index: usize| execute_item::<E>(node, &items[index], options, &budget);
@@ -140,6 +147,16 @@ pub async fn execute_batch<E: BatchEncoder>(
 
 fn to_request(item: &BatchItem, options: &RequestOptions) -> Request {
     Request { key: item.key.clone(), operation: item.operation.clone(), options: options.clone() }
+}
+
+/// Returns the memory that a decoded item uses.
+fn item_bytes(item: &BatchItem, options: &RequestOptions) -> usize {
+    let mut bytes = size_of::<BatchItem>();
+    let Ok(()) = to_request(item, options).try_for_each_key(|key, value_bytes| {
+        bytes += key.as_bytes().len() + value_bytes;
+        Ok::<(), Infallible>(())
+    });
+    bytes
 }
 
 /// Runs the future `start(index)` for each item and returns the outputs in item order. An item that

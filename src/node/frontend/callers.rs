@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use coterie_core::access::Caller;
+use coterie_core::access::{Caller, RequiredAccess};
 use coterie_core::kv::RequestError;
 use coterie_core::types::Sha256;
 use coterie_net::connections::ConnectionState;
@@ -25,6 +25,25 @@ pub fn identify_caller(
     let names = node.access().certificate_user_names(peer_certificate.clone());
     let certificate = node.access().wrap_peer_certificate(peer_certificate);
     Arc::new(Caller { certificate, token, names, address, ..Caller::default() })
+}
+
+/// Marks `connection` as authenticated if `caller` has valid credentials or the cluster needs none.
+/// This lifts the limits for unauthenticated clients from the connection, and grants no access.
+pub fn authenticate_connection(node: &Node, caller: Option<&Caller>, connection: &ConnectionState) {
+    if connection.is_authenticated() {
+        return;
+    }
+    let access = node.access();
+    let is_authenticated = if node.cluster().system_state().is_none() {
+        // The node does not know the users yet. Authentication requires TLS, so a node that accepts
+        // plaintext is not going to ask for credentials.
+        !node.tls.is_required()
+    } else {
+        !access.requires_auth() || access.authorize(caller, RequiredAccess::Authenticated).is_ok()
+    };
+    if is_authenticated {
+        connection.mark_authenticated();
+    }
 }
 
 /// Logs a request that a protocol server rejected, under the name `event`. Does nothing if `denial`

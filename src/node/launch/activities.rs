@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::disk_stall::{DiskStallDetector, SAMPLE_INTERVAL};
 use coterie_core::kv::RequestError;
 use coterie_core::membership::Member;
 use coterie_core::system::{SystemCommand, SystemReply, SystemState};
@@ -14,7 +15,7 @@ use crate::context::tasks::StopSignal;
 use crate::context::traces::Tracer;
 use crate::dispatcher::{ClusterComponents, Dispatcher};
 use crate::partitions::rebalance::Rebalancer;
-use crate::partitions::{cleanup, expiry_scan};
+use crate::partitions::{cleanup, expiry_scan, shard_sweep};
 use crate::raft::driver::RaftDriver;
 use crate::raft::gateway::DriverEvent;
 use crate::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
@@ -52,7 +53,12 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     let topology = Arc::clone(&attached.topology);
     let live_peers = move || topology.load().up.iter().copied().collect();
     let clock = Arc::clone(&node.local.clock);
-    tasks.spawn_until_stop(clock.run(Arc::clone(&attached.transport), live_peers));
+    let topology = Arc::clone(&attached.topology);
+    let local_id = attached.ownership.local_id;
+    let other_members = move || {
+        topology.load().state.members().keys().copied().filter(|id| *id != local_id).collect()
+    };
+    tasks.spawn_until_stop(clock.run(Arc::clone(&attached.transport), live_peers, other_members));
     tasks.spawn_until_stop(Arc::clone(&node.local.admission.pacing).run());
     tasks.spawn_until_stop(Arc::clone(&node.dispatcher).run());
     tasks.spawn_until_stop(Arc::clone(&node.dispatcher).poll_member_list());
@@ -61,7 +67,9 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     tasks.spawn_until_stop(Arc::clone(&attached.members).run());
     tasks.spawn(Arc::clone(&attached.handoff).run(hint_completions, stop()));
     tasks.spawn_until_stop(Arc::clone(&attached.anti_entropy).run());
+    tasks.spawn_until_stop(Arc::clone(&attached.verifier).run());
     tasks.spawn(Arc::clone(&attached.reaper).run(stop()));
+    tasks.spawn_until_stop(shard_sweep::run(Arc::clone(&node.local)));
     let gate = Arc::clone(&attached.ownership);
     let groups = attached.groups.clone();
     tasks.spawn_until_stop(expiry_scan::run(gate, groups));
@@ -82,6 +90,7 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
         }
     };
     tasks.spawn_until_stop(Arc::clone(&attached.refill).refill_partitions(completed));
+    tasks.spawn_until_stop(monitor_disk_stalls(Arc::clone(&node.dispatcher)));
     tasks.spawn_until_stop(run_load_gossip(Arc::clone(&node.dispatcher)));
     if let Some(tracer) = node.local.tracer.clone() {
         tasks.spawn(export_traces(tracer, Arc::clone(&attached.members), stop()));
@@ -116,6 +125,20 @@ async fn export_traces(tracer: Arc<Tracer>, members: Arc<MembershipTracker>, mut
         running = stop.run_until_stopped(tracer.queue.wait_for_batch()).await.is_some();
         tracer.expire_open_spans();
         tracer.queue.send_batch(members.member_set()).await;
+    }
+}
+
+/// Watches the progress of WAL commits, and announces when the disk stalls or recovers.
+async fn monitor_disk_stalls(dispatcher: Arc<Dispatcher>) {
+    let Some(attached) = dispatcher.attached.get() else { return };
+    let replica = &attached.ownership.replica;
+    let mut detector = DiskStallDetector::default();
+    loop {
+        replica.env.sleep_until(replica.env.now() + SAMPLE_INTERVAL).await;
+        let is_stalled = detector.sample(replica.committer.commit_in_progress());
+        if replica.health.set_disk_stalled(is_stalled) {
+            attached.members.set_disk_stalled(is_stalled);
+        }
     }
 }
 

@@ -9,7 +9,6 @@ use coterie_core::membership::MemberSet;
 use coterie_core::system::settings::ClusterSettings;
 use coterie_core::system::{SystemRejection, SystemState};
 use coterie_core::types::Incarnation;
-use coterie_net::tls::key_dir::KeyDir;
 use coterie_net::transport::{Discovery, Transport};
 use coterie_storage::identity::NodeIdentity;
 use parking_lot::Mutex;
@@ -29,10 +28,11 @@ use crate::partitions::copying::{CopyReason, PartitionCopier};
 use crate::partitions::scans::ScanService;
 use crate::partitions::tombstone_gc::TombstoneGc;
 use crate::partitions::transfers::TransferReceiver;
+use crate::partitions::verifier::ReplicaVerifier;
 use crate::peers::calls::PeerCalls;
 use crate::peers::deferred_requests::DeferredRequests;
 use crate::peers::pending::PendingOperations;
-use crate::quorum::deadlines::DeadlineQueue;
+use crate::quorum::deadlines::DeadlineTimer;
 use crate::quorum::lists::ListService;
 use crate::quorum::{Coordinator, ReplicaLatencies};
 use crate::raft::startup::{GroupHandles, start_groups};
@@ -141,6 +141,8 @@ fn build_cluster_components(
     let copy_rate = || PacedRateLimiter::new(&local.admission.pacing, bytes_per_second);
     let copier = |reason| PartitionCopier::new(&ownership, &calls, copy_rate(), reason);
     let anti_entropy = AntiEntropy::new(&calls, &ownership, &handoff);
+    let events = node.reports().event_log();
+    let verifier = ReplicaVerifier::new(local, &groups.client, node.config.name.clone(), events);
     let reaper = TombstoneGc {
         gate: Arc::clone(&ownership),
         anti_entropy: Arc::clone(&anti_entropy),
@@ -159,6 +161,7 @@ fn build_cluster_components(
     ClusterComponents {
         attached_at: local.env.now(),
         is_joining: AtomicBool::new(start_mode == StartMode::Joining),
+        has_reached_quorum: AtomicBool::new(false),
         permissions_current: AtomicBool::new(start_mode == StartMode::Bootstrapping),
         member_filter: MemberFilter::new(local.env.now()),
         deferred: DeferredRequests::new(Arc::clone(&local.env), Arc::clone(&node.clients.pending)),
@@ -174,6 +177,7 @@ fn build_cluster_components(
             incoming: Mutex::default(),
         }),
         backups: Arc::new(backups),
+        verifier: Arc::new(verifier),
         anti_entropy,
         transport,
         topology,
@@ -205,7 +209,7 @@ fn system_state_for_bootstrap(
     // A secure cluster requires authentication from the start.
     let access = match node.tls.node_name() {
         Some(name) => {
-            let ca = KeyDir::new(&node.config.data_dir).trusted_cas();
+            let ca = node.config.key_dir().trusted_cas();
             let access = AccessControl::bootstrap(CaState::bootstrap(ca, name.node));
             access.with_node_key(name.node, node.tls.local_certificate().key_hash)
         }
@@ -213,6 +217,7 @@ fn system_state_for_bootstrap(
         None => AccessControl::default(),
     };
     let state = SystemState::bootstrap(settings, identity.node_id, member, version);
+    let state = state.map(|state| state.with_expected_nodes(node.config.expected_nodes));
     should_bootstrap.then(|| state.map(|state| state.with_access(access)))
 }
 
@@ -234,7 +239,8 @@ fn build_coordinator(
         gate: Arc::clone(ownership),
         handoff: Arc::clone(handoff),
         latencies: ReplicaLatencies::default(),
-        deadlines: DeadlineQueue::new(),
+        missed_writes: Mutex::default(),
+        deadlines: DeadlineTimer::new(),
         writes: PendingOperations::new(local.env.random()),
         reads: PendingOperations::new(local.env.random()),
         calls: Arc::clone(calls),

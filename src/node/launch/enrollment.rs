@@ -80,8 +80,12 @@ pub(super) async fn ensure_certificate(
     identity: Option<&NodeIdentity>,
     env: &dyn Env,
 ) -> Result<(), StartError> {
-    let key_dir = KeyDir::new(&config.data_dir);
+    let key_dir = config.key_dir();
     restrict_key_permissions(&key_dir)?;
+    if config.tls.key_sealer.is_some() {
+        let sealed = key_dir.seal_plaintext_keys();
+        sealed.map_err(|error| StartError::new("cannot encrypt the private keys", &error))?;
+    }
     let is_member = identity.is_some_and(|identity| identity.cluster.is_some());
     let is_certified =
         key_dir.tls_options().is_some() || identity.is_some_and(|identity| identity.certified);
@@ -94,7 +98,7 @@ pub(super) async fn ensure_certificate(
     // The certificate that a node receives when it enrolls is valid for one day. If it expired
     // before the node became a member, the node must enroll again with a new join token.
     let needs_reenrollment = || {
-        matches!(key_dir.node_name_if_expired(now), Ok(Some(_)))
+        matches!(key_dir.node_name_if_not_valid_at(now), Ok(Some(_)))
             && matches!(choose_enrollment_mode(config), Ok(EnrollmentMode::Join))
     };
     if !is_member && (key_dir.tls_options().is_none() || needs_reenrollment()) {
@@ -119,9 +123,12 @@ pub(super) async fn ensure_certificate(
         }
     }
     if let Some(options) = key_dir.tls_options() {
-        let renewed = key_dir.renew_if_expired(config.certificate_addresses(), now);
+        let renewed = key_dir.renew_if_not_valid_at(config.certificate_addresses(), now);
         if renewed.map_err(|reason| StartError::new("cannot load the TLS certificates", &reason))? {
-            tracing::info!("node certificate had expired; issued a new one with the local CA key");
+            tracing::info!(
+                "node certificate had expired or was not yet valid; issued a new one with the \
+                 local CA key"
+            );
         }
         config.tls = options;
         if !is_member && config.seeds.is_empty() {
@@ -357,7 +364,7 @@ async fn enroll_with_token(
 }
 
 /// Periodically renews this node's certificate if the cluster's built-in CA issued it, and rotates
-/// the CA when necessary.
+/// the CA on request.
 pub(super) async fn run_certificate_renewal(node: Weak<Node>) {
     let mut last_logged = String::new();
     let mut failures = 0;

@@ -36,7 +36,9 @@ pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
     findings.extend(for_each_node(&check_node_unresponsive));
     findings.extend(find_broken_links(nodes));
     findings.extend(for_each_node(&check_disk_full));
-    findings.extend(for_each_node(&|node| check_disk_slow(node, nodes)));
+    findings.extend(for_each_node(&|node| {
+        check_disk_stalled(node).or_else(|| check_disk_slow(node, nodes))
+    }));
     findings.extend(for_each_node(&check_clock_skew));
     findings.extend(for_each_node(&check_node_not_serving));
     // Report a slow node only if no earlier finding explains it.
@@ -45,11 +47,12 @@ pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
         check_slow_node(node, nodes).filter(|_| !is_explained(node))
     }));
     findings.extend(find_version_mismatch(nodes));
+    findings.extend(find_critical_zones(overview));
     findings.extend(collect_warnings(nodes));
     // If some partitions are unavailable but none of the checks above found a cause, add a generic
     // finding, so that every outage has at least one finding.
     if findings.is_empty() && !overview.is_fully_available() {
-        let text = "some partitions have no quorum".to_owned();
+        let text = "some partitions or shards have no quorum".to_owned();
         findings.push(new_finding(
             "no_quorum",
             Vec::new(),
@@ -168,6 +171,13 @@ fn check_disk_full(node: &Member) -> Option<Finding> {
     Some(new_node_finding(node, "disk_full", text, remedy))
 }
 
+fn check_disk_stalled(node: &Member) -> Option<Finding> {
+    let text = format!("the disk of {} is stalled: syncs hang or are persistently slow", node.name);
+    let remedy = "Check whether the disk is failing, detached or throttled. Other nodes lead the \
+                  node's Raft groups if they can.";
+    node.report.as_ref()?.disk_stalled.then(|| new_node_finding(node, "disk_stalled", text, remedy))
+}
+
 fn check_disk_slow(node: &Member, all: &[Member]) -> Option<Finding> {
     let sync_us = node.report.as_ref()?.disk_sync_us;
     let fastest_us = reports(all).map(|other| other.disk_sync_us).filter(|us| *us > 0).min()?;
@@ -192,7 +202,8 @@ fn check_clock_skew(node: &Member) -> Option<Finding> {
 }
 
 fn check_node_not_serving(node: &Member) -> Option<Finding> {
-    let report = node.report.as_ref().filter(|report| !report.is_ready() && !report.failed)?;
+    let report = node.report.as_ref();
+    let report = report.filter(|it| !it.is_ready() && !it.failed && !it.disk_stalled)?;
     let name = &node.name;
     let (text, remedy) = match node.ring_state.as_str() {
         "drained" => {
@@ -229,6 +240,26 @@ fn find_version_mismatch(nodes: &[Member]) -> Option<Finding> {
     let differ = by_version.len() > 1;
     let names = by_version.into_values().flatten().collect();
     differ.then(|| new_finding("versions", names, text, "Complete the rolling upgrade."))
+}
+
+/// Reports the zones whose loss would cause an outage, if the replica placement is the cause.
+///
+/// Nothing is reported while replicas are missing, or if the cluster does not even survive the loss
+/// of a node, because more zones would not help in those cases.
+fn find_critical_zones(overview: &Overview) -> Option<Finding> {
+    let tolerance = overview.fault_tolerance.as_ref()?;
+    let critical = tolerance.zones.iter().filter(|loss| loss.causes_outage());
+    let zones: Vec<String> = critical.map(|loss| loss.zone.clone()).collect();
+    if zones.is_empty() || tolerance.nodes == 0 || overview.is_degraded() {
+        return None;
+    }
+    let subject = match zones.as_slice() {
+        [zone] => format!("zone {zone} holds"),
+        zones => format!("zones {} each hold", join_names(zones)),
+    };
+    let text = format!("{subject} too many replicas for the cluster to survive a zone failure");
+    let remedy = "Spread the nodes over at least three zones.";
+    Some(new_finding("zones", Vec::new(), text, remedy))
 }
 
 /// Collects the warnings that members report about themselves. Identical warnings are merged.

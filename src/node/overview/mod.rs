@@ -4,8 +4,10 @@
 //! `coterie status`, `coterie top` and the web console display the result.
 //! `proto/coterie/v1/status.proto` documents the fields.
 
+pub(crate) mod events;
 mod findings;
 pub mod load;
+mod recommendations;
 pub(crate) mod tasks;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -37,11 +39,12 @@ pub(crate) fn aggregate_reports(overview: &mut Overview) {
     {
         // Every node is drained or not up. The replicas may still exist, but no node accepts
         // client requests, so count all partitions as unavailable.
-        quorums.readable = 0;
-        quorums.writable = 0;
+        quorums.mark_unavailable();
+        overview.fault_tolerance = None;
     }
     sum_reports(overview);
     overview.findings = findings::diagnose(overview);
+    overview.recommendations = recommendations::recommend(&overview.nodes);
     overview.health = String::from(match overview.findings.is_empty() {
         _ if !overview.is_fully_available() => "outage",
         true => "ok",
@@ -56,6 +59,20 @@ pub(crate) fn aggregate_reports(overview: &mut Overview) {
     let keyspace_loads = overview.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.load);
     let loads = keyspace_loads.chain(&mut overview.load).chain(&mut overview.history);
     loads.for_each(load::finalize_for_display);
+}
+
+/// Like [`aggregate_reports`], but the report of the member `node_id` keeps its view of the other
+/// members and its load history.
+pub(crate) fn aggregate_reports_with_details(overview: &mut Overview, node_id: &str) {
+    let selected = reports(&overview.nodes).find(|report| report.node_id == node_id).cloned();
+    aggregate_reports(overview);
+    let Some(mut selected) = selected else { return };
+    selected.history.iter_mut().for_each(load::finalize_for_display);
+    let mut reports = overview.nodes.iter_mut().filter_map(|node| node.report.as_mut());
+    if let Some(report) = reports.find(|report| report.node_id == node_id) {
+        report.members = selected.members;
+        report.history = selected.history;
+    }
 }
 
 /// Prepares a report for clients: computes its latency percentiles, and removes the data that is
@@ -131,6 +148,7 @@ fn sum_reports(overview: &mut Overview) {
                 name: keyspace.name.clone(),
                 kind: keyspace.kind.clone(),
                 replicas: keyspace.replicas,
+                shards: keyspace.shards,
                 ..KeyspaceReport::default()
             };
             let sum = keyspaces.entry(&keyspace.name).or_insert_with(empty);
@@ -144,6 +162,7 @@ fn sum_reports(overview: &mut Overview) {
     // replica that reported it, so scale them down to one copy per partition. Lagging replicas
     // make the result too low, so never report less than the largest count from a single node.
     let deduplicate = |sum: KeyspaceReport| {
+        let partitions = sum.shards.unwrap_or(partitions);
         let share = f64::from(partitions) / f64::from(sum.partitions.max(1));
         let size = |field: fn(&KeyspaceReport) -> u64| {
             let copies = reports(&overview.nodes).flat_map(|node| &node.keyspaces);

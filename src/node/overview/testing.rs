@@ -25,7 +25,7 @@ pub fn healthy_cluster_overview(members: usize) -> Overview {
     let node = |number| Member { report: Some(report(number)), ..entry(number, 1) };
     Overview {
         reported_by: "n1".to_owned(),
-        quorums: Some(Quorums { partitions: 8, readable: 8, writable: 8, missing: Vec::new() }),
+        quorums: Some(Quorums { partitions: 8, readable: 8, writable: 8, ..Quorums::default() }),
         nodes: (1..=members).map(node).collect(),
         ..Overview::default()
     }

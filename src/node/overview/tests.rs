@@ -24,7 +24,7 @@ fn disconnect_nodes(nodes: &mut [Member], a: usize, b: usize) {
 type Fault = fn(&mut [Member]);
 
 /// Faults in a three-node cluster, each with the only finding that it must produce.
-const FAULTS: [(Fault, &str); 14] = [
+const FAULTS: [(Fault, &str); 15] = [
     (|nodes| kill_node(nodes, 2), "n3 is down"),
     (
         |nodes| (1..3).for_each(|index| kill_node(nodes, index)),
@@ -45,6 +45,10 @@ const FAULTS: [(Fault, &str); 14] = [
             report_mut(&mut nodes[1]).disk_reserve_bytes = 5 << 20;
         },
         "the disk of n2 is full: 0 B free, 5.0 MiB reserved",
+    ),
+    (
+        |nodes| report_mut(&mut nodes[1]).disk_stalled = true,
+        "the disk of n2 is stalled: syncs hang or are persistently slow",
     ),
     (
         |nodes| {

@@ -1,12 +1,12 @@
-//! Finds values with a TTL by scanning the strong keyspace partitions that this node leads.
+//! Finds values with a TTL by scanning the shards that this node leads.
 //!
 //! A leader expires the values in its [`ExpiryIndex`](coterie_core::group::expiry::ExpiryIndex)
 //! on time. That index lacks rows that the running process did not apply from the Raft log, either
 //! because they were written before the process started or because they arrived in a snapshot. A
-//! partition is therefore scanned the first time this node leads it after a start or a snapshot,
+//! shard is therefore scanned the first time this node leads it after a start or a snapshot,
 //! not on every leader change.
 //!
-//! If there are very many expiries, the index keeps only the earliest ones. The partition is
+//! If there are very many expiries, the index keeps only the earliest ones. The shard is
 //! scanned again when the first omitted expiry is reached.
 
 use std::sync::Arc;
@@ -16,7 +16,6 @@ use coterie_core::group::command::Action;
 use coterie_core::group::expiry::{ExpiryEntry, ExpiryScanEvent};
 use coterie_core::kv::{Operation, Request, RequestOptions};
 use coterie_core::message::TrafficClass;
-use coterie_core::system::keyspace::Mode;
 use coterie_core::types::{GroupId, Key, Record};
 
 use crate::config::Limits;
@@ -26,7 +25,7 @@ use crate::raft::startup::GroupHandles;
 use crate::raft::strong::StrongKeyspaceCoordinator;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 
-/// How often to check for partitions that need an expiry scan. The list of such partitions comes
+/// How often to check for shards that need an expiry scan. The list of such shards comes
 /// from the Raft driver's statistics, which can be up to half a second old.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -36,24 +35,24 @@ const ERROR_BACKOFF: Duration = Duration::from_secs(10);
 /// The number of bytes scanned per blocking task.
 const SLICE_BYTES: usize = 64 << 10;
 
-/// Runs an expiry scan on each partition that needs one, one partition at a time.
+/// Runs an expiry scan on each shard that needs one, one shard at a time.
 ///
 /// After each pass, the task sleeps for at least as long as the pass took. Otherwise it could run
-/// continuously, because partitions with many expiring values need another scan immediately.
+/// continuously, because shards with many expiring values need another scan immediately.
 pub(crate) async fn run(gate: Arc<OwnershipCheckedReplica>, groups: GroupHandles) {
     let env = &gate.env;
     let gateway = &groups.gateway;
     loop {
         let started = env.now();
         for group in gateway.stats().needs_expiry_scan {
-            // Leadership may have changed while earlier partitions were scanned.
+            // Leadership may have changed while earlier shards were scanned.
             if gateway.known_leader_of(group) != Some(gate.local_id) {
                 continue;
             }
             // Report the start of the scan to the Raft driver before reading any rows, so that a
             // snapshot that is installed during the scan triggers another scan.
             gateway.push_event(DriverEvent::ExpiryScan(group, ExpiryScanEvent::Started));
-            if !scan_partition(&gate, &groups, group).await {
+            if !scan_shard(&gate, &groups, group).await {
                 gateway.push_event(DriverEvent::ExpiryScan(group, ExpiryScanEvent::Failed));
                 env.sleep_until(env.now() + ERROR_BACKOFF).await;
             }
@@ -63,14 +62,9 @@ pub(crate) async fn run(gate: Arc<OwnershipCheckedReplica>, groups: GroupHandles
     }
 }
 
-/// Scans one partition. Returns false if some rows could not be read.
-async fn scan_partition(
-    gate: &OwnershipCheckedReplica,
-    groups: &GroupHandles,
-    group: GroupId,
-) -> bool {
+/// Scans one shard. Returns false if some rows could not be read.
+async fn scan_shard(gate: &OwnershipCheckedReplica, groups: &GroupHandles, group: GroupId) -> bool {
     let Some(state) = groups.gateway.durable_system_state() else { return false };
-    let topology = gate.topology.load();
     let limits = Limits::default();
     let client = &*groups.client;
     let clock = &*gate.replica.clock;
@@ -78,50 +72,46 @@ async fn scan_partition(
     let report = |found| {
         groups.gateway.push_event(DriverEvent::ExpiryScan(group, ExpiryScanEvent::Found(found)))
     };
-    for keyspace in state.keyspaces().filter(|keyspace| keyspace.mode == Mode::Strong) {
-        let strong = StrongKeyspaceCoordinator {
-            client,
-            clock,
-            limits: &limits,
-            timeout,
-            ring: &topology.ring,
-            keyspace,
+    // If the keyspace is unknown, it has just been created or dropped, and has nothing to expire.
+    let Some(keyspace) = state.keyspaces().find(|keyspace| keyspace.id == group.keyspace) else {
+        return true;
+    };
+    let strong = StrongKeyspaceCoordinator { client, clock, limits: &limits, timeout, keyspace };
+    let location = group.data_location();
+    let mut after = None::<Key>;
+    loop {
+        gate.replica.admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
+        let store = Arc::clone(&gate.replica.store);
+        let from = after.take();
+        let scan = move || store.scan(location, from.as_ref(), SLICE_BYTES);
+        let page = match run_blocking(&*gate.env, scan).await {
+            Ok(page) => page,
+            Err(error) => {
+                tracing::warn!(%group, %error,
+                    "cannot read a shard's rows to find values with a TTL, so their cleanup is \
+                     delayed; retrying");
+                return false;
+            }
         };
-        let partition_key = (keyspace.id, group.partition());
-        let mut after = None::<Key>;
-        loop {
-            gate.replica.admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
-            let store = Arc::clone(&gate.replica.store);
-            let from = after.take();
-            let scan = move || store.scan(partition_key, from.as_ref(), SLICE_BYTES);
-            let page = match run_blocking(&*gate.env, scan).await {
-                Ok(page) => page,
-                Err(error) => {
-                    tracing::warn!(%group, %error, "cannot read a partition's rows to find values with a TTL, so their \
-                         cleanup is delayed; retrying");
-                    return false;
-                }
-            };
-            let expiry = |(key, record): &(Key, Record)| {
-                let expiry = record.expires_at.filter(|_| record.value.is_some())?;
-                Some((expiry, keyspace.id, key.clone()))
-            };
-            let now_ms = clock.corrected_wall_ms();
-            let (expired, upcoming): (Vec<ExpiryEntry>, Vec<ExpiryEntry>) =
-                page.rows.iter().filter_map(expiry).partition(|(expiry, ..)| expiry.0 <= now_ms);
-            if !upcoming.is_empty() {
-                report(upcoming);
-            }
-            // There may be very many values that have already expired, so replace them with
-            // tombstones here, one page at a time. If that fails, add them to the leader's expiry
-            // index, which expires them later.
-            if !expire_values(&strong, &expired).await {
-                report(expired);
-            }
-            after = page.rows.last().map(|(key, _)| key.clone());
-            if page.done || after.is_none() {
-                break;
-            }
+        let expiry = |(key, record): &(Key, Record)| {
+            let expiry = record.expires_at.filter(|_| record.value.is_some())?;
+            Some((expiry, keyspace.id, key.clone()))
+        };
+        let now_ms = clock.confirmed_reached_ms();
+        let (expired, upcoming): (Vec<ExpiryEntry>, Vec<ExpiryEntry>) =
+            page.rows.iter().filter_map(expiry).partition(|(expiry, ..)| expiry.0 <= now_ms);
+        if !upcoming.is_empty() {
+            report(upcoming);
+        }
+        // There may be very many values that have already expired, so replace them with
+        // tombstones here, one page at a time. If that fails, add them to the leader's expiry
+        // index, which expires them later.
+        if !expire_values(&strong, &expired).await {
+            report(expired);
+        }
+        after = page.rows.last().map(|(key, _)| key.clone());
+        if page.done || after.is_none() {
+            break;
         }
     }
     true

@@ -1,5 +1,5 @@
 //! Background work on partitions: transfers, refills, anti-entropy, tombstone GC, expiry, size
-//! estimates and cleanup.
+//! estimates, cleanup, and the verification of Raft replicas.
 
 pub(crate) mod anti_entropy;
 pub(crate) mod cleanup;
@@ -8,6 +8,8 @@ pub(crate) mod expiry_scan;
 pub(crate) mod rebalance;
 pub(crate) mod refill;
 pub(crate) mod scans;
+pub(crate) mod shard_sweep;
 pub(crate) mod sizes;
 pub(crate) mod tombstone_gc;
 pub(crate) mod transfers;
+pub(crate) mod verifier;

@@ -13,10 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::system::keyspace::Mode;
-use coterie_core::system::partition_map::partition_ids;
 use coterie_core::types::{
-    GroupId, Key, KeyspaceId, KeyspacePartition, MergeStrategy, NodeId, Record, cost_bytes,
+    Key, KeyspaceId, KeyspacePartition, MergeStrategy, NodeId, Record, cost_bytes,
 };
 use coterie_core::version::dvv::Siblings;
 use coterie_proto::v1::Activity;
@@ -51,11 +49,13 @@ const MAX_PAUSE: Duration = Duration::from_secs(10);
 /// because values expire.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The number of live keys, and the total size of those keys and their values.
+/// The number of live keys, the total size of those keys and their values, and the number of
+/// tombstones and expired values that have not been removed yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DataSize {
     pub(crate) keys: u64,
     pub(crate) bytes: u64,
+    pub(crate) tombstones: u64,
 }
 
 /// The latest size estimates of the local partitions.
@@ -94,8 +94,8 @@ impl SizeEstimator {
             let now = env.now();
             // These counters change with every write. If they are unchanged, the partitions are not
             // scanned again until `IDLE_INTERVAL` has passed.
-            let changes =
-                Some((replica.metrics.wal_records.get(), replica.store.active_memtable_bytes()));
+            let writes = replica.metrics.wal_records.get() + replica.metrics.rows_reaped.get();
+            let changes = Some((writes, replica.store.active_memtable_bytes()));
             let needs_round = changes != changes_at_start || now.since(started_at) >= IDLE_INTERVAL;
             if needs_round
                 && self
@@ -125,6 +125,7 @@ impl SizeEstimator {
         let size = |counts: &[PartitionCount]| DataSize {
             keys: estimate_total(counts, |size| size.keys),
             bytes: estimate_total(counts, |size| size.bytes),
+            tombstones: estimate_total(counts, |size| size.tombstones),
         };
         grouped.into_iter().map(|(id, counts)| (id, (counts.len() as u32, size(&counts)))).collect()
     }
@@ -168,6 +169,8 @@ impl SizeEstimator {
                 if has_live_value(record, partition_key.0.merge_strategy(), now_ms) {
                     size.keys += 1;
                     size.bytes += (key.0.len() + record.value_len()) as u64;
+                } else {
+                    size.tombstones += 1;
                 }
             }
             match page.rows.last().filter(|_| !page.done) {
@@ -220,15 +223,8 @@ fn local_partitions(topology: &Topology, node: NodeId) -> BTreeSet<KeyspaceParti
     let state = &topology.state;
     let mut local_partitions: BTreeSet<KeyspacePartition> =
         topology.partitions_owned_by(node).map(|(partition_key, ..)| partition_key).collect();
-    for partition in partition_ids(topology.ring.partition_count()) {
-        let group = state.groups().get(&GroupId::from_partition(partition));
-        if group
-            .is_some_and(|group| group.replicas.values().any(|replica_node| *replica_node == node))
-        {
-            let strong = state.keyspaces().filter(|keyspace| keyspace.mode == Mode::Strong);
-            local_partitions.extend(strong.map(|keyspace| (keyspace.id, partition)));
-        }
-    }
+    let groups = state.groups().iter().filter(|(_, group)| group.replica_on(node).is_some());
+    local_partitions.extend(groups.map(|(group, _)| group.data_location()));
     local_partitions
 }
 
@@ -246,7 +242,7 @@ mod tests {
     use super::*;
 
     fn estimate_key_count(counts: &[(u64, Option<u64>)]) -> u64 {
-        let size = |keys| DataSize { keys, bytes: 0 };
+        let size = |keys| DataSize { keys, ..DataSize::default() };
         let count = |&(before, now): &(u64, Option<u64>)| PartitionCount {
             previous: size(before),
             current: now.map(size),
@@ -285,7 +281,7 @@ mod tests {
         let partition_key = |number| (KeyspaceId::DEFAULT, PartitionId(number));
         let mut counts = PartitionCounts::default();
         assert!(counts.start_pass_if_all_counted(&[partition_key(1), partition_key(2)].into()));
-        let counted = Some(DataSize { keys: 3, bytes: 9 });
+        let counted = Some(DataSize { keys: 3, bytes: 9, tombstones: 1 });
         counts.by_partition.insert(
             partition_key(1),
             PartitionCount { current: counted, ..PartitionCount::default() },

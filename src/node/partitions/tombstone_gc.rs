@@ -22,6 +22,7 @@
 //! has seen everything that the system group committed before the node started.
 //!
 //! Strong keyspaces have no reap floors, because their Raft logs determine the state of each row.
+//! [`crate::partitions::shard_sweep`] deletes their tombstones.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -55,11 +56,11 @@ const REPORT_INTERVAL_BOUNDS: (Duration, Duration) =
     (Duration::from_millis(250), Duration::from_secs(30));
 
 /// The number of rows that the tombstone sweep scans in one blocking task.
-const SWEEP_BATCH_ROWS: usize = 1024;
+pub(super) const SWEEP_BATCH_ROWS: usize = 1024;
 
 /// The burst allowance of the tombstone sweep's rate limiter, as a duration. One burst may read
 /// this much time's worth of bytes at the configured rate.
-const SWEEP_BURST: Duration = Duration::from_millis(100);
+pub(super) const SWEEP_BURST: Duration = Duration::from_millis(100);
 
 /// The error that a node reports when its data directory was rolled back to a state from before
 /// tombstones were reaped.
@@ -262,8 +263,11 @@ impl TombstoneGc {
         let dropped = topology
             .keyspace_partitions()
             .map(|((keyspace, partition), _)| WalRecord::DropPartition(keyspace, partition));
-        let queued =
-            self.gate.replica.committer.submit_raft_records(dropped.collect(), ReplyTo::Discard);
+        let queued = self
+            .gate
+            .replica
+            .committer
+            .submit_raft_records(Vec::from_iter(dropped), ReplyTo::Discard);
         let is_dropped =
             queued.is_ok() && self.gate.replica.wait_for_queued_commits().await.is_ok();
         // Persist the `outdated` flag, so that at its next start the node treats its data as lost

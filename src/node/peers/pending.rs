@@ -4,6 +4,8 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use coterie_core::message::RequestId;
+use coterie_core::types::Moment;
+use foldhash::fast::FixedState;
 use parking_lot::Mutex;
 
 /// The number of lock stripes. Enough to make contention between cores rare.
@@ -54,10 +56,24 @@ impl RequestKind {
     }
 }
 
+/// An operation in flight, with its timer.
+struct PendingEntry<T> {
+    operation: T,
+    /// When the operation's timer expires, if it is set.
+    timer: Option<Moment>,
+}
+
+/// The entries that share one lock. The hash function needs no random seed, because only this node
+/// chooses the IDs that are inserted.
+type Stripe<T> = Mutex<HashMap<u64, PendingEntry<T>, FixedState>>;
+
 /// A concurrent table of in-flight operations, indexed by operation ID. Only one task at a time can
 /// access a given operation.
+///
+/// Each operation can have a timer. The timer is removed together with the operation, so it causes
+/// no further work if the operation finishes in time, as almost all do.
 pub(crate) struct PendingOperations<T> {
-    stripes: Vec<Mutex<HashMap<u64, T>>>,
+    stripes: Vec<Stripe<T>>,
     next: AtomicU64,
     count: AtomicUsize,
 }
@@ -67,16 +83,22 @@ impl<T> PendingOperations<T> {
     /// old request is not mistaken for a reply to a new one.
     pub(crate) fn new(random: u64) -> Self {
         PendingOperations {
-            stripes: (0..LOCK_STRIPES).map(|_| Mutex::new(HashMap::new())).collect(),
+            stripes: (0..LOCK_STRIPES).map(|_| Mutex::default()).collect(),
             next: AtomicU64::new(first_op_id(random)),
             count: AtomicUsize::new(0),
         }
     }
 
+    /// Adds an operation without a timer, and returns its ID.
     pub(crate) fn insert(&self, operation: T) -> u64 {
+        self.insert_with_timer(operation, None)
+    }
+
+    /// Adds an operation whose timer expires at `timer`, and returns its ID.
+    pub(crate) fn insert_with_timer(&self, operation: T, timer: Option<Moment>) -> u64 {
         let op_id = self.next.fetch_add(1, Ordering::Relaxed);
         self.count.fetch_add(1, Ordering::Relaxed);
-        self.lock_stripe_for(op_id).lock().insert(op_id, operation);
+        self.lock_stripe_for(op_id).lock().insert(op_id, PendingEntry { operation, timer });
         op_id
     }
 
@@ -89,12 +111,43 @@ impl<T> PendingOperations<T> {
         f: impl FnOnce(&mut T) -> (R, bool),
     ) -> Option<R> {
         let mut stripe = self.lock_stripe_for(op_id).lock();
-        let (result, done) = f(stripe.get_mut(&op_id)?);
+        let (result, done) = f(&mut stripe.get_mut(&op_id)?.operation);
         if done {
             stripe.remove(&op_id);
             self.count.fetch_sub(1, Ordering::Relaxed);
         }
         Some(result)
+    }
+
+    /// Sets the timer of the operation `op_id`, if the operation still exists.
+    pub(crate) fn set_timer(&self, op_id: u64, timer: Moment) {
+        if let Some(entry) = self.lock_stripe_for(op_id).lock().get_mut(&op_id) {
+            entry.timer = Some(timer);
+        }
+    }
+
+    /// Clears the timers that have expired by `now`, and calls `on_expired` with the IDs of their
+    /// operations, oldest first. No lock is held during these calls.
+    ///
+    /// Returns the earliest of the timers that had not expired. Scans the whole table.
+    pub(crate) fn fire_expired_timers(
+        &self,
+        now: Moment,
+        on_expired: impl FnMut(u64),
+    ) -> Option<Moment> {
+        let mut expired = Vec::new();
+        let mut earliest: Option<Moment> = None;
+        for stripe in &self.stripes {
+            for (op_id, entry) in stripe.lock().iter_mut() {
+                if entry.timer.take_if(|timer| *timer <= now).is_some() {
+                    expired.push(*op_id);
+                }
+                earliest = earliest.into_iter().chain(entry.timer).min();
+            }
+        }
+        expired.sort_unstable();
+        expired.into_iter().for_each(on_expired);
+        earliest
     }
 
     /// Returns the IDs of all operations, oldest first.
@@ -103,8 +156,7 @@ impl<T> PendingOperations<T> {
         for stripe in &self.stripes {
             op_ids.extend(stripe.lock().keys());
         }
-        // Sort by ID, which is the order of insertion. Sorting also removes the hash map's random
-        // order, which keeps simulations deterministic.
+        // IDs increase in the order of insertion.
         op_ids.sort_unstable();
         op_ids
     }
@@ -113,7 +165,7 @@ impl<T> PendingOperations<T> {
         self.count.load(Ordering::Relaxed)
     }
 
-    fn lock_stripe_for(&self, op_id: u64) -> &Mutex<HashMap<u64, T>> {
+    fn lock_stripe_for(&self, op_id: u64) -> &Stripe<T> {
         &self.stripes[op_id as usize % LOCK_STRIPES]
     }
 }
@@ -144,6 +196,35 @@ mod tests {
         assert_eq!(pending.with_operation(op_id, |value| (*value, true)), Some(5));
         assert_eq!(pending.with_operation(op_id, |value| (*value, true)), None);
         assert_eq!(pending.len(), 0);
+    }
+
+    /// Returns the operations whose timers fire at `now`, and the next timer.
+    fn fire_timers(pending: &PendingOperations<()>, now: u64) -> (Vec<u64>, Option<Moment>) {
+        let mut fired = Vec::new();
+        let next = pending.fire_expired_timers(Moment(now), |op_id| fired.push(op_id));
+        (fired, next)
+    }
+
+    #[test]
+    fn timers_fire_once_and_not_early() {
+        let pending = PendingOperations::new(7);
+        let [late, _, second, first] = [Some(30), None, Some(20), Some(10)]
+            .map(|timer| pending.insert_with_timer((), timer.map(Moment)));
+        assert_eq!(fire_timers(&pending, 9), (vec![], Some(Moment(10))));
+        assert_eq!(fire_timers(&pending, 20), (vec![second, first], Some(Moment(30))));
+        assert_eq!(fire_timers(&pending, 20), (vec![], Some(Moment(30))));
+        pending.set_timer(first, Moment(25));
+        assert_eq!(fire_timers(&pending, 20), (vec![], Some(Moment(25))));
+        assert_eq!(fire_timers(&pending, 30), (vec![late, first], None));
+    }
+
+    #[test]
+    fn timer_is_removed_with_its_operation() {
+        let pending = PendingOperations::new(7);
+        let op_id = pending.insert_with_timer((), Some(Moment(10)));
+        pending.with_operation(op_id, |()| ((), true));
+        pending.set_timer(op_id, Moment(10));
+        assert_eq!(fire_timers(&pending, 10), (vec![], None));
     }
 
     #[test]

@@ -19,7 +19,7 @@ use coterie_core::message::{
 };
 use coterie_core::plant;
 use coterie_core::quorum::write::{WriteEffect, WriteParams, WriteQuorum};
-use coterie_core::quorum::{Outcome, PrimaryReplica, timeout_error};
+use coterie_core::quorum::{Outcome, PrimaryReplica, ReplicaList, timeout_error};
 use coterie_core::types::{Epoch, MergeStrategy, Moment, NodeId, PartitionId, Record};
 use coterie_core::version::dvv::{Context, SIBLINGS_WARN_THRESHOLD, Siblings};
 use coterie_core::version::merging::{CrdtChange, is_valid_record};
@@ -148,7 +148,7 @@ impl Coordinator {
             let mut rejections = Vec::new();
             // Try one owner at a time. Continue only after a rejection that guarantees that the
             // update was not applied.
-            for owner in self.candidate_owners(plan.setup, &topology.drained, started) {
+            for owner in self.candidate_owners(plan.setup, &topology.nodes_to_avoid(), started) {
                 match self.apply_on_owner(owner, plan.partition, update.clone(), deadline).await {
                     Ok(record) => return Ok(record),
                     Err(rejection) if rejection.is_in_doubt() => {
@@ -191,14 +191,14 @@ impl Coordinator {
     fn candidate_owners(
         &self,
         setup: WriteParams,
-        drained: &BTreeSet<NodeId>,
+        avoided: &BTreeSet<NodeId>,
         now: Moment,
     ) -> Vec<NodeId> {
         let WriteParams { mut primaries, next_owners, .. } = setup;
         primaries.truncate(next_owners.map_or(usize::MAX, |next_owners| next_owners.first_set_len));
         primaries.retain(|primary| primary.reachable);
         self.order_replicas(&mut primaries, 1, now);
-        order_drained_nodes_last(primaries, drained)
+        order_avoided_nodes_last(primaries, avoided)
     }
 
     /// Applies the CRDT update on `owner` and returns the updated row. If the owner's response is
@@ -263,12 +263,12 @@ impl Coordinator {
     }
 }
 
-/// Returns the nodes in their given order, with drained nodes moved to the end.
-fn order_drained_nodes_last(
-    mut primaries: Vec<PrimaryReplica>,
-    drained: &BTreeSet<NodeId>,
+/// Returns the nodes in their given order, with the `avoided` nodes moved to the end.
+fn order_avoided_nodes_last(
+    mut primaries: ReplicaList<PrimaryReplica>,
+    avoided: &BTreeSet<NodeId>,
 ) -> Vec<NodeId> {
-    primaries.sort_by_key(|primary| drained.contains(&primary.node));
+    primaries.sort_by_key(|primary| avoided.contains(&primary.node));
     primaries.into_iter().map(|primary| primary.node).collect()
 }
 
@@ -282,7 +282,7 @@ mod tests {
             [3, 1, 2].map(|node| PrimaryReplica { node: NodeId(node), reachable: true });
         let order = |drained: &[u64]| {
             let drained = drained.iter().copied().map(NodeId).collect();
-            order_drained_nodes_last(primaries.to_vec(), &drained)
+            order_avoided_nodes_last(primaries.into(), &drained)
         };
         assert_eq!(order(&[]), [3, 1, 2].map(NodeId));
         assert_eq!(order(&[3]), [1, 2, 3].map(NodeId));

@@ -1,12 +1,15 @@
-//! A timer queue for in-flight operations. One heap and one task serve all of them.
+//! The task that wakes up for the timers of all quorum operations.
+//!
+//! The timers are stored with the operations, in the tables of pending operations. This module only
+//! remembers the earliest one. When that time arrives, the task scans the tables, fires the timers
+//! that have expired, and sleeps until the earliest remaining one. Nearly all operations finish
+//! long before their timers expire, so under load there is one scan per hedge delay, however many
+//! requests were served.
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use coterie_core::types::Moment;
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::context::env::Env;
@@ -17,75 +20,78 @@ use crate::context::tasks::StopSignal;
 /// each one is not worth its cost.
 const GRANULARITY: Duration = Duration::from_millis(2);
 
-/// A queue of deadlines, each with a caller-defined tag.
-pub(crate) struct DeadlineQueue<T> {
-    heap: Mutex<BinaryHeap<Reverse<(Moment, T)>>>,
+/// The value of `DeadlineTimer::earliest` while no wakeup is scheduled.
+const NEVER: u64 = u64::MAX;
+
+/// A timer that fires at the earliest of the deadlines that were scheduled since it last fired.
+pub(crate) struct DeadlineTimer {
+    /// The [`Moment`] of the next wakeup, or [`NEVER`].
+    earliest: AtomicU64,
     /// Notified when a new deadline becomes the earliest one.
     earliest_changed: Notify,
 }
 
-impl<T: Copy + Ord> DeadlineQueue<T> {
+impl DeadlineTimer {
     pub(crate) fn new() -> Self {
-        DeadlineQueue { heap: Mutex::new(BinaryHeap::new()), earliest_changed: Notify::new() }
+        DeadlineTimer { earliest: AtomicU64::new(NEVER), earliest_changed: Notify::new() }
     }
 
-    /// Schedules `tag` to fire at `deadline`.
-    pub(crate) fn add(&self, deadline: Moment, tag: T) {
-        let mut heap = self.heap.lock();
-        let is_first = heap.peek().is_none_or(|Reverse((first, _))| deadline < *first);
-        heap.push(Reverse((deadline, tag)));
-        drop(heap);
-        if is_first {
+    /// Makes the timer fire at `deadline`, unless it is already due to fire earlier.
+    ///
+    /// The caller must first store the deadline, under a lock, where the callback of
+    /// [`DeadlineTimer::run`] finds it.
+    pub(crate) fn schedule(&self, deadline: Moment) {
+        // Most deadlines are later than the earliest one, and need no write to shared memory.
+        if deadline.0 < self.earliest.load(Relaxed) {
+            self.earliest.fetch_min(deadline.0, Relaxed);
             self.earliest_changed.notify_one();
         }
     }
 
-    /// Calls `on_expired` with each tag as its deadline passes, until shutdown.
+    /// Calls `on_wakeup` with the current time whenever the timer fires, until shutdown. The
+    /// callback must schedule the earliest remaining deadline again.
     pub(crate) async fn run(
         &self,
-        env: Arc<dyn Env>,
+        env: &dyn Env,
         mut stop: StopSignal,
-        on_expired: impl Fn(T),
+        on_wakeup: impl Fn(Moment),
     ) {
         loop {
-            let next = self.heap.lock().peek().map(|Reverse((deadline, _))| *deadline);
             let wait = async {
-                match next {
-                    Some(deadline) => env.sleep_until(deadline.max(env.now() + GRANULARITY)).await,
-                    None => std::future::pending().await,
+                match self.earliest.load(Relaxed) {
+                    NEVER => std::future::pending().await,
+                    next => env.sleep_until(Moment(next).max(env.now() + GRANULARITY)).await,
                 }
             };
             tokio::select! { biased;
                 () = stop.wait_for_stop() => return,
                 () = self.earliest_changed.notified() => {}
                 () = wait => {
-                    let now = env.now();
-                    std::iter::from_fn(|| self.pop_expired(now)).for_each(&on_expired);
+                    // Reset the timer before the callback looks for deadlines. A deadline that is
+                    // stored concurrently is then either found by the callback, or its call to
+                    // `schedule` sees the reset. The lock on the deadline orders the two.
+                    self.earliest.store(NEVER, Relaxed);
+                    on_wakeup(env.now());
                 }
             }
         }
-    }
-
-    fn pop_expired(&self, now: Moment) -> Option<T> {
-        let mut heap = self.heap.lock();
-        let is_expired = heap.peek().is_some_and(|Reverse((deadline, _))| *deadline <= now);
-        if is_expired { heap.pop().map(|Reverse((_, tag))| tag) } else { None }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
 
     #[test]
-    fn timers_fire_in_deadline_order_and_not_early() {
-        let deadlines = DeadlineQueue::new();
-        deadlines.add(Moment(30), 'c');
-        deadlines.add(Moment(10), 'a');
-        deadlines.add(Moment(20), 'b');
-        assert_eq!(deadlines.pop_expired(Moment(5)), None);
-        assert_eq!(deadlines.pop_expired(Moment(20)), Some('a'));
-        assert_eq!(deadlines.pop_expired(Moment(20)), Some('b'));
-        assert_eq!(deadlines.pop_expired(Moment(20)), None);
+    fn only_an_earlier_deadline_wakes_the_task() {
+        let timer = DeadlineTimer::new();
+        let wakes_task = |deadline| {
+            timer.schedule(Moment(deadline));
+            timer.earliest_changed.notified().now_or_never().is_some()
+        };
+        assert_eq!([30, 40, 30, 10, 20].map(wakes_task), [true, false, false, true, false]);
+        assert_eq!(timer.earliest.load(Relaxed), 10);
     }
 }

@@ -13,8 +13,8 @@ use coterie_core::kv::{Operation, Request, RequestError, RequestOptions};
 use coterie_core::message::{
     List, ListPage, ListRange, ListReply, Message, ReplicaRejection, RequestId, TrafficClass,
 };
-use coterie_core::quorum::has_rejection;
 use coterie_core::quorum::listing::{ListEffect, ListParams, ListQuorum, MergedPage};
+use coterie_core::quorum::{ReplicaList, has_rejection};
 use coterie_core::types::{Key, KeyspaceId, Moment, NodeId, PartitionId};
 use coterie_net::transport::SendError;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -205,7 +205,7 @@ impl Coordinator {
             let ring = placement.ring_for_reads(partition);
             let required =
                 placement.quorum_size(AccessKind::Read, ring, options.guarantee.quorum_size())?;
-            let mut primaries = Vec::new();
+            let mut primaries = ReplicaList::new();
             self.append_missing_owners(&mut primaries, &topology.up, ring.primaries(partition));
             let hedge_after = self.order_replicas(&mut primaries, required, started);
             let hedge_after = hedge_after.map(|after| after.max(MIN_HEDGE_DELAY));
@@ -249,7 +249,7 @@ impl Coordinator {
             let operation = Operation::Get { one: false };
             let options = options.clone();
             // Ignore errors. The next listing or read finds the stale key again.
-            let _read = self.serve_request(keyspace, Request { key, operation, options }).await;
+            let _read = self.serve_request(keyspace, &Request { key, operation, options }).await;
         }
     }
 }

@@ -6,6 +6,10 @@
 //! machine under a short lock, and executes the effects after releasing the lock. The task that
 //! serves the client only waits for the result. The operation may keep running after the client has
 //! its result, to receive late replies, store hints and repair replicas.
+//!
+//! A request that meets no failure allocates twice: for its entry in the table, and for the channel
+//! that delivers its result. The futures are kept small, because the frontends move them. The state
+//! machines are therefore never held across an `await`, and rarely taken branches are boxed.
 
 mod crdt_write;
 pub(crate) mod deadlines;
@@ -13,7 +17,7 @@ pub(crate) mod lists;
 mod read;
 mod write;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -21,8 +25,7 @@ use coterie_core::kv::error::{KeyspaceFeature, ReplicaOutage};
 use coterie_core::kv::{Operation, Reply, Request, RequestError, RequestOptions, SetUpdate};
 use coterie_core::latency::LatencyTracker;
 use coterie_core::message::{ReplicaRejection, RequestId, WriteAck};
-use coterie_core::quorum::write::WriteQuorum;
-use coterie_core::quorum::{PrimaryReplica, has_rejection};
+use coterie_core::quorum::{PrimaryReplica, ReplicaList, has_rejection};
 use coterie_core::types::{
     Epoch, Incarnation, Key, KeyspaceId, MergeStrategy, Moment, NodeId, PartitionId,
 };
@@ -36,7 +39,7 @@ use crate::context::tasks::StopSignal;
 use crate::hints::HintedHandoff;
 use crate::peers::calls::PeerCalls;
 use crate::peers::pending::{PendingOperations, RequestKind};
-use crate::quorum::deadlines::DeadlineQueue;
+use crate::quorum::deadlines::DeadlineTimer;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::topology::{Placement, Topology};
 
@@ -60,9 +63,14 @@ pub(crate) struct Coordinator {
     pub(crate) gate: Arc<OwnershipCheckedReplica>,
     pub(crate) handoff: Arc<HintedHandoff>,
     pub(crate) latencies: ReplicaLatencies,
-    pub(crate) deadlines: DeadlineQueue<RequestId>,
-    pub(crate) writes: PendingOperations<WriteOperation>,
-    pub(crate) reads: PendingOperations<ReadOperation>,
+    /// The replicas that have recently missed a write from this node, and when they last did.
+    pub(crate) missed_writes: Mutex<BTreeMap<NodeId, Moment>>,
+    /// Fires at the earliest timer in `writes` and `reads`.
+    pub(crate) deadlines: DeadlineTimer,
+    /// The writes in flight. Operations are boxed, so that the tables stay compact: they are
+    /// scanned for timers, and keep their capacity after a burst of requests.
+    pub(crate) writes: PendingOperations<Box<WriteOperation>>,
+    pub(crate) reads: PendingOperations<Box<ReadOperation>>,
     pub(crate) calls: Arc<PeerCalls>,
     /// The IDs of requests that were still waiting for some replicas when their client got its
     /// response, oldest first. Entries are not removed when a request finishes, so most of them
@@ -88,14 +96,13 @@ impl Coordinator {
     pub(crate) async fn serve_request(
         &self,
         keyspace: KeyspaceId,
-        request: Request,
+        request: &Request,
     ) -> Result<Reply, RequestError> {
-        let Request { key, operation, options } = request;
         // The request counts as in flight for as long as the client waits.
         let _permit = self.gate.replica.admission.admit_request()?;
-        let key_request = self.new_key_request(keyspace, &key, &options);
-        self.execute_operation(&key_request, operation).await.map_err(|error| {
-            let partition = self.gate.topology.load().ring.partition_of(&key);
+        let key_request = self.new_key_request(keyspace, &request.key, &request.options);
+        self.execute_operation(&key_request, &request.operation).await.map_err(|error| {
+            let partition = self.gate.topology.load().ring.partition_of(&request.key);
             self.with_unreachable_replicas(error, keyspace, partition)
         })
     }
@@ -103,15 +110,15 @@ impl Coordinator {
     async fn execute_operation(
         &self,
         key_request: &KeyRequest<'_>,
-        operation: Operation,
+        operation: &Operation,
     ) -> Result<Reply, RequestError> {
         let name = key_request.options.keyspace_name();
         let merge = key_request.keyspace.merge_strategy();
         let change = match operation {
-            Operation::Get { one } => return self.read(key_request, one).await,
+            Operation::Get { one } => return self.read(key_request, *one).await,
             Operation::Exists => return self.read(key_request, false).await,
             Operation::Put { value, ttl } if !merge.is_crdt() => {
-                return self.write(key_request, Some(value), ttl).await;
+                return self.write(key_request, Some(value), *ttl).await;
             }
             Operation::Delete if !merge.is_crdt() => {
                 return self.write(key_request, None, None).await;
@@ -119,11 +126,11 @@ impl Coordinator {
             Operation::Put { ttl: Some(_), .. } => {
                 return Err(RequestError::ttl_unsupported(name, merge));
             }
-            Operation::Put { value, .. } => CrdtChange::Put(value),
+            Operation::Put { value, .. } => CrdtChange::Put(value.clone()),
             Operation::Delete => CrdtChange::Delete,
-            Operation::Increment { by } => CrdtChange::Add(by),
-            Operation::UpdateSet(SetUpdate { add: added, remove: removed }) => {
-                CrdtChange::Elements { added, removed }
+            Operation::Increment { by } => CrdtChange::Add(*by),
+            Operation::UpdateSet(SetUpdate { add, remove }) => {
+                CrdtChange::Elements { added: add.clone(), removed: remove.clone() }
             }
             Operation::Transact(_) => {
                 let feature = KeyspaceFeature::StrongOnly("a transaction");
@@ -159,12 +166,15 @@ impl Coordinator {
         from: NodeId,
         request: RequestId,
         outcome: Result<WriteAck, ReplicaRejection>,
+        now: Moment,
     ) {
         match RequestKind::split_request_id(request) {
             Some((RequestKind::Write | RequestKind::Restored, op_id)) => {
-                self.on_replica_write_result(from, op_id, outcome);
+                self.on_replica_write_result(from, op_id, outcome, now);
             }
-            Some((RequestKind::Read, op_id)) => self.on_read_repair_reply(from, op_id, outcome),
+            Some((RequestKind::Read, op_id)) => {
+                self.on_read_repair_reply(from, op_id, outcome, now)
+            }
             Some((RequestKind::Hint, op_id)) => {
                 self.handoff.on_delivery_reply(from, op_id, outcome.map(drop))
             }
@@ -174,24 +184,28 @@ impl Coordinator {
 
     /// Notifies all operations in flight that the connection to `peer` was lost.
     pub(crate) fn on_disconnected(&self, peer: NodeId) {
+        let now = self.gate.env.now();
         for op_id in self.writes.op_ids() {
-            self.apply_write_event(op_id, |core, now| core.on_connection_lost(peer, now));
+            self.apply_write_event(op_id, now, |core| core.on_connection_lost(peer, now));
         }
         for op_id in self.reads.op_ids() {
-            self.apply_read_event(op_id, |core, now| core.on_connection_lost(peer, now));
+            self.apply_read_event(op_id, now, |core| core.on_connection_lost(peer, now));
         }
     }
 
     /// Fires the timers of reads and writes until shutdown.
     pub(crate) async fn run_deadline_timers(self: Arc<Self>, stop: StopSignal) {
-        let on_expired = |request| match RequestKind::split_request_id(request) {
-            Some((RequestKind::Write, op_id)) => {
-                self.apply_write_event(op_id, WriteQuorum::on_tick);
+        let fire_timers = |now| {
+            let next_write = self.writes.fire_expired_timers(now, |op_id| {
+                self.apply_write_event(op_id, now, |core| core.on_tick(now));
+            });
+            let next_read =
+                self.reads.fire_expired_timers(now, |op_id| self.on_read_deadline(op_id, now));
+            for next in [next_write, next_read].into_iter().flatten() {
+                self.deadlines.schedule(next);
             }
-            Some((RequestKind::Read, op_id)) => self.on_read_deadline(op_id),
-            _ => {}
         };
-        self.deadlines.run(Arc::clone(&self.gate.env), stop, on_expired).await;
+        self.deadlines.run(&*self.gate.env, stop, fire_timers).await;
     }
 
     /// Returns the number of operations in flight, including those that only wait for late
@@ -204,7 +218,7 @@ impl Coordinator {
     ///
     /// If too many such requests are tracked, the oldest one stops waiting. Without this limit, a
     /// slow replica would make requests pile up until their deadlines.
-    fn track_request_awaiting_replicas(&self, request: RequestId) {
+    fn track_request_awaiting_replicas(&self, request: RequestId, now: Moment) {
         let max = self.gate.replica.live.max_requests_in_flight.get();
         let max = max.saturating_mul(AWAITING_REPLICAS_FACTOR);
         let mut awaiting_replicas = self.awaiting_replicas.lock();
@@ -217,21 +231,23 @@ impl Coordinator {
         let end_of_time = Moment(u64::MAX);
         let abandoned = match oldest.and_then(RequestKind::split_request_id) {
             Some((RequestKind::Write, op_id)) => {
-                self.apply_write_event(op_id, |core, _| core.on_tick(end_of_time)).is_some()
+                self.apply_write_event(op_id, now, |core| core.on_tick(end_of_time)).is_some()
             }
             Some((RequestKind::Read, op_id)) => {
-                self.apply_read_event(op_id, |core, _| core.on_tick(end_of_time)).is_some()
+                self.apply_read_event(op_id, now, |core| core.on_tick(end_of_time)).is_some()
             }
             _ => false,
         };
-        self.gate.replica.metrics.replica_waits_abandoned.inc_by(u64::from(abandoned));
+        if abandoned {
+            self.gate.replica.metrics.replica_waits_abandoned.inc();
+        }
     }
 
     /// Appends each of `owners` that is not yet in `primaries`, and records whether it is currently
     /// reachable. The order of `owners` is preserved.
     fn append_missing_owners(
         &self,
-        primaries: &mut Vec<PrimaryReplica>,
+        primaries: &mut ReplicaList<PrimaryReplica>,
         up: &BTreeSet<NodeId>,
         owners: &[NodeId],
     ) {
@@ -285,7 +301,7 @@ impl Coordinator {
         let RequestError::QuorumUnavailable { outage, .. } = &mut error else { return error };
         let topology = self.gate.topology.load();
         let Some(placement) = topology.placement(keyspace) else { return error };
-        let mut owners = Vec::new();
+        let mut owners = ReplicaList::new();
         for ring in
             [Some(placement.ring_for_reads(partition)), placement.write_only_ring(partition)]
                 .into_iter()
@@ -353,4 +369,22 @@ fn keyspace_placement<'t>(
     topology
         .placement(keyspace)
         .ok_or_else(|| RequestError::UnknownKeyspace { name: options.keyspace_name().to_owned() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn future_size<F>(_: impl FnOnce(&'static Coordinator, &'static Request) -> F) -> usize {
+        size_of::<F>()
+    }
+
+    #[test]
+    fn request_future_stays_within_size_limit() {
+        // Every request copies this future. If this assertion fails, box rarely used branches.
+        let bytes = future_size(|coordinator, request| {
+            coordinator.serve_request(KeyspaceId::DEFAULT, request)
+        });
+        assert!(bytes <= 1_000, "{bytes}");
+    }
 }

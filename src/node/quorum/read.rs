@@ -10,13 +10,18 @@ use coterie_core::message::{
     WriteAck,
 };
 use coterie_core::plant;
-use coterie_core::quorum::level::{Outcome, PrimaryReplica, TransferOwnerSet, majority_size};
+use coterie_core::quorum::level::{
+    Outcome, PrimaryReplica, ReplicaList, TransferOwnerSet, majority_size,
+};
 use coterie_core::quorum::read::{ReadEffect, ReadParams, ReadQuorum, ReadSuccess};
 use coterie_core::quorum::timeout_error;
-use coterie_core::types::{MergeStrategy, Moment, NodeId, PartitionId, Record, Row};
+use coterie_core::types::{MergeStrategy, Moment, NodeId, PartitionId, Record, Row, Version};
 use coterie_core::version::dvv::{Context, Siblings};
 use coterie_core::version::merging::CrdtContent;
 use coterie_net::transport::SendError;
+use futures_util::FutureExt;
+use futures_util::future::{Either, ready};
+use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
 use crate::context::traces::{READ_SPAN, Span};
@@ -28,6 +33,10 @@ use crate::topology::{AccessKind, Placement, Topology};
 
 /// The result of one attempt of a quorum read.
 type ReadResult = Result<ReadSuccess, RequestError>;
+
+/// The effects of one event, which are executed after the read's lock is released. The inline
+/// capacity covers the requests of a majority read of three replicas.
+type ReadEffects = SmallVec<[ReadEffect; 2]>;
 
 /// A quorum read in flight.
 pub(crate) struct ReadOperation {
@@ -57,8 +66,8 @@ impl Coordinator {
             true => key_request.options.causal_context(key_request.keyspace, key_request.key)?,
         };
         let (record, receipt) = self.read_row(key_request, seen).await?;
-        let reply =
-            build_reply(record, receipt, key_request, self.gate.replica.clock.corrected_wall_ms());
+        let wall_ms = || self.gate.replica.clock.expiry_check_ms();
+        let reply = build_reply(record, receipt, key_request, wall_ms);
         match reply.siblings.len() {
             siblings if one && siblings > 1 => Err(RequestError::SeveralSiblings { siblings }),
             _ => Ok(reply),
@@ -84,34 +93,59 @@ impl Coordinator {
             let want = ReadMode::Value;
             let epoch = topology.epoch;
             let lookup = KeyLookup { keyspace, partition, key, want, epoch, deadline };
-            let setup = self.plan_read(&topology, placement, partition, required, key_request);
-            // The read waits until replicas have the writes named in the client's causal context.
-            // Do not wait for writes at or below the reap floor (the timestamp up to which
-            // tombstones may have been purged). All owners have already received those writes, and
-            // if their rows were purged, the wait would never succeed.
-            let seen = seen
-                .clone()
-                .map(|seen| seen.retain_entries_later_than(topology.reap_floor(partition).at));
-            let seen = seen.filter(|context| !context.is_empty());
-            plant!(ContextIgnored, let seen = None);
-            let setup = ReadParams { seen, ..setup };
-            let error = match self.run_read_attempt(setup, lookup, started).await {
-                Ok(ReadSuccess { record, responded: acknowledged, repaired }) => {
+            let seen = seen.as_ref();
+            let setup =
+                self.plan_read(&topology, placement, partition, required, key_request, seen);
+            let error = match self.start_read_attempt(setup, lookup, started).await {
+                Ok(ReadSuccess { record, responded: acknowledged, repaired, .. }) => {
                     let receipt = Receipt {
                         version: record.as_ref().map(|record| record.version),
                         required,
                         replicas: ring.replicas_per_partition(),
                         acknowledged,
                         repaired,
-                        under_replicated: placement.is_under_replicated(),
+                        under_replicated: placement.is_under_replicated_on(ring),
                         ..Receipt::default()
                     };
                     return Ok((record, receipt));
                 }
                 Err(error) => error,
             };
-            self.wait_for_newer_ring(error, epoch, started, deadline).await?;
+            Box::pin(self.wait_for_newer_ring(error, epoch, started, deadline)).await?;
         }
+    }
+
+    /// Returns the newest version of a key on W replicas, or on a majority if that is fewer. Does
+    /// not read the value or repair replicas.
+    pub(super) async fn fetch_newest_version(
+        &self,
+        topology: &Topology,
+        key_request: &KeyRequest<'_>,
+        deadline: Moment,
+    ) -> Result<Option<Version>, RequestError> {
+        let KeyRequest { keyspace, key, options, .. } = *key_request;
+        let now = self.gate.env.now();
+        let placement = keyspace_placement(topology, keyspace, options)?;
+        let partition = placement.ring.partition_of(key);
+        let ring = placement.ring_for_reads(partition);
+        let required = placement
+            .quorum_size(AccessKind::Write, ring, options.guarantee.quorum_size())?
+            .min(majority_size(ring.replicas_per_partition()));
+        let mut primaries = ReplicaList::new();
+        self.append_missing_owners(&mut primaries, &topology.up, ring.primaries(partition));
+        let hedge_after = self.order_replicas(&mut primaries, required, now);
+        let setup = ReadParams {
+            primaries,
+            required,
+            version_only: true,
+            hedge_after,
+            deadline,
+            ..ReadParams::default()
+        };
+        let key = key.clone();
+        let want = ReadMode::Version;
+        let lookup = KeyLookup { keyspace, partition, key, want, epoch: topology.epoch, deadline };
+        Ok(self.start_read_attempt(setup, lookup, now).await?.version)
     }
 
     /// Selects the replicas and the repair mode for a read.
@@ -122,10 +156,11 @@ impl Coordinator {
         partition: PartitionId,
         required: u32,
         key_request: &KeyRequest<'_>,
+        seen: Option<&Context>,
     ) -> ReadParams {
         let KeyRequest { keyspace, options, started, deadline, .. } = *key_request;
         let ring = placement.ring_for_reads(partition);
-        let mut primaries = Vec::new();
+        let mut primaries = ReplicaList::new();
         self.append_missing_owners(&mut primaries, &topology.up, ring.primaries(partition));
         let hedge_after = self.order_replicas(&mut primaries, required, started);
         // During a transfer, the partition has an old and a new set of owners. This read queries
@@ -154,13 +189,21 @@ impl Coordinator {
             seen.timestamp > topology.reap_floor(partition).at
         });
         plant!(ContextIgnored, let at_least = None);
+        // The read also waits until replicas have the writes named in the client's causal context,
+        // again except for those at or below the reap floor.
+        let seen = seen
+            .cloned()
+            .map(|seen| seen.retain_entries_later_than(topology.reap_floor(partition).at));
+        let seen = seen.filter(|context| !context.is_empty());
+        plant!(ContextIgnored, let seen = None);
         ReadParams {
             primaries,
             required,
             merge: keyspace.merge_strategy(),
             at_least,
-            seen: None,
+            seen,
             blocking_repair,
+            version_only: false,
             second_owners,
             hedge_after,
             deadline,
@@ -187,20 +230,20 @@ impl Coordinator {
             .then(|| latencies.hedge_delay(remote.iter().map(|p| p.node), now))
     }
 
-    /// Runs one attempt of a read.
+    /// Starts one attempt of a read, and returns a future for its result.
     ///
     /// The local replica is read inline, before the read is registered as pending and before any
     /// message is sent. If this node is a replica, a read at consistency level `one` therefore
     /// normally completes without either step.
-    async fn run_read_attempt(
+    fn start_read_attempt(
         &self,
         setup: ReadParams,
         lookup: KeyLookup,
         started: Moment,
-    ) -> ReadResult {
+    ) -> impl Future<Output = ReadResult> + use<> {
         let required = setup.required;
         let mut core = ReadQuorum::new(setup, started);
-        let mut effects = Vec::new();
+        let mut effects = ReadEffects::new();
         let mut decided = None;
         while let Some(effect) = core.poll() {
             match effect {
@@ -219,55 +262,54 @@ impl Coordinator {
         match decided {
             // Fast path: the local replica completed the read, so it never has to be registered in
             // the table of pending reads.
-            Some(result) if core.is_done() && effects.is_empty() => result,
+            Some(result) if core.is_done() && effects.is_empty() => Either::Left(ready(result)),
             // The client's result is ready, but requests to replicas or read repairs are still
             // outstanding. Register the read so that they can finish in the background.
             Some(result) => {
-                let op_id = self.register_read(core, lookup, effects, None);
-                self.track_request_awaiting_replicas(RequestKind::Read.request_id(op_id));
-                result
+                let operation = Box::new(ReadOperation { core, lookup, client: None });
+                let request = RequestKind::Read.request_id(self.register_read(operation, effects));
+                self.track_request_awaiting_replicas(request, self.gate.env.now());
+                Either::Left(ready(result))
             }
             None => {
                 let (client, result) = oneshot::channel();
-                self.register_read(core, lookup, effects, Some(client));
+                let operation = Box::new(ReadOperation { core, lookup, client: Some(client) });
+                self.register_read(operation, effects);
                 // The sender is dropped without a result only if the node shuts down.
-                result.await.unwrap_or_else(|_| Err(timeout_error(required, 0, Outcome::Unknown)))
+                let lost = move |_| Err(timeout_error(required, 0, Outcome::Unknown));
+                Either::Right(result.map(move |result| result.unwrap_or_else(lost)))
             }
         }
     }
 
     /// Registers a read and executes its initial effects. Returns the operation ID.
-    fn register_read(
-        &self,
-        core: ReadQuorum,
-        lookup: KeyLookup,
-        effects: Vec<ReadEffect>,
-        client: Option<oneshot::Sender<ReadResult>>,
-    ) -> u64 {
-        let next = core.next_deadline();
+    fn register_read(&self, operation: Box<ReadOperation>, mut effects: ReadEffects) -> u64 {
+        let timer = operation.core.next_deadline();
+        let lookup = operation.lookup.clone();
         // Register the read before sending, so that replies can find it.
-        let op_id = self.reads.insert(ReadOperation { core, lookup: lookup.clone(), client });
-        if let Some(moment) = next {
-            self.deadlines.add(moment, RequestKind::Read.request_id(op_id));
+        let op_id = self.reads.insert_with_timer(operation, timer);
+        if let Some(timer) = timer {
+            self.deadlines.schedule(timer);
         }
-        for effect in effects {
-            self.execute_read_effect(op_id, &lookup, effect);
+        let now = self.gate.env.now();
+        for effect in effects.drain(..) {
+            self.execute_read_effect(op_id, &lookup, effect, now);
         }
         op_id
     }
 
-    pub(crate) fn on_read_reply(&self, from: NodeId, reply: ReadReply) {
+    /// Handles a replica's reply to a read request, which arrived at `now`.
+    pub(crate) fn on_read_reply(&self, from: NodeId, reply: ReadReply, now: Moment) {
         let ReadReply { request, outcome } = reply;
         let Some((RequestKind::Read, op_id)) = RequestKind::split_request_id(request) else {
             return;
         };
         let mut sent_at = None;
-        self.apply_read_event(op_id, |core, now| {
+        self.apply_read_event(op_id, now, |core| {
             sent_at = core.in_flight_requests().find(|(node, _)| *node == from).map(|(_, at)| at);
             apply_replica_response(core, from, outcome, now);
         });
         if let Some(sent_at) = sent_at {
-            let now = self.gate.env.now();
             self.latencies.reads.lock().on_response(from, now.since(sent_at), now);
         }
     }
@@ -277,8 +319,9 @@ impl Coordinator {
         from: NodeId,
         op_id: u64,
         outcome: Result<WriteAck, ReplicaRejection>,
+        now: Moment,
     ) {
-        self.apply_read_event(op_id, |core, now| match outcome {
+        self.apply_read_event(op_id, now, |core| match outcome {
             Ok(WriteAck { rank, .. }) => core.on_repair_ack(from, rank, now),
             Err(rejection) => core.on_repair_rejected(from, rejection, now),
         });
@@ -286,7 +329,7 @@ impl Coordinator {
 
     /// Handles an expired timer of a read, and schedules the read's next timer. The timer is either
     /// the read's deadline, or the time to send a hedged request to another replica.
-    pub(super) fn on_read_deadline(&self, op_id: u64) {
+    pub(super) fn on_read_deadline(&self, op_id: u64, now: Moment) {
         let next = self.reads.with_operation(op_id, |operation| {
             let hedges = operation.core.next_deadline() < Some(operation.lookup.deadline);
             (hedges, false)
@@ -294,59 +337,63 @@ impl Coordinator {
         if next == Some(true) {
             self.gate.replica.metrics.reads_hedged.inc();
         }
-        let mut unresponsive = Vec::new();
-        self.apply_read_event(op_id, |core, now| {
+        let mut unresponsive = ReplicaList::new();
+        self.apply_read_event(op_id, now, |core| {
             unresponsive.extend(core.in_flight_requests());
             core.on_tick(now);
         });
-        self.record_unresponsive_replicas(unresponsive);
+        self.record_unresponsive_replicas(&unresponsive, now);
         let next =
             self.reads.with_operation(op_id, |operation| (operation.core.next_deadline(), false));
-        if let Some(Some(moment)) = next {
-            self.deadlines.add(moment, RequestKind::Read.request_id(op_id));
+        if let Some(Some(timer)) = next {
+            self.reads.set_timer(op_id, timer);
+            self.deadlines.schedule(timer);
         }
     }
 
     /// Records a latency sample for each unresponsive replica, so that later reads prefer faster
     /// replicas. The sample is the time that this read has waited for the replica so far.
-    fn record_unresponsive_replicas(&self, unresponsive: Vec<(NodeId, Moment)>) {
-        let now = self.gate.env.now();
+    fn record_unresponsive_replicas(&self, unresponsive: &[(NodeId, Moment)], now: Moment) {
         let mut latencies = self.latencies.reads.lock();
         // The local replica is always read first, so its latency is not tracked.
-        let others = unresponsive.into_iter().filter(|(node, _)| *node != self.gate.local_id);
+        let others = unresponsive.iter().filter(|(node, _)| *node != self.gate.local_id);
         for (node, sent_at) in others {
-            latencies.on_no_response(node, now.since(sent_at), now);
+            latencies.on_no_response(*node, now.since(*sent_at), now);
         }
     }
 
-    /// Applies an event to a read and executes the resulting effects. Returns `None` if the read no
-    /// longer exists.
+    /// Applies an event that happened at `now` to a read, and executes the resulting effects.
+    /// Returns `None` if the read no longer exists.
     pub(super) fn apply_read_event(
         &self,
         op_id: u64,
-        event: impl FnOnce(&mut ReadQuorum, Moment),
+        now: Moment,
+        event: impl FnOnce(&mut ReadQuorum),
     ) -> Option<()> {
-        let now = self.gate.env.now();
-        let (effects, lookup, awaits_replicas) = self.reads.with_operation(op_id, |operation| {
+        let mut effects = ReadEffects::new();
+        let mut lookup = None;
+        let awaits_replicas = self.reads.with_operation(op_id, |operation| {
             let was_waiting = operation.client.is_some();
-            event(&mut operation.core, now);
-            let effects = operation.drain_effects();
+            event(&mut operation.core);
+            operation.drain_effects(&mut effects);
+            lookup = (!effects.is_empty()).then(|| operation.lookup.clone());
             let done = operation.core.is_done();
-            let awaits_replicas = was_waiting && operation.client.is_none() && !done;
-            ((effects, operation.lookup.clone(), awaits_replicas), done)
+            (was_waiting && operation.client.is_none() && !done, done)
         })?;
         // Execute the effects after releasing the lock, because an effect may call
         // `apply_read_event` for this same read, which would deadlock.
-        for effect in effects {
-            self.execute_read_effect(op_id, &lookup, effect);
+        if let Some(lookup) = &lookup {
+            for effect in effects.drain(..) {
+                self.execute_read_effect(op_id, lookup, effect, now);
+            }
         }
         if awaits_replicas {
-            self.track_request_awaiting_replicas(RequestKind::Read.request_id(op_id));
+            self.track_request_awaiting_replicas(RequestKind::Read.request_id(op_id), now);
         }
         Some(())
     }
 
-    fn execute_read_effect(&self, op_id: u64, lookup: &KeyLookup, effect: ReadEffect) {
+    fn execute_read_effect(&self, op_id: u64, lookup: &KeyLookup, effect: ReadEffect, now: Moment) {
         match effect {
             ReadEffect::SendRequest { to, want } if to == self.gate.local_id => {
                 match self.read_local(lookup, want) {
@@ -354,7 +401,7 @@ impl Coordinator {
                     None => self.read_local_on_blocking_pool(op_id, lookup, want),
                 }
             }
-            ReadEffect::SendRequest { to, want } => self.send_read(op_id, lookup, to, want),
+            ReadEffect::SendRequest { to, want } => self.send_read(op_id, lookup, to, want, now),
             ReadEffect::Repair { to, record, blocking } => {
                 self.send_read_repair(op_id, lookup, to, record, blocking);
             }
@@ -406,23 +453,24 @@ impl Coordinator {
         op_id: u64,
         outcome: Result<ReplicaReadResult, ReplicaRejection>,
     ) {
-        self.apply_read_event(op_id, |core, now| {
+        let now = self.gate.env.now();
+        self.apply_read_event(op_id, now, |core| {
             apply_replica_response(core, self.gate.local_id, outcome, now)
         });
     }
 
-    fn send_read(&self, op_id: u64, lookup: &KeyLookup, to: NodeId, mode: ReadMode) {
+    fn send_read(&self, op_id: u64, lookup: &KeyLookup, to: NodeId, mode: ReadMode, now: Moment) {
         let read = Read {
             request: RequestKind::Read.request_id(op_id),
             keyspace: lookup.keyspace,
             key: lookup.key.clone(),
             mode,
             epoch: lookup.epoch,
-            time_left: lookup.deadline.since(self.gate.env.now()),
+            time_left: lookup.deadline.since(now),
         };
         let sent = self.calls.transport.send(to, TrafficClass::Client, Message::Read(read));
         if let Err(error) = sent {
-            self.apply_read_event(op_id, |core, now| match error {
+            self.apply_read_event(op_id, now, |core| match error {
                 SendError::NotConnected { .. } => core.on_send_failed(to, now),
                 SendError::QueueFull { .. } => {
                     core.on_rejection(to, ReplicaRejection::Overloaded, now)
@@ -445,7 +493,8 @@ impl Coordinator {
         let request = RequestKind::Read.request_id(op_id);
         let row = Row { keyspace: lookup.keyspace, key: lookup.key.clone(), record };
         let epoch = lookup.epoch;
-        let time_left = lookup.deadline.since(self.gate.env.now());
+        let now = self.gate.env.now();
+        let time_left = lookup.deadline.since(now);
         let class = if blocking { TrafficClass::Client } else { TrafficClass::Repair };
         let rejected = if to == self.gate.local_id {
             let reply_to = ReplyTo::Local(request, None);
@@ -463,16 +512,15 @@ impl Coordinator {
                 .map(|_| ReplicaRejection::NotServing)
         };
         if let Some(rejection) = rejected {
-            self.apply_read_event(op_id, |core, now| core.on_repair_rejected(to, rejection, now));
+            self.apply_read_event(op_id, now, |core| core.on_repair_rejected(to, rejection, now));
         }
     }
 }
 
 impl ReadOperation {
-    /// Polls all effects. Sends the response to the client, and returns the other effects to be
-    /// executed outside the lock.
-    fn drain_effects(&mut self) -> Vec<ReadEffect> {
-        let mut effects = Vec::new();
+    /// Polls all effects. Sends the response to the client, and appends the other effects to
+    /// `effects`, to be executed outside the lock.
+    fn drain_effects(&mut self, effects: &mut ReadEffects) {
         while let Some(effect) = self.core.poll() {
             let ReadEffect::Respond(result) = effect else {
                 effects.push(effect);
@@ -483,7 +531,6 @@ impl ReadOperation {
                 let _client_gone = client.send(result);
             }
         }
-        effects
     }
 }
 
@@ -503,13 +550,13 @@ fn apply_replica_response(
     }
 }
 
-/// Builds the client's reply as of `wall_ms`. An expired record is returned like a tombstone, with
-/// a version and no value.
+/// Builds the client's reply. An expired record is returned like a tombstone, with a version and no
+/// value. `wall_ms` returns the current time, and is called only if the record has a TTL.
 fn build_reply(
     record: Option<Record>,
     receipt: Receipt,
     key_request: &KeyRequest<'_>,
-    wall_ms: u64,
+    wall_ms: impl FnOnce() -> u64,
 ) -> Reply {
     let merge = key_request.keyspace.merge_strategy();
     let siblings_row = record.as_ref().filter(|_| merge.is_crdt()).map(Siblings::from_record);
@@ -533,7 +580,7 @@ fn build_reply(
         };
     }
     let expires_at = record.as_ref().and_then(|record| record.expires_at);
-    let unexpired = record.filter(|record| !record.is_expired(wall_ms));
+    let unexpired = record.filter(|record| expires_at.is_none() || !record.is_expired(wall_ms()));
     let value = unexpired.and_then(|record| record.value);
     Reply { value, receipt: Receipt { expires_at, ..receipt }, ..Reply::default() }
 }

@@ -10,10 +10,10 @@ use coterie_core::message::{
     Message, ReplicaRejection, RequestId, TrafficClass, VersionRank, Write, WriteAck,
 };
 use coterie_core::plant;
-use coterie_core::quorum::level::{Outcome, TransferOwnerSet};
+use coterie_core::quorum::level::{Outcome, ReplicaList, TransferOwnerSet};
 use coterie_core::quorum::timeout_error;
 use coterie_core::quorum::write::{
-    SUPERSEDED_GRACE_PERIOD, WriteEffect, WriteError, WriteParams, WriteQuorum, WriteSuccess,
+    WriteEffect, WriteError, WriteParams, WriteQuorum, WriteSuccess,
 };
 use coterie_core::ttl::expiry_from_ttl;
 use coterie_core::types::{Epoch, Moment, NodeId, PartitionId, Record, Row, Timestamp, Version};
@@ -26,6 +26,10 @@ use crate::replica::committer::ReplyTo;
 use crate::replica::ownership_check::RejectReason;
 use crate::topology::{AccessKind, Topology, WriteRings};
 
+/// For how long after a replica has missed a write the coordinator expects it to miss others. This
+/// is longer than the default request timeout, which is how long it takes to notice a missed write.
+const MISSED_WRITE_RETENTION: Duration = Duration::from_secs(5);
+
 /// The result of a write, with the concurrent versions that replicas reported.
 type WriteResult = Result<(WriteSuccess, Vec<Version>), WriteError>;
 
@@ -34,9 +38,10 @@ pub(super) struct WritePlan {
     pub(super) setup: WriteParams,
     pub(super) partition: PartitionId,
     pub(super) epoch: Epoch,
-    /// The fields of the receipt (the report to the client of how the write was served) that are
-    /// known before any replica replies.
-    receipt: Receipt,
+    /// The number of replicas of the key, for the receipt.
+    replicas: u32,
+    /// Whether the key has fewer replicas than the replication factor, for the receipt.
+    under_replicated: bool,
 }
 
 /// A quorum write in flight.
@@ -75,47 +80,61 @@ impl Coordinator {
     pub(super) async fn write(
         &self,
         key_request: &KeyRequest<'_>,
-        value: Option<Bytes>,
+        value: Option<&Bytes>,
         ttl: Option<Duration>,
     ) -> Result<Reply, RequestError> {
         let seen = key_request.options.last_seen_version()?.map(|context| context.timestamp);
         // Compute the expiry once on the coordinator, so that all replicas agree on it.
-        let expires_at = ttl
-            .map(|ttl| expiry_from_ttl(self.gate.replica.clock.corrected_wall_ms(), ttl))
-            .transpose();
+        let expires_at =
+            ttl.map(|ttl| expiry_from_ttl(self.gate.replica.clock.ttl_start_ms(), ttl)).transpose();
         let expires_at = expires_at.map_err(|error| RequestError::invalid_field("ttl", error))?;
         self.verify_context(key_request, seen, None).await?;
         // The new version must be higher than the one that the client has seen.
-        let record = Record::new(self.new_version_after(seen), value).with_expiry(expires_at);
+        let version = self.new_version_after(seen);
+        let record = Record { version, value: value.cloned(), expires_at };
         let receipt = self.replicate_record(key_request, record, RequestKind::Write, false).await?;
         Ok(Reply { receipt: Receipt { expires_at, ..receipt }, ..Reply::default() })
     }
 
     /// Sends a record to all owners of its key and waits for the write quorum.
     ///
-    /// Retries if replicas already have a newer version of the key, or if the ring changes.
+    /// Retries if the ring changes, or with a new version if replicas have a newer one and no
+    /// quorum read can return the first.
     /// `may_exist` is true if some node has already stored the record, in which case every failure
     /// is reported with an unknown outcome.
     pub(super) async fn replicate_record(
         &self,
         key_request: &KeyRequest<'_>,
-        record: Record,
+        mut record: Record,
         kind: RequestKind,
         mut may_exist: bool,
     ) -> Result<Receipt, RequestError> {
-        let KeyRequest { keyspace, options, started, deadline, .. } = *key_request;
-        let mut row = Row { keyspace, key: key_request.key.clone(), record };
-        let seen = options.last_seen_version().unwrap_or_default();
+        let KeyRequest { keyspace, started, deadline, .. } = *key_request;
         let adjust_outcome =
             |error, may_exist| if may_exist { with_unknown_outcome(error) } else { error };
+        // Restored rows and CRDT rows keep their version.
+        let assigns_version = kind == RequestKind::Write && !keyspace.merge_strategy().is_crdt();
+        // Whether the row's current version may still be replaced. It may not once an attempt has
+        // left it on replicas from which a quorum read could return it.
+        let mut may_change_version = assigns_version;
+        let mut is_version_fetched = false;
         loop {
             // Plan each attempt with the latest ring.
             let topology = self.gate.topology.load();
-            let plan = self
+            let mut plan = self
                 .plan_write(&topology, key_request)
                 .map_err(|error| adjust_outcome(error, may_exist))?;
-            let written = self.run_write_attempt(plan, row.clone(), kind, seen, started).await;
-            let (error, newer) = match written {
+            if may_change_version
+                && !is_version_fetched
+                && self.needs_version_fetch(&topology, &plan.setup)
+            {
+                let version = &mut record.version;
+                let fetch = self.fetch_and_raise_version(&topology, key_request, version);
+                is_version_fetched = Box::pin(fetch).await;
+            }
+            plan.setup.is_version_fetched = is_version_fetched;
+            let attempt = self.start_write_attempt(plan, key_request, record.clone(), kind);
+            let (error, newer) = match attempt.await {
                 Ok(receipt) => return Ok(receipt),
                 Err(error) => error,
             };
@@ -123,17 +142,60 @@ impl Coordinator {
             // failure.
             may_exist |= error.outcome() == Outcome::Unknown;
             // Replicas have a newer version, for example from a node whose clock is ahead. Retry
-            // with a timestamp above it. Restored rows keep their version and are not retried.
-            if let Some(newer) = newer.filter(|_| kind == RequestKind::Write)
+            // with a timestamp above it.
+            if let Some(newer) = newer.filter(|_| may_change_version)
                 && self.gate.env.now() < deadline
             {
                 self.gate.replica.metrics.writes_superseded.inc();
-                row.record.version = self.new_version_after(Some(newer.timestamp));
+                record.version = self.new_version_after(Some(newer.timestamp));
                 continue;
             }
+            // The replies to the next attempt, which may go to other owners, cannot show what reads
+            // have returned from this one.
+            may_change_version &= error.outcome() != Outcome::Unknown;
             let error = adjust_outcome(error, may_exist);
-            self.wait_for_newer_ring(error, topology.epoch, started, deadline).await?;
+            Box::pin(self.wait_for_newer_ring(error, topology.epoch, started, deadline)).await?;
         }
+    }
+
+    /// Returns whether so many replicas are expected to miss a write that the others may be unable
+    /// to decide its outcome.
+    fn needs_version_fetch(&self, topology: &Topology, setup: &WriteParams) -> bool {
+        let mut missed_writes = self.missed_writes.lock();
+        if !missed_writes.is_empty() {
+            let now = self.gate.env.now();
+            missed_writes.retain(|_, missed_at| now.since(*missed_at) < MISSED_WRITE_RETENTION);
+        }
+        setup.needs_version_fetch(|node| {
+            !topology.stalled.contains(&node) && !missed_writes.contains_key(&node)
+        })
+    }
+
+    /// Raises `version` above the newest version of the key on a quorum of replicas. Returns false,
+    /// and leaves `version` unchanged, if too few replicas respond.
+    ///
+    /// The fetch gets half of the remaining time, because the write can still succeed without it.
+    async fn fetch_and_raise_version(
+        &self,
+        topology: &Topology,
+        key_request: &KeyRequest<'_>,
+        version: &mut Version,
+    ) -> bool {
+        self.gate.replica.metrics.write_version_fetches.inc();
+        let now = self.gate.env.now();
+        let deadline = now + key_request.deadline.since(now) / 2;
+        let fetched = self.fetch_newest_version(topology, key_request, deadline).await;
+        let Ok(newest) = fetched else { return false };
+        plant!(FetchedVersionIgnored, return true);
+        if let Some(newest) = newest.filter(|newest| *newest >= *version) {
+            *version = self.new_version_after(Some(newest.timestamp));
+        }
+        true
+    }
+
+    /// Records that `node` did not store a write, or could not compare it with its own version.
+    fn record_missed_write(&self, node: NodeId) {
+        self.missed_writes.lock().insert(node, self.gate.env.now());
     }
 
     /// Writes a row from a backup to all owners and waits for the write quorum.
@@ -165,7 +227,7 @@ impl Coordinator {
         let requested = options.guarantee.quorum_size();
         let required = placement.quorum_size(AccessKind::Write, current, requested)?;
         let sloppy = options.guarantee.sloppy_override().unwrap_or(self.sloppy);
-        let mut primaries = Vec::new();
+        let mut primaries = ReplicaList::new();
         self.append_missing_owners(&mut primaries, &topology.up, current.primaries(partition));
         // While the partition is being transferred, its future owners also receive the write and
         // must reach their own quorum. If there are fewer future owners than the requested quorum,
@@ -180,40 +242,53 @@ impl Coordinator {
         });
         // The fallbacks of a sloppy quorum are the reachable nodes in the preference list that are
         // neither current nor future owners.
-        let fallbacks = current.fallback_nodes(partition).filter(|node| {
-            sloppy
-                && self.is_reachable(&topology.up, *node)
-                && primaries.iter().all(|primary| primary.node != *node)
-        });
-        let fallbacks = fallbacks.collect();
-        let setup = WriteParams { primaries, fallbacks, required, next_owners, sloppy, deadline };
+        let mut fallbacks = Vec::new();
+        if sloppy && current.members().len() > current.primaries(partition).len() {
+            fallbacks.extend(current.fallback_nodes(partition).filter(|node| {
+                self.is_reachable(&topology.up, *node)
+                    && primaries.iter().all(|primary| primary.node != *node)
+            }));
+        }
+        let setup = WriteParams {
+            primaries,
+            fallbacks,
+            required,
+            next_owners,
+            sloppy,
+            is_version_fetched: false,
+            deadline,
+        };
         let replicas = current.replicas_per_partition();
-        let under_replicated = placement.is_under_replicated();
-        let receipt = Receipt { required, replicas, under_replicated, ..Receipt::default() };
-        Ok(WritePlan { setup, partition, epoch: topology.epoch, receipt })
+        let under_replicated = placement.is_under_replicated_on(current);
+        Ok(WritePlan { setup, partition, epoch: topology.epoch, replicas, under_replicated })
     }
 
-    /// Runs one attempt of a write.
-    async fn run_write_attempt(
+    /// Starts one attempt of a write, and returns a future for its result.
+    fn start_write_attempt(
         &self,
         plan: WritePlan,
-        row: Row,
+        key_request: &KeyRequest<'_>,
+        record: Record,
         kind: RequestKind,
-        seen: Option<Version>,
-        started: Moment,
-    ) -> Result<Receipt, WriteError> {
-        let WritePlan { setup, partition, epoch, receipt } = plan;
-        let deadline = setup.deadline;
-        let version = Some(row.record.version);
-        let core = WriteQuorum::new(setup, started);
+    ) -> impl Future<Output = Result<Receipt, WriteError>> + use<> {
+        let KeyRequest { keyspace, key, options, started, deadline } = *key_request;
+        let WritePlan { setup, partition, epoch, replicas, under_replicated } = plan;
+        let required = setup.required;
+        let version = record.version;
+        let write = Write {
+            request: RequestId(0),
+            row: Row { keyspace, key: key.clone(), record },
+            epoch,
+            hint_for: None,
+            seen: options.last_seen_version().unwrap_or_default(),
+            class: TrafficClass::Client,
+            time_left: Duration::ZERO,
+        };
         let (client, result) = oneshot::channel();
-        let request = RequestId(0);
-        let class = TrafficClass::Client;
-        let time_left = Duration::ZERO;
-        let op_id = self.writes.insert(WriteOperation {
-            core,
+        let operation = Box::new(WriteOperation {
+            core: WriteQuorum::new(setup, started),
             kind,
-            write: Write { request, row, epoch, hint_for: None, seen, class, time_left },
+            write,
             conflicts: BTreeSet::new(),
             partition,
             started,
@@ -221,23 +296,38 @@ impl Coordinator {
             client: Some(client),
             rejected_hints: Vec::new(),
         });
-        self.deadlines.add(deadline, RequestKind::Write.request_id(op_id));
+        let op_id = self.writes.insert_with_timer(operation, Some(deadline));
+        self.deadlines.schedule(deadline);
         // Poll the write's state machine once, with no event, so that it sends the initial
         // requests. The operation is already registered, so replies can find it.
-        self.apply_write_event(op_id, |_, _| {});
-        // The sender is dropped without a result only if the node shuts down.
-        let lost = (timeout_error(receipt.required, 0, Outcome::Unknown), None);
-        let (success, conflicts) = result.await.unwrap_or(Err(lost))?;
-        let WriteSuccess { acknowledged, hinted, fallbacks } = success;
-        Ok(Receipt { version, acknowledged, hinted, fallbacks, unseen: conflicts, ..receipt })
+        self.apply_write_event(op_id, self.gate.env.now(), |_| {});
+        async move {
+            // The sender is dropped without a result only if the node shuts down.
+            let lost = |_| Err((timeout_error(required, 0, Outcome::Unknown), None));
+            let (success, unseen) = result.await.unwrap_or_else(lost)?;
+            // The receipt counts the partition's current replicas, so it lists only those.
+            let WriteSuccess { acknowledged, hinted, fallbacks, .. } = success.for_current_owners();
+            Ok(Receipt {
+                version: Some(version),
+                required,
+                replicas,
+                acknowledged,
+                hinted,
+                fallbacks,
+                under_replicated,
+                unseen,
+                ..Receipt::default()
+            })
+        }
     }
 
-    /// Handles a replica's acknowledgment or rejection of a write.
+    /// Handles a replica's acknowledgment or rejection of a write, which arrived at `now`.
     pub(super) fn on_replica_write_result(
         &self,
         from: NodeId,
         op_id: u64,
         outcome: Result<WriteAck, ReplicaRejection>,
+        now: Moment,
     ) {
         if let Ok(WriteAck { conflict: Some(conflict), .. }) = outcome {
             // This write conflicts with a concurrent write, and last-write-wins discards one of the
@@ -250,52 +340,47 @@ impl Coordinator {
                 self.gate.replica.metrics.concurrent_writes_discarded.inc();
             }
         }
-        let started = self.apply_write_event(op_id, |core, now| match outcome {
+        if matches!(outcome, Err(_) | Ok(WriteAck { rank: VersionRank::Unknown, .. })) {
+            self.record_missed_write(from);
+        }
+        let started = self.apply_write_event(op_id, now, |core| match outcome {
             Ok(WriteAck { rank, .. }) => core.on_ack(from, rank, now),
             Err(rejection) => core.on_rejection(from, rejection, now),
         });
-        // The replica already has a newer version of the key. The write waits a short grace period
-        // for the other replicas, and only then is retried with a higher version. Set a timer for
-        // the end of that period.
-        if let Ok(WriteAck { rank: VersionRank::SupersededBy(_), .. }) = outcome {
-            let until = self.gate.env.now() + SUPERSEDED_GRACE_PERIOD;
-            self.deadlines.add(until, RequestKind::Write.request_id(op_id));
-        }
         if let (Some(started), Ok(_)) = (started, outcome) {
-            let now = self.gate.env.now();
             self.latencies.writes.lock().on_response(from, now.since(started), now);
         }
     }
 
-    /// Applies an event to a write and executes the resulting effects. Returns the write's start
-    /// time, or `None` if the write no longer exists.
+    /// Applies an event that happened at `now` to a write, and executes the resulting effects.
+    /// Returns the write's start time, or `None` if the write no longer exists.
     pub(super) fn apply_write_event(
         &self,
         op_id: u64,
-        event: impl FnOnce(&mut WriteQuorum, Moment),
+        now: Moment,
+        event: impl FnOnce(&mut WriteQuorum),
     ) -> Option<Moment> {
-        let now = self.gate.env.now();
-        let stepped = self.writes.with_operation(op_id, |operation| {
+        let mut actions = ReplicaList::new();
+        let (awaits_replicas, started) = self.writes.with_operation(op_id, |operation| {
             let was_waiting = operation.client.is_some();
-            event(&mut operation.core, now);
-            let actions = operation.drain_effects(op_id, now);
+            event(&mut operation.core);
+            operation.drain_effects(op_id, now, &mut actions);
             let done = operation.core.is_done();
             let awaits_replicas = was_waiting && operation.client.is_none() && !done;
-            ((actions, awaits_replicas, operation.started), done)
-        });
-        let (actions, awaits_replicas, started) = stepped?;
+            ((awaits_replicas, operation.started), done)
+        })?;
         // Execute the effects after releasing the lock, because an effect may call
         // `apply_write_event` for this same write, which would deadlock.
-        for action in actions {
-            self.execute_write_action(op_id, action);
+        for action in actions.drain(..) {
+            self.execute_write_action(op_id, action, now);
         }
         if awaits_replicas {
-            self.track_request_awaiting_replicas(RequestKind::Write.request_id(op_id));
+            self.track_request_awaiting_replicas(RequestKind::Write.request_id(op_id), now);
         }
         Some(started)
     }
 
-    fn execute_write_action(&self, op_id: u64, action: WriteAction) {
+    fn execute_write_action(&self, op_id: u64, action: WriteAction, now: Moment) {
         match action {
             WriteAction::Send { to, write, partition } if to == self.gate.local_id => {
                 let tracer = self.gate.replica.tracer.as_ref();
@@ -303,7 +388,8 @@ impl Coordinator {
                 tracer.inspect(|tracer| tracer.on_local_write(&write));
                 if let Err(rejection) = self.write_local(write, partition) {
                     tracer.inspect(|tracer| tracer.on_local_write_done(request, Some(rejection)));
-                    self.apply_write_event(op_id, |core, now| {
+                    self.record_missed_write(to);
+                    self.apply_write_event(op_id, now, |core| {
                         core.on_rejection(to, rejection, now)
                     });
                 }
@@ -312,7 +398,8 @@ impl Coordinator {
                 let sent =
                     self.calls.transport.send(to, TrafficClass::Client, Message::Write(write));
                 if let Err(error) = sent {
-                    self.apply_write_event(op_id, |core, now| match error {
+                    self.record_missed_write(to);
+                    self.apply_write_event(op_id, now, |core| match error {
                         SendError::NotConnected { .. } => core.on_send_failed(to, now),
                         // Report a full send queue as an overloaded replica. No hint is stored for
                         // an overloaded replica.
@@ -326,7 +413,7 @@ impl Coordinator {
                 if self.calls.transport.is_connected(target) {
                     // The target is connected but has not acknowledged the write, so record the
                     // wait as a latency sample.
-                    let now = self.gate.env.now();
+                    self.record_missed_write(target);
                     self.latencies.writes.lock().on_no_response(target, waited, now);
                 }
                 // A hint for the local node could never be delivered, because a node has no
@@ -396,10 +483,9 @@ impl Coordinator {
 }
 
 impl WriteOperation {
-    /// Polls all effects. Sends the response to the client, and returns the other effects to be
-    /// executed outside the lock.
-    fn drain_effects(&mut self, op_id: u64, now: Moment) -> Vec<WriteAction> {
-        let mut actions = Vec::new();
+    /// Polls all effects. Sends the response to the client, and appends the other effects to
+    /// `actions`, to be executed outside the lock.
+    fn drain_effects(&mut self, op_id: u64, now: Moment, actions: &mut ReplicaList<WriteAction>) {
         while let Some(effect) = self.core.poll() {
             match effect {
                 WriteEffect::Send { to, hint_for } => {
@@ -416,7 +502,6 @@ impl WriteOperation {
                 WriteEffect::Respond(result) => self.respond_to_client(result),
             }
         }
-        actions
     }
 
     fn respond_to_client(&mut self, result: Result<WriteSuccess, WriteError>) {

@@ -12,6 +12,7 @@
 //! applied index.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use coterie_core::group::apply_batch::ApplyBatch;
 use coterie_core::message::SnapshotChunk;
@@ -25,8 +26,11 @@ const CHANGES_FLUSH_BYTES: usize = 1 << 20;
 /// The WAL records that one Raft driver task submits together.
 #[derive(Debug, Default)]
 pub(crate) struct WalBatch {
-    /// The records, in replay order.
+    /// The records that have been added, in replay order. Empty once the batch is finalized.
     pub(crate) records: Vec<WalRecord>,
+    /// All records of a finalized batch. The committer shares them, and the driver keeps them in
+    /// case it has to retry the batch.
+    finalized: Option<Arc<Vec<WalRecord>>>,
     /// The Raft replicas that have hard state or log entries in this batch. Each is notified once
     /// the batch is durable, so that it can continue.
     pub(crate) writers: Vec<(GroupId, ReplicaId)>,
@@ -100,33 +104,44 @@ impl WalBatch {
             || self.applied_bytes >= CHANGES_FLUSH_BYTES
     }
 
-    /// Returns whether the batch contains rows of `group`, either as changes from applied entries
-    /// or as part of a snapshot.
+    /// Returns whether the batch writes or deletes rows of `group`, for applied entries, a
+    /// snapshot or the removal of a replica.
     pub(crate) fn has_rows_of(&self, group: GroupId) -> bool {
         let belongs_to_group = |record: &WalRecord| match record {
-            WalRecord::Rows(rows) => {
-                rows.iter().any(|(partition, _)| *partition == group.partition())
+            WalRecord::Rows(rows) => rows.iter().any(|(partition, row)| {
+                GroupId::from_location((row.keyspace, *partition)) == group
+            }),
+            WalRecord::DropPartition(keyspace, partition) => {
+                GroupId::from_location((*keyspace, *partition)) == group
             }
             _ => false,
         };
-        self.applied_changes.keys().any(|(id, _)| *id == group)
-            || self.records.iter().any(belongs_to_group)
+        let group_range = (group, LogIndex(0))..=(group, LogIndex(u64::MAX));
+        self.applied_changes.range(group_range).next().is_some()
+            || self.all_records().any(belongs_to_group)
     }
 
-    /// Converts the applied row changes to WAL records and inserts them before all other records.
-    /// Nothing may be added to the batch afterward.
-    pub(crate) fn finalize(&mut self) {
-        let applied_changes =
-            self.applied_changes.values_mut().map(AppliedChanges::take_wal_record);
-        drop(self.records.splice(..0, applied_changes));
+    /// Returns the batch's records, whether or not it has been finalized.
+    pub(crate) fn all_records(&self) -> impl Iterator<Item = &WalRecord> {
+        self.finalized.iter().flat_map(|records| records.iter()).chain(&self.records)
+    }
+
+    /// Returns the records to submit: the applied row changes, followed by all other records.
+    /// Nothing may be added to the batch afterward. Further calls return the same records.
+    pub(crate) fn finalize(&mut self) -> Arc<Vec<WalRecord>> {
+        let finalized = self.finalized.get_or_insert_with(|| {
+            let applied = self.applied_changes.values_mut().map(AppliedChanges::take_wal_record);
+            Arc::new(applied.chain(std::mem::take(&mut self.records)).collect())
+        });
+        Arc::clone(finalized)
     }
 }
 
 impl AppliedChanges {
     fn take_wal_record(&mut self) -> WalRecord {
-        let partition = self.group.partition();
+        let group = self.group;
         let rows = std::mem::take(&mut self.changes).into_rows(self.applied_row.clone());
-        WalRecord::Rows(rows.into_iter().map(|row| (partition, row)).collect())
+        WalRecord::Rows(rows.into_iter().map(|row| group.to_stored_row(row)).collect())
     }
 }
 
@@ -158,12 +173,13 @@ mod tests {
             }
             _ => Vec::new(),
         };
-        batch.records.iter().map(row_revisions).collect()
+        batch.all_records().map(row_revisions).collect()
     }
 
     #[test]
     fn empty_snapshot_chunk_triggers_wal_write() {
-        let route = ChunkRoute { group: GroupId(1), from: ReplicaId(1), to: ReplicaId(2) };
+        let route =
+            ChunkRoute { group: GroupId::for_test(1), from: ReplicaId(1), to: ReplicaId(2) };
         let chunk = SnapshotChunk::new(route, 7, 1, LogIndex(0), Vec::new(), None);
         let mut batch = WalBatch::default();
         assert!(!batch.has_waiters());
@@ -174,14 +190,14 @@ mod tests {
     #[test]
     fn only_system_group_or_large_applied_changes_trigger_wal_write() {
         let mut batch = WalBatch::default();
-        batch.add_applied_changes(new_applied_changes(GroupId(1), 1, "a"), 1000);
+        batch.add_applied_changes(new_applied_changes(GroupId::for_test(1), 1, "a"), 1000);
         assert!(!batch.has_waiters());
         batch.add_applied_changes(new_applied_changes(GroupId::SYSTEM, 1, "a"), 1000);
         assert!(batch.has_waiters());
         let mut batch = WalBatch::default();
         let large = AppliedChanges {
             bytes: CHANGES_FLUSH_BYTES,
-            ..new_applied_changes(GroupId(1), 1, "a")
+            ..new_applied_changes(GroupId::for_test(1), 1, "a")
         };
         batch.add_applied_changes(large, 1000);
         assert!(batch.has_waiters());
@@ -189,22 +205,22 @@ mod tests {
 
     #[test]
     fn batch_detects_group_rows_in_applied_changes_and_snapshots() {
-        let one = GroupId(1);
-        let two = GroupId(2);
+        let one = GroupId::for_test(1);
+        let two = GroupId::for_test(2);
         let mut batch = WalBatch::default();
         batch.records.push(WalRecord::Group(GroupRecord::for_removed_replica(one, ReplicaId(1))));
         assert!(!batch.has_rows_of(one));
         batch.add_applied_changes(new_applied_changes(one, 1, "a"), 1000);
         assert!(batch.has_rows_of(one) && !batch.has_rows_of(two));
         let row = AppliedState::default().to_row();
-        batch.records.push(WalRecord::Rows(vec![(two.partition(), row)]));
+        batch.records.push(WalRecord::Rows(vec![two.to_stored_row(row)]));
         assert!(batch.has_rows_of(one) && batch.has_rows_of(two));
     }
 
     #[test]
     fn applied_changes_are_merged_per_group_and_precede_other_wal_records() {
-        let one = GroupId(1);
-        let two = GroupId(2);
+        let one = GroupId::for_test(1);
+        let two = GroupId::for_test(2);
         let removed = GroupRecord::for_removed_replica(one, ReplicaId(1));
         // Merged changes may fill only half of `max_record_bytes`, because the other half is
         // reserved for overhead. Group one's three changes of 10 bytes each therefore fit in one

@@ -33,6 +33,12 @@ use crate::topology::TopologyCell;
 /// early.
 const RETRY_BACKOFF: Duration = Duration::from_millis(30);
 
+/// Builds a request, once for each attempt.
+///
+/// The caller keeps no reference to an encoded command, so a local leader can fill in the time
+/// without copying the command.
+pub(crate) type RequestBuilder<'a> = &'a (dyn Fn() -> GroupRequest + Sync);
+
 /// The response to a group request, and what is known about earlier attempts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GroupCallResult {
@@ -79,12 +85,13 @@ impl GroupClient {
     ///
     /// # Errors
     /// Returns [`RequestError::OutcomeUnknown`] if an attempt timed out or the connection to its
-    /// target was lost. The request may then have taken effect, or may still do so. After any other
-    /// error, the request was not started.
+    /// target was lost. The request may then have taken effect, or may still do so. Returns
+    /// [`RequestError::Unfinished`] if the leader had no memory for the response to a write. After
+    /// any other error, the request was not started.
     pub(crate) async fn send(
         &self,
         group: GroupId,
-        request: GroupRequest,
+        request: RequestBuilder<'_>,
         deadline: Moment,
         idempotent: bool,
     ) -> Result<GroupCallResult, RequestError> {
@@ -95,16 +102,20 @@ impl GroupClient {
             Ok((response, in_doubt)) => {
                 Ok(GroupCallResult { response, earlier_attempt_in_doubt: in_doubt, waited_ms })
             }
-            Err(ForwardRejection::Unknown) => {
-                Err(RequestError::OutcomeUnknown { group, waited_ms })
-            }
+            Err(ForwardRejection::Unknown) => Err(RequestError::OutcomeUnknown {
+                group: self.gateway.group_name(group),
+                waited_ms,
+            }),
+            Err(rejection @ ForwardRejection::ResponseDropped) => Err(RequestError::Unfinished {
+                reason: format!("the request may have been applied, but {rejection}"),
+            }),
             Err(ForwardRejection::Overloaded) => Err(RequestError::GroupOverloaded {
-                group,
+                group: self.gateway.group_name(group),
                 max_uncommitted_bytes: MAX_UNCOMMITTED_BYTES,
                 max_queued_requests: MAX_QUEUED_REQUESTS,
             }),
             Err(rejection) => Err(RequestError::NoLeader {
-                group,
+                group: self.gateway.group_name(group),
                 reason: self.no_leader_reason(group, rejection),
             }),
         }
@@ -133,15 +144,18 @@ impl GroupClient {
     async fn send_with_retries(
         &self,
         group: GroupId,
-        request: GroupRequest,
+        request: RequestBuilder<'_>,
         deadline: Moment,
         idempotent: bool,
     ) -> Result<(GroupResponse, bool), ForwardRejection> {
+        let mut unsent = Some(request());
         // Any replica can serve a stale read.
         let is_stale_read = matches!(
-            request,
-            GroupRequest::Read { consistency: Consistency::Stale { .. }, .. }
-                | GroupRequest::List { consistency: Consistency::Stale { .. }, .. }
+            unsent,
+            Some(
+                GroupRequest::Read { consistency: Consistency::Stale { .. }, .. }
+                    | GroupRequest::List { consistency: Consistency::Stale { .. }, .. }
+            )
         );
         // Ignore the cached leader if that node is down. A request for an unreachable leader is
         // relayed through another node, and relayed responses do not name the real leader. The
@@ -149,22 +163,22 @@ impl GroupClient {
         // extra hop.
         let is_up =
             |node: &NodeId| self.is_reachable(*node) || self.topology.load().up.contains(node);
-        let leader_hint =
-            self.gateway.known_leader_of(group).filter(|leader| !is_stale_read && is_up(leader));
+        let mut known_leader = self.gateway.known_leader_of(group);
+        let leader_hint = known_leader.filter(|leader| !is_stale_read && is_up(leader));
         let mut search =
             LeaderSearch { group, non_replicas: BTreeSet::new(), leader_hint, attempts: 0 };
         let mut last_rejection = ForwardRejection::NotLeader { leader: None };
         let mut any_in_doubt = false;
         loop {
-            let known_leader = self.gateway.known_leader_of(group);
             let route = self.next_route(&search);
             if let Some(route) = route {
                 search.attempts += 1;
                 search.leader_hint =
                     if route.relay { search.leader_hint } else { Some(route.node) };
-                match self.send_once(route, group, request.clone(), deadline).await {
+                let request = unsent.take().unwrap_or_else(request);
+                match self.send_once(route, group, request, deadline).await {
                     Ok(response) => {
-                        if !is_stale_read {
+                        if !is_stale_read && search.leader_hint != known_leader {
                             self.gateway.record_leader_hint(group, search.leader_hint);
                         }
                         return Ok((response, any_in_doubt));
@@ -173,21 +187,34 @@ impl GroupClient {
                 }
             }
             // Once any attempt has an unknown outcome, the request may have taken effect, so every
-            // later failure must also be reported as unknown.
-            let in_doubt = last_rejection == ForwardRejection::Unknown;
+            // later failure must also be reported as unknown. A rejection that says so itself is
+            // kept, because it may name the cause.
+            let in_doubt = last_rejection.may_have_taken_effect();
             any_in_doubt |= in_doubt;
-            let failure = if any_in_doubt { ForwardRejection::Unknown } else { last_rejection };
-            if last_rejection == ForwardRejection::Overloaded || in_doubt && !idempotent {
+            let failure =
+                if any_in_doubt && !in_doubt { ForwardRejection::Unknown } else { last_rejection };
+            if last_rejection == ForwardRejection::Overloaded
+                || in_doubt && !idempotent
+                || self.gateway.is_group_dropped(group)
+            {
                 return Err(failure);
             }
             if !self.on_rejection(&mut search, route.map(|route| route.node), last_rejection) {
                 search.leader_hint =
                     self.back_off(group, known_leader, deadline).await.or(search.leader_hint);
             }
+            // A node without a replica may have been about to start one, as in a new keyspace. Try
+            // it again once it is named as the leader, or once no other node is left.
+            if route.is_none() {
+                search.non_replicas.clear();
+            } else if let Some(leader) = search.leader_hint {
+                search.non_replicas.remove(&leader);
+            }
             // Stop waiting for a leader when the node shuts down.
             if self.env.now() >= deadline || self.tasks.stop_signal().is_stop_requested() {
                 return Err(failure);
             }
+            known_leader = self.gateway.known_leader_of(group);
         }
     }
 
@@ -297,7 +324,8 @@ impl GroupClient {
         node == self.local_id || transport.is_connected(node) && transport.has_registered_key(node)
     }
 
-    /// Returns the nodes that may have a replica of the group, with this node first.
+    /// Returns the nodes that may have a replica of the group, with this node first. Nodes whose
+    /// disk has stalled come last, because they apply no new entries.
     pub(crate) fn candidate_nodes(&self, group: GroupId) -> Vec<NodeId> {
         let state = self.gateway.durable_system_state();
         let placement = state.as_ref().and_then(|state| state.groups().get(&group));
@@ -305,7 +333,8 @@ impl GroupClient {
             Some(placement) => placement.nodes().into_iter().collect(),
             None => self.topology.load().members.iter().copied().collect(),
         };
-        nodes.sort_by_key(|node| (*node != self.local_id, *node));
+        let topology = self.topology.load();
+        nodes.sort_by_key(|node| (topology.stalled.contains(node), *node != self.local_id, *node));
         nodes
     }
 

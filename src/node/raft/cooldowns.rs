@@ -42,23 +42,27 @@ mod tests {
     #[test]
     fn cooldown_applies_to_one_group_until_it_ends() {
         let mut cooldowns = TransferCooldowns::default();
-        cooldowns.start(GroupId(1), 10, MANUAL_TRANSFER_COOLDOWN);
-        assert!(cooldowns.is_active(GroupId(1), 10) && !cooldowns.is_active(GroupId(2), 10));
+        cooldowns.start(GroupId::for_test(1), 10, MANUAL_TRANSFER_COOLDOWN);
+        assert!(
+            cooldowns.is_active(GroupId::for_test(1), 10)
+                && !cooldowns.is_active(GroupId::for_test(2), 10)
+        );
         let last = 10 + duration_to_ticks(MANUAL_TRANSFER_COOLDOWN) - 1;
         assert!(
-            cooldowns.is_active(GroupId(1), last) && !cooldowns.is_active(GroupId(1), last + 1)
+            cooldowns.is_active(GroupId::for_test(1), last)
+                && !cooldowns.is_active(GroupId::for_test(1), last + 1)
         );
     }
 
     #[test]
     fn expired_cooldowns_are_pruned() {
         let mut cooldowns = TransferCooldowns::default();
-        cooldowns.start(GroupId(1), 10, MANUAL_TRANSFER_COOLDOWN);
+        cooldowns.start(GroupId::for_test(1), 10, MANUAL_TRANSFER_COOLDOWN);
         cooldowns.start(
-            GroupId(2),
+            GroupId::for_test(2),
             10 + duration_to_ticks(MANUAL_TRANSFER_COOLDOWN),
             MANUAL_TRANSFER_COOLDOWN,
         );
-        assert_eq!(cooldowns.0.keys().copied().collect::<Vec<_>>(), [GroupId(2)]);
+        assert_eq!(cooldowns.0.keys().copied().collect::<Vec<_>>(), [GroupId::for_test(2)]);
     }
 }

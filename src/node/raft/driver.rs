@@ -1,4 +1,4 @@
-//! The task that runs a shard of the node's Raft groups.
+//! The task that runs a subset of the node's Raft groups.
 //!
 //! Each iteration drains the inbox, steps the affected groups, sends the resulting messages, and
 //! submits at most one batch to the WAL.
@@ -12,14 +12,20 @@
 //!
 //! The driver of the system group also performs the work that is needed only once per node.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::message::{Message, ReplicaRejection, TrafficClass};
+use coterie_core::clock_skew::ConfirmedTime;
+use coterie_core::group::command::Command;
+use coterie_core::group::tombstones::WatermarkScheduler;
+use coterie_core::message::{
+    ForwardRejection, GroupRequest, Message, ReplicaRejection, TrafficClass,
+};
 use coterie_core::raft::message::Body;
 use coterie_core::system::SystemState;
-use coterie_core::types::{Epoch, GroupId, Incarnation, KeyspaceId, Moment, NodeId, ReplicaId};
+use coterie_core::types::{GroupId, Incarnation, KeyspaceId, Moment, NodeId, ReplicaId};
 use coterie_net::transport::Transport;
 use coterie_storage::store::Store;
 use futures_util::future::OptionFuture;
@@ -32,6 +38,7 @@ use crate::raft::cooldowns::{AUTO_TRANSFER_COOLDOWN, MANUAL_TRANSFER_COOLDOWN, T
 use crate::raft::gateway::{DriverEvent, RaftGateway, driver_index_of};
 use crate::raft::group::{GroupReplica, StepEffects};
 use crate::raft::host::GroupHost;
+use crate::raft::idle_rounds::IdleRounds;
 use crate::raft::outgoing::{KeyspaceCopyTracker, OutgoingSnapshot};
 use crate::raft::pending::{GroupResult, Requester};
 use crate::raft::report::{GroupStats, LeaderlessTracker};
@@ -47,6 +54,10 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// Number of Raft timer ticks between two runs of the driver's periodic maintenance (housekeeping).
 const HOUSEKEEPING_TICKS: u64 = 10;
 
+/// Maximum number of events, messages or responses for which a buffer keeps its capacity from one
+/// iteration of the driver loop to the next.
+const MAX_RETAINED_ITEMS: usize = 512;
+
 /// The node components that a driver uses.
 #[derive(Clone)]
 pub(crate) struct RaftDriverDependencies {
@@ -58,19 +69,18 @@ pub(crate) struct RaftDriverDependencies {
     pub(crate) blocking_reads: Arc<BlockingReadLimiter>,
 }
 
-/// Owns a shard of the node's Raft groups and performs their I/O.
+/// Owns a subset of the node's Raft groups and performs their I/O.
 pub(crate) struct RaftDriver {
     pub(super) deps: RaftDriverDependencies,
     pub(super) gateway: Arc<RaftGateway>,
-    index: usize,
+    pub(super) index: usize,
     pub(super) host: GroupHost,
     pub(super) outgoing_snapshots: BTreeMap<(GroupId, ReplicaId), OutgoingSnapshot>,
     /// The keyspace copies in progress, by copy ID. In a keyspace copy, a task (a backup, for
     /// example) copies a group's rows, and the driver tracks which rows change in the meantime.
     pub(super) copies: BTreeMap<u64, KeyspaceCopyTracker>,
-    /// The latest ring epoch for which the driver found that no Raft group needs to move its
-    /// replicas.
-    pub(super) settled_ring_epoch: Option<Epoch>,
+    /// The schedulers of the groups that have tombstones above their watermark.
+    pub(super) watermark_schedulers: BTreeMap<GroupId, WatermarkScheduler>,
     /// The latest applied system state, if it has not been made durable yet.
     pub(super) pending_system: Option<Arc<SystemState>>,
     /// The system state that the WAL batch in flight will make durable. It is taken from
@@ -78,15 +88,22 @@ pub(crate) struct RaftDriver {
     pub(super) system_in_flight: Option<Arc<SystemState>>,
     /// Keyspaces whose drop record has been queued for the WAL.
     pub(super) dropping_keyspaces: BTreeSet<KeyspaceId>,
+    /// The groups that have rows in the store but no running replica, or `None` until the store has
+    /// been searched for them.
+    pub(super) orphaned_groups: Option<BTreeSet<GroupId>>,
+    /// Whether an assigned replica could not start yet, so that housekeeping must try again.
+    pub(super) has_deferred_start: bool,
     /// For each node, the number of consecutive housekeeping runs of this driver in which the node
     /// was up.
     pub(super) rounds_up: BTreeMap<NodeId, u32>,
+    /// The number of consecutive housekeeping runs in which this node's disk was stalled.
+    pub(super) rounds_stalled: u32,
     pub(super) transfer_cooldowns: TransferCooldowns,
     pub(super) leaderless: LeaderlessTracker,
     /// Whether an operator has requested forced recovery of the system group from this node.
     pub(super) system_recovery_requested: bool,
     /// This driver's current contribution to each of the node-wide gauges.
-    gauge_contributions: [u64; 7],
+    gauge_contributions: [u64; 10],
     /// Completes when the batch in flight is durable or has failed.
     pending_wal_write: Option<oneshot::Receiver<Result<(), ReplicaRejection>>>,
     retry_at: Option<Moment>,
@@ -95,6 +112,11 @@ pub(crate) struct RaftDriver {
     /// The next WAL batch is held back until this time, so that more entries can join it.
     batch_deadline: Option<Moment>,
     next_housekeeping: u64,
+    pub(super) idle_rounds: IdleRounds,
+    /// The next tick at which node heartbeats need attention. Only the first driver uses it.
+    pub(super) liveness_deadline: u64,
+    /// The nodes whose connection has closed and is not known to be open again.
+    pub(super) disconnected: BTreeSet<NodeId>,
 }
 
 impl RaftDriver {
@@ -111,24 +133,30 @@ impl RaftDriver {
             host,
             outgoing_snapshots: BTreeMap::new(),
             copies: BTreeMap::new(),
-            settled_ring_epoch: None,
+            watermark_schedulers: BTreeMap::new(),
             pending_system: None,
             system_in_flight: None,
             dropping_keyspaces: BTreeSet::new(),
+            orphaned_groups: None,
+            has_deferred_start: false,
             rounds_up: BTreeMap::new(),
+            rounds_stalled: 0,
             transfer_cooldowns: TransferCooldowns::default(),
             leaderless: LeaderlessTracker::default(),
             system_recovery_requested: false,
-            gauge_contributions: [0; 7],
+            gauge_contributions: [0; 10],
             pending_wal_write: None,
             retry_at: None,
             group_commit: GroupCommitPacer::default(),
             batch_deadline: None,
             next_housekeeping: 0,
+            idle_rounds: IdleRounds::default(),
+            liveness_deadline: 0,
+            disconnected: BTreeSet::new(),
         }
     }
 
-    /// Returns whether `group` belongs to this driver's shard, even if this node has no replica of
+    /// Returns whether `group` belongs to this driver, even if this node has no replica of
     /// the group.
     pub(super) fn owns_group(&self, group: GroupId) -> bool {
         driver_index_of(group, self.gateway.driver_count()) == self.index
@@ -142,22 +170,30 @@ impl RaftDriver {
     /// Runs the driver loop until the node stops or the WAL fails. The driver exits on a WAL
     /// failure because a node that cannot persist anything must not take part in Raft.
     pub(crate) async fn run(mut self, mut stop: StopSignal) {
+        let mut events = Vec::new();
+        let mut effects = StepEffects::default();
         while !stop.is_stop_requested() && !self.deps.local.health.is_failed() {
             // Take the events before reading the clock. In the opposite order, the process could
             // pause between the two steps, and the driver would then handle new events with an
             // outdated time.
-            let events = self.gateway.inbox(self.index).take_events();
+            events = self.gateway.inbox(self.index).take_events(events);
             self.tick();
             self.host.flush_backlog =
                 self.deps.local.committer.unflushed_bytes_utilization_for_raft();
-            for event in events {
-                self.on_event(event);
-            }
+            self.on_events(&mut events);
+            // This comes after the events, so that a peer whose heartbeat has been waiting in the
+            // inbox does not count as silent.
+            self.tick_liveness();
             while self.host.has_work() {
-                let effects = self.host.step_pending_groups(&self.deps.local.store);
-                self.execute_effects(effects);
+                self.host.step_pending_groups(&self.deps.local.store, &mut effects);
+                self.execute_effects(&mut effects);
             }
             self.submit_wal_batch();
+            // An overloaded driver always finds work without waiting. It must still yield, or it
+            // would starve the tasks that send and receive its messages.
+            if self.current_tick() > self.host.now {
+                tokio::task::yield_now().await;
+            }
             self.wait_for_work(&mut stop).await;
         }
     }
@@ -172,7 +208,7 @@ impl RaftDriver {
             .deadline_for_writing_applied_changes()
             .filter(|_| self.batch_deadline.is_none());
         let next = [self.host.timers.earliest_deadline(), changes_deadline].into_iter().flatten();
-        let next = next.fold(self.next_housekeeping, u64::min);
+        let next = next.fold(self.next_housekeeping.min(self.next_liveness_tick()), u64::min);
         let tick_at = Moment(next.saturating_mul(TICK_US));
         let wake_at = [self.retry_at, self.batch_deadline].into_iter().flatten();
         let wake_at = wake_at.fold(tick_at, Moment::min);
@@ -191,15 +227,34 @@ impl RaftDriver {
 
     /// Advances the timers of this driver's Raft groups, and runs housekeeping when it is due.
     fn tick(&mut self) {
-        let now = self.deps.local.env.now().0 / TICK_US;
+        let now = self.current_tick();
         self.host.tick(now);
         if now >= self.next_housekeeping {
-            self.next_housekeeping = now + HOUSEKEEPING_TICKS;
-            self.run_housekeeping();
+            if !self.run_reduced_housekeeping() {
+                self.run_housekeeping();
+            }
+            // Count the interval from the end of the round, so that slow rounds leave time for
+            // other work.
+            self.next_housekeeping = self.current_tick() + HOUSEKEEPING_TICKS;
         }
     }
 
-    fn on_event(&mut self, event: DriverEvent) {
+    fn current_tick(&self) -> u64 {
+        self.deps.local.env.now().0 / TICK_US
+    }
+
+    /// Handles and removes all `events`.
+    fn on_events(&mut self, events: &mut Vec<DriverEvent>) {
+        // The commands have all arrived already, so they can share one reading of the clock.
+        let time = OnceCell::new();
+        for event in events.drain(..) {
+            self.on_event(event, &time);
+        }
+        events.shrink_to(MAX_RETAINED_ITEMS);
+    }
+
+    /// Handles one event. `time` caches the confirmed time for [`RaftDriver::stamp_request`].
+    fn on_event(&mut self, event: DriverEvent, time: &OnceCell<Option<ConfirmedTime>>) {
         match event {
             DriverEvent::Message(from, message) => {
                 // The leader is transferring leadership to this node. Start a cooldown, so that the
@@ -214,20 +269,27 @@ impl RaftDriver {
                     let description = format!("a Raft message for group {group}");
                     self.deps.local.health.record_protocol_violation(from, &description);
                 }
+                self.repeat_disconnect_hint(group, from);
             }
             DriverEvent::Snapshot(from, chunk) => self.on_snapshot_chunk(from, chunk),
             DriverEvent::SnapshotReply(reply) => self.on_chunk_reply(&reply),
             DriverEvent::Request(group, request, requester) => {
-                let response = self.host.handle_request(group, request, requester);
+                let response = match self.stamp_request(group, request, time) {
+                    Ok(request) => self.host.handle_request(group, request, requester),
+                    Err(rejection) => Some((requester, Err(rejection))),
+                };
                 self.send_responses(response);
             }
-            DriverEvent::Disconnected(node) => self.host.on_disconnected(node),
+            DriverEvent::Disconnected(node) => self.on_disconnected(node),
+            DriverEvent::NodeHeartbeat(from, heartbeat) => self.on_node_heartbeat(from, *heartbeat),
+            DriverEvent::GroupsAffected(groups) => self.on_groups_affected(groups),
             // The new replica of the system group starts empty and receives its state in a snapshot
             // from the leader.
             DriverEvent::StartSystemReplica(replica) => {
                 self.start_replica(GroupId::SYSTEM, replica, &BTreeMap::new())
             }
             DriverEvent::SystemStateChanged => {
+                self.idle_rounds.reset();
                 if let Some(state) = self.latest_system_state() {
                     self.create_keyspaces_and_start_replicas(&state);
                 }
@@ -256,32 +318,59 @@ impl RaftDriver {
                     group.expiry_index.on_scan_event(search_event);
                 }
             }
+            DriverEvent::Verify(group, event) => self.on_verify_event(group, event),
+            DriverEvent::Summarize(reply) => _ = reply.send(self.host.replica_summaries()),
             DriverEvent::Report(reply) => _ = reply.send(self.group_statuses()),
         }
     }
 
-    /// Performs the I/O that stepping the groups has requested.
-    fn execute_effects(&mut self, effects: StepEffects) {
-        for (node, message) in effects.messages {
+    /// Fills in the confirmed time if `request` is a command for a shard that this node leads.
+    ///
+    /// The leader does this, not the coordinator, because a command may wait for a leader long after
+    /// a partitioned coordinator has created it. Without a confirmed time, a command that needs one
+    /// is rejected, and any other command leaves the group's time unchanged.
+    fn stamp_request(
+        &self,
+        id: GroupId,
+        request: GroupRequest,
+        time: &OnceCell<Option<ConfirmedTime>>,
+    ) -> Result<GroupRequest, ForwardRejection> {
+        let leads = || self.host.group(id).is_some_and(|group| group.raft.is_leader());
+        let command = match request {
+            GroupRequest::Propose(command) if id != GroupId::SYSTEM && leads() => command,
+            other => return Ok(other),
+        };
+        match *time.get_or_init(|| self.deps.local.clock.confirmed_time()) {
+            Some(time) => Ok(GroupRequest::Propose(Command::stamp_encoded(command, time))),
+            None if Command::decode(&command).is_ok_and(|command| command.needs_time()) => {
+                Err(ForwardRejection::TimeUnconfirmed)
+            }
+            None => Ok(GroupRequest::Propose(command)),
+        }
+    }
+
+    /// Performs the I/O that stepping the groups has requested, and empties `effects` for reuse.
+    fn execute_effects(&mut self, effects: &mut StepEffects) {
+        for (node, message) in effects.messages.drain(..) {
             self.send(node, TrafficClass::Client, Message::Group(message));
         }
-        self.send_responses(effects.responses);
-        for (group, _, rows) in effects.applied {
+        self.send_responses(effects.responses.drain(..));
+        for (group, _, rows) in effects.applied.drain(..) {
             self.record_changed_rows(group, &rows);
         }
-        for row_fetch in effects.fetches {
+        for row_fetch in effects.fetches.drain(..) {
             let values = effects.values.clone();
             self.spawn_disk_read(move |store| {
                 DriverEvent::Fetched(Box::new(row_fetch.run(store, &values)))
             });
         }
-        for (group, replica) in effects.snapshots {
+        for (group, replica) in effects.snapshots.drain(..) {
             self.start_outgoing_snapshot(group, replica);
         }
-        for group in effects.leaders_changed {
+        for group in effects.leaders_changed.drain(..) {
             self.publish_leader(group);
         }
-        for (group, reason) in effects.stopped {
+        for (group, reason) in effects.stopped.drain(..) {
             self.publish_leader(group);
             self.deps.local.metrics.groups_stopped.inc();
             self.deps.local.health.add_operator_notice(format!(
@@ -290,6 +379,10 @@ impl RaftDriver {
                  replica stops again, restart it with an empty data directory"
             ));
         }
+        effects.messages.shrink_to(MAX_RETAINED_ITEMS);
+        effects.responses.shrink_to(MAX_RETAINED_ITEMS);
+        effects.applied.shrink_to(MAX_RETAINED_ITEMS);
+        effects.fetches.shrink_to(MAX_RETAINED_ITEMS);
         self.on_system_state_applied();
     }
 
@@ -341,10 +434,10 @@ impl RaftDriver {
         // A failed batch is retried before any newer one, which preserves the write order.
         let batch = match self.retry_at {
             Some(retry_at) if self.deps.local.env.now() < retry_at => return,
-            Some(_) => self.host.in_flight.as_ref(),
+            Some(_) => self.host.in_flight.as_mut(),
             None => {
-                let next = &self.host.next_batch;
-                if next.has_waiters() && next.writers.len() < TARGET_BATCH_WRITES {
+                let writers = self.host.waiting_writers.len();
+                if self.host.has_batch_waiters() && writers < TARGET_BATCH_WRITES {
                     self.batch_deadline =
                         self.deps.local.committer.batch_deadline(&self.group_commit);
                 }
@@ -363,7 +456,7 @@ impl RaftDriver {
         };
         self.group_commit.record_commit(batch.writers.len(), self.deps.local.env.now());
         let (sender, receiver) = oneshot::channel();
-        let records = batch.records.clone();
+        let records = batch.finalize();
         match self.deps.local.committer.submit_raft_records(records, ReplyTo::Waiter(sender)) {
             Ok(()) => {
                 self.pending_wal_write = Some(receiver);
@@ -407,11 +500,15 @@ impl RaftDriver {
         let leaderless = self.host.group_ids_matching(|group| group.raft.leader().is_none());
         let waiting = groups.values().map(GroupReplica::pending_request_count).sum::<usize>();
         let watches = &self.host.watches;
+        let sessions = || groups.values().filter_map(GroupReplica::session_usage);
         let gauges = [
             (&metrics.groups, groups.len()),
             (&metrics.groups_led, count(|group| group.raft.is_leader())),
+            (&metrics.groups_quiet, count(|group| group.raft.is_quiet())),
             (&metrics.group_requests_waiting, waiting),
             (&metrics.groups_leaderless, leaderless.len()),
+            (&metrics.sessions, sessions().map(|usage| usage.count).sum()),
+            (&metrics.session_bytes, sessions().map(|usage| usage.bytes as usize).sum()),
             (&metrics.watches_waiting, watches.waiting),
             (&metrics.watch_history_events, watches.history.event_count()),
             (&metrics.watch_history_bytes, watches.history.size_bytes()),
@@ -428,13 +525,19 @@ impl RaftDriver {
         let system = self.host.group(GroupId::SYSTEM).map(|group| &group.raft);
         let leads_system =
             system.is_some_and(|raft| raft.is_leader() && raft.staleness_bound().is_some());
-        let now_ms = self.deps.local.clock.corrected_wall_ms();
+        let time = self.deps.local.clock.confirmed_time();
+        let now_ms = time.map_or(0, |time| time.reached_ms);
+        let time_ahead = self.host.group_ids_matching(|group| {
+            let applied = group.machine.applied_state();
+            group.raft.is_leader()
+                && time.is_some_and(|time| applied.is_time_ahead(time.ttl_start_ms))
+        });
         let needs_expiry_scan = self.host.group_ids_matching(|group| {
             let is_led = group.id != GroupId::SYSTEM && group.raft.is_leader() && !group.installing;
-            is_led && group.expiry_index.needs_scan(now_ms)
+            is_led && group.expiry_index.needs_scan(group.time_after_advancing_to(now_ms))
         });
         *self.gateway.inbox(self.index).stats.write() =
-            GroupStats { leaderless_long, installing, leads_system, needs_expiry_scan };
+            GroupStats { leaderless_long, installing, leads_system, needs_expiry_scan, time_ahead };
     }
 
     /// Publishes the group's current leader, so that requests are routed to it.

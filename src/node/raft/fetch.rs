@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 use coterie_core::message::{ListPage, ListRange};
 use coterie_core::types::{
-    GroupId, Key, KeyspaceId, KeyspacePartition, PartitionId, Record, ReplicaId, Revision,
+    GroupId, Key, KeyspaceId, KeyspacePartition, Record, ReplicaId, Revision,
 };
 use coterie_storage::store::{Store, StoreError};
 
@@ -100,13 +100,12 @@ impl RowFetch {
     /// Performs the read. Blocks on the disk.
     pub(crate) fn run(self, store: &Store, values: &ValueBudget) -> FetchResult {
         let RowFetch { group, replica, request } = self;
-        let partition = group.partition();
         let data = match request {
             FetchRequest::Rows(start, keys) => {
-                FetchedData::Rows(start, keys.read_rows_from_store(store, partition))
+                FetchedData::Rows(start, keys.read_rows_from_store(store, group))
             }
             FetchRequest::Read(start, read) => {
-                let partition_key = (read.keyspace, partition);
+                let partition_key = group.location_of(read.keyspace);
                 let page = || match &read.target {
                     ReadTarget::Key(key) => {
                         let record = store.read_monotonic(partition_key, key)?;
@@ -130,7 +129,7 @@ impl KeysToFetch {
     fn read_rows_from_store(
         self,
         store: &Store,
-        partition: PartitionId,
+        group: GroupId,
     ) -> Result<FetchedRows, StoreError> {
         let mut fetched = FetchedRows::default();
         let mut bytes = 0;
@@ -142,7 +141,7 @@ impl KeysToFetch {
             if is_full && index >= required {
                 break;
             }
-            let row = match store.read_monotonic((keyspace, partition), &key) {
+            let row = match store.read_monotonic(group.location_of(keyspace), &key) {
                 Err(error) if !error.is_corruption() => return Err(error),
                 // Keep a corruption error, so that it surfaces in the command that needs the row.
                 row => row,

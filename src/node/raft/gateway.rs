@@ -1,9 +1,9 @@
 //! The interface between the Raft drivers and the rest of the node: an inbox for each driver, and
 //! the state that the drivers publish.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use coterie_core::compatibility::ProtocolVersion;
 use coterie_core::group::expiry::ExpiryScanEvent;
@@ -11,7 +11,9 @@ use coterie_core::kv::RequestError;
 use coterie_core::message::{
     ForwardRejection, GroupMessage, GroupRequest, ScanPage, SnapshotChunk, SnapshotReply,
 };
+use coterie_core::raft::liveness::NodeHeartbeat;
 use coterie_core::system::SystemState;
+use coterie_core::system::state::FormationProgress;
 use coterie_core::types::{GroupId, KeyspaceId, NodeId, ReplicaId};
 use coterie_storage::store::StoreError;
 use parking_lot::{Mutex, RwLock};
@@ -21,6 +23,7 @@ use crate::raft::fetch::FetchResult;
 use crate::raft::outgoing::{ChangedRows, KeyspaceCopyHandle};
 use crate::raft::pending::{GroupResult, Requester};
 use crate::raft::report::{GroupStats, GroupStatus};
+use crate::raft::verify_events::{ReplicaSummary, VerifyEvent};
 
 /// Maximum number of drivers per node. Each can have one WAL batch in flight.
 pub(super) const MAX_DRIVERS: usize = 8;
@@ -42,6 +45,10 @@ pub(crate) enum DriverEvent {
     SnapshotReply(SnapshotReply),
     Request(GroupId, GroupRequest, Requester),
     Disconnected(NodeId),
+    /// A heartbeat from another node, for the idle groups of all drivers.
+    NodeHeartbeat(NodeId, Box<NodeHeartbeat>),
+    /// Node heartbeats show a change in these idle groups, which all belong to one driver.
+    GroupsAffected(Vec<GroupId>),
     /// Starts this node's replica of the system group, with the replica ID that the system group
     /// has assigned to it.
     StartSystemReplica(ReplicaId),
@@ -69,6 +76,10 @@ pub(crate) enum DriverEvent {
     TakeChanges(GroupId, u64, oneshot::Sender<Result<ChangedRows, ForwardRejection>>),
     /// Progress of the task that scans a group's rows for values with a TTL.
     ExpiryScan(GroupId, ExpiryScanEvent),
+    /// A step in the verification of a group's local replica.
+    Verify(GroupId, VerifyEvent),
+    /// Requests a summary of each of the driver's replicas, for scheduling their verification.
+    Summarize(oneshot::Sender<Vec<ReplicaSummary>>),
     /// Requests the status of each of the driver's groups.
     Report(oneshot::Sender<Vec<GroupStatus>>),
 }
@@ -81,6 +92,7 @@ impl DriverEvent {
         match self {
             DriverEvent::Message(_, message) => message.group,
             DriverEvent::Snapshot(_, chunk) => chunk.group,
+            DriverEvent::GroupsAffected(groups) => *groups.first().unwrap_or(&GroupId::SYSTEM),
             DriverEvent::SnapshotReply(reply) => reply.group,
             DriverEvent::Fetched(fetched) => fetched.group,
             DriverEvent::SnapshotPage((group, _), ..)
@@ -88,11 +100,14 @@ impl DriverEvent {
             | DriverEvent::Transfer(group, ..)
             | DriverEvent::StartCopy(group, ..)
             | DriverEvent::TakeChanges(group, ..)
+            | DriverEvent::Verify(group, _)
             | DriverEvent::ExpiryScan(group, _) => *group,
             DriverEvent::StartSystemReplica(_)
             | DriverEvent::RecoverSystem
             | DriverEvent::SystemStateChanged
             | DriverEvent::Disconnected(_)
+            | DriverEvent::NodeHeartbeat(..)
+            | DriverEvent::Summarize(_)
             | DriverEvent::Drain(_)
             | DriverEvent::Report(_) => GroupId::SYSTEM,
         }
@@ -106,9 +121,17 @@ impl DriverEvent {
 /// up on one of its drivers. Fibonacci hashing (Knuth, "The Art of Computer Programming", vol. 3,
 /// section 6.4) avoids that correlation.
 pub(super) fn driver_index_of(group: GroupId, drivers: usize) -> usize {
-    let hash = u32::from(group.0).wrapping_mul(0x9e37_79b9);
+    // Consecutive shards of one keyspace, and the first shards of consecutive keyspaces, both get
+    // consecutive numbers.
+    let number = group.keyspace.0.wrapping_add(u32::from(group.shard.0));
+    let hash = number.wrapping_mul(0x9e37_79b9);
     let driver = (u64::from(hash) * drivers as u64) >> 32;
     if group == GroupId::SYSTEM { 0 } else { driver as usize }
+}
+
+/// Returns whether the group's keyspace has been dropped.
+pub(super) fn is_group_dropped(group: GroupId, state: &SystemState) -> bool {
+    group != GroupId::SYSTEM && state.is_keyspace_dropped(group.keyspace)
 }
 
 /// Routes events to the drivers, and exposes the system state and the known leaders.
@@ -120,6 +143,9 @@ pub(crate) struct RaftGateway {
     /// Whether authentication is enabled. It is `true` until the system state is known. The flag is
     /// cached here so that requests need not load the system state when authentication is disabled.
     auth_enabled: AtomicBool,
+    /// Whether the cluster has reached its expected size. A copy of a fact in the system state,
+    /// because every request checks it.
+    has_formed: AtomicBool,
     leaders: RwLock<BTreeMap<GroupId, NodeId>>,
     /// Notified when the known leader of any group changes.
     leader_changed: Notify,
@@ -135,12 +161,14 @@ pub(super) struct DriverInbox {
     /// Notified when the queue becomes non-empty.
     pub(super) wake: Notify,
     pub(super) stats: RwLock<GroupStats>,
+    /// The tick at which the driver last ran.
+    pub(super) last_tick: AtomicU64,
 }
 
 /// The queued events of one driver, with the counters that enforce the queue limits.
 #[derive(Default)]
 struct InboxQueue {
-    events: VecDeque<DriverEvent>,
+    events: Vec<DriverEvent>,
     requests: usize,
     messages: usize,
     closed: bool,
@@ -169,6 +197,8 @@ impl RaftGateway {
     /// Publishes a new system state to the rest of the node, including the other drivers.
     pub(super) fn publish_system_state(&self, state: Arc<SystemState>) {
         self.auth_enabled.store(state.access().is_enforced(), Ordering::Relaxed);
+        self.has_formed.store(state.formation_progress().is_none(), Ordering::Relaxed);
+        self.leaders.write().retain(|group, _| !is_group_dropped(*group, &state));
         self.system.send_replace(Some(state));
         for inbox in self.inboxes.iter().skip(1) {
             let _gone = inbox.try_push(DriverEvent::SystemStateChanged);
@@ -180,6 +210,14 @@ impl RaftGateway {
         self.requires_auth().then(|| self.durable_system_state())?
     }
 
+    /// Returns the size of the cluster if it is new and still waits for its expected nodes.
+    pub(crate) fn formation_progress(&self) -> Option<FormationProgress> {
+        if self.has_formed.load(Ordering::Relaxed) {
+            return None;
+        }
+        self.durable_system_state()?.formation_progress()
+    }
+
     pub(crate) fn requires_auth(&self) -> bool {
         self.auth_enabled.load(Ordering::Relaxed)
     }
@@ -188,6 +226,22 @@ impl RaftGateway {
     /// that is durable on this node.
     pub(crate) fn durable_system_state(&self) -> Option<Arc<SystemState>> {
         self.system.borrow().clone()
+    }
+
+    /// Returns the number of voters that `group` is known to have, or `None` if it is not placed.
+    pub(crate) fn guaranteed_voters(&self, group: GroupId) -> Option<u32> {
+        Some(self.system.borrow().as_ref()?.groups().get(&group)?.guaranteed_voters())
+    }
+
+    /// Returns whether this node knows that the group's keyspace has been dropped.
+    pub(crate) fn is_group_dropped(&self, group: GroupId) -> bool {
+        self.durable_system_state().is_some_and(|state| is_group_dropped(group, &state))
+    }
+
+    /// Returns the name of a group for messages to users, such as `orders/3`.
+    pub(crate) fn group_name(&self, group: GroupId) -> String {
+        let state = self.durable_system_state();
+        state.map_or_else(|| group.to_string(), |state| state.group_name(group))
     }
 
     /// Checks that the cluster's active protocol version is at least `required`, the version that a
@@ -225,6 +279,11 @@ impl RaftGateway {
         self.leaders.read().get(&group).copied()
     }
 
+    /// Returns whether this node's own replica leads `group`.
+    pub(super) fn is_led_locally(&self, group: GroupId) -> bool {
+        self.led.read().contains(&group)
+    }
+
     /// Waits until the group has a known leader other than `known_leader`.
     pub(crate) async fn wait_for_new_leader(
         &self,
@@ -239,10 +298,6 @@ impl RaftGateway {
                 _ => notified.await,
             }
         }
-    }
-
-    pub(crate) fn known_leaders(&self) -> BTreeMap<GroupId, NodeId> {
-        self.leaders.read().clone()
     }
 
     /// Returns the combined statistics of all drivers. They are at most half a second old.
@@ -283,17 +338,21 @@ impl RaftGateway {
         }
     }
 
-    /// Sends a request to the local replica of a group.
-    pub(crate) async fn request_local_replica(
+    /// Queues a request for the local replica of a group, and returns a future for the response.
+    pub(crate) fn request_local_replica(
         &self,
         group: GroupId,
         request: GroupRequest,
-    ) -> GroupResult {
+    ) -> impl Future<Output = GroupResult> + use<> {
         let (sender, receiver) = oneshot::channel();
-        self.try_push_event(DriverEvent::Request(group, request, Requester::Local(sender)))?;
-        // A dropped sender means that the driver exited while the request was queued or in
-        // progress.
-        receiver.await.unwrap_or(Err(ForwardRejection::Unknown))
+        let queued =
+            self.try_push_event(DriverEvent::Request(group, request, Requester::Local(sender)));
+        async move {
+            queued?;
+            // A dropped sender means that the driver exited while the request was queued or in
+            // progress.
+            receiver.await.unwrap_or(Err(ForwardRejection::Unknown))
+        }
     }
 
     /// Transfers leadership of a group to another node.
@@ -309,7 +368,8 @@ impl RaftGateway {
         let (sender, receiver) = oneshot::channel();
         self.push_event(DriverEvent::Transfer(group, to, sender));
         let reason = || "the contacted node is shutting down; retry on another node".to_owned();
-        receiver.await.unwrap_or_else(|_| Err(RequestError::NoLeader { group, reason: reason() }))
+        let stopped = || RequestError::NoLeader { group: self.group_name(group), reason: reason() };
+        receiver.await.unwrap_or_else(|_| Err(stopped()))
     }
 
     /// Starts transferring the leadership of some of this node's groups to other nodes. Returns how
@@ -343,6 +403,11 @@ impl RaftGateway {
         let mut groups = self.query_drivers(DriverEvent::Report).await.concat();
         groups.sort_by_key(|status| status.group);
         groups
+    }
+
+    /// Returns a summary of each local replica of a strong keyspace's shard.
+    pub(crate) async fn replica_summaries(&self) -> Vec<ReplicaSummary> {
+        self.query_drivers(DriverEvent::Summarize).await.concat()
     }
 
     /// Sends a request to all drivers concurrently and collects the replies. Drivers that have
@@ -394,9 +459,9 @@ impl DriverInbox {
         let queued = &mut *queue;
         let (waiting, limit) = match &event {
             DriverEvent::Request(..) => (&mut queued.requests, MAX_QUEUED_REQUESTS),
-            DriverEvent::Message(..) | DriverEvent::Snapshot(..) => {
-                (&mut queued.messages, MAX_QUEUED_MESSAGES)
-            }
+            DriverEvent::Message(..)
+            | DriverEvent::Snapshot(..)
+            | DriverEvent::NodeHeartbeat(..) => (&mut queued.messages, MAX_QUEUED_MESSAGES),
             _ => (&mut others, usize::MAX),
         };
         if *waiting >= limit {
@@ -404,7 +469,7 @@ impl DriverInbox {
         }
         *waiting += 1;
         let was_empty = queue.events.is_empty();
-        queue.events.push_back(event);
+        queue.events.push(event);
         drop(queue);
         if was_empty {
             self.wake.notify_one();
@@ -412,16 +477,20 @@ impl DriverInbox {
         Ok(())
     }
 
-    pub(super) fn take_events(&self) -> VecDeque<DriverEvent> {
+    /// Takes all queued events. `spare` must be empty, and receives the events that follow, so that
+    /// the driver can reuse two buffers in turn.
+    pub(super) fn take_events(&self, spare: Vec<DriverEvent>) -> Vec<DriverEvent> {
+        debug_assert!(spare.is_empty(), "invariant: the spare buffer has no events");
         let mut queue = self.queue.lock();
-        let closed = queue.closed;
-        std::mem::replace(&mut *queue, InboxQueue { closed, ..InboxQueue::default() }).events
+        queue.requests = 0;
+        queue.messages = 0;
+        std::mem::replace(&mut queue.events, spare)
     }
 
     /// Drops all queued events and rejects new ones. Called when the driver exits.
     pub(super) fn close(&self) {
         self.queue.lock().closed = true;
-        drop(self.take_events());
+        drop(self.take_events(Vec::new()));
     }
 }
 
@@ -436,7 +505,7 @@ mod tests {
         {
             let mut led = vec![0; drivers];
             for group in (0..256).step_by(nodes) {
-                led[driver_index_of(GroupId(group), drivers)] += 1;
+                led[driver_index_of(GroupId::for_test(group), drivers)] += 1;
             }
             let fair = 256 / nodes / drivers;
             let is_fair = |count: &usize| (fair / 2..=2 * fair).contains(count);
@@ -444,20 +513,30 @@ mod tests {
         }
     }
 
+    #[test]
+    fn one_shard_keyspaces_are_spread_across_all_drivers() {
+        let mut counts = [0; MAX_DRIVERS];
+        for keyspace in 1..=400 {
+            let group = GroupId { keyspace: KeyspaceId(keyspace), ..GroupId::for_test(0) };
+            counts[driver_index_of(group, MAX_DRIVERS)] += 1;
+        }
+        assert!(counts.iter().all(|count| (45..=55).contains(count)), "{counts:?}");
+    }
+
     #[tokio::test]
     async fn events_are_routed_by_group_and_drain_request_reaches_running_drivers() {
-        let group = GroupId(1);
+        let group = GroupId::for_test(0);
         let gateway = RaftGateway::new(None, 3);
         gateway.push_event(DriverEvent::RecoverSystem);
         gateway.push_event(DriverEvent::ExpiryScan(group, ExpiryScanEvent::Started));
         let group_driver = driver_index_of(group, 3);
-        let waiting = |driver: usize| gateway.inbox(driver).take_events().len();
+        let waiting = |driver: usize| gateway.inbox(driver).take_events(Vec::new()).len();
         assert_ne!(group_driver, 0);
         assert_eq!((waiting(0), waiting(group_driver), waiting(3 - group_driver)), (1, 1, 0));
         gateway.inbox(group_driver).close();
         let drivers = async {
             for driver in 0..3 {
-                for event in gateway.inbox(driver).take_events() {
+                for event in gateway.inbox(driver).take_events(Vec::new()) {
                     let DriverEvent::Drain(reply) = event else {
                         panic!("only drain events are queued")
                     };
@@ -472,11 +551,11 @@ mod tests {
     #[tokio::test]
     async fn wait_for_new_leader_returns_when_leader_changes() {
         let [previous, next, local_id] = [1, 2, 3].map(NodeId);
-        let group = GroupId(1);
+        let group = GroupId::for_test(1);
         let gateway = RaftGateway::new(None, 1);
         gateway.publish_leader(group, Some(previous), local_id);
         let election = async {
-            gateway.publish_leader(GroupId(2), Some(next), local_id);
+            gateway.publish_leader(GroupId::for_test(2), Some(next), local_id);
             tokio::task::yield_now().await;
             gateway.publish_leader(group, None, local_id);
             tokio::task::yield_now().await;

@@ -1,26 +1,27 @@
 //! One replica of one Raft group: its Raft core, its state machine, and its pending requests.
 //!
 //! [`GroupReplica::handle_ready`] processes the core's output in the required order. It sends the
-//! messages that are ready, adds what must be persisted to the WAL batch, applies committed
-//! entries, and responds to the pending requests.
+//! messages that are ready, applies committed entries, and responds to the pending requests.
+//! [`GroupReplica::add_write_to_batch`] takes what must be persisted when a WAL batch is submitted.
 
 mod apply;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use coterie_core::consistency::Consistency;
 use coterie_core::group::applied_state::AppliedState;
+use coterie_core::group::apply_batch::EntryRows;
 use coterie_core::group::expiry::ExpiryIndex;
 use coterie_core::message::{ForwardRejection, GroupMessage, SnapshotChunk, SnapshotRejection};
 use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogStart, RestoredState};
 use coterie_core::raft::message::{Body, Message as RaftMessage};
-use coterie_core::raft::{LeaderRequestError, Raft, RaftOptions, RaftWrite, Ready};
-use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId, Row, Term};
+use coterie_core::raft::retention::LogRetention;
+use coterie_core::raft::{LeaderRequestError, Raft, RaftOptions, Ready};
+use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId, Term};
 use coterie_storage::store::Store;
 use coterie_storage::wal::{GroupChange, GroupRecord, WalRecord};
 
-use crate::config::GroupOptions;
 use crate::context::observer::AppliedEntry;
 use crate::raft::batch::{AppliedChanges, WalBatch};
 use crate::raft::fetch::{FetchTracker, RowFetch};
@@ -36,14 +37,6 @@ use crate::replica::value_budget::ValueBudget;
 /// Limit on the size of a group's uncommitted entries, and also of its committed but unapplied
 /// entries.
 pub(crate) const MAX_UNCOMMITTED_BYTES: usize = 16 << 20;
-
-/// Total size of the already applied entries that a Raft log retains after compaction. It is small
-/// because all Raft logs are held in memory and are rewritten at each WAL checkpoint.
-const RETAINED_LOG_BYTES: usize = 128 << 10;
-
-/// Maximum total size of the applied entries that a leader retains so that a lagging follower can
-/// catch up from the log.
-const FOLLOWER_RETAINED_BYTES: usize = 4 << 20;
 
 /// Maximum number of replica-to-node mappings that a replica remembers from incoming messages. It
 /// exceeds the size of any real group, and only guards against unbounded growth.
@@ -72,10 +65,12 @@ pub(crate) struct StepEffects {
     /// The applied entries. Collected only if a simulation observer is attached.
     pub(crate) observed: Option<Vec<AppliedEntry>>,
     /// The rows changed by each applied entry, for watches and for snapshots in progress.
-    pub(crate) applied: Vec<(GroupId, LogIndex, Vec<Row>)>,
+    pub(crate) applied: Vec<(GroupId, LogIndex, EntryRows)>,
     pub(crate) fetches: Vec<RowFetch>,
     /// The groups that stopped because of a fatal error, with the reason.
     pub(crate) stopped: Vec<(GroupId, String)>,
+    /// Empty buffers, which all groups reuse for the output of their Raft core.
+    pub(crate) ready: Ready,
 }
 
 /// The local replica of a Raft group.
@@ -92,7 +87,7 @@ pub(crate) struct GroupReplica {
     /// Entries that are committed but not applied, because their rows are being fetched or a read
     /// of the store failed.
     backlog: ApplyBacklog,
-    fetches: FetchTracker,
+    pub(super) fetches: FetchTracker,
     pub(super) pending: PendingRequests,
     /// Maps each replica from which this replica has received a message to the node that hosts it.
     /// The map is used to reply to replicas that are not in the local Raft membership yet.
@@ -101,9 +96,8 @@ pub(crate) struct GroupReplica {
     logged: LogIndex,
     /// The index of the last applied entry whose row changes are durable.
     durable: LogIndex,
-    /// Size of the entries that became durable since the log was last checked for size-based
-    /// compaction.
-    bytes_since_size_check: usize,
+    /// The size of the log entries up to `durable`, which a compaction may remove.
+    pub(super) applied_log_bytes: usize,
     /// The term and leader as of the last call to `handle_ready`, used to detect a change of
     /// either.
     previous_leader: (Term, Option<ReplicaId>),
@@ -111,12 +105,16 @@ pub(crate) struct GroupReplica {
     /// are applied in the meantime.
     pub(super) installing: bool,
     pub(super) incoming: Option<IncomingSnapshot>,
-    /// Whether a row that the replica needs is corrupt.
-    corrupt: bool,
+    /// Whether the next committed entry cannot be applied because it needs a corrupt row.
+    is_apply_blocked: bool,
     /// Whether the last chunk of a snapshot is being written. The Raft core's output is not
     /// processed in the meantime. Processing it could persist entries, and so extend the log just
     /// before the snapshot replaces that log.
     pub(super) finishing_snapshot: bool,
+    /// The number of times that a replica with corrupt or incomplete rows has requested a snapshot
+    /// from this one.
+    pub(super) snapshot_requests: u64,
+    pub(super) shrink: Option<PendingShrink>,
 }
 
 /// The state from which a replica starts.
@@ -129,6 +127,16 @@ pub(crate) struct ReplicaInitialState {
     pub(crate) expiry_index: ExpiryIndex,
     /// Whether the local rows are inconsistent, so that the replica needs a snapshot.
     pub(crate) installing: bool,
+}
+
+/// A membership change that only removes voters, and that has not been proposed yet.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PendingShrink {
+    /// The generation of the placement that requires the change.
+    pub(super) generation: u64,
+    /// The tick at which the change no longer needs approval.
+    pub(super) deadline: u64,
+    pub(super) is_approved: bool,
 }
 
 impl GroupReplica {
@@ -148,6 +156,7 @@ impl GroupReplica {
             installing,
         } = init;
         let durable = restored.applied;
+        let applied_log_bytes = size_of_entries_through(&restored.entries, durable);
         GroupReplica {
             id,
             replica,
@@ -161,12 +170,14 @@ impl GroupReplica {
             learned_nodes: BTreeMap::new(),
             logged: durable,
             durable,
-            bytes_since_size_check: RETAINED_LOG_BYTES,
+            applied_log_bytes,
             previous_leader: (Term::default(), None),
             installing,
             incoming: None,
-            corrupt: false,
+            is_apply_blocked: false,
             finishing_snapshot: false,
+            snapshot_requests: 0,
+            shrink: None,
         }
     }
 
@@ -203,7 +214,7 @@ impl GroupReplica {
         }
         match self.raft.propose(command) {
             Ok(position) => {
-                self.pending.proposals.insert(position, requester);
+                self.pending.add_proposal(position, requester);
                 None
             }
             Err(error) => Some((requester, Err(self.to_forward_rejection(&error)))),
@@ -221,9 +232,9 @@ impl GroupReplica {
         if !self.pending.can_accept_read(self.fetches.in_flight_count()) {
             return Some((read.requester, Err(ForwardRejection::Overloaded)));
         }
-        if self.installing {
-            // A snapshot is being installed, so the local rows are inconsistent. Redirect the read
-            // to another replica.
+        if self.installing || (self.has_failed_verification() && !self.raft.is_leader()) {
+            // The local rows are inconsistent, so redirect the read to another replica. A corrupt
+            // leader keeps serving, because it transfers its leadership if any replica is intact.
             let leader = self.leader_node().filter(|_| !self.raft.is_leader());
             return Some((read.requester, Err(ForwardRejection::NotLeader { leader })));
         }
@@ -246,14 +257,15 @@ impl GroupReplica {
         let token = self.pending.next_read_token();
         match self.raft.request_read_index(token) {
             Ok(()) => {
-                self.pending.reads.insert(token, read);
+                self.pending.add_read(token, read);
                 None
             }
             Err(error) => Some((read.requester, Err(self.to_forward_rejection(&error)))),
         }
     }
 
-    /// Processes all output of the Raft core. Must be called after every event for the group.
+    /// Processes all output of the Raft core, except for the state to persist. Must be called after
+    /// every event for the group.
     ///
     /// If applying a committed entry fails, that entry and the ones after it stay queued, and a
     /// later call retries them.
@@ -265,26 +277,29 @@ impl GroupReplica {
         if self.finishing_snapshot {
             return Ok(());
         }
-        while self.raft.has_ready() {
-            let Ready { messages, write, committed, reads, reads_lost, snapshot_requests } =
-                self.raft.ready();
-            for message in messages {
+        while self.raft.has_ready_without_write() {
+            let mut ready = std::mem::take(&mut effects.ready);
+            self.raft.ready_without_write(&mut ready);
+            let Ready { messages, write: _, committed, reads, reads_lost, snapshot_requests } =
+                &mut ready;
+            for message in messages.drain(..) {
                 // A replica with no known node has been removed and needs no messages.
                 if let Some(node) = self.node_of(message.to) {
                     effects.messages.push((node, GroupMessage { group: self.id, message }));
                 }
             }
-            if let Some(write) = write {
-                self.add_to_wal_batch(write, effects);
-            }
-            self.backlog.extend(committed);
-            for read in reads {
+            self.backlog.append(committed);
+            for read in reads.drain(..) {
                 self.pending.on_read_index(read.token, read.index);
             }
-            let rejection = ForwardRejection::NotLeader { leader: self.leader_node() };
-            effects.responses.extend(self.pending.fail_reads(&reads_lost, rejection));
-            let requested_snapshots = snapshot_requests.into_iter();
+            if !reads_lost.is_empty() {
+                let rejection = ForwardRejection::NotLeader { leader: self.leader_node() };
+                effects.responses.extend(self.pending.fail_reads(reads_lost, rejection));
+            }
+            let requested_snapshots = snapshot_requests.drain(..);
             effects.snapshots.extend(requested_snapshots.map(|(replica, _)| (self.id, replica)));
+            ready.clear();
+            effects.ready = ready;
         }
         // Do not fail pending proposals when the term changes, because they may still commit. Each
         // is resolved when the entry at its log position is applied.
@@ -303,9 +318,8 @@ impl GroupReplica {
     pub(crate) fn on_changes_durable(&mut self, changes: &AppliedChanges) {
         self.overlay.published = self.overlay.published.max(changes.revision);
         self.trim_overlay();
-        let entries = self.raft.log().entries_from(self.durable.next()).iter();
-        let applied = entries.take_while(|entry| entry.index <= changes.applied);
-        self.bytes_since_size_check += applied.map(|entry| entry.size_bytes()).sum::<usize>();
+        let entries = self.raft.log().entries_from(self.durable.next());
+        self.applied_log_bytes += size_of_entries_through(entries, changes.applied);
         self.durable = self.durable.max(changes.applied);
     }
 
@@ -314,31 +328,30 @@ impl GroupReplica {
     ///
     /// Does nothing while the last chunk of a snapshot is being written, because the snapshot will
     /// truncate the log even further.
-    pub(crate) fn compact_log(&mut self, limits: GroupOptions) -> Option<WalRecord> {
+    pub(crate) fn compact_log(
+        &mut self,
+        retention: &LogRetention,
+        up_nodes: &BTreeSet<NodeId>,
+    ) -> Option<WalRecord> {
         if self.finishing_snapshot {
             return None;
         }
+        let is_up = |replica| self.node_of(replica).is_some_and(|node| up_nodes.contains(&node));
+        let followers = self.raft.follower_progress().filter(|(replica, _)| is_up(*replica));
+        let slowest = followers.map(|(_, follower)| follower.matched).min();
         let log = self.raft.log();
-        let mut compact_to = log.start_position().index;
-        if self.durable.0 >= compact_to.0 + limits.max_log_entries {
-            compact_to = LogIndex(self.durable.0 - limits.retained_log_entries);
-        }
-        // Also compact the log by size. This normally keeps `RETAINED_LOG_BYTES` of applied
-        // entries. If a follower still needs older entries, the leader keeps up to
-        // `FOLLOWER_RETAINED_BYTES` instead.
-        if self.bytes_since_size_check >= RETAINED_LOG_BYTES / 2 {
-            self.bytes_since_size_check = 0;
-            let matched = self.raft.follower_progress().map(|(_, follower)| follower.matched);
-            let unneeded =
-                matched.fold(log.compaction_index(self.durable, RETAINED_LOG_BYTES), LogIndex::min);
-            compact_to = compact_to
-                .max(unneeded)
-                .max(log.compaction_index(self.durable, FOLLOWER_RETAINED_BYTES));
-        }
-        let start =
-            (compact_to > log.start_position().index).then(|| log.log_start_at(compact_to))??;
+        let through =
+            retention.compaction_index(log, self.durable, self.applied_log_bytes, slowest);
+        let start = log.log_start_at(through?)?;
         self.raft.compact(start.position.index);
+        self.recount_applied_log_bytes();
         Some(self.log_start_wal_record(start))
+    }
+
+    fn recount_applied_log_bytes(&mut self) {
+        let log = self.raft.log();
+        let entries = log.entries_from(log.first_index());
+        self.applied_log_bytes = size_of_entries_through(entries, self.durable);
     }
 
     /// Returns the node of the current leader, if this replica knows it.
@@ -357,15 +370,12 @@ impl GroupReplica {
     pub(crate) fn row_view<'a>(&'a self, store: &'a Store) -> GroupRows<'a> {
         let overlay = &self.overlay;
         let fetches = &self.fetches;
-        GroupRows { store, overlay, fetches, partition: self.id.partition() }
+        GroupRows { store, overlay, fetches, group: self.id }
     }
 
-    /// Returns whether this replica has a corrupt row and can be repaired with a snapshot from
-    /// another voter.
-    pub(crate) fn needs_repair(&self) -> bool {
-        let mut voters = self.raft.log().membership().voters.iter();
-        let has_others = voters.any(|replica| *replica != self.replica);
-        self.corrupt && has_others && !self.installing && !self.finishing_snapshot
+    /// Returns whether this replica can apply no more entries until it has installed a snapshot.
+    pub(crate) fn needs_snapshot_to_apply(&self) -> bool {
+        self.installing || self.is_apply_blocked
     }
 
     /// Decides how to handle an incoming snapshot chunk, and starts a new transfer if appropriate.
@@ -390,20 +400,22 @@ impl GroupReplica {
     ///
     /// The snapshot must come from the leader, and the replica must either be too far behind to
     /// catch up from the log or have inconsistent rows. Without these checks, a delayed or
-    /// duplicate chunk could overwrite newer state. If the snapshot is rejected, the leader probes
+    /// duplicate chunk could destroy usable rows. If the snapshot is rejected, the leader probes
     /// whether the replica can catch up from the log instead.
     fn wants_snapshot(&self, chunk: &SnapshotChunk) -> bool {
-        let from_leader = self.raft.leader().is_none_or(|leader| leader == chunk.from);
+        let from_leader = self.raft.leader().map_or(self.installing, |leader| leader == chunk.from);
         let behind = self.installing || self.raft.commit_index() < chunk.log_start;
         from_leader && behind && !self.raft.is_leader()
     }
 
     /// Returns whether the Raft log may restart at `start`, the position of the last entry in a
-    /// snapshot. That position must not precede the log's current start, and its term must pass
-    /// [`Raft::is_plausible_term`].
+    /// snapshot. That position must precede neither the log's current start nor the last applied
+    /// entry, and its term must pass [`Raft::is_plausible_term`].
     fn is_valid_log_start(&self, start: &LogStart) -> bool {
         let LogPosition { index, term } = start.position;
-        index >= self.raft.log().start_position().index && self.raft.is_plausible_term(term)
+        let applied = self.machine.applied_state().position.index;
+        index >= self.raft.log().start_position().index.max(applied)
+            && self.raft.is_plausible_term(term)
     }
 
     /// Resets the Raft log to continue after the last index of a snapshot that is now durable.
@@ -428,12 +440,13 @@ impl GroupReplica {
     pub(crate) fn install_snapshot_state(&mut self, machine: GroupStateMachine) {
         self.durable = self.durable.max(machine.applied_state().position.index);
         self.logged = self.durable;
+        self.recount_applied_log_bytes();
         self.overlay = RowOverlay::new(machine.applied_state().revision);
         self.machine = machine;
         self.expiry_index = ExpiryIndex::default();
         self.fetches.on_snapshot_installed();
         self.installing = false;
-        self.corrupt = false;
+        self.is_apply_blocked = false;
     }
 
     /// Returns the initial state of a new replica that replaces this one on the same node. As after
@@ -493,19 +506,28 @@ impl GroupReplica {
         }
     }
 
+    /// Returns whether the replica has hard state or log entries for the next WAL batch.
+    pub(super) fn has_write(&self) -> bool {
+        !self.finishing_snapshot && self.raft.has_write()
+    }
+
     /// Adds the hard state and the new log entries that Raft needs persisted to the WAL batch.
-    fn add_to_wal_batch(&self, write: RaftWrite, effects: &mut StepEffects) {
+    pub(super) fn add_write_to_batch(&mut self, batch: &mut WalBatch, max_record_bytes: usize) {
+        if self.finishing_snapshot {
+            return;
+        }
+        let Some(write) = self.raft.take_write() else { return };
         let group = self.id;
         let replica = self.replica;
         let record = |change| WalRecord::Group(GroupRecord { group, replica, change });
-        let records = &mut effects.batch.records;
+        let records = &mut batch.records;
         if let Some(hard_state) = write.hard_state {
             records.push(record(GroupChange::HardState(hard_state)));
         }
-        for entries in GroupRecord::split_entries(write.entries, effects.max_record_bytes) {
+        for entries in GroupRecord::split_entries(write.entries, max_record_bytes) {
             records.push(record(GroupChange::Entries(entries)));
         }
-        effects.batch.writers.push((group, replica));
+        batch.writers.push((group, replica));
     }
 
     fn to_forward_rejection(&self, error: &LeaderRequestError) -> ForwardRejection {
@@ -514,6 +536,11 @@ impl GroupReplica {
             _ => ForwardRejection::NotLeader { leader: self.leader_node() },
         }
     }
+}
+
+/// Returns the total size of those `entries` whose index is at most `through`.
+fn size_of_entries_through(entries: &[Entry], through: LogIndex) -> usize {
+    entries.iter().take_while(|entry| entry.index <= through).map(Entry::size_bytes).sum()
 }
 
 /// Returns the Raft state of a replica that has applied state but no log entries or votes.
@@ -546,9 +573,10 @@ struct ApplyBacklog {
 }
 
 impl ApplyBacklog {
-    fn extend(&mut self, committed: Vec<Entry>) {
+    /// Moves all entries of `committed` to the end of the backlog.
+    fn append(&mut self, committed: &mut Vec<Entry>) {
         self.bytes += committed.iter().map(Entry::size_bytes).sum::<usize>();
-        self.entries.extend(committed);
+        self.entries.extend(committed.drain(..));
     }
 
     /// Returns whether the backlog is so large that the replica should accept no more entries for

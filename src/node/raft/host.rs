@@ -7,6 +7,10 @@
 //! Raft log records, and contains only rows changed by applied entries, is not urgent. Such batches
 //! are delayed, so that at most one of them is written per tick.
 //!
+//! A group can have only one write in flight, so its log entries are added to a batch at the last
+//! moment, when the batch is submitted. If they were added earlier, the group's later entries would
+//! miss that batch and wait for one more sync.
+//!
 //! A small command, such as an append, can rewrite a large row. To bound memory, groups are
 //! throttled: they stop applying entries when too many bytes of changed rows are waiting for the
 //! WAL or the storage engine. When there is capacity again, the throttled groups are stepped first.
@@ -24,6 +28,7 @@ use coterie_core::admission::Utilization;
 use coterie_core::message::{ForwardRejection, GroupMessage, GroupRequest, SnapshotChunk};
 use coterie_core::raft::RaftOptions;
 use coterie_core::raft::message::Body;
+use coterie_core::raft::retention::LogRetention;
 use coterie_core::system::SystemState;
 use coterie_core::types::{GroupId, NodeId, ReplicaId};
 use coterie_storage::store::Store;
@@ -32,10 +37,12 @@ use coterie_storage::wal::WalRecord;
 use crate::config::GroupOptions;
 use crate::context::observer::{GroupObservation, ObserverContext};
 use crate::raft::batch::WalBatch;
+use crate::raft::campaigns::CampaignLimiter;
 use crate::raft::fetch::{FetchResult, FetchedData};
 use crate::raft::group::{GroupReplica, ReplicaInitialState, StepEffects};
 use crate::raft::machine::GroupStateMachine;
 use crate::raft::pending::{GroupResult, PendingRead, ReadTarget, Requester};
+use crate::raft::quiet_groups::QuietGroups;
 use crate::raft::timers::{GroupTimers, duration_to_ticks};
 use crate::raft::watches::WatchPolls;
 use crate::replica::group_rows::GroupError;
@@ -49,10 +56,15 @@ const MAX_UNWRITTEN_BYTES: usize = 8 << 20;
 /// new proposals until it catches up.
 const MAX_THROTTLE_TIME: Duration = Duration::from_millis(500);
 
+/// Maximum capacity that the list of groups to step keeps after a step.
+const MAX_RETAINED_DIRTY_GROUPS: usize = 1024;
+
 /// The container for all Raft group replicas that one driver task runs, with their timers and their
 /// pending WAL writes.
 pub(crate) struct GroupHost {
-    options: RaftOptions,
+    pub(super) options: RaftOptions,
+    pub(super) quiet: QuietGroups,
+    campaigns: CampaignLimiter,
     pub(super) limits: GroupOptions,
     pub(super) groups: BTreeMap<GroupId, GroupReplica>,
     pub(super) timers: GroupTimers,
@@ -61,8 +73,8 @@ pub(crate) struct GroupHost {
     /// The number of bytes waiting to be flushed to the storage engine, and the limit on that
     /// number.
     pub(super) flush_backlog: Utilization,
-    /// The groups that need to be stepped.
-    dirty: BTreeSet<GroupId>,
+    /// The groups that need to be stepped. May contain duplicates and groups that were removed.
+    dirty: Vec<GroupId>,
     /// The throttled groups, each with the tick at which it stopped applying entries. A group is
     /// throttled when too many changed rows are waiting to be written.
     throttled: BTreeMap<GroupId, u64>,
@@ -70,6 +82,8 @@ pub(crate) struct GroupHost {
     pub(super) in_flight: Option<WalBatch>,
     /// The batch that collects new writes.
     pub(super) next_batch: WalBatch,
+    /// The groups that have hard state or log entries to add to `next_batch` when it is submitted.
+    pub(super) waiting_writers: BTreeSet<GroupId>,
     /// The tick at which the previous batch was handed to the WAL.
     last_batch_tick: u64,
     /// The current time, in ticks.
@@ -78,8 +92,12 @@ pub(crate) struct GroupHost {
     /// The observer that the simulation attaches to check every step of every group. `None` in
     /// production.
     pub(super) observation: Option<ObserverContext>,
-    /// The groups whose local replica stopped after a fatal error.
-    stopped: BTreeSet<GroupId>,
+    /// The local replicas that stopped after a fatal error.
+    pub(super) stopped: BTreeMap<GroupId, ReplicaId>,
+    /// Each group's current share of the memory for Raft logs.
+    log_retention: LogRetention,
+    /// The nodes that are up. Leaders retain log entries only for followers on these nodes.
+    up_nodes: BTreeSet<NodeId>,
     /// Newly stopped groups that have not been reported to the driver yet, with the reason.
     newly_stopped: Vec<(GroupId, String)>,
     /// Error responses that have not been sent yet. They are for the requests that were pending
@@ -95,6 +113,8 @@ impl GroupHost {
         now: u64,
     ) -> GroupHost {
         GroupHost {
+            quiet: QuietGroups::new(&options, seed),
+            campaigns: CampaignLimiter::default(),
             options,
             limits,
             groups: BTreeMap::new(),
@@ -103,14 +123,22 @@ impl GroupHost {
             value_budget: ValueBudget::default(),
             flush_backlog: Utilization { used: 0, max: usize::MAX },
             throttled: BTreeMap::new(),
-            dirty: BTreeSet::new(),
+            dirty: Vec::new(),
             next_batch: WalBatch::default(),
+            waiting_writers: BTreeSet::new(),
             in_flight: None,
             last_batch_tick: now,
             now,
             seed,
             observation: None,
-            stopped: BTreeSet::new(),
+            stopped: BTreeMap::new(),
+            log_retention: LogRetention {
+                max_entries: limits.max_log_entries,
+                tail_entries: limits.retained_log_entries,
+                tail_bytes: LogRetention::tail_share(limits.max_log_bytes, 1),
+                catch_up_bytes: 0,
+            },
+            up_nodes: BTreeSet::new(),
             newly_stopped: Vec::new(),
             stopped_responses: Vec::new(),
         }
@@ -124,7 +152,7 @@ impl GroupHost {
         self.seed = self.seed.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
         let group = GroupReplica::new(init, self.options.clone(), self.seed, self.now);
         self.groups.insert(id, group);
-        self.dirty.insert(id);
+        self.dirty.push(id);
     }
 
     /// Removes a group. Returns the group's local replica and the responses to its pending
@@ -134,9 +162,11 @@ impl GroupHost {
         id: GroupId,
     ) -> Option<(GroupReplica, Vec<(Requester, GroupResult)>)> {
         self.timers.remove(id);
-        self.dirty.remove(&id);
+        self.waiting_writers.remove(&id);
         self.throttled.remove(&id);
         let mut group = self.groups.remove(&id)?;
+        self.quiet.liveness.lock().withdraw(id);
+        self.campaigns.finish(id);
         let mut responses = group.pending.fail_all();
         responses.extend(self.watches.remove_group(id));
         Some((group, responses))
@@ -150,8 +180,8 @@ impl GroupHost {
     /// and marks the group as having work to do.
     pub(crate) fn group_mut(&mut self, id: GroupId) -> Option<&mut GroupReplica> {
         let group = self.groups.get_mut(&id)?;
-        self.dirty.insert(id);
-        group.raft.tick(self.now);
+        self.dirty.push(id);
+        self.quiet.advance_to(group, self.now);
         Some(group)
     }
 
@@ -180,10 +210,22 @@ impl GroupHost {
     /// the same ID would have forgotten the votes and entries that the stopped replica
     /// acknowledged.
     pub(crate) fn is_group_stopped(&self, id: GroupId) -> bool {
-        self.stopped.contains(&id)
+        self.stopped.contains_key(&id)
     }
 
-    /// Runs `action` on a group and schedules the group for the next step.
+    /// Runs `action` on a group, like [`GroupHost::with_group_catching_panic`], and schedules the
+    /// group for the next step.
+    fn update_group<R>(
+        &mut self,
+        id: GroupId,
+        action: impl FnOnce(&mut GroupReplica) -> R,
+    ) -> Option<R> {
+        let result = self.with_group_catching_panic(id, action)?;
+        self.dirty.push(id);
+        Some(result)
+    }
+
+    /// Runs `action` on a group.
     ///
     /// If `action` panics, only that group is stopped and `None` is returned. In a simulation,
     /// which attaches an observer, the panic propagates instead so that the test fails.
@@ -193,7 +235,6 @@ impl GroupHost {
         action: impl FnOnce(&mut GroupReplica) -> R,
     ) -> Option<R> {
         let group = self.groups.get_mut(&id)?;
-        self.dirty.insert(id);
         if self.observation.is_some() {
             return Some(action(group));
         }
@@ -202,17 +243,28 @@ impl GroupHost {
     }
 
     fn stop_group(&mut self, id: GroupId, reason: String) {
-        let Some((_, responses)) = self.remove_group(id) else { return };
-        self.stopped.insert(id);
+        let Some((group, responses)) = self.remove_group(id) else { return };
+        self.stopped.insert(id, group.replica);
         self.newly_stopped.push((id, reason));
         self.stopped_responses.extend(responses);
     }
 
     pub(crate) fn tick(&mut self, now: u64) {
-        self.now = now;
-        for id in self.timers.take_due_groups(now) {
-            self.with_group_catching_panic(id, |group| group.raft.tick(now));
+        if std::mem::replace(&mut self.now, now) != now {
+            self.campaigns.expire(now);
         }
+        for id in self.timers.take_due_groups(now) {
+            if let Some(group) = self.groups.get_mut(&id) {
+                group.raft.postpone_idle_election_unless(now, || self.campaigns.try_start(id, now));
+            }
+            self.update_group(id, |group| group.raft.tick(now));
+        }
+        self.schedule_affected_groups();
+    }
+
+    /// Schedules a step for idle groups in which the status of another replica has changed.
+    pub(super) fn schedule_affected_groups(&mut self) {
+        self.dirty.extend(self.quiet.take_affected(self.now));
     }
 
     /// Handles a message from another replica. Returns `false` if it violates the protocol.
@@ -225,7 +277,10 @@ impl GroupHost {
         if is_append && id != GroupId::SYSTEM && self.is_engine_far_behind() {
             return true;
         }
-        let is_valid = self.with_group_catching_panic(id, |group| {
+        if let Some(group) = self.groups.get_mut(&id).filter(|group| group.raft.is_quiet()) {
+            self.quiet.advance_to(group, now);
+        }
+        let is_valid = self.update_group(id, |group| {
             group.raft.tick(now);
             group.on_message(from, message)
         });
@@ -233,13 +288,22 @@ impl GroupHost {
     }
 
     /// Handles a lost connection to `node`. Each group that this node leads is notified that its
-    /// in-flight messages to `node` may have been lost.
+    /// in-flight messages to `node` may have been lost, and each group that `node` leads prepares
+    /// an early election. Quiet groups learn of the event from the node heartbeats instead.
     pub(crate) fn on_disconnected(&mut self, node: NodeId) {
-        for (id, group) in self.groups.iter_mut().filter(|(_, group)| group.raft.is_leader()) {
+        let is_follower = |group: &GroupReplica| group.leader_node() == Some(node);
+        for id in self.group_ids_matching(|group| !group.raft.is_quiet() && is_follower(group)) {
+            if let Some(group) = self.group_mut(id) {
+                group.raft.on_leader_disconnected(id);
+            }
+        }
+        let is_active_leader =
+            |group: &GroupReplica| group.raft.is_leader() && !group.raft.is_quiet();
+        for (id, group) in self.groups.iter_mut().filter(|(_, group)| is_active_leader(group)) {
             for (replica, replica_node) in group.raft.log().membership().nodes.clone() {
                 if replica_node == node {
                     group.raft.on_unreachable(replica);
-                    self.dirty.insert(*id);
+                    self.dirty.push(*id);
                 }
             }
         }
@@ -271,13 +335,21 @@ impl GroupHost {
     /// Returns the groups to step, in order. If groups may currently apply entries, the throttled
     /// groups come first, starting with the one that has waited longest.
     fn take_groups_to_step(&mut self) -> Vec<GroupId> {
-        let has_budget = self.apply_budget_bytes() > 0;
-        let mut order: Vec<GroupId> =
-            self.throttled.keys().copied().filter(|_| has_budget).collect();
-        order.sort_by_key(|id| self.throttled[id]);
-        let dirty = std::mem::take(&mut self.dirty).into_iter();
-        order.extend(dirty.filter(|id| !(has_budget && self.throttled.contains_key(id))));
+        let mut order = std::mem::take(&mut self.dirty);
+        let resumes_throttled = self.can_resume_throttled_groups();
+        if resumes_throttled {
+            order.extend(self.throttled.keys());
+        }
+        order.sort_unstable();
+        order.dedup();
+        if resumes_throttled {
+            order.sort_by_key(|id| self.throttled.get(id).copied().unwrap_or(u64::MAX));
+        }
         order
+    }
+
+    fn can_resume_throttled_groups(&self) -> bool {
+        !self.throttled.is_empty() && self.apply_budget_bytes() > 0
     }
 
     /// Handles a client request. Returns the response if it is available immediately.
@@ -287,11 +359,17 @@ impl GroupHost {
         request: GroupRequest,
         requester: Requester,
     ) -> Option<(Requester, GroupResult)> {
+        if request == GroupRequest::Digests {
+            return Some((requester, self.report_digests(id)));
+        }
         let now = self.now;
         let is_stalled = self
             .throttled
             .get(&id)
             .is_some_and(|since| since + duration_to_ticks(MAX_THROTTLE_TIME) < now);
+        if self.group(id).is_some_and(|group| group.raft.leader().is_none()) {
+            self.campaigns.on_request(id);
+        }
         let is_behind = is_stalled || self.is_engine_behind(id);
         let Some(group) = self.group_mut(id) else {
             return Some((requester, Err(ForwardRejection::NotReplica)));
@@ -307,12 +385,16 @@ impl GroupHost {
             GroupRequest::List { keyspace, range, consistency } => {
                 (keyspace, ReadTarget::Range(range), consistency)
             }
+            GroupRequest::Digests => unreachable!("served above, without stepping the group"),
             // Queue the watch poll. The group's next step responds to it if there are changes to
             // report.
             GroupRequest::Watch(request) => {
                 return self.watches.add_poll(id, *request, requester, now);
             }
         };
+        if keyspace != id.keyspace {
+            return Some((requester, Err(ForwardRejection::NotReplica)));
+        }
         group.queue_read(PendingRead { keyspace, target, requester }, consistency, now)
     }
 
@@ -333,23 +415,20 @@ impl GroupHost {
         // become a busy loop. The group retries the fetch when the next event causes it to be
         // stepped.
         if !has_failed {
-            self.dirty.insert(id);
+            self.dirty.push(id);
         }
         response
     }
 
-    /// Steps every group that has pending work, and returns the combined effects.
-    pub(crate) fn step_pending_groups(&mut self, store: &Store) -> StepEffects {
-        let order = self.take_groups_to_step();
-        let mut effects = StepEffects {
-            apply_budget_bytes: Some(self.apply_budget_bytes()),
-            max_record_bytes: self.limits.max_record_bytes,
-            values: self.value_budget.clone(),
-            batch: std::mem::take(&mut self.next_batch),
-            observed: self.observation.as_ref().map(|_| Vec::new()),
-            ..StepEffects::default()
-        };
-        for id in order {
+    /// Steps every group that has pending work, and adds the resulting work to `effects`.
+    pub(crate) fn step_pending_groups(&mut self, store: &Store, effects: &mut StepEffects) {
+        let mut order = self.take_groups_to_step();
+        effects.apply_budget_bytes = Some(self.apply_budget_bytes());
+        effects.max_record_bytes = self.limits.max_record_bytes;
+        effects.values.clone_from(&self.value_budget);
+        effects.batch = std::mem::take(&mut self.next_batch);
+        effects.observed = self.observation.as_ref().map(|_| Vec::new());
+        for id in order.drain(..) {
             let Some(group) = self.groups.get(&id) else {
                 self.throttled.remove(&id);
                 continue;
@@ -360,11 +439,8 @@ impl GroupHost {
             let applied_before = effects.applied.len();
             let result = self.with_group_catching_panic(id, |group| {
                 group.raft.tick(now);
-                group.handle_ready(store, &mut effects)
+                group.handle_ready(store, effects)
             });
-            // `with_group_catching_panic` marked the group as needing a step. Clear that mark,
-            // because the group has just been stepped.
-            self.dirty.remove(&id);
             match std::mem::take(&mut effects.is_throttled) {
                 true => _ = self.throttled.entry(id).or_insert(now),
                 false => _ = self.throttled.remove(&id),
@@ -379,35 +455,64 @@ impl GroupHost {
                 }
                 _ => {}
             }
-            let Some(group) = self.groups.get(&id) else { continue };
+            let Some(group) = self.groups.get_mut(&id) else { continue };
+            self.quiet.sync(group);
+            let group = &*group;
+            if group.has_write() {
+                self.waiting_writers.insert(id);
+            }
+            if group.raft.leader().is_some() {
+                self.campaigns.finish(id);
+            }
             if let Some(observation) = &self.observation {
-                notify_simulation_observer(observation, group, &mut effects, sent_before);
+                notify_simulation_observer(observation, group, effects, sent_before);
             }
             let applied = &effects.applied[applied_before..];
             effects.responses.extend(self.watches.on_entries_applied(group, applied, self.now));
             let deadline =
                 group.raft.next_timer_deadline().min(self.watches.earliest_poll_deadline(id));
             self.timers.schedule(id, deadline);
+            // No heartbeat causes the next step of a quiet group.
+            if group.raft.is_quiet() && group.has_unfinished_work() {
+                self.timers.schedule(id, now + self.options.heartbeat_ticks);
+            }
         }
         self.next_batch = std::mem::take(&mut effects.batch);
         effects.responses.append(&mut self.stopped_responses);
-        effects.stopped = std::mem::take(&mut self.newly_stopped);
-        effects
+        effects.stopped.append(&mut self.newly_stopped);
+        // Reuse the buffer.
+        debug_assert!(self.dirty.is_empty(), "invariant: a step schedules no further step");
+        order.shrink_to(MAX_RETAINED_DIRTY_GROUPS);
+        self.dirty = order;
+    }
+
+    /// Returns whether anything is waiting for the next batch to become durable.
+    pub(super) fn has_batch_waiters(&self) -> bool {
+        !self.waiting_writers.is_empty() || self.next_batch.has_waiters()
     }
 
     /// Takes the next batch for the WAL. Returns `None` if a batch is in flight or nothing needs to
     /// be written yet.
-    pub(crate) fn take_wal_batch(&mut self) -> Option<&WalBatch> {
+    pub(crate) fn take_wal_batch(&mut self) -> Option<&mut WalBatch> {
+        if self.in_flight.is_some() {
+            return None;
+        }
+        // A group normally writes two records: its hard state and its entries.
+        self.next_batch.records.reserve(2 * self.waiting_writers.len());
+        self.next_batch.writers.reserve(self.waiting_writers.len());
+        while let Some(id) = self.waiting_writers.pop_first() {
+            if let Some(group) = self.groups.get_mut(&id) {
+                group.add_write_to_batch(&mut self.next_batch, self.limits.max_record_bytes);
+            }
+        }
         let is_due = self
             .deadline_for_writing_applied_changes()
             .is_some_and(|deadline| deadline <= self.now);
-        if self.in_flight.is_some() || !(is_due || self.next_batch.has_waiters()) {
+        if !is_due && !self.next_batch.has_waiters() {
             return None;
         }
         self.last_batch_tick = self.now;
-        let mut batch = std::mem::take(&mut self.next_batch);
-        batch.finalize();
-        Some(self.in_flight.insert(batch))
+        Some(self.in_flight.insert(std::mem::take(&mut self.next_batch)))
     }
 
     /// Returns the tick by which the rows changed by applied entries must be written to the WAL,
@@ -420,7 +525,7 @@ impl GroupHost {
 
     pub(crate) fn step_down_all_leaders(&mut self) {
         for id in self.group_ids_matching(|group| group.raft.is_leader()) {
-            self.with_group_catching_panic(id, |group| group.raft.step_down());
+            self.update_group(id, |group| group.raft.step_down());
         }
     }
 
@@ -429,22 +534,44 @@ impl GroupHost {
     /// sent it.
     pub(crate) fn on_wal_batch_written(&mut self) -> Vec<(NodeId, SnapshotChunk)> {
         let Some(batch) = self.in_flight.take() else { return Vec::new() };
-        let limits = self.limits;
         for changes in batch.applied_changes.values() {
             // Look up the group by its ID alone. If the replica that made these changes has since
             // been replaced, the new replica has inherited its rows.
             if let Some(group) = self.groups.get_mut(&changes.group) {
                 group.on_changes_durable(changes);
-                let compaction = group.compact_log(limits);
+                let compaction = group.compact_log(&self.log_retention, &self.up_nodes);
                 self.next_batch.records.extend(compaction);
             }
         }
         for (id, replica) in batch.writers {
             if self.replica_mut(id, replica).is_some() {
-                self.with_group_catching_panic(id, |group| group.raft.advance());
+                self.update_group(id, |group| group.raft.advance());
             }
         }
         batch.chunks
+    }
+
+    /// Recomputes each group's share of the memory for Raft logs, and compacts the logs that exceed
+    /// it. This also covers groups that have become idle. `up` are the nodes that are up.
+    pub(super) fn divide_log_budget(&mut self, up: &BTreeSet<NodeId>) {
+        self.up_nodes.clone_from(up);
+        let budget = self.limits.max_log_bytes;
+        let retention = &mut self.log_retention;
+        retention.tail_bytes = LogRetention::tail_share(budget, self.groups.len());
+        let sizes = self.groups.values().map(|group| group.applied_log_bytes);
+        let long_logs = sizes.filter(|bytes| retention.exceeds_tail(*bytes)).count();
+        retention.catch_up_bytes =
+            LogRetention::catch_up_share(budget, long_logs).min(self.limits.max_catch_up_bytes);
+        for group in self.groups.values_mut() {
+            if retention.exceeds_tail(group.applied_log_bytes) {
+                self.next_batch.records.extend(group.compact_log(retention, up));
+            }
+        }
+    }
+
+    /// Frees the capacity that a burst of requests has left in the groups' queues.
+    pub(super) fn shrink_request_queues(&mut self) {
+        self.groups.values_mut().for_each(|group| group.pending.shrink_to_fit());
     }
 
     /// Adds records to the next batch that is written to the WAL.
@@ -469,8 +596,9 @@ impl GroupHost {
 
     /// Returns whether a step would do any work.
     pub(crate) fn has_work(&self) -> bool {
-        let can_resume = !self.throttled.is_empty() && self.apply_budget_bytes() > 0;
-        !self.dirty.is_empty() || !self.newly_stopped.is_empty() || can_resume
+        !self.dirty.is_empty()
+            || !self.newly_stopped.is_empty()
+            || self.can_resume_throttled_groups()
     }
 }
 

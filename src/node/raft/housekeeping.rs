@@ -16,57 +16,71 @@ use coterie_core::message::{
 };
 use coterie_core::plant;
 use coterie_core::raft::membership::{Membership, TargetMembership};
-use coterie_core::system::group_moves::{GroupMove, pending_group_moves};
+use coterie_core::system::group_moves::{group_moves_to_start, is_majority_up};
 use coterie_core::system::placement::GroupPlacement;
 use coterie_core::system::voters::choose_voters;
 use coterie_core::system::{SystemCommand, SystemRequest, SystemState};
-use coterie_core::types::{GroupId, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Timestamp};
-use coterie_storage::wal::{GroupRecord, WalRecord};
+use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId, Timestamp};
 use tokio::sync::oneshot;
 
 use crate::peers::pending::RequestKind;
 use crate::raft::driver::RaftDriver;
 use crate::raft::gateway::DriverEvent;
 use crate::raft::group::{GroupReplica, ReplicaInitialState};
-use crate::raft::machine::GroupStateMachine;
 use crate::raft::open;
 use crate::raft::pending::Requester;
-use crate::replica::group_rows::{GroupError, read_applied_state};
+use crate::replica::group_rows::GroupError;
 
 /// A learner can be promoted once it is at most this many entries behind.
 const MAX_CATCH_UP_ENTRIES: u64 = 64;
 
-/// Maximum number of group moves (reassignments of a group's replicas to other nodes) that a node
-/// proposes in one housekeeping round. The same limit applies separately to maintenance commands.
-const MAX_PROPOSALS_PER_ROUND: usize = 16;
+/// Maximum number of groups, among those that a node leads, that move to other nodes at once.
+const MAX_MOVES_IN_PROGRESS: usize = 128;
+
+/// The expiry indexes of a node get this fraction of the limit on unflushed rows, which follows
+/// `--memory`. By default that is 16 MiB, or about 100,000 keys.
+const EXPIRY_BUDGET_DIVISOR: usize = 8;
+
+/// The lower bound on one group's share of that budget.
+const MIN_EXPIRY_INDEX_BYTES: usize = 32 << 10;
+
+/// How large an empty expiry index may grow before the next round gives it a share of the budget.
+const MAX_UNUSED_EXPIRY_INDEX_BYTES: usize = 256 << 10;
+
+/// Maximum number of expired values in one command. Other groups wait while it is applied.
+const MAX_EXPIRIES_PER_COMMAND: usize = 500;
 
 /// Timeout for a proposal that is forwarded to the system group.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Sessions expire after one hour without use.
-const SESSION_IDLE_TIMEOUT: Timestamp = Timestamp::from_wall_ms(3600 * 1000);
 
 impl RaftDriver {
     /// Runs the driver's periodic maintenance, such as advancing snapshot transfers.
     pub(super) fn run_housekeeping(&mut self) {
         self.advance_outgoing_snapshots();
         self.prune_keyspace_copies();
-        self.repair_corrupt_replicas();
+        self.host.divide_log_budget(&self.deps.topology.load().up);
+        self.host.shrink_request_queues();
         self.request_snapshots_for_damaged_replicas();
         let Some(state) = self.latest_system_state() else {
             self.transfer_leadership_from_replicas_awaiting_snapshot();
             return self.update_stats();
         };
+        if std::mem::take(&mut self.has_deferred_start) {
+            self.create_keyspaces_and_start_replicas(&state);
+        }
         self.advance_forced_recoveries(&state);
+        self.host.track_shrinks(&state);
         self.reconcile_memberships(&state);
         self.transfer_leadership_from_replicas_awaiting_snapshot();
         self.balance_leaders(&state);
         self.propose_group_moves(&state);
         self.report_completed_group_moves(&state);
+        self.delete_orphaned_rows(&state);
         self.drop_removed_replicas(&state);
-        self.propose_maintenance(&state);
+        self.propose_session_expiry();
         self.propose_expiry_in_led_groups();
-        self.remove_dropped_keyspaces(&state);
+        self.propose_watermarks();
+        self.remove_dropped_keyspaces();
         self.update_stats();
     }
 
@@ -82,10 +96,10 @@ impl RaftDriver {
             return;
         }
         let state = Arc::clone(state);
+        self.pending_system = Some(Arc::clone(&state));
         // Create the new keyspaces in the store now, before requests can see the system state that
         // lists them.
         self.create_keyspaces_and_start_replicas(&state);
-        self.pending_system = Some(state);
     }
 
     /// Returns the latest applied system state, even if it is not durable yet.
@@ -106,8 +120,8 @@ impl RaftDriver {
         self.gateway.publish_system_state(state);
     }
 
-    /// Creates the keyspaces that `state` lists, and starts the replicas that it assigns to this
-    /// node.
+    /// Creates the keyspaces that `state` lists, starts the replicas that it assigns to this node,
+    /// and stops the replicas of dropped keyspaces.
     ///
     /// Each driver starts only the replicas of its own groups. Only the driver that runs the system
     /// group creates the keyspaces.
@@ -115,12 +129,14 @@ impl RaftDriver {
         if self.owns_group(GroupId::SYSTEM) {
             self.create_keyspaces_and_update_limits(state);
         }
+        self.remove_replicas_of_dropped_keyspaces(state);
+        // Discard earlier scan results now, before the leader of a shrinking group requests them.
+        self.host.track_shrinks(state);
         let local_id = self.deps.local_id;
         let incarnation = self.deps.incarnation;
         for (group, placement) in state.groups() {
-            // Only start replicas here, and never stop them. A replica that is no longer assigned
-            // to this node keeps running until its group has removed it, because its vote may be
-            // needed to commit that removal.
+            // A replica that is no longer assigned to this node keeps running until its group has
+            // removed it, because its vote may be needed to commit that removal.
             //
             // Skip a group that is undergoing a forced recovery with this node's replica as the
             // survivor. `advance_forced_recoveries` starts the group's new replica once the
@@ -165,10 +181,16 @@ impl RaftDriver {
         if let Some(init) = self.prepare_replica_initial_state(group, replica, initial_voters) {
             self.host.queue_wal_records(vec![open::first_wal_record_of_replica(&init)]);
             self.host.add_group(init);
+            if initial_voters.contains_key(&replica)
+                && self.should_be_first_leader(group, initial_voters)
+                && let Some(started) = self.host.group_mut(group)
+            {
+                started.raft.start_first_election();
+            }
         }
     }
 
-    /// Returns the initial state of a new replica, or `None` if it cannot be loaded.
+    /// Returns the initial state of a new replica, or `None` if it cannot be loaded now.
     ///
     /// If this node already has another replica of the group, that replica is removed and the new
     /// one inherits its applied state. This is safe because committed entries are the same for
@@ -181,6 +203,11 @@ impl RaftDriver {
     ) -> Option<ReplicaInitialState> {
         let init = match self.remove_replica(group) {
             Some(previous) => Ok(previous.into_replacement_state(replica)),
+            // The rows of a previous replica are still being deleted, so the store is outdated.
+            None if !self.host.has_written_all_rows(group) => {
+                self.has_deferred_start = true;
+                return None;
+            }
             None => {
                 let initial_voters = Some(initial_voters).filter(|all| all.contains_key(&replica));
                 let initial_voters =
@@ -197,16 +224,11 @@ impl RaftDriver {
             tracing::error!(%group, %error,
             "failed to start this node's replica of a Raft group")
         };
-        init.inspect_err(log).ok()
-    }
-
-    /// Permanently removes the local replica of a group.
-    fn remove_replica(&mut self, id: GroupId) -> Option<GroupReplica> {
-        let (group, responses) = self.host.remove_group(id)?;
-        self.send_responses(responses);
-        let removed = GroupRecord::for_removed_replica(id, group.replica);
-        self.host.queue_wal_records(vec![WalRecord::Group(removed)]);
-        Some(group)
+        let init = init.inspect_err(log).ok()?;
+        if group != GroupId::SYSTEM && init.restored.applied == LogIndex(0) && !init.installing {
+            self.delete_rows_without_applied_state(group);
+        }
+        Some(init)
     }
 
     /// Requests a snapshot from the leader for each local replica that has corrupt or partly
@@ -217,9 +239,11 @@ impl RaftDriver {
     fn request_snapshots_for_damaged_replicas(&mut self) {
         let now = self.host.now;
         for group in self.host.groups.values_mut() {
-            group
-                .incoming
-                .take_if(|incoming| !group.finishing_snapshot && incoming.is_abandoned(now));
+            group.incoming.take_if(|incoming| {
+                !group.finishing_snapshot
+                    && (incoming.is_abandoned(now)
+                        || incoming.is_from_former_leader(group.raft.leader()))
+            });
             if !group.installing || group.incoming.is_some() {
                 continue;
             }
@@ -246,6 +270,7 @@ impl RaftDriver {
     /// assigned set of replicas.
     fn reconcile_memberships(&mut self, state: &SystemState) {
         let up = self.deps.topology.load().up.clone();
+        let up_or_local = self.nodes_up_including_local();
         let change = |group: &GroupReplica| {
             let log = group.raft.log();
             if !group.raft.is_leader() || log.membership().is_joint() {
@@ -257,7 +282,9 @@ impl RaftDriver {
                     &eligible_system_group_voters(group, state, &up),
                     log.membership(),
                 ),
-                id => next_membership_toward_placement(group, state.groups().get(&id)?),
+                id => {
+                    next_membership_toward_placement(group, state.groups().get(&id)?, &up_or_local)
+                }
             };
             let Membership { voters, learners, .. } = log.membership();
             let is_reached = voters.iter().eq(target.voters.keys())
@@ -283,43 +310,19 @@ impl RaftDriver {
         }
     }
 
-    /// Proposes new placements (assignments of replicas to nodes) to match the hash ring. Only
-    /// groups led by this node are considered.
-    ///
-    /// A group gets a new placement only after its Raft membership matches its current placement.
-    /// The reason is that a node drops its old replica of a group when it is assigned a new one,
-    /// which is safe only if the old replica is no longer a voter.
+    /// Starts moving the groups that this node leads to the nodes that the system group has planned
+    /// for them. All moves of a round share one command.
     fn propose_group_moves(&mut self, state: &SystemState) {
-        let leads_any = self
-            .host
-            .groups
-            .values()
-            .any(|group| leads_group_with_assigned_membership(group, state));
-        if !leads_any || self.settled_ring_epoch == Some(state.epoch()) {
-            return;
+        let is_led = |id| self.host.group(id).is_some_and(|group| group.raft.is_leader());
+        let limit = self.share_of_limit(MAX_MOVES_IN_PROGRESS);
+        let moves = group_moves_to_start(state, is_led, &self.nodes_up_including_local(), limit);
+        if !moves.is_empty() {
+            self.propose_to_system_group(SystemCommand::PlaceGroups { moves });
         }
-        let pending_moves = pending_group_moves(state);
-        if pending_moves.is_empty() {
-            self.settled_ring_epoch = Some(state.epoch());
-        }
-        let is_led_here = |candidate: &&GroupMove| {
-            self.host
-                .group(candidate.group)
-                .is_some_and(|group| leads_group_with_assigned_membership(group, state))
-        };
-        let moves: Vec<GroupMove> = pending_moves
-            .iter()
-            .filter(is_led_here)
-            .take(self.share_of_limit(MAX_PROPOSALS_PER_ROUND))
-            .cloned()
-            .collect();
-        for GroupMove { group, expected_generation, nodes } in moves {
-            self.propose_to_system_group(SystemCommand::PlaceGroup {
-                group,
-                expected_generation,
-                nodes,
-            });
-        }
+    }
+
+    fn nodes_up_including_local(&self) -> BTreeSet<NodeId> {
+        self.deps.topology.load().up.iter().copied().chain([self.deps.local_id]).collect()
     }
 
     /// Reports completed moves to the system group, for the groups that this node leads. A move is
@@ -348,7 +351,9 @@ impl RaftDriver {
         let group = GroupId::SYSTEM;
         let local_id = self.deps.local_id;
         let transport = &self.deps.transport;
-        let leader = self.gateway.known_leader_of(group);
+        // Another node's outdated hint may name this node. No response would correct it here.
+        let is_plausible = |node: &NodeId| *node != local_id || self.gateway.is_led_locally(group);
+        let leader = self.gateway.known_leader_of(group).filter(is_plausible);
         if leader == Some(local_id) && self.owns_group(group) {
             return self.propose_without_waiting(group, command);
         }
@@ -375,62 +380,28 @@ impl RaftDriver {
         self.send(to, TrafficClass::Client, Message::Forward(forward));
     }
 
-    /// Drops the local replicas that have been removed from their groups.
-    fn drop_removed_replicas(&mut self, state: &SystemState) {
-        let local_id = self.deps.local_id;
-        let incarnation = self.deps.incarnation;
-        let is_removed = |group: &GroupReplica| {
-            let log = group.raft.log();
-            let is_assigned =
-                state.local_replica(group.id, local_id, incarnation) == Some(group.replica);
-            let is_committed = log.membership_index() <= group.raft.commit_index();
-            let has_voters = !log.membership().voters.is_empty();
-            let left_membership =
-                has_voters && is_committed && !log.membership().contains(group.replica);
-            // If a replica was unreachable during its removal, it never sees the membership change
-            // in its log. Detect that case from the system state, which no longer lists the replica
-            // for the group.
-            let placement = state.groups().get(&group.id);
-            let is_unassigned = placement.is_some_and(|placement| {
-                placement.is_converged() && !placement.replicas.contains_key(&group.replica)
-            });
-            // Drop a replica only after its pending rows have been written, because a later replica
-            // of the same group starts from the rows that it finds in the store.
-            !is_assigned
-                && (left_membership || is_unassigned)
-                && self.host.has_written_all_rows(group.id)
-        };
-        for id in self.host.group_ids_matching(is_removed) {
-            if let Some(GroupReplica { replica, .. }) = self.remove_replica(id) {
-                tracing::info!(group = %id, %replica, "dropped a replica that was removed from its group");
-            }
-        }
-    }
-
-    /// Proposes a maintenance command, if one is needed, for each group that this node leads. The
-    /// command either expires idle client sessions, or drops a keyspace that the system group has
-    /// already dropped.
-    fn propose_maintenance(&mut self, state: &SystemState) {
-        let now = Timestamp::from_wall_ms(self.deps.local.clock.corrected_wall_ms());
-        let idle_since = Timestamp(now.0.saturating_sub(SESSION_IDLE_TIMEOUT.0));
-        let led = self.host.groups.values().filter(|group| group.raft.is_leader());
-        let commands = led.filter_map(|group| {
-            Some((group.id, next_maintenance_command(group, state, idle_since)?))
-        });
-        let commands: Vec<(GroupId, Operation)> =
-            commands.take(self.share_of_limit(MAX_PROPOSALS_PER_ROUND)).collect();
-        for (group, operation) in commands {
-            let command = Command { timestamp: now, max_value_bytes: 0, session: None, operation };
-            self.propose_without_waiting(group, command.encode());
+    /// Divides this driver's memory for expiry indexes among the groups that have expiring values.
+    /// A group whose index is too small has to scan its rows to find them.
+    fn divide_expiry_index_budget(&mut self) {
+        let budget = self.share_of_limit(self.host.flush_backlog.max / EXPIRY_BUDGET_DIVISOR);
+        let users = self.host.groups.values().filter(|group| !group.expiry_index.is_empty());
+        let share = (budget / users.count().max(1)).max(MIN_EXPIRY_INDEX_BYTES);
+        for group in self.host.groups.values_mut() {
+            // Limit an unused index more tightly, because many may start to fill at once.
+            let is_used = !group.expiry_index.is_empty();
+            let max_bytes = if is_used { share } else { share.min(MAX_UNUSED_EXPIRY_INDEX_BYTES) };
+            group.expiry_index.set_max_bytes(max_bytes);
         }
     }
 
     /// Proposes the removal of expired values in the groups that this node leads. Without these
     /// proposals, a watch would report that a value has expired only when its key is next accessed.
     fn propose_expiry_in_led_groups(&mut self) {
-        let now_ms = self.deps.local.clock.corrected_wall_ms();
+        self.divide_expiry_index_budget();
+        let now_ms = self.deps.local.clock.confirmed_reached_ms();
         let is_due = |group: &GroupReplica| {
-            group.raft.is_leader() && !group.expiry_index.expired_entries(now_ms).is_empty()
+            let time_ms = group.time_after_advancing_to(now_ms);
+            group.raft.is_leader() && group.expiry_index.has_expired_entries(time_ms)
         };
         for id in self.host.group_ids_matching(is_due) {
             if let Some(group) = self.host.group_mut(id) {
@@ -439,74 +410,8 @@ impl RaftDriver {
         }
     }
 
-    /// Removes dropped keyspaces from the local store, by writing a drop record to the WAL for each
-    /// keyspace that the system group has dropped. If rows of such a keyspace reappear after a
-    /// restart, the record is written again.
-    fn remove_dropped_keyspaces(&mut self, state: &SystemState) {
-        if !self.owns_group(GroupId::SYSTEM) {
-            return;
-        }
-        let stored = self.deps.local.store.keyspaces();
-        self.dropping_keyspaces.retain(|keyspace| stored.contains(keyspace));
-        let droppable: Vec<KeyspaceId> = stored
-            .into_iter()
-            .filter(|keyspace| {
-                state.is_keyspace_dropped(*keyspace) && !self.dropping_keyspaces.contains(keyspace)
-            })
-            .filter(|keyspace| self.can_delete_keyspace_rows(*keyspace, state))
-            .collect();
-        self.dropping_keyspaces.extend(&droppable);
-        self.host.queue_wal_records(droppable.into_iter().map(WalRecord::DropKeyspace).collect());
-    }
-
-    /// Returns whether the rows of a dropped keyspace can be deleted because no local Raft group
-    /// needs them anymore.
-    ///
-    /// Each group commits the drop as an entry in its own log. Until the local replica has applied
-    /// that entry, the replica may still apply earlier commands on the keyspace. For those
-    /// commands, it needs the rows to compute the same results as the other replicas.
-    fn can_delete_keyspace_rows(&self, keyspace: KeyspaceId, state: &SystemState) -> bool {
-        let has_released = |group: &GroupReplica| match &group.machine {
-            GroupStateMachine::Strong(machine) => {
-                machine.applied_state().dropped.contains(&keyspace)
-            }
-            GroupStateMachine::System(_) => true,
-        };
-        let is_strong = state.dropped_strong_keyspaces().any(|dropped| dropped == keyspace);
-        let is_placed = |group: &&GroupReplica| state.groups().contains_key(&group.id);
-        !is_strong
-            || self.host.groups.values().filter(is_placed).all(has_released)
-                && self.have_other_drivers_applied_drop(keyspace, state)
-    }
-
-    /// Returns whether the Raft groups of this node's other drivers no longer need the rows of a
-    /// dropped keyspace.
-    ///
-    /// Each of those groups must have applied the drop, and its applied state must be durable.
-    /// Otherwise the rows could be deleted first, and after a crash the group would reapply earlier
-    /// commands without the rows. A replica also needs the rows if it is assigned to this node but
-    /// has not started yet, because it may still receive entries that precede the drop.
-    fn have_other_drivers_applied_drop(&self, keyspace: KeyspaceId, state: &SystemState) -> bool {
-        let local_id = self.deps.local_id;
-        let incarnation = self.deps.incarnation;
-        let local = &self.deps.local;
-        let logged: BTreeSet<GroupId> = local.committer.group_logs.lock().groups().collect();
-        let is_local = |group: GroupId| {
-            logged.contains(&group) || state.local_replica(group, local_id, incarnation).is_some()
-        };
-        let has_released = |group: GroupId| {
-            // If reading the group's applied state from the store could block, assume that the
-            // group still needs the rows. The next housekeeping round checks again.
-            let durable =
-                (!local.store.is_dirty()).then(|| read_applied_state(group, &local.store));
-            matches!(durable, Some(Ok(Some(durable))) if durable.dropped.contains(&keyspace))
-        };
-        let mut others = state.groups().keys().copied().filter(|group| !self.owns_group(*group));
-        others.all(|group| !is_local(group) || has_released(group))
-    }
-
     /// Proposes a command to a local replica without tracking its result.
-    fn propose_without_waiting(&mut self, id: GroupId, command: Bytes) {
+    pub(super) fn propose_without_waiting(&mut self, id: GroupId, command: Bytes) {
         let Some(group) = self.host.group_mut(id) else { return };
         // If the proposal fails and the command is still needed, the next housekeeping round
         // proposes it again.
@@ -517,13 +422,16 @@ impl RaftDriver {
 }
 
 impl GroupReplica {
-    /// Proposes commands that remove the values that have expired by `now_ms`.
+    /// Returns the time that the group has after applying a command with the time `now_ms`.
+    pub(super) fn time_after_advancing_to(&self, now_ms: u64) -> u64 {
+        self.machine.applied_state().time_ms.max(now_ms)
+    }
+
+    /// Proposes a command that advances the group's time to `now_ms`, which must be a confirmed
+    /// time, and removes the values that have expired by then.
     pub(super) fn propose_removal_of_expired_values(&mut self, now_ms: u64) {
-        let mut expired = self.expiry_index.expired_entries(now_ms);
-        // A command is rejected as a whole if one of its keyspaces has been dropped. So use one
-        // command per keyspace, to keep a dropped keyspace from preventing expiry in the others.
-        expired.sort_by_key(|(_, keyspace, _)| *keyspace);
-        for expiries in expired.chunk_by(|(_, one, _), (_, other, _)| one == other) {
+        let expired = self.expiry_index.expired_entries(self.time_after_advancing_to(now_ms));
+        for expiries in expired.chunks(MAX_EXPIRIES_PER_COMMAND) {
             // Remove each value by proposing a read of its key, because any access to an expired
             // value replaces it with a tombstone. Unlike a delete, a read is harmless if the key
             // has been overwritten in the meantime.
@@ -535,7 +443,7 @@ impl GroupReplica {
             };
             let operation = Operation::Write(expiries.iter().map(to_read).collect());
             let timestamp = Timestamp::from_wall_ms(now_ms);
-            let command = Command { timestamp, max_value_bytes: 0, session: None, operation };
+            let command = Command { timestamp, ..Command::new(operation) };
             // If the proposal fails, a later housekeeping round proposes these expiries again.
             if let Ok(entry) = self.raft.propose(command.encode()) {
                 self.expiry_index.on_deletion_proposed(entry, expiries);
@@ -555,23 +463,6 @@ fn leads_group_with_assigned_membership(group: &GroupReplica, state: &SystemStat
         && membership.learners.is_empty()
         && membership.voters.iter().eq(placement.replicas.keys())
         && log.membership_index() <= group.raft.commit_index()
-}
-
-/// Returns the next maintenance command that the group's leader should propose, if any.
-fn next_maintenance_command(
-    group: &GroupReplica,
-    state: &SystemState,
-    idle_since: Timestamp,
-) -> Option<Operation> {
-    let GroupStateMachine::Strong(machine) = &group.machine else { return None };
-    let dropped = &machine.applied_state().dropped;
-    if let Some(keyspace) =
-        state.dropped_strong_keyspaces().find(|keyspace| !dropped.contains(keyspace))
-    {
-        return Some(Operation::DropKeyspace { keyspace });
-    }
-    let oldest = machine.oldest_session_last_used_revision()?;
-    (oldest < Revision(idle_since.0)).then_some(Operation::ExpireSessions { idle_since })
 }
 
 /// Returns whether `replica` is at most [`MAX_CATCH_UP_ENTRIES`] entries behind the end of the
@@ -604,23 +495,31 @@ fn eligible_system_group_voters(
 /// assigned set of replicas.
 ///
 /// New replicas join as learners and are promoted once they have caught up. The old replicas are
-/// removed only after that.
+/// removed only after that, and only if a majority of the remaining ones are on nodes in `up`.
 fn next_membership_toward_placement(
     group: &GroupReplica,
     placement: &GroupPlacement,
+    up: &BTreeSet<NodeId>,
 ) -> TargetMembership {
     let membership = group.raft.log().membership();
-    let is_ready = |replica: &ReplicaId| {
+    let is_ready = |replica: &ReplicaId, node: &NodeId| {
+        plant!(ShardVotersPromotedEarly, return true);
         membership.voters.contains(replica)
-            || (membership.learners.contains(replica) && is_caught_up(group, Some(*replica)))
+            || (membership.learners.contains(replica)
+                && up.contains(node)
+                && is_caught_up(group, Some(*replica)))
     };
     let (mut voters, learners): (BTreeMap<_, _>, BTreeMap<_, _>) = placement
         .replicas
         .iter()
         .map(|(replica, node)| (*replica, *node))
-        .partition(|(replica, _)| is_ready(replica));
-    if !learners.is_empty() {
-        // Keep the existing voters until all new replicas can vote.
+        .partition(|(replica, node)| is_ready(replica, node));
+    if !learners.is_empty()
+        || !is_majority_up(&placement.nodes(), up)
+        || group.unapproved_shrink().is_some()
+    {
+        // Keep the existing voters until the assigned replicas can form a quorum without them, and
+        // do not depend on their rows.
         let current_voters = membership
             .voters
             .iter()

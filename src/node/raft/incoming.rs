@@ -1,9 +1,9 @@
 //! The receiving side of a Raft snapshot transfer.
 //!
-//! Rows are merged into the store chunk by chunk, so the replica's rows are inconsistent until the
-//! last chunk is written. In the meantime the replica applies no entries and serves no reads. A
-//! special row, the install marker, records that the snapshot is incomplete, so that the replica
-//! does not use the inconsistent rows after a crash.
+//! A snapshot replaces the replica's rows. The first chunk drops the user rows and sessions, and
+//! the last chunk replaces the applied state. In between, the replica applies no entries and serves
+//! no reads. A special row, the install marker, records that the snapshot is incomplete, so that
+//! the replica does not use the partial rows after a crash.
 //!
 //! During the transfer, the replica keeps its log and continues to vote. It normally cannot be
 //! elected, because its log lacks a committed entry (leader completeness, Ongaro 2014, section
@@ -12,7 +12,9 @@
 //! leadership, and transfers the leadership as soon as another replica has caught up.
 
 use coterie_core::message::{SnapshotChunk, SnapshotRejection};
-use coterie_core::types::{PartitionId, ReplicaId, Row, Timestamp};
+use coterie_core::plant;
+use coterie_core::types::{GroupId, ReplicaId, Timestamp};
+use coterie_storage::wal::WalRecord;
 
 use crate::replica::group_rows::snapshot_install_marker_row;
 
@@ -72,6 +74,11 @@ impl IncomingSnapshot {
         !self.writing && now >= self.last_chunk_tick + ABANDON_TICKS
     }
 
+    /// Returns whether another replica has become the leader, so that the sender will give up.
+    pub(crate) fn is_from_former_leader(&self, leader: Option<ReplicaId>) -> bool {
+        !self.writing && leader.is_some_and(|leader| leader != self.from)
+    }
+
     pub(crate) fn check_chunk(&mut self, chunk: &SnapshotChunk, now: u64) -> ChunkAction {
         self.last_chunk_tick = now;
         if !chunk.has_valid_checksum() {
@@ -94,36 +101,56 @@ impl IncomingSnapshot {
     }
 }
 
-/// Splits a snapshot chunk's rows into WAL records of at most `max_record_bytes`. A row that
-/// exceeds this limit by itself gets a record of its own.
+/// Returns the WAL records that store a snapshot chunk. Its rows are split into records of at most
+/// `max_record_bytes`, and a row that exceeds this limit by itself gets a record of its own.
 ///
-/// The install marker, a row that flags the snapshot as incomplete, is set before the rows of the
-/// first chunk and cleared after the rows of the last chunk. `set_at` and `cleared_at` are the
+/// A crash may persist any prefix of the records. The install marker is therefore set before
+/// anything is dropped, and cleared after the last row. `set_at` and `cleared_at` are the
 /// timestamps of these two writes.
-pub(crate) fn split_chunk_into_wal_records(
+pub(crate) fn wal_records_for_chunk(
     chunk: &SnapshotChunk,
     set_at: Timestamp,
     cleared_at: Timestamp,
     max_record_bytes: usize,
-) -> Vec<Vec<(PartitionId, Row)>> {
-    let partition = chunk.group.partition();
-    let set_marker = (chunk.number == 0).then(|| snapshot_install_marker_row(set_at, true));
-    let clear_marker = chunk.last.then(|| snapshot_install_marker_row(cleared_at, false));
-    let mut records = vec![Vec::new()];
-    let mut bytes = 0;
-    for row in set_marker.into_iter().chain(chunk.rows.iter().cloned()).chain(clear_marker) {
-        bytes += row.cost_bytes();
-        if bytes > max_record_bytes / 2 {
-            bytes = row.cost_bytes();
-            records.push(Vec::new());
-        }
-        records
-            .last_mut()
-            .expect("invariant: there is always at least one record")
-            .push((partition, row));
+) -> Vec<WalRecord> {
+    let group = chunk.group;
+    let marker = |at, is_set| WalRecord::Rows(vec![snapshot_install_marker_row(group, at, is_set)]);
+    let mut records = Vec::new();
+    if chunk.number == 0 {
+        records.push(marker(set_at, true));
+        let drops = wal_records_to_drop_rows(group);
+        plant!(SnapshotMerged, let drops = Vec::new());
+        records.extend(drops);
     }
-    records.retain(|rows| !rows.is_empty());
+    // The store keeps the higher version of a row, and the snapshot's applied state need not have
+    // one: a rebuilt replica may be at the same revision, and after a forced recovery at a higher
+    // one. The revisions of the system group are log indexes, which a snapshot never lowers.
+    if chunk.last && group != GroupId::SYSTEM {
+        let (keyspace, partition) = group.state_location();
+        records.push(WalRecord::DropPartition(keyspace, partition));
+    }
+    let mut rows = Vec::new();
+    let mut bytes = 0;
+    for row in &chunk.rows {
+        bytes += row.cost_bytes();
+        if bytes > max_record_bytes / 2 && !rows.is_empty() {
+            bytes = row.cost_bytes();
+            records.push(WalRecord::Rows(std::mem::take(&mut rows)));
+        }
+        rows.push(group.to_stored_row(row.clone()));
+    }
+    records.extend((!rows.is_empty()).then_some(WalRecord::Rows(rows)));
+    records.extend(chunk.last.then(|| marker(cleared_at, false)));
     records
+}
+
+/// Returns the WAL records that drop a group's user rows and sessions. The system group has none.
+pub(super) fn wal_records_to_drop_rows(group: GroupId) -> Vec<WalRecord> {
+    if group == GroupId::SYSTEM {
+        return Vec::new();
+    }
+    let locations = [group.data_location(), group.sessions_location()];
+    locations.map(|(keyspace, partition)| WalRecord::DropPartition(keyspace, partition)).into()
 }
 
 #[cfg(test)]
@@ -131,12 +158,13 @@ mod tests {
     use coterie_core::message::ChunkRoute;
     use coterie_core::raft::entry::{LogPosition, LogStart};
     use coterie_core::raft::membership::Membership;
-    use coterie_core::types::{GroupId, LogIndex, NodeId};
+    use coterie_core::types::{LogIndex, NodeId};
 
     use super::*;
 
     fn sample_chunk(transfer: u64, number: u32, last: bool) -> SnapshotChunk {
-        let route = ChunkRoute { group: GroupId(1), from: ReplicaId(1), to: ReplicaId(2) };
+        let route =
+            ChunkRoute { group: GroupId::for_test(1), from: ReplicaId(1), to: ReplicaId(2) };
         let membership = Membership::initial([(ReplicaId(1), NodeId(1))].into());
         let position = LogPosition::default();
         let membership_index = LogIndex(0);
@@ -177,14 +205,19 @@ mod tests {
     }
 
     #[test]
-    fn install_marker_is_set_by_first_chunk_and_cleared_by_last() {
-        let markers = |chunk: &SnapshotChunk| -> Vec<bool> {
-            let records = split_chunk_into_wal_records(chunk, Timestamp(5), Timestamp(6), 1 << 20);
-            records.iter().flatten().map(|(_, row)| row.record.value.is_some()).collect()
+    fn rows_are_dropped_only_while_the_install_marker_is_set() {
+        let steps = |chunk: &SnapshotChunk| -> Vec<&str> {
+            let records = wal_records_for_chunk(chunk, Timestamp(5), Timestamp(6), 1 << 20);
+            let describe = |record: &WalRecord| match record {
+                WalRecord::Rows(rows) if rows[0].1.record.value.is_some() => "set",
+                WalRecord::Rows(_) => "clear",
+                _ => "drop",
+            };
+            records.iter().map(describe).collect()
         };
-        assert_eq!(markers(&sample_chunk(1, 0, false)), vec![true]);
-        assert_eq!(markers(&sample_chunk(1, 1, false)), Vec::<bool>::new());
-        assert_eq!(markers(&sample_chunk(1, 2, true)), vec![false]);
-        assert_eq!(markers(&sample_chunk(1, 0, true)), vec![true, false]);
+        assert_eq!(steps(&sample_chunk(1, 0, false)), ["set", "drop", "drop"]);
+        assert!(steps(&sample_chunk(1, 1, false)).is_empty());
+        assert_eq!(steps(&sample_chunk(1, 2, true)), ["drop", "clear"]);
+        assert_eq!(steps(&sample_chunk(1, 0, true)), ["set", "drop", "drop", "drop", "clear"]);
     }
 }

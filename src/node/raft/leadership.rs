@@ -1,15 +1,20 @@
 //! Balances Raft leadership across nodes.
 //!
-//! Each group orders its nodes by preference, and its preferred leader is the first of them that
-//! has been up for several seconds. Leadership also moves away from drained nodes and from replicas
-//! with inconsistent rows. After a leadership transfer, a cooldown keeps the balancer from moving
-//! the group's leadership again. The cooldown is longer if an operator requested the transfer.
+//! The system group assigns each group a preferred leader, which gets the leadership once it has
+//! been up for several seconds. Until then, the next node in the group's preference order leads.
+//!
+//! Leadership also moves away from drained nodes, from nodes whose disk has stalled, and from
+//! replicas with inconsistent rows. After a leadership transfer, a cooldown keeps the balancer from
+//! moving the group's leadership again. The cooldown is longer if an operator requested the
+//! transfer.
 
 use std::collections::BTreeSet;
 
 use coterie_core::kv::RequestError;
+use coterie_core::plant;
 use coterie_core::system::SystemState;
 use coterie_core::system::placement::GroupPlacement;
+use coterie_core::system::planner::leader_preference_order;
 use coterie_core::types::{GroupId, NodeId, ReplicaId};
 
 use crate::raft::cooldowns::AUTO_TRANSFER_COOLDOWN;
@@ -21,24 +26,41 @@ use crate::raft::housekeeping::is_caught_up;
 /// round. It is small because each transfer leaves its group briefly without a leader.
 const MAX_TRANSFERS_PER_ROUND: usize = 4;
 
+/// A driver with many groups may exceed that limit, and transfer one in this many per round.
+const GROUPS_PER_TRANSFER: usize = 64;
+
 /// Maximum number of leadership transfers that a drained node starts at once. The limit keeps the
 /// resulting elections fast.
 const DRAIN_CONCURRENCY: usize = 32;
 
-/// Number of consecutive housekeeping rounds (one every half second) for which a node must be up
-/// before the balancer moves leadership to it.
+/// Number of consecutive housekeeping rounds (one every half second) for which a node must be up,
+/// with a disk that is not stalled, before the balancer moves leadership to it.
 const MIN_UP_ROUNDS: u32 = 6;
+
+/// Number of consecutive housekeeping rounds for which this node's disk must be stalled before the
+/// node transfers its leaderships. If other disks stalled at the same time, gossip reports that in
+/// the meantime.
+const MIN_STALLED_ROUNDS: u32 = 3;
 
 impl RaftDriver {
     /// For a few of the groups that this node leads, transfers leadership to the group's preferred
     /// leader.
     pub(super) fn balance_leaders(&mut self, state: &SystemState) {
         let topology = self.deps.topology.load();
-        self.rounds_up.retain(|node, _| topology.up.contains(node));
-        for node in &topology.up {
+        let healthy = &topology.up - &topology.stalled;
+        self.rounds_up.retain(|node, _| healthy.contains(node));
+        for node in &healthy {
             let rounds = self.rounds_up.entry(*node).or_insert(0);
             *rounds = rounds.saturating_add(1);
         }
+        if topology.stalled.contains(&self.deps.local_id) {
+            self.rounds_stalled = self.rounds_stalled.saturating_add(1);
+            if self.rounds_stalled >= MIN_STALLED_ROUNDS {
+                self.transfer_leadership_from_stalled_node(&healthy);
+            }
+            return;
+        }
+        self.rounds_stalled = 0;
         if topology.drained.contains(&self.deps.local_id) {
             // Keep transferring leadership away for as long as this node is drained. The node can
             // become a leader again by winning an election. Another node may also transfer
@@ -54,9 +76,10 @@ impl RaftDriver {
             (node != self.deps.local_id).then_some((group.id, node))
         };
         let moves = self.host.groups.values().filter(movable).filter_map(preferred);
-        for (group, node) in
-            moves.take(self.share_of_limit(MAX_TRANSFERS_PER_ROUND)).collect::<Vec<_>>()
-        {
+        let limit = self
+            .share_of_limit(MAX_TRANSFERS_PER_ROUND)
+            .max(self.host.groups.len() / GROUPS_PER_TRANSFER);
+        for (group, node) in moves.take(limit).collect::<Vec<_>>() {
             // Start the cooldown whether or not the transfer succeeds. Each attempt briefly blocks
             // proposals, so a failed one must not be retried right away.
             self.transfer_cooldowns.start(group, self.host.now, AUTO_TRANSFER_COOLDOWN);
@@ -64,13 +87,35 @@ impl RaftDriver {
         }
     }
 
-    /// Transfers leadership away from local replicas that are waiting for a snapshot or installing
-    /// one. Such a replica can win an election, but it cannot serve requests because its rows are
-    /// inconsistent. After the transfer, the new leader sends it a snapshot.
+    /// Transfers all leaderships away from this node, whose disk has stalled. `healthy` are the
+    /// nodes that are up and whose disk has not.
+    ///
+    /// A transfer needs no local disk write, because the followers can commit the leader's entries
+    /// without it. The election does need durable votes from a quorum. A group without a quorum of
+    /// healthy voters therefore keeps its leader, which may still be able to serve reads.
+    fn transfer_leadership_from_stalled_node(&mut self, healthy: &BTreeSet<NodeId>) {
+        plant!(StalledLeaderKept, return);
+        let can_elect_successor = |group: &GroupReplica| {
+            plant!(StalledLeaderLeavesWithoutQuorum, return true);
+            let membership = group.raft.log().membership();
+            membership.has_quorum(|replica| {
+                membership.node_hosting(replica).is_some_and(|node| healthy.contains(&node))
+            })
+        };
+        let led = |group: &GroupReplica| group.raft.is_leader() && can_elect_successor(group);
+        for group in self.host.group_ids_matching(led) {
+            self.transfer_leadership_to_any_voter(group);
+        }
+    }
+
+    /// Transfers leadership away from local replicas that cannot apply entries without a snapshot.
+    ///
+    /// Such a replica can win an election, but it cannot serve requests. The transfer discards no
+    /// rows, so it does not wait until another replica has been verified.
     pub(super) fn transfer_leadership_from_replicas_awaiting_snapshot(&mut self) {
-        for group in
-            self.host.group_ids_matching(|group| group.raft.is_leader() && group.installing)
-        {
+        let is_stuck =
+            |group: &GroupReplica| group.raft.is_leader() && group.needs_snapshot_to_apply();
+        for group in self.host.group_ids_matching(is_stuck) {
             if self.transfer_leadership_to_any_voter(group) {
                 tracing::info!(%group, "transferring leadership because the local replica is incomplete");
             }
@@ -101,7 +146,7 @@ impl RaftDriver {
     fn nodes_eligible_for_leadership(&self) -> BTreeSet<NodeId> {
         let local_id = self.deps.local_id;
         let topology = self.deps.topology.load();
-        let mut eligible_nodes: BTreeSet<NodeId> = &topology.up - &topology.drained;
+        let mut eligible_nodes: BTreeSet<NodeId> = &topology.up - &topology.nodes_to_avoid();
         eligible_nodes.retain(|node| *node != local_id && self.deps.transport.is_connected(*node));
         eligible_nodes
     }
@@ -115,7 +160,7 @@ impl RaftDriver {
     pub(super) fn transfer_leadership_to_any_voter(&mut self, id: GroupId) -> bool {
         let eligible_nodes = self.nodes_eligible_for_leadership();
         let Some(group) = self.host.group(id) else { return false };
-        let mut candidates = leader_preference_order(id, voting_nodes(group));
+        let mut candidates = self.order_by_leader_preference(id, voting_nodes(group));
         candidates.retain(|node| {
             let replica = voter_on_node(group, *node);
             eligible_nodes.contains(node)
@@ -132,6 +177,7 @@ impl RaftDriver {
     }
 
     fn try_transfer_leadership(&mut self, group: GroupId, node: NodeId) -> bool {
+        self.idle_rounds.reset();
         let result = self.transfer_leadership(group, node, false);
         if let Err(RequestError::NoLeader { reason, .. } | RequestError::Rejected { reason }) =
             &result
@@ -147,9 +193,18 @@ impl RaftDriver {
     /// is up to date.
     fn preferred_leader(&self, group: &GroupReplica, placement: &GroupPlacement) -> Option<NodeId> {
         let local_id = self.deps.local_id;
+        let preferred = placement.preferred_leader;
+        if preferred == local_id && !placement.is_moving() {
+            return Some(local_id);
+        }
+        let mut nodes = leader_preference_order(group.id, Some(preferred), placement.nodes());
+        // The preferred leader of a moving group may not be a voter yet. Keep the leadership until
+        // it is, instead of transferring it twice.
+        if placement.is_moving() {
+            nodes.sort_by_key(|node| (*node != preferred, *node != local_id));
+        }
         let topology = self.deps.topology.load();
-        let nodes = leader_preference_order(group.id, placement.nodes()).into_iter();
-        nodes.filter(|node| !topology.drained.contains(node)).find(|node| {
+        nodes.into_iter().filter(|node| !topology.drained.contains(node)).find(|node| {
             let log = group.raft.log();
             let replica = placement.replica_on(*node);
             let is_voter = |replica: &ReplicaId| log.membership().voters.contains(replica);
@@ -163,6 +218,29 @@ impl RaftDriver {
                 term == Some(group.raft.term()) && self.is_replica_up_to_date(group, replica);
             *node == local_id || (is_stable && is_replicating)
         })
+    }
+
+    /// Returns whether this node should start the first election of a new group, because it is the
+    /// most preferred of the initial voters that are up.
+    pub(super) fn should_be_first_leader(
+        &self,
+        group: GroupId,
+        voters: &std::collections::BTreeMap<ReplicaId, NodeId>,
+    ) -> bool {
+        let local_id = self.deps.local_id;
+        let topology = self.deps.topology.load();
+        let is_usable = |node: &NodeId| {
+            (*node == local_id || topology.up.contains(node)) && !topology.drained.contains(node)
+        };
+        let nodes = self.order_by_leader_preference(group, voters.values().copied().collect());
+        nodes.into_iter().find(is_usable) == Some(local_id)
+    }
+
+    /// Sorts the nodes of a group by their preference as its leader.
+    fn order_by_leader_preference(&self, group: GroupId, nodes: BTreeSet<NodeId>) -> Vec<NodeId> {
+        let state = self.latest_system_state();
+        let preferred = state.and_then(|state| Some(state.groups().get(&group)?.preferred_leader));
+        leader_preference_order(group, preferred, nodes)
     }
 
     /// Returns whether a replica has nearly the whole log and is not receiving a snapshot from this
@@ -208,10 +286,26 @@ impl RaftDriver {
                 name(to)
             ));
         };
+        // The receiver of a snapshot has dropped its rows, and a new leader would start it over.
+        if self.outgoing_snapshots.contains_key(&(id, target)) {
+            return rejected(format!(
+                "cannot transfer leadership: node {} is receiving a snapshot; retry later",
+                name(to)
+            ));
+        }
+        if to != self.deps.local_id && self.deps.topology.load().stalled.contains(&to) {
+            return rejected(format!(
+                "cannot transfer leadership: the disk of node {} is stalled",
+                name(to)
+            ));
+        }
         // Raft rejects the transfer if another one is in progress, so report a failure as the
         // retryable error `NoLeader`.
         let result = group.raft.transfer_leader(target, is_manual);
-        result.map_err(|error| RequestError::NoLeader { group: id, reason: error.to_string() })
+        result.map_err(|error| RequestError::NoLeader {
+            group: self.gateway.group_name(id),
+            reason: error.to_string(),
+        })
     }
 }
 
@@ -227,13 +321,4 @@ fn voter_on_node(group: &GroupReplica, node: NodeId) -> Option<ReplicaId> {
 fn voting_nodes(group: &GroupReplica) -> BTreeSet<NodeId> {
     let membership = group.raft.log().membership();
     membership.voters.iter().filter_map(|replica| membership.node_hosting(*replica)).collect()
-}
-
-/// Returns a group's nodes in order of leader preference. The order is rotated by the group ID, so
-/// that leaders are spread evenly.
-fn leader_preference_order(group: GroupId, nodes: BTreeSet<NodeId>) -> Vec<NodeId> {
-    let mut nodes: Vec<NodeId> = nodes.into_iter().collect();
-    let first = usize::from(group.0) % nodes.len().max(1);
-    nodes.rotate_left(first);
-    nodes
 }

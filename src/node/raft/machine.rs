@@ -1,5 +1,5 @@
-//! The replicated state machine of a Raft group: either a partition of the strong keyspaces, or the
-//! system state.
+//! The replicated state machine of a Raft group: either a shard of a strong keyspace, or the system
+//! state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coterie_core::group::WriteRejection;
 use coterie_core::group::applied_state::AppliedState;
+use coterie_core::group::apply_batch::EntryRows;
 use coterie_core::group::command::{Command, Operation};
 use coterie_core::group::machine::{ApplyError, StateMachine};
 use coterie_core::group::reply::CommandReply;
@@ -24,7 +25,7 @@ use crate::replica::group_rows::GroupError;
 
 /// The state machine to which a Raft group applies its committed entries.
 pub(crate) enum GroupStateMachine {
-    /// The keys of all strong keyspaces in one partition.
+    /// The keys of one shard of a strong keyspace.
     Strong(Box<StateMachine>),
     /// The cluster metadata.
     System(Box<SystemStateMachine>),
@@ -32,7 +33,7 @@ pub(crate) enum GroupStateMachine {
 
 /// The result of applying a Raft log entry. The first element is the encoded reply to the proposer,
 /// if the entry is a command. The second is the rows that the entry changed.
-type ApplyOutput = (Option<Bytes>, Vec<Row>);
+type ApplyOutput = (Option<Bytes>, EntryRows);
 
 /// Validates a command from a peer before it enters the log.
 ///
@@ -43,8 +44,10 @@ pub(crate) fn validate_command(group: GroupId, command: &[u8]) -> Option<Bytes> 
         return Some(encode_system_command_outcome(&Err(SystemRequest::decode(command).err()?)));
     }
     let detail = match Command::decode(command) {
-        Ok(Command { operation: Operation::Write(_), .. }) => return None,
-        Ok(_) => "only the group's leader may expire sessions and drop keyspaces".to_owned(),
+        Ok(Command { operation: Operation::Write(_) | Operation::ResetTime, .. }) => return None,
+        Ok(Command { operation: Operation::RaiseRevision { .. }, .. }) => return None,
+        Ok(Command { operation: Operation::HoldTombstones { .. }, .. }) => return None,
+        Ok(_) => "only the group's leader may expire sessions".to_owned(),
         Err(error) => error.to_string(),
     };
     Some(CommandReply::Rejected(WriteRejection::Malformed { detail }).encode())
@@ -61,10 +64,9 @@ pub(crate) fn is_valid_snapshot_row(group: GroupId, row: &Row) -> bool {
                 .is_ok_and(|state| state.is_some())
         }
         KeyspaceId::GROUP => AppliedState::from_row(row).is_ok(),
+        _ if group == GroupId::SYSTEM => false,
         KeyspaceId::SESSIONS => Session::from_row(row).is_ok(),
-        keyspace => {
-            !keyspace.merge_strategy().is_crdt() && StoredValue::from_record(&row.record).is_ok()
-        }
+        keyspace => keyspace == group.keyspace && StoredValue::from_record(&row.record).is_ok(),
     }
 }
 
@@ -74,9 +76,14 @@ fn encode_system_command_outcome(outcome: &Result<SystemReply, SystemRejection>)
 }
 
 impl GroupStateMachine {
-    pub(crate) fn new_strong(applied: AppliedState, sessions: Vec<Session>) -> GroupStateMachine {
+    pub(crate) fn new_strong(
+        group: GroupId,
+        applied: AppliedState,
+        sessions: Vec<Session>,
+    ) -> GroupStateMachine {
         let limits = SessionLimits::default();
         GroupStateMachine::Strong(Box::new(StateMachine::new(
+            group.keyspace,
             applied,
             sessions.into_iter(),
             limits,
@@ -84,10 +91,13 @@ impl GroupStateMachine {
     }
 
     /// Applies the next entry. On error, the state is unchanged and the entry can be retried.
+    ///
+    /// The reply may be omitted unless `needs_reply` is set. Only the proposer's replica needs it.
     pub(crate) fn apply(
         &mut self,
         entry: &Entry,
         rows: &GroupRows<'_>,
+        needs_reply: bool,
     ) -> Result<ApplyOutput, GroupError> {
         match self {
             GroupStateMachine::System(machine) => machine.apply(entry),
@@ -96,8 +106,18 @@ impl GroupStateMachine {
                     ApplyError::ReadFailed { source, .. } => source,
                     other => GroupError::Entry { detail: other.to_string() },
                 })?;
-                Ok((applied.reply.map(|reply| reply.encode()), applied.rows))
+                let reply = applied.reply.as_ref().filter(|_| needs_reply);
+                Ok((reply.map(CommandReply::encode), applied.rows))
             }
+        }
+    }
+
+    /// Marks the replica as corrupt if `error` reports a corrupt row. The verifier repairs it.
+    pub(crate) fn on_read_error(&mut self, error: &GroupError) {
+        if let GroupStateMachine::Strong(machine) = self
+            && error.is_corruption()
+        {
+            machine.on_unreadable_row();
         }
     }
 
@@ -105,7 +125,7 @@ impl GroupStateMachine {
     pub(crate) fn keys_read_by(&self, entry: &Entry) -> Vec<(KeyspaceId, Key)> {
         match (self, &entry.payload) {
             (GroupStateMachine::Strong(_), Payload::Command(command)) => {
-                let command = Command::decode(command);
+                let command = Command::decode_shared(command);
                 command.map(|command| command.keys_to_read().collect()).unwrap_or_default()
             }
             _ => Vec::new(),
@@ -192,7 +212,7 @@ impl SystemStateMachine {
 
     fn apply(&mut self, entry: &Entry) -> Result<ApplyOutput, GroupError> {
         let mut reply = None;
-        let mut rows = Vec::new();
+        let mut rows = EntryRows::new();
         let mut next = None;
         if let Payload::Command(command) = &entry.payload {
             let state = self.state.as_ref().ok_or_else(|| GroupError::Entry {

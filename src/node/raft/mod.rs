@@ -1,6 +1,6 @@
 //! Runs this node's Raft groups (multi-Raft).
 //!
-//! The groups are sharded across driver tasks, one for every two worker threads. The main modules
+//! The groups are divided among driver tasks, one for every two worker threads. The main modules
 //! are:
 //!
 //! * `driver`: the task that drains its inbox, steps the Raft state machines, and performs the
@@ -12,14 +12,17 @@
 //! tick clock.
 
 mod batch;
+mod campaigns;
 pub(crate) mod client;
 mod cooldowns;
+mod digests;
 pub(crate) mod driver;
 pub(crate) mod fetch;
 pub(crate) mod gateway;
 pub(crate) mod group;
 pub(crate) mod host;
 mod housekeeping;
+mod idle_rounds;
 mod incoming;
 mod leadership;
 pub(crate) mod machine;
@@ -27,11 +30,19 @@ pub(crate) mod open;
 mod outgoing;
 mod overlay;
 pub(crate) mod pending;
+mod quiet;
+mod quiet_groups;
 mod recovery;
+mod reduced_housekeeping;
+mod removal;
 pub mod report;
+mod sessions;
+mod shrinks;
 mod snapshots;
 pub(crate) mod startup;
 pub(crate) mod strong;
 pub(crate) mod system;
 mod timers;
+pub(crate) mod verify_events;
 pub(crate) mod watches;
+mod watermarks;

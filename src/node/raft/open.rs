@@ -2,15 +2,14 @@
 //! scratch.
 
 use coterie_core::group::applied_state::AppliedState;
+use coterie_core::group::digest::StateDigest;
 use coterie_core::group::expiry::ExpiryIndex;
 use coterie_core::group::sessions::Session;
 use coterie_core::plant;
 use coterie_core::raft::entry::{Entry, HardState, LogPosition, Payload, RestoredState};
 use coterie_core::raft::membership::Membership;
 use coterie_core::system::SystemState;
-use coterie_core::types::{
-    GroupId, KeyspaceId, KeyspacePartition, LogIndex, ReplicaId, Revision, Row, Term,
-};
+use coterie_core::types::{GroupId, KeyspaceId, LogIndex, ReplicaId, Revision, Row, Term};
 use coterie_storage::group_log::{GroupLogs, StoredLog};
 use coterie_storage::store::Store;
 use coterie_storage::wal::{GroupRecord, WalRecord};
@@ -54,7 +53,25 @@ fn open_group(
     plant!(ForgetVoteOnRestart, let hard_state =
         HardState { commit: hard_state.commit, ..HardState::default() });
     let applied = read_applied_state(group, store)?;
-    let applied = applied.unwrap_or_else(|| AppliedState::initial(start.membership.clone()));
+    let installing = is_installing_snapshot(group, store)?;
+    let mut applied = applied.unwrap_or_else(|| {
+        let initial = AppliedState::initial(start.membership.clone());
+        // The last chunk of a snapshot drops the applied state before it writes the new one. After
+        // a crash in between, the log and the vote are intact, and another snapshot is awaited.
+        match installing {
+            true => AppliedState { position: start.position, ..initial },
+            false => initial,
+        }
+    });
+    if applied.position.index < start.position.index && group != GroupId::SYSTEM {
+        // The log is compacted only up to a durable applied state, so the storage engine has lost
+        // or reverted that row. Keep the log, the vote and the remaining rows, and start as a
+        // corrupt replica. The verifier reports it, and rebuilds it if another one is intact.
+        applied.position = start.position;
+        applied.membership = start.membership.clone();
+        applied.membership_index = start.membership_index;
+        applied.digest = StateDigest::LOST;
+    }
     if applied.position.index < start.position.index {
         // The applied index in the store is before the start of the Raft log, so the storage engine
         // has lost data. The log cannot rebuild that data, because the necessary entries have been
@@ -70,13 +87,15 @@ fn open_group(
         has_other_voters(replica, [&start.membership, &applied.membership], &entries);
     let mut restored =
         RestoredState { hard_state, start, entries, applied: applied.position.index };
-    // If the stored rows reflect entries beyond the end of the Raft log, discard the log's entries
-    // and make the log start at the last applied entry.
-    if applied.position.index > last {
+    // If the stored rows come from a snapshot whose last entry is not in the Raft log, discard the
+    // log's entries and make the log start at that entry.
+    let conflicts = |entry: &Entry| {
+        entry.index == applied.position.index && entry.term != applied.position.term
+    };
+    if applied.position.index > last || restored.entries.iter().any(conflicts) {
         restored.start = log_start_of(&applied);
         restored.entries.clear();
     }
-    let installing = is_installing_snapshot(group, store)?;
     build_replica_initial_state(
         group,
         replica,
@@ -108,7 +127,7 @@ fn build_replica_initial_state(
                 "this node's replica of a Raft group is corrupt; waiting for a snapshot from \
                  the leader to replace it");
             installing = true;
-            GroupStateMachine::new_strong(applied, Vec::new())
+            GroupStateMachine::new_strong(id, applied, Vec::new())
         }
         loaded => loaded?,
     };
@@ -137,12 +156,12 @@ pub(crate) fn load_state_machine(
         let machine = SystemStateMachine::new(load_system_state(store)?, applied);
         return Ok(GroupStateMachine::System(Box::new(machine)));
     }
-    Ok(GroupStateMachine::new_strong(applied, load_sessions(group, store)?))
+    Ok(GroupStateMachine::new_strong(group, applied, load_sessions(group, store)?))
 }
 
 pub(crate) fn load_system_state(store: &Store) -> Result<Option<SystemState>, GroupError> {
     let group = GroupId::SYSTEM;
-    let partition_key = (KeyspaceId::GROUP, group.partition());
+    let partition_key = group.state_location();
     let record = store.read_monotonic(partition_key, &SystemStateMachine::system_state_key())?;
     SystemStateMachine::decode_system_state(record.as_ref())
         .map_err(|error| GroupError::Rows { group, detail: error.to_string() })
@@ -197,8 +216,7 @@ pub(crate) fn bootstrap_system_group(state: SystemState) -> (ReplicaInitialState
     let overlay = RowOverlay::new(applied.revision);
     let machine =
         GroupStateMachine::System(Box::new(SystemStateMachine::new(Some(state), applied)));
-    let partition = group.partition();
-    let rows = machine.metadata_rows().into_iter().map(|row| (partition, row)).collect();
+    let rows = machine.metadata_rows().into_iter().map(|row| group.to_stored_row(row)).collect();
     let id = group;
     let expiry_index = ExpiryIndex::default();
     let installing = false;
@@ -216,27 +234,8 @@ pub(crate) fn first_wal_record_of_replica(init: &ReplicaInitialState) -> WalReco
     WalRecord::Group(GroupRecord::for_new_replica(group, replica, *hard_state, start.clone()))
 }
 
-/// Returns whether a partition contains any row newer than `revision`.
-pub(crate) fn has_rows_newer_than(
-    revision: Revision,
-    partition_key: KeyspacePartition,
-    store: &Store,
-) -> Result<bool, GroupError> {
-    let mut after = None;
-    loop {
-        let page = store.scan(partition_key, after.as_ref(), PAGE_BYTES)?;
-        if page.rows.iter().any(|(_, record)| record.version > revision.into()) {
-            return Ok(true);
-        }
-        after = page.rows.last().map(|(key, _)| key.clone());
-        if page.done || after.is_none() {
-            return Ok(false);
-        }
-    }
-}
-
 fn load_sessions(group: GroupId, store: &Store) -> Result<Vec<Session>, GroupError> {
-    let partition_key = (KeyspaceId::SESSIONS, group.partition());
+    let partition_key = group.sessions_location();
     let mut sessions = Vec::new();
     let mut after = None;
     loop {

@@ -2,13 +2,13 @@
 //! is too far behind to catch up from the log. A keyspace copy is for a local task, such as a
 //! backup.
 //!
-//! The partition is read page by page, and commands continue to be applied during the read. The
+//! The shard is read page by page, and commands continue to be applied during the read. The
 //! keys that these commands change are tracked, and their rows are sent again after the last page.
 //! No command is applied while the final chunk is being built, and that chunk names the last
 //! applied entry. All chunks together are therefore exactly the state at that entry.
 //!
 //! The order of the chunks does not matter, because the receiver keeps the highest revision of each
-//! row, and deletions are sent as tombstone rows.
+//! row, and a key that is deleted during the transfer is sent as a tombstone.
 //!
 //! For a keyspace copy, the local task itself reads the pages from the store, so that the Raft
 //! driver does not have to. If the local task sees a row twice, it keeps the later version.
@@ -16,8 +16,9 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use coterie_core::message::{ChunkRoute, ScanPage, SnapshotChunk};
+use coterie_core::plant;
 use coterie_core::types::{
-    GroupId, Key, KeyspaceId, LogIndex, NodeId, ReplicaId, Revision, Row, Term,
+    GroupId, Key, KeyspaceId, LogIndex, NodeId, Record, ReplicaId, Revision, Row, Term,
 };
 use coterie_storage::store::Store;
 use tokio::sync::oneshot;
@@ -114,7 +115,7 @@ impl OutgoingSnapshot {
         let (rows, start) = match self.keyspaces.front().copied() {
             Some(keyspace) => (self.read_page(group, store, keyspace)?, None),
             None => {
-                let ChangedRows { mut rows, through } =
+                let ChangedRows { mut rows, through, .. } =
                     take_changed_rows(&mut self.changed, group, store, self.chunk_bytes)?;
                 if through.is_some() {
                     rows.extend(group.machine.metadata_rows());
@@ -135,11 +136,9 @@ impl OutgoingSnapshot {
     ) -> Result<Vec<Row>, GroupError> {
         let page = match self.page.take() {
             Some(page) => page,
-            None => store.scan(
-                (keyspace, group.id.partition()),
-                self.after.as_ref(),
-                self.chunk_bytes,
-            )?,
+            None => {
+                store.scan(group.id.location_of(keyspace), self.after.as_ref(), self.chunk_bytes)?
+            }
         };
         if let Some(key) = page.first_corrupt_key_without_row().cloned() {
             return Err(GroupError::Corrupt { keyspace, key });
@@ -161,6 +160,8 @@ pub(crate) struct ChangedRows {
     pub(crate) rows: Vec<Row>,
     /// The revision as of which the whole copy is consistent. Set only on the final batch.
     pub(crate) through: Option<Revision>,
+    /// The group's current tombstone watermark.
+    pub(crate) watermark: Revision,
 }
 
 /// Removes a batch of keys from `changed` and returns their current rows. `chunk_bytes` limits the
@@ -171,21 +172,26 @@ fn take_changed_rows(
     store: &Store,
     chunk_bytes: usize,
 ) -> Result<ChangedRows, GroupError> {
+    let applied = group.machine.applied_state();
     let fits_final_chunk = changed.len() <= MAX_FINAL_ROWS;
     let mut rows = Vec::new();
     let mut bytes = 0;
     while bytes < chunk_bytes
         && let Some((keyspace, key)) = changed.pop_first()
     {
-        if let Some(record) = group.row_view(store).read_record(keyspace, &key)? {
-            let row = Row { keyspace, key, record };
-            bytes += row.cost_bytes();
-            rows.push(row);
-        }
+        let record = group.row_view(store).read_record(keyspace, &key)?;
+        plant!(RemovedTombstoneNotSent if record.is_none(), continue);
+        // A changed key has no row if it was deleted and its tombstone has been removed already.
+        // Its earlier value may have been sent, so send an equivalent tombstone.
+        let watermark = applied.tombstone_watermark(keyspace);
+        let record = record.unwrap_or_else(|| Record::new(watermark.into(), None));
+        let row = Row { keyspace, key, record };
+        bytes += row.cost_bytes();
+        rows.push(row);
     }
     let is_final = fits_final_chunk && changed.is_empty();
-    let through = is_final.then(|| group.machine.applied_state().revision);
-    Ok(ChangedRows { rows, through })
+    let through = is_final.then_some(applied.revision);
+    Ok(ChangedRows { rows, through, watermark: applied.tombstones.watermark })
 }
 
 /// A handle to a keyspace copy from a Raft group. A local task, such as a backup, holds the handle
@@ -195,6 +201,8 @@ fn take_changed_rows(
 pub(crate) struct KeyspaceCopyHandle {
     pub(super) group: GroupId,
     pub(super) id: u64,
+    /// The group's tombstone watermark when the copy started.
+    pub(crate) watermark: Revision,
     leadership: oneshot::Receiver<()>,
 }
 
@@ -231,10 +239,11 @@ impl KeyspaceCopyTracker {
         let mut changed = group.overlay.keys();
         changed.retain(|(row_keyspace, _)| *row_keyspace == keyspace);
         let term = group.raft.term();
+        let watermark = group.machine.applied_state().tombstones.watermark;
         let group = group.id;
         (
             KeyspaceCopyTracker { group, keyspace, term, changed, task },
-            KeyspaceCopyHandle { group, id, leadership },
+            KeyspaceCopyHandle { group, id, watermark, leadership },
         )
     }
 

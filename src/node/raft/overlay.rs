@@ -11,7 +11,7 @@ use coterie_core::group::StoredValueError;
 use coterie_core::group::row_source::RowSource;
 use coterie_core::group::stored::StoredValue;
 use coterie_core::message::{GroupResponse, ListPage, ListRange};
-use coterie_core::types::{Key, KeyspaceId, PartitionId, Record, Revision, Row};
+use coterie_core::types::{GroupId, Key, KeyspaceId, Record, Revision, Row};
 use coterie_storage::store::{Store, StoreError};
 
 use crate::raft::fetch::FetchTracker;
@@ -58,8 +58,20 @@ impl RowOverlay {
         self.rows.keys().cloned().collect()
     }
 
+    /// Returns the rows of a keyspace after the key `after`, in key order.
+    pub(super) fn rows_after<'a>(
+        &'a self,
+        keyspace: KeyspaceId,
+        after: Option<&'a Key>,
+    ) -> impl Iterator<Item = (&'a Key, &'a Record)> {
+        let from = self.rows.range((keyspace, after.cloned().unwrap_or_default())..);
+        let rows = from.take_while(move |((row_keyspace, _), _)| *row_keyspace == keyspace);
+        rows.map(|((_, key), record)| (key, record)).filter(move |(key, _)| Some(*key) != after)
+    }
+
     /// Merges the overlay's rows into `stored`, a page of rows listed from the store. Returns a
-    /// list response with those rows of the merged page that have a value as of `revision`.
+    /// list response with those rows of the merged page that have a value at `time_ms`, the
+    /// group's time.
     ///
     /// The Raft driver task calls this method only between commands, so the page never shows a
     /// partly applied command. Pages are kept small because the driver's other groups cannot make
@@ -69,7 +81,7 @@ impl RowOverlay {
         keyspace: KeyspaceId,
         range: &ListRange,
         stored: ListPage,
-        revision: Revision,
+        time_ms: u64,
     ) -> Result<GroupResponse, StoredValueError> {
         let ListPage { rows, reached: last_key } = stored;
         let mut rows: BTreeMap<Key, Record> = rows.into_iter().collect();
@@ -83,7 +95,7 @@ impl RowOverlay {
         let mut sets = Vec::new();
         for (key, record) in rows {
             let stored = StoredValue::from_record(&record)?;
-            if stored.is_live_at(revision) {
+            if stored.is_live_at(time_ms) {
                 sets.extend(stored.is_set.then(|| key.clone()));
                 let record = Record { value: stored.value, ..record };
                 page.rows.push((key, range.strip_value_if_keys_only(record)));
@@ -105,7 +117,7 @@ pub(crate) struct GroupRows<'a> {
     /// The rows that were read from the store in the background, for the commands that are about to
     /// be applied.
     pub(crate) fetches: &'a FetchTracker,
-    pub(crate) partition: PartitionId,
+    pub(crate) group: GroupId,
 }
 
 impl GroupRows<'_> {
@@ -117,7 +129,7 @@ impl GroupRows<'_> {
     ) -> Result<Option<Record>, StoreError> {
         match self.overlay.get(keyspace, key) {
             Some(record) => Ok(Some(record.clone())),
-            None => self.store.read_monotonic((keyspace, self.partition), key),
+            None => self.store.read_monotonic(self.group.location_of(keyspace), key),
         }
     }
 
@@ -137,7 +149,9 @@ impl GroupRows<'_> {
             None if self.fetches.is_last_fetch_truncated() => {
                 Ok(Some(self.read_record(keyspace, key)?))
             }
-            None => Ok(self.store.read_monotonic_nonblocking((keyspace, self.partition), key)?),
+            None => {
+                Ok(self.store.read_monotonic_nonblocking(self.group.location_of(keyspace), key)?)
+            }
         }
     }
 }

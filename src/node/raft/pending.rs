@@ -1,7 +1,7 @@
 //! The pending requests of one group: proposals that wait for their entry to be applied, and reads
 //! that wait for their read index.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 
 use coterie_core::message::{
     ForwardRejection, ForwardReply, GroupResponse, ListRange, Message, RequestId, TrafficClass,
@@ -68,20 +68,22 @@ pub(crate) enum ReadTarget {
 const MAX_PENDING_READS: usize = 8192;
 
 /// The proposals and reads of one replica that are waiting for a response.
+///
+/// Each queue is sorted by the first field of its elements. Requests normally arrive and complete
+/// in that order.
 #[derive(Debug, Default)]
 pub(crate) struct PendingRequests {
-    /// Proposals by their log position.
-    pub(super) proposals: BTreeMap<LogPosition, Requester>,
+    /// Proposals, with their log position.
+    proposals: VecDeque<(LogPosition, Requester)>,
     /// The term of the last applied entry. `proposals` contains no proposal from an earlier term,
     /// because such proposals can no longer commit, and their requesters have already received an
     /// error.
     term: Term,
-    /// Reads whose read index is not known yet, keyed by the token that identifies each read to the
+    /// Reads whose read index is not known yet, with the token that identifies each read to the
     /// Raft core.
-    pub(super) reads: BTreeMap<u64, PendingRead>,
-    /// Reads that are waiting until the log has been applied up to their read index. The key is a
-    /// pair of the read index and a unique token, which distinguishes reads with the same index.
-    awaiting_apply: BTreeMap<(LogIndex, u64), PendingRead>,
+    reads: VecDeque<(u64, PendingRead)>,
+    /// Reads that are waiting until the log has been applied up to their read index.
+    awaiting_apply: VecDeque<(LogIndex, PendingRead)>,
     next_token: u64,
 }
 
@@ -97,16 +99,36 @@ impl PendingRequests {
         self.reads.len() + self.awaiting_apply.len() + fetches < MAX_PENDING_READS
     }
 
+    /// Queues the requester of a proposal that has been appended to the log at `position`.
+    pub(crate) fn add_proposal(&mut self, position: LogPosition, requester: Requester) {
+        insert_sorted(&mut self.proposals, position, requester);
+    }
+
+    /// Returns whether a requester waits for the entry at `position`, which is applied next.
+    pub(crate) fn has_proposal_at(&self, position: LogPosition) -> bool {
+        let mut positions = self.proposals.iter().map(|(proposed_at, _)| *proposed_at);
+        positions.find(|proposed_at| *proposed_at >= position) == Some(position)
+    }
+
+    /// Queues a read for which a read index has been requested with `token`.
+    pub(crate) fn add_read(&mut self, token: u64, read: PendingRead) {
+        insert_sorted(&mut self.reads, token, read);
+    }
+
+    fn remove_read(&mut self, token: u64) -> Option<PendingRead> {
+        let index = self.reads.iter().position(|(queued, _)| *queued == token)?;
+        self.reads.remove(index).map(|(_, read)| read)
+    }
+
     pub(crate) fn on_read_index(&mut self, token: u64, index: LogIndex) {
-        if let Some(read) = self.reads.remove(&token) {
-            self.awaiting_apply.insert((index, token), read);
+        if let Some(read) = self.remove_read(token) {
+            self.queue_read_until_applied(index, read);
         }
     }
 
     /// Queues a read to be served once `index` is applied.
     pub(crate) fn queue_read_until_applied(&mut self, index: LogIndex, read: PendingRead) {
-        let token = self.next_read_token();
-        self.awaiting_apply.insert((index, token), read);
+        insert_sorted(&mut self.awaiting_apply, index, read);
     }
 
     /// Rejects the reads for which this replica will never get a read index.
@@ -115,18 +137,17 @@ impl PendingRequests {
         tokens: &[u64],
         rejection: ForwardRejection,
     ) -> Vec<(Requester, GroupResult)> {
-        let lost = tokens.iter().filter_map(|token| self.reads.remove(token));
+        let lost = tokens.iter().filter_map(|token| self.remove_read(*token));
         lost.map(|read| (read.requester, Err(rejection))).collect()
     }
 
-    /// Removes and returns the reads whose index has been applied.
-    pub(crate) fn take_ready_reads(&mut self, applied: LogIndex) -> Vec<PendingRead> {
-        let later = self.awaiting_apply.split_off(&(applied.next(), 0));
-        std::mem::replace(&mut self.awaiting_apply, later).into_values().collect()
+    /// Removes and returns the next read whose index has been applied.
+    pub(crate) fn pop_ready_read(&mut self, applied: LogIndex) -> Option<PendingRead> {
+        pop_front_if(&mut self.awaiting_apply, |index| index <= applied).map(|(_, read)| read)
     }
 
     /// Resolves proposals after the entry at `position` was applied: responds to its proposer, and
-    /// fails the proposals that can no longer commit.
+    /// fails the proposals that can no longer commit. The responses are added to `responses`.
     ///
     /// Entries are applied in order and terms never decrease. Any other proposal at or below the
     /// applied index, or from an earlier term, must therefore have been overwritten in the log.
@@ -134,28 +155,27 @@ impl PendingRequests {
         &mut self,
         position: LogPosition,
         response: GroupResult,
-    ) -> Vec<(Requester, GroupResult)> {
-        let proposer = self.proposals.remove(&position);
-        let mut responses: Vec<_> =
-            proposer.map(|requester| (requester, response)).into_iter().collect();
-        while let Some(first) = self.proposals.first_entry()
-            && first.key().index <= position.index
+        responses: &mut Vec<(Requester, GroupResult)>,
+    ) {
+        let mut response = Some(response);
+        while let Some((proposed_at, requester)) =
+            pop_front_if(&mut self.proposals, |proposed_at| proposed_at.index <= position.index)
         {
-            responses.push((first.remove(), Err(ForwardRejection::Lost)));
+            let response = response.take_if(|_| proposed_at == position);
+            responses.push((requester, response.unwrap_or(Err(ForwardRejection::Lost))));
         }
         // Fail the proposals from terms before the applied entry's term. New proposals always have
         // the current term, so this full scan is needed only when the applied term increases.
         if position.term > self.term {
             self.term = position.term;
-            let proposals = std::mem::take(&mut self.proposals).into_iter();
-            let (still_pending, lost): (BTreeMap<_, _>, BTreeMap<_, _>) =
-                proposals.partition(|(proposed_at, _)| proposed_at.term >= position.term);
-            self.proposals = still_pending;
-            responses.extend(
-                lost.into_values().map(|requester| (requester, Err(ForwardRejection::Lost))),
-            );
+            for (proposed_at, requester) in std::mem::take(&mut self.proposals) {
+                if proposed_at.term < position.term {
+                    responses.push((requester, Err(ForwardRejection::Lost)));
+                } else {
+                    self.proposals.push_back((proposed_at, requester));
+                }
+            }
         }
-        responses
     }
 
     /// Fails the proposals with an index up to `through`, after a snapshot has replaced that part
@@ -165,28 +185,52 @@ impl PendingRequests {
         &mut self,
         through: LogIndex,
     ) -> Vec<(Requester, GroupResult)> {
-        let index = through.next();
-        let term = Term::default();
-        let later = self.proposals.split_off(&LogPosition { index, term });
-        let covered = std::mem::replace(&mut self.proposals, later).into_values();
-        covered.map(|requester| (requester, Err(ForwardRejection::Unknown))).collect()
+        let count = self.proposals.partition_point(|(proposed_at, _)| proposed_at.index <= through);
+        let covered = self.proposals.drain(..count);
+        covered.map(|(_, requester)| (requester, Err(ForwardRejection::Unknown))).collect()
     }
 
     /// Fails all pending requests because the local replica is being removed.
     pub(crate) fn fail_all(&mut self) -> Vec<(Requester, GroupResult)> {
         let PendingRequests { proposals, reads, awaiting_apply, .. } = std::mem::take(self);
-        let reads = reads.into_values().chain(awaiting_apply.into_values());
+        let reads = reads.into_iter().map(|(_, read)| read);
+        let reads = reads.chain(awaiting_apply.into_iter().map(|(_, read)| read));
         let reads = reads.map(|read| (read.requester, Err(ForwardRejection::NotReplica)));
         // Report an unknown outcome for proposals, because they are already in the log and the
         // other replicas may still commit them.
         let proposals =
-            proposals.into_values().map(|requester| (requester, Err(ForwardRejection::Unknown)));
+            proposals.into_iter().map(|(_, requester)| (requester, Err(ForwardRejection::Unknown)));
         proposals.chain(reads).collect()
+    }
+
+    /// Frees the unused capacity of the queues.
+    pub(crate) fn shrink_to_fit(&mut self) {
+        self.proposals.shrink_to_fit();
+        self.reads.shrink_to_fit();
+        self.awaiting_apply.shrink_to_fit();
     }
 
     pub(crate) fn len(&self) -> usize {
         self.proposals.len() + self.reads.len() + self.awaiting_apply.len()
     }
+}
+
+/// Inserts an element into a sorted queue, after the elements with the same key.
+fn insert_sorted<K: Ord, V>(queue: &mut VecDeque<(K, V)>, key: K, value: V) {
+    if queue.back().is_none_or(|(last, _)| *last <= key) {
+        queue.push_back((key, value));
+    } else {
+        let index = queue.partition_point(|(other, _)| *other <= key);
+        queue.insert(index, (key, value));
+    }
+}
+
+/// Removes the first element of a queue if its key satisfies `predicate`.
+fn pop_front_if<K: Copy, V>(
+    queue: &mut VecDeque<(K, V)>,
+    predicate: impl FnOnce(K) -> bool,
+) -> Option<(K, V)> {
+    if predicate(queue.front()?.0) { queue.pop_front() } else { None }
 }
 
 #[cfg(test)]
@@ -207,12 +251,29 @@ mod tests {
             let read = sample_pending_read(Requester::Peer(NodeId(1), RequestId(number)));
             match number % 2 {
                 0 => pending.queue_read_until_applied(LogIndex(number), read),
-                _ => drop(pending.reads.insert(number, read)),
+                _ => pending.add_read(number, read),
             }
         }
         assert!(!pending.can_accept_read(1));
-        assert_eq!(pending.take_ready_reads(LogIndex(0)).len(), 1);
+        assert!(pending.pop_ready_read(LogIndex(0)).is_some());
+        assert!(pending.pop_ready_read(LogIndex(0)).is_none());
         assert!(pending.can_accept_read(1));
+    }
+
+    #[test]
+    fn read_is_not_blocked_by_earlier_read_with_higher_index() {
+        let mut pending = PendingRequests::default();
+        for (number, index) in (0..).zip([5, 9, 2, 5]) {
+            let read = sample_pending_read(Requester::Peer(NodeId(1), RequestId(number)));
+            pending.queue_read_until_applied(LogIndex(index), read);
+        }
+        let ready = std::iter::from_fn(|| pending.pop_ready_read(LogIndex(5)));
+        let numbers = ready.map(|read| match read.requester {
+            Requester::Peer(_, RequestId(number)) => number,
+            Requester::Local(_) => panic!("all requesters in this test are peers"),
+        });
+        assert_eq!(numbers.collect::<Vec<_>>(), [2, 0, 3]);
+        assert_eq!(pending.len(), 1);
     }
 
     #[test]
@@ -220,13 +281,13 @@ mod tests {
         let at = |index, term| LogPosition { index: LogIndex(index), term: Term(term) };
         let mut pending = PendingRequests::default();
         for (number, proposed_at) in (0..).zip([at(2, 1), at(3, 1), at(5, 1), at(4, 2), at(5, 2)]) {
-            pending.proposals.insert(proposed_at, Requester::Peer(NodeId(1), RequestId(number)));
+            pending.add_proposal(proposed_at, Requester::Peer(NodeId(1), RequestId(number)));
         }
         let mut apply = |position| -> Vec<(u64, bool)> {
-            let results = pending
-                .on_entry_applied(position, Ok(GroupResponse::Proposed(Bytes::new())))
-                .into_iter();
-            let responses = results.map(|(requester, response)| match requester {
+            let mut results = Vec::new();
+            let response = Ok(GroupResponse::Proposed(Bytes::new()));
+            pending.on_entry_applied(position, response, &mut results);
+            let responses = results.into_iter().map(|(requester, response)| match requester {
                 Requester::Peer(_, RequestId(number)) => (number, response.is_ok()),
                 Requester::Local(_) => panic!("all requesters in this test are peers"),
             });

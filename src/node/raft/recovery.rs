@@ -6,30 +6,29 @@
 //! starts a new generation of the group (see [`coterie_core::raft`], module `recovery`). Other
 //! replicas then join the recovered group in the usual way.
 //!
-//! For a partition's group, the system group (the Raft group that stores cluster metadata) records
+//! For a shard's group, the system group (the Raft group that stores cluster metadata) records
 //! which node has the surviving replica. When the system group itself has lost its majority, it
 //! cannot record anything, so the operator sends the recovery request directly to the surviving
 //! node.
 
 use std::collections::BTreeMap;
 
+use coterie_core::group::applied_state::AppliedState;
+use coterie_core::group::digest::StateDigest;
 use coterie_core::group::expiry::ExpiryIndex;
-use coterie_core::message::SnapshotChunk;
-use coterie_core::plant;
 use coterie_core::raft::membership::Membership;
 use coterie_core::system::SystemState;
-use coterie_core::types::{GroupId, LogIndex, ReplicaId, Timestamp};
+use coterie_core::types::{GroupId, ReplicaId, Timestamp};
 use coterie_storage::wal::WalRecord;
 
 use crate::raft::driver::RaftDriver;
 use crate::raft::group::{GroupReplica, ReplicaInitialState, raft_state_from_applied};
+use crate::raft::incoming::wal_records_to_drop_rows;
 use crate::raft::machine::GroupStateMachine;
 use crate::raft::open;
 use crate::raft::overlay::RowOverlay;
 use crate::raft::report::GroupStatus;
-use crate::replica::group_rows::{
-    is_installing_snapshot, read_applied_state, snapshot_install_marker_row,
-};
+use crate::replica::group_rows::{is_installing_snapshot, read_applied_state};
 
 impl RaftDriver {
     /// Advances the forced recovery of each group that is being restarted from this node's
@@ -88,7 +87,7 @@ impl RaftDriver {
         };
         let mut records = self.drop_leftover_rows(&mut init, previous);
         let voters = BTreeMap::from([(replica, self.deps.local_id)]);
-        let now = Timestamp::from_wall_ms(self.deps.local.clock.corrected_wall_ms());
+        let now = Timestamp::from_wall_ms(self.deps.local.clock.ttl_start_ms());
         init.machine.start_next_generation(voters, now, state);
         init.restored = raft_state_from_applied(init.machine.applied_state());
         let rows = init.machine.metadata_rows();
@@ -97,7 +96,7 @@ impl RaftDriver {
         // must not return those. Skip the last row (the applied state), which is only ever read
         // from the store.
         init.overlay.insert_rows(&rows[..rows.len() - 1]);
-        records.push(WalRecord::Rows(rows.into_iter().map(|row| (id.partition(), row)).collect()));
+        records.push(WalRecord::Rows(rows.into_iter().map(|row| id.to_stored_row(row)).collect()));
         // The order of the WAL records matters, because a crash may persist only a prefix of them.
         // Insert the metadata rows before the records that remove the previous replica and start
         // the new one.
@@ -109,9 +108,6 @@ impl RaftDriver {
         drop(self.host.next_batch.records.splice(insert_at..insert_at, records));
         self.host.queue_wal_records(vec![open::first_wal_record_of_replica(&init)]);
         self.host.add_group(init);
-        // After the recovery, the group's replicas may no longer be on the nodes that the hash ring
-        // assigns. Make the next housekeeping round check again whether any group must move.
-        self.settled_ring_epoch = None;
         self.deps.local.metrics.groups_recovered.inc();
         tracing::warn!(group = %id, "the group lost its majority and was forcibly recovered from this node's replica");
     }
@@ -143,17 +139,9 @@ impl RaftDriver {
         }
         init.overlay = RowOverlay::new(applied.revision);
         init.expiry_index = ExpiryIndex::default();
-        init.machine = GroupStateMachine::new_strong(applied, Vec::new());
-        self.wal_records_to_drop_partition(id).collect()
-    }
-
-    /// Returns the WAL records that drop all rows of a partition's group, except its applied state.
-    fn wal_records_to_drop_partition(
-        &self,
-        group: GroupId,
-    ) -> impl Iterator<Item = WalRecord> + use<> {
-        let keyspaces = self.keyspaces_of_group(group).into_iter();
-        keyspaces.map(move |keyspace| WalRecord::DropPartition(keyspace, group.partition()))
+        let applied = AppliedState { digest: StateDigest::default(), ..applied };
+        init.machine = GroupStateMachine::new_strong(id, applied, Vec::new());
+        wal_records_to_drop_rows(id)
     }
 
     /// Completes a forced recovery of the system group if a crash interrupted the recovery.
@@ -176,46 +164,6 @@ impl RaftDriver {
         {
             self.start_replica(id, replica, &BTreeMap::new());
         }
-    }
-
-    /// Returns the WAL records that delete a group's local rows after the group was forcibly
-    /// recovered on another node. Returns no records unless `chunk` is the first chunk of a
-    /// snapshot taken after such a recovery.
-    ///
-    /// The local rows must be deleted because they may contain writes that the recovered replica
-    /// never had. Merging the snapshot into the local rows would not remove those writes.
-    ///
-    /// A crash may persist only a prefix of the records, so the first record sets the install
-    /// marker, a row that flags the group's rows as incomplete. The WAL records that store the
-    /// chunk's rows set that marker again. `marker_timestamp` must be the same timestamp that those
-    /// records use for the marker.
-    pub(super) fn wal_records_to_drop_previous_generation(
-        &self,
-        chunk: &SnapshotChunk,
-        marker_timestamp: Timestamp,
-    ) -> Vec<WalRecord> {
-        let group = chunk.group;
-        let applied_position =
-            self.host.group(group).map(|hosted| hosted.machine.applied_state().position);
-        let Some(applied_position) = applied_position.filter(|applied_position| {
-            applied_position.predates_forced_recovery_of(chunk.log_start)
-        }) else {
-            return Vec::new();
-        };
-        plant!(LeftoversKept, return Vec::new());
-        if chunk.number > 0 {
-            return Vec::new();
-        }
-        if applied_position.index > LogIndex(0) {
-            tracing::warn!(%group,
-                "discarding this node's rows of a Raft group because the group was forcibly \
-                 recovered from another node");
-        }
-        let marker = WalRecord::Rows(vec![(
-            group.partition(),
-            snapshot_install_marker_row(marker_timestamp, true),
-        )]);
-        [marker].into_iter().chain(self.wal_records_to_drop_partition(group)).collect()
     }
 
     pub(super) fn group_statuses(&self) -> Vec<GroupStatus> {

@@ -71,17 +71,22 @@ pub(crate) struct GroupStats {
     /// The groups led by this node whose rows must still be scanned to build their index of values
     /// with a TTL.
     pub(crate) needs_expiry_scan: Vec<GroupId>,
+    /// The groups led by this node whose time is in the future.
+    pub(crate) time_ahead: Vec<GroupId>,
 }
 
 impl GroupStats {
     /// Merges in the statistics of another driver.
     pub(super) fn merge(&mut self, other: &GroupStats) {
-        let GroupStats { leaderless_long, installing, leads_system, needs_expiry_scan } = other;
+        let GroupStats { leaderless_long, installing, leads_system, needs_expiry_scan, time_ahead } =
+            other;
         self.leaderless_long.extend(leaderless_long);
         self.leaderless_long.sort_unstable();
         self.installing += installing;
         self.leads_system |= leads_system;
         self.needs_expiry_scan.extend(needs_expiry_scan);
+        self.time_ahead.extend(time_ahead);
+        self.time_ahead.sort_unstable();
     }
 }
 
@@ -108,8 +113,8 @@ mod tests {
 
     #[test]
     fn leaderless_duration_is_measured_from_latest_leader_loss() {
-        let one = GroupId(1);
-        let two = GroupId(2);
+        let one = GroupId::for_test(1);
+        let two = GroupId::for_test(2);
         let threshold = duration_to_ticks(LEADERLESS_WARNING_DELAY);
         let mut leaderless = LeaderlessTracker::default();
         assert!(leaderless.update(100, &[one]).is_empty());

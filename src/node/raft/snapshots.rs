@@ -6,7 +6,6 @@ use coterie_core::message::{
     ForwardRejection, Message, ScanPage, SnapshotChunk, SnapshotRejection, SnapshotReply,
     TrafficClass,
 };
-use coterie_core::plant;
 use coterie_core::raft::entry::{LogPosition, LogStart};
 use coterie_core::types::{GroupId, KeyspaceId, LogIndex, NodeId, ReplicaId, Row};
 use coterie_storage::store::StoreError;
@@ -15,7 +14,7 @@ use coterie_storage::wal::WalRecord;
 use crate::raft::driver::RaftDriver;
 use crate::raft::gateway::DriverEvent;
 use crate::raft::group::GroupReplica;
-use crate::raft::incoming::{ChunkAction, IncomingSnapshot, split_chunk_into_wal_records};
+use crate::raft::incoming::{ChunkAction, IncomingSnapshot, wal_records_for_chunk};
 use crate::raft::machine::{GroupStateMachine, is_valid_snapshot_row};
 use crate::raft::open;
 use crate::raft::outgoing::{
@@ -35,11 +34,15 @@ impl RaftDriver {
         let Some(replica) = self.host.group(group) else { return };
         let Some(node) = replica.node_of(to) else { return };
         let is_full = self.outgoing_snapshots.len() >= self.share_of_limit(MAX_OUTGOING_SNAPSHOTS);
-        if is_full || replica.installing || self.outgoing_snapshots.contains_key(&(group, to)) {
-            // This driver is at its limit of outgoing snapshots, the local replica is itself
-            // installing a snapshot, or a transfer to `to` is already in progress. Report the
-            // transfer as failed, so that the Raft core requests the snapshot again when it next
-            // receives a message from `to`.
+        // Corrupt rows must not replace those of a voter, which may be the last intact copy. A
+        // learner may receive them, so that the group can still move. Its own scan then fails too.
+        let is_unfit = replica.installing
+            || (replica.has_failed_verification() && replica.raft.log().membership().is_voter(to));
+        if is_full || is_unfit || self.outgoing_snapshots.contains_key(&(group, to)) {
+            // This driver is at its limit of outgoing snapshots, the local rows are unfit to be
+            // sent, or a transfer to `to` is already in progress. Report the transfer as failed, so
+            // that the Raft core requests the snapshot again when it next receives a message from
+            // `to`.
             if let Some(replica) = self.host.group_mut(group) {
                 replica.raft.on_snapshot_transfer_finished(to, None);
             }
@@ -86,6 +89,12 @@ impl RaftDriver {
         let replica = self.host.group(group).ok_or(ForwardRejection::NotReplica)?;
         if !replica.raft.is_leader() || replica.installing {
             return Err(ForwardRejection::NotLeader { leader: replica.leader_node() });
+        }
+        if replica.has_failed_verification() {
+            tracing::error!(%group,
+                "cannot copy a shard (for a backup, for example) because its leader is corrupt; \
+                 see `coterie status`");
+            return Err(ForwardRejection::Storage);
         }
         let id = self.deps.local.env.random();
         let (tracker, copy) = KeyspaceCopyTracker::start(id, replica, keyspace);
@@ -148,6 +157,9 @@ impl RaftDriver {
     pub(super) fn on_chunk_reply(&mut self, reply: &SnapshotReply) {
         let key = (reply.group, reply.from);
         if reply.outcome == Err(SnapshotRejection::SnapshotNeeded) {
+            if let Some(replica) = self.host.groups.get_mut(&reply.group) {
+                replica.snapshot_requests += 1;
+            }
             return self.start_outgoing_snapshot(reply.group, reply.from);
         }
         let Some(outgoing) = self.find_outgoing_snapshot(key, reply.transfer) else { return };
@@ -201,14 +213,11 @@ impl RaftDriver {
         let clock = &self.deps.local.clock;
         let marked_at = clock.next_timestamp(None);
         let cleared_at = clock.next_timestamp(None);
-        let rows = split_chunk_into_wal_records(
-            &chunk,
-            marked_at,
-            cleared_at,
-            self.host.limits.max_record_bytes,
-        );
-        let mut records = self.wal_records_to_drop_previous_generation(&chunk, marked_at);
-        records.extend(rows.into_iter().map(WalRecord::Rows));
+        let max_record_bytes = self.host.limits.max_record_bytes;
+        let mut records = wal_records_for_chunk(&chunk, marked_at, cleared_at, max_record_bytes);
+        // This replica may have led the group a moment ago. The snapshots that it is still sending
+        // would lack the rows that are dropped now.
+        self.outgoing_snapshots.retain(|(sending, _), _| *sending != group);
         let Some(replica) = self.host.group_mut(group) else { return };
         replica.installing = true;
         // The snapshot's last chunk also moves the start of the Raft log. Pause the Raft core until
@@ -244,9 +253,6 @@ impl RaftDriver {
 
     /// Finishes installing a snapshot: makes the Raft log start at the snapshot's last entry, and
     /// loads the state machine from the received rows.
-    ///
-    /// If an earlier transfer left rows that are newer than this snapshot, the group's rows are
-    /// still inconsistent. The replica then waits for a more recent snapshot.
     fn install_snapshot(&mut self, group: GroupId, start: LogStart) {
         let position = start.position;
         let Some(replica) = self.host.group_mut(group) else { return };
@@ -261,8 +267,8 @@ impl RaftDriver {
             }
             Ok(None) => {
                 tracing::warn!(%group,
-                    "cannot install the received Raft snapshot because it is older than some \
-                     local rows; waiting for a newer one");
+                    "cannot install the received Raft snapshot because its applied state does not \
+                     match its log position; waiting for another one");
                 self.write_install_marker(group);
             }
             Err(error) => tracing::error!(%group, %error, "failed to load the received snapshot"),
@@ -279,13 +285,7 @@ impl RaftDriver {
         let store = &self.deps.local.store;
         let applied =
             read_applied_state(group, store)?.filter(|applied| applied.position == position);
-        let Some(applied) = applied else { return Ok(None) };
-        for keyspace in self.keyspaces_of_group(group) {
-            if open::has_rows_newer_than(applied.revision, (keyspace, group.partition()), store)? {
-                return Ok(None);
-            }
-        }
-        open::load_state_machine(group, applied, store).map(Some)
+        applied.map(|applied| open::load_state_machine(group, applied, store)).transpose()
     }
 
     fn reply_to_chunk(
@@ -318,7 +318,7 @@ impl RaftDriver {
             }
             Ok(Some(SnapshotStep::FetchPage(keyspace, after))) => {
                 self.spawn_disk_read(move |store| {
-                    let page = store.scan((keyspace, group.partition()), after.as_ref(), max_bytes);
+                    let page = store.scan(group.location_of(keyspace), after.as_ref(), max_bytes);
                     DriverEvent::SnapshotPage(key, transfer, page)
                 })
             }
@@ -359,35 +359,11 @@ impl RaftDriver {
         self.end_outgoing_snapshot(key, None);
     }
 
-    /// Repairs local replicas that have corrupt rows, by marking them as needing a snapshot from
-    /// their leader. A marked replica serves no requests until the snapshot is installed.
-    ///
-    /// A replica that is itself the leader first transfers leadership. It is not marked until that
-    /// transfer completes, so in the meantime it still serves requests where possible.
-    pub(super) fn repair_corrupt_replicas(&mut self) {
-        plant!(CorruptReplicaKept, return);
-        for group in self.host.group_ids_matching(GroupReplica::needs_repair) {
-            if self.host.group(group).is_some_and(|replica| replica.raft.is_leader()) {
-                self.transfer_leadership_to_any_voter(group);
-                continue;
-            }
-            let Some(replica) = self.host.group_mut(group) else { continue };
-            if replica.raft.leader().is_none() {
-                continue;
-            }
-            tracing::warn!(%group, "local replica has corrupt rows; replacing them with a snapshot");
-            replica.installing = true;
-            self.write_install_marker(group);
-        }
-    }
-
     /// Writes the install marker, a special row which records that the group's rows are
     /// inconsistent until a snapshot has been installed.
-    fn write_install_marker(&mut self, group: GroupId) {
-        let marker = vec![(
-            group.partition(),
-            snapshot_install_marker_row(self.deps.local.clock.next_timestamp(None), true),
-        )];
+    pub(super) fn write_install_marker(&mut self, group: GroupId) {
+        let now = self.deps.local.clock.next_timestamp(None);
+        let marker = vec![snapshot_install_marker_row(group, now, true)];
         self.host.queue_wal_records(vec![WalRecord::Rows(marker)]);
     }
 
@@ -402,21 +378,11 @@ impl RaftDriver {
         }
     }
 
-    /// Returns the keyspaces in which a group may have local rows.
-    ///
-    /// The list comes from the store instead of the system state, because a group's log can be
-    /// ahead of or behind this node's system state. If the log is ahead, the group may have applied
-    /// writes to a keyspace that this node does not know yet. If the log is behind, the group may
-    /// still need the rows of a dropped keyspace, because it has not applied the drop yet.
+    /// Returns the values of [`Row::keyspace`] that a group's user rows and sessions have.
     pub(super) fn keyspaces_of_group(&self, group: GroupId) -> VecDeque<KeyspaceId> {
-        if group == GroupId::SYSTEM {
-            return VecDeque::new();
+        match group {
+            GroupId::SYSTEM => VecDeque::new(),
+            _ => VecDeque::from([group.keyspace, KeyspaceId::SESSIONS]),
         }
-        let state = self.latest_system_state();
-        let may_be_strong =
-            |id| state.as_ref().is_some_and(|state| state.may_be_strong_keyspace(id));
-        let stored = self.deps.local.store.keyspaces_in_partition(group.partition()).into_iter();
-        let strong = stored.filter(|id| *id < KeyspaceId::SESSIONS && may_be_strong(*id));
-        strong.chain([KeyspaceId::SESSIONS]).collect()
     }
 }

@@ -72,7 +72,10 @@ pub(crate) fn start_groups(
         .collect();
     drivers[0].resume_system_group_recovery();
     if let Some(state) = gateway.durable_system_state() {
-        drivers.iter_mut().for_each(|driver| driver.create_keyspaces_and_start_replicas(&state));
+        for driver in &mut drivers {
+            driver.create_keyspaces_and_start_replicas(&state);
+            driver.delete_orphaned_rows(&state);
+        }
     }
     Ok((drivers, GroupHandles { gateway, client, system }))
 }
@@ -94,7 +97,8 @@ fn open_group_hosts(
         .max_record_bytes
         .min(MAX_REWRITE_RECORD_BYTES)
         .min(local.committer.wal.lock().max_record_bytes());
-    // The watch history limits apply to the whole node, so split them evenly among the drivers.
+    // These limits apply to the whole node, so split them evenly among the drivers.
+    limits.max_log_bytes /= driver_count;
     limits.watch_history.max_events /= driver_count;
     limits.watch_history.max_bytes /= driver_count;
     let host = |_| {
@@ -107,6 +111,8 @@ fn open_group_hosts(
         host
     };
     let mut hosts: Vec<GroupHost> = (0..driver_count).map(host).collect();
+    let liveness = Arc::clone(&hosts[0].quiet.liveness);
+    hosts.iter_mut().for_each(|host| host.quiet.liveness = Arc::clone(&liveness));
     let (opened, removed) = open::open_groups(&local.committer.group_logs.lock(), &local.store)
         .map_err(|error| StartError::new("cannot open the Raft groups", &error))?;
     for record in removed {
@@ -135,6 +141,9 @@ fn raft_options(lease_reads: bool) -> RaftOptions {
         // pair of nodes exchanges about 16 frames per second per driver, regardless of the number
         // of groups.
         heartbeat_ticks: 5,
+        // A lease of 250 ms, which is the shortest possible failover after a leader's process
+        // exits.
+        lease_ticks: 5,
         max_append_bytes: 1 << 20,
         max_appends_in_flight: 64,
         max_uncommitted_bytes: MAX_UNCOMMITTED_BYTES,

@@ -1,5 +1,5 @@
 //! Coordinates requests in strong (Raft-replicated) keyspaces. Builds a command or a read, sends it
-//! to the partition's Raft group, and converts the group's response into the reply to the client.
+//! to the shard's Raft group, and converts the group's response into the reply to the client.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,8 +7,8 @@ use std::time::Duration;
 use coterie_core::compatibility::ProtocolVersion;
 use coterie_core::consistency::Consistency;
 use coterie_core::group::WriteRejection;
-use coterie_core::group::command::Operation::Write;
-use coterie_core::group::command::{Action, Command, SessionTag, TxnOp};
+use coterie_core::group::command::Operation::{RaiseRevision, ResetTime, Write};
+use coterie_core::group::command::{Action, Command, SessionTag, TxnOp, TxnOps};
 use coterie_core::group::machine::MAX_TXN_RESULT_BYTES;
 use coterie_core::group::reply::{CommandReply as GroupReply, TxnOpResult};
 use coterie_core::group::stored::StoredValue;
@@ -18,16 +18,15 @@ use coterie_core::kv::{
 use coterie_core::message::{GroupRequest, GroupResponse, ListPage, ListRange, ReplicaRejection};
 use coterie_core::plant;
 use coterie_core::quorum::Outcome;
-use coterie_core::ring::Ring;
 use coterie_core::system::keyspace::Keyspace;
-use coterie_core::ttl::expiry_from_ttl;
+use coterie_core::ttl::ttl_to_ms;
 use coterie_core::types::MAX_ROW_BYTES;
 use coterie_core::types::{GroupId, Key, LogIndex, Moment, NodeId, PartitionId, Record, Revision};
 
 use crate::config::Limits;
 use crate::context::clock::Clock;
 use crate::context::health::NodeHealth;
-use crate::raft::client::{GroupCallResult, GroupClient};
+use crate::raft::client::{GroupCallResult, GroupClient, RequestBuilder};
 
 /// Rejects operations that need disk space if this node's disk is full.
 ///
@@ -67,13 +66,30 @@ pub(crate) fn check_result_size(
     let mut sizes: BTreeMap<&Key, usize> = BTreeMap::new();
     for (key, action) in operations {
         let max_size = sizes.entry(key).or_default();
-        if *max_size == 0 || !matches!(action, Action::SetExpiry(_)) {
+        if *max_size == 0 || !action.changes_only_expiry() {
             *max_size = action.max_result_bytes(max_value_bytes).max(*max_size);
         }
     }
     let size = sizes.iter().map(|(key, value_bytes)| key.0.len() + value_bytes).sum();
     let limit = "the transaction size limit";
     if size > max { Err(RequestError::TooLarge { limit, max, got: size }) } else { Ok(()) }
+}
+
+/// The record of a key, and the point in the group's history at which it was read.
+struct RecordRead {
+    record: Option<Record>,
+    applied: LogIndex,
+    revision: Revision,
+}
+
+/// A write that has been validated and is ready to be proposed.
+struct PreparedWrite {
+    group: GroupId,
+    command: Command,
+    deadline: Moment,
+    /// Whether the client sent exactly one operation. A request-level condition does not count.
+    is_single: bool,
+    is_single_key: bool,
 }
 
 /// Serves requests in one strong keyspace.
@@ -83,12 +99,11 @@ pub(crate) struct StrongKeyspaceCoordinator<'a> {
     pub(crate) limits: &'a Limits,
     /// The timeout for requests that do not specify one.
     pub(crate) timeout: Duration,
-    pub(crate) ring: &'a Ring,
     pub(crate) keyspace: &'a Keyspace,
 }
 
 impl StrongKeyspaceCoordinator<'_> {
-    /// Serves a request for one key, or for several keys in the same partition.
+    /// Serves a request for one key, or for several keys in the same shard.
     ///
     /// # Errors
     /// Any [`RequestError`]. The error's outcome indicates whether the request may have taken
@@ -96,49 +111,50 @@ impl StrongKeyspaceCoordinator<'_> {
     pub(crate) async fn serve(&self, request: Request) -> Result<Reply, RequestError> {
         let Request { key, operation, options } = request;
         let (action, ttl) = match operation {
-            Operation::Get { .. } | Operation::Exists => return self.read(key, &options).await,
-            Operation::Transact(operations) => return self.write(operations, &options).await,
+            Operation::Get { .. } | Operation::Exists => return self.read(&key, &options).await,
+            Operation::Transact(operations) => {
+                let write = self.prepare_write(operations, &options)?;
+                return self.write(&write).await;
+            }
             Operation::Put { value, ttl } => (Action::Put(value), ttl),
             Operation::Delete => (Action::Delete, None),
             Operation::Increment { by } => (Action::Add(by), None),
             Operation::UpdateSet(update) => (Action::UpdateSet(update), None),
         };
-        let expires_at =
-            ttl.map(|ttl| expiry_from_ttl(self.clock.corrected_wall_ms(), ttl)).transpose();
-        let expires_at = expires_at.map_err(|error| RequestError::invalid_field("ttl", error))?;
+        let ttl_ms = ttl.map(ttl_to_ms).transpose();
+        let ttl_ms = ttl_ms.map_err(|error| RequestError::invalid_field("ttl", error))?;
         let is_set_update = matches!(action, Action::UpdateSet(_));
-        let set_expiry =
-            expires_at.map(|expires_at| (key.clone(), Action::SetExpiry(Some(expires_at))));
-        let operations = std::iter::once((key, action)).chain(set_expiry).collect();
-        let mut reply = self.write(operations, &options).await?;
+        let set_ttl = ttl_ms.map(|ttl_ms| (key.clone(), Action::SetTtl(ttl_ms)));
+        let write = self.prepare_write(std::iter::once((key, action)).chain(set_ttl), &options)?;
+        let mut reply = self.write(&write).await?;
         if let Some(result) = reply.results.last() {
             reply.count = if is_set_update { i64::from(result.elements) } else { result.count };
         }
-        // If the TTL was so short that the value expired as it was written, the Raft group reports
-        // no expiry time. Report the requested expiry time in that case.
-        reply.receipt.expires_at = reply.receipt.expires_at.or(expires_at);
         Ok(reply)
     }
 
-    /// Applies all operations atomically. If the request options contain a condition, it is
+    /// Validates a write and builds its command. If the request options contain a condition, it is
     /// inserted as a check before the first operation.
-    async fn write(
+    fn prepare_write(
         &self,
-        mut operations: Vec<(Key, Action)>,
+        operations: impl IntoIterator<Item = (Key, Action)>,
         options: &RequestOptions,
-    ) -> Result<Reply, RequestError> {
+    ) -> Result<PreparedWrite, RequestError> {
         options.last_seen_version()?;
+        let keyspace = self.keyspace.id;
+        let to_operation = |(key, action)| TxnOp { keyspace, key, action };
+        let mut operations: TxnOps = operations.into_iter().map(to_operation).collect();
         self.check_protocol_version(&operations)?;
         let is_single = operations.len() == 1;
-        let is_single_key = operations.iter().all(|(key, _)| *key == operations[0].0);
+        let is_single_key = operations.windows(2).all(|pair| pair[0].key == pair[1].key);
         let (expect, session) = match &options.guarantee {
             Guarantee::StrongWrite { expect, session } => (expect.clone(), *session),
             _ => (None, None),
         };
         match (expect, operations.first()) {
             (None, _) => {}
-            (Some(expect), Some((key, _))) if is_single_key => {
-                operations.insert(0, (key.clone(), Action::Check(expect)));
+            (Some(expect), Some(first)) if is_single_key => {
+                operations.insert(0, to_operation((first.key.clone(), Action::Check(expect))));
             }
             (Some(_), _) => {
                 let problem = "a request-level condition applies to a single key; add it to the \
@@ -146,9 +162,7 @@ impl StrongKeyspaceCoordinator<'_> {
                 return Err(RequestError::invalid_field("condition", problem));
             }
         }
-        let group = self.group_for_keys(operations.iter().map(|(key, _)| key))?;
-        let read_only: Vec<bool> =
-            operations.iter().map(|(_, action)| action.is_read_only()).collect();
+        let group = self.group_for_keys(operations.iter().map(|operation| &operation.key))?;
         let mut command = self.build_write_command(operations, session);
         // Bind the session to the user, so that no other user can use it.
         match self.client.gateway.system_state_if_auth_enabled() {
@@ -159,61 +173,58 @@ impl StrongKeyspaceCoordinator<'_> {
             }
             None => command.set_fingerprint(""),
         }
-        let group_request = GroupRequest::Propose(command.encode());
         let deadline = self.request_deadline(options);
-        let call_result =
-            self.client.send(group, group_request, deadline, session.is_some()).await?;
-        let (revision, operations) =
-            decode_write_result(group, &call_result).map_err(|error| match error {
+        Ok(PreparedWrite { group, command, deadline, is_single, is_single_key })
+    }
+
+    /// Proposes a write, whose operations are applied atomically, and builds the reply.
+    async fn write(&self, write: &PreparedWrite) -> Result<Reply, RequestError> {
+        let PreparedWrite { group, ref command, deadline, is_single, is_single_key } = *write;
+        let call_result = self.propose(group, command, deadline, command.session.is_some()).await?;
+        let (revision, results) = decode_write_result(|| self.group_name(group), &call_result)
+            .map_err(|error| match error {
                 RequestError::WrongValue { problem, .. } if is_single => {
                     RequestError::WrongValue { operation_index: None, problem }
                 }
                 error => error,
             })?;
-        let version = Some(revision).filter(|_| has_written_any_key(&read_only, &operations));
+        let Write(operations) = &command.operation else {
+            unreachable!("invariant: a prepared write has a write command")
+        };
+        let read_only = operations.iter().map(|operation| operation.action.is_read_only());
+        let version = Some(revision).filter(|_| has_written_any_key(read_only, &results));
         let expires_at =
-            operations.last().filter(|_| is_single_key).and_then(|result| result.expires_at);
+            results.last().filter(|_| is_single_key).and_then(|result| result.expires_at);
         let receipt = self.build_receipt(group, version, Consistency::Linearizable);
-        Ok(Reply {
-            results: operations,
-            receipt: Receipt { expires_at, ..receipt },
-            ..Reply::default()
-        })
+        Ok(Reply { results, receipt: Receipt { expires_at, ..receipt }, ..Reply::default() })
     }
 
     /// Rejects operations that need a newer protocol version than the cluster has activated,
     /// because some members would be unable to decode them.
-    fn check_protocol_version(&self, operations: &[(Key, Action)]) -> Result<(), RequestError> {
-        let required = operations.iter().map(|(_, action)| action.min_protocol_version()).max();
+    fn check_protocol_version(&self, operations: &[TxnOp]) -> Result<(), RequestError> {
+        let required =
+            operations.iter().map(|operation| operation.action.min_protocol_version()).max();
         let required = required.filter(|required| *required > ProtocolVersion::OLDEST);
         required.map_or(Ok(()), |required| self.client.gateway.check_protocol_version(required))
     }
 
-    fn build_write_command(
-        &self,
-        operations: Vec<(Key, Action)>,
-        session: Option<SessionTag>,
-    ) -> Command {
-        let keyspace = self.keyspace.id;
-        let to_operation = |(key, action)| TxnOp { keyspace, key, action };
+    fn build_write_command(&self, operations: TxnOps, session: Option<SessionTag>) -> Command {
+        // The command has no time yet. The group's leader fills it in.
         Command {
-            // A write must be ordered after everything that the client has seen. In a strong
-            // keyspace, the Raft log provides that order, so the timestamp does not need to exceed
-            // the client's causal context.
-            timestamp: self.clock.next_timestamp(None),
             max_value_bytes: u32::try_from(self.limits.max_value_bytes).unwrap_or(u32::MAX),
             session,
-            operation: Write(operations.into_iter().map(to_operation).collect()),
+            ..Command::new(Write(operations))
         }
     }
 
-    async fn read(&self, key: Key, options: &RequestOptions) -> Result<Reply, RequestError> {
+    async fn read(&self, key: &Key, options: &RequestOptions) -> Result<Reply, RequestError> {
         let consistency = self.requested_read_consistency(options)?;
-        let group = self.group_for_keys(std::iter::once(&key))?;
+        let group = self.group_for_keys(std::iter::once(key))?;
         let deadline = self.request_deadline(options);
-        let (mut record, _) = self.read_record(group, &key, consistency, deadline).await?;
-        // The value has expired by this node's clock, but perhaps not by the Raft group's logical
-        // clock. A stale read can simply report it as absent. Any other read must first commit the
+        let RecordRead { mut record, mut revision, .. } =
+            self.read_record(group, key, consistency, deadline).await?;
+        // The value has expired by the confirmed time, but perhaps not by the Raft group's
+        // time. A stale read can simply report it as absent. Any other read must first commit the
         // expiry through the group, and then read again.
         let is_expired = record.as_ref().is_some_and(|record| self.is_expired_locally(record));
         plant!(
@@ -229,47 +240,58 @@ impl StrongKeyspaceCoordinator<'_> {
                     record.map(|stored_row| Record { value: None, ..stored_row })
                 }
                 _ => {
-                    let read = vec![(key.clone(), Action::Read)];
+                    let keyspace = self.keyspace.id;
+                    let read = TxnOp { keyspace, key: key.clone(), action: Action::Read };
+                    let read = TxnOps::from_buf([read]);
                     Box::pin(self.advance_group_clock(group, read, deadline)).await?;
-                    Box::pin(self.read_record(group, &key, consistency, deadline)).await?.0
+                    let again = Box::pin(self.read_record(group, key, consistency, deadline));
+                    let again = again.await?;
+                    revision = again.revision;
+                    again.record
                 }
             };
         }
         let stored = record.as_ref().map(StoredValue::from_record).transpose();
-        let stored = stored.map_err(|_| unknown_response_error(group))?;
+        let stored = stored.map_err(|_| unknown_response_error(self.group_name(group)))?;
         let receipt = self.build_receipt(
             group,
             stored.as_ref().map(|stored_row| stored_row.modified),
             consistency,
         );
-        let Some(stored) = stored else { return Ok(Reply { receipt, ..Reply::default() }) };
-        let receipt = Receipt { expires_at: stored.expires_at, ..receipt };
-        Ok(Reply { value: stored.value, is_set: stored.is_set, receipt, ..Reply::default() })
+        let stored = stored.unwrap_or_default();
+        Ok(Reply {
+            value: stored.value,
+            is_set: stored.is_set,
+            read_revision: Some(revision),
+            receipt: Receipt { expires_at: stored.expires_at, ..receipt },
+            ..Reply::default()
+        })
     }
 
-    /// Reads the record of a key. Also returns the applied index at which it was read.
     async fn read_record(
         &self,
         group: GroupId,
         key: &Key,
         consistency: Consistency,
         deadline: Moment,
-    ) -> Result<(Option<Record>, LogIndex), RequestError> {
-        let group_request =
-            GroupRequest::Read { keyspace: self.keyspace.id, key: key.clone(), consistency };
-        match self.client.send(group, group_request, deadline, true).await?.response {
-            GroupResponse::Read { record, applied } => Ok((record, applied)),
-            _ => Err(unknown_response_error(group)),
+    ) -> Result<RecordRead, RequestError> {
+        let request =
+            || GroupRequest::Read { keyspace: self.keyspace.id, key: key.clone(), consistency };
+        match self.send_read(group, &request, deadline).await? {
+            GroupResponse::Read { record, applied, revision } => {
+                Ok(RecordRead { record, applied, revision })
+            }
+            _ => Err(unknown_response_error(self.group_name(group))),
         }
     }
 
-    /// Returns whether a value has expired by this node's clock but has not been replaced with a
-    /// tombstone yet. The Raft group's logical clock may not have reached the expiry time.
+    /// Returns whether a value has expired by the confirmed time but has not been replaced with a
+    /// tombstone yet. The Raft group's time may not have reached the expiry time.
     fn is_expired_locally(&self, record: &Record) -> bool {
-        record.is_expired(self.clock.corrected_wall_ms())
+        record.expires_at.is_some() && record.is_expired(self.clock.confirmed_reached_ms())
     }
 
-    /// Advances the Raft group's logical clock to this node's time, by committing a command that
+    /// Advances the Raft group's time to the leader's confirmed time, by committing a command that
     /// contains `operations`.
     ///
     /// This must happen before an expired value is reported as absent. Otherwise a later read
@@ -277,12 +299,11 @@ impl StrongKeyspaceCoordinator<'_> {
     async fn advance_group_clock(
         &self,
         group: GroupId,
-        operations: Vec<(Key, Action)>,
+        operations: TxnOps,
         deadline: Moment,
     ) -> Result<(), RequestError> {
-        let group_request =
-            GroupRequest::Propose(self.build_write_command(operations, None).encode());
-        self.client.send(group, group_request, deadline, true).await.map(drop)
+        let command = self.build_write_command(operations, None);
+        self.propose(group, &command, deadline, true).await.map(drop)
     }
 
     /// Returns the consistency level that a read requests. Fails if a stale read also has a causal
@@ -301,19 +322,18 @@ impl StrongKeyspaceCoordinator<'_> {
         Ok(consistency)
     }
 
-    /// Lists one page of a partition's keys, including only keys that have a value. Also returns a
+    /// Lists one page of a shard's keys, including only keys that have a value. Also returns a
     /// sorted list of the page's keys that hold a set.
     pub(crate) async fn list(
         &self,
-        partition: PartitionId,
+        shard: PartitionId,
         range: ListRange,
         options: &RequestOptions,
         deadline: Moment,
     ) -> Result<(ListPage, Vec<Key>), RequestError> {
-        let group = GroupId::from_partition(partition);
+        let group = GroupId::new(self.keyspace.id, shard);
         let consistency = self.requested_read_consistency(options)?;
-        let range = Box::new(range);
-        let (mut page, sets) = self.read_page(group, range.clone(), consistency, deadline).await?;
+        let (mut page, sets) = self.read_page(group, &range, consistency, deadline).await?;
         if !page.rows.iter().any(|(_, record)| self.is_expired_locally(record)) {
             return Ok((page, sets));
         }
@@ -321,41 +341,101 @@ impl StrongKeyspaceCoordinator<'_> {
             page.rows.retain(|(_, record)| !self.is_expired_locally(record));
             return Ok((page, sets));
         }
-        self.advance_group_clock(group, Vec::new(), deadline).await?;
-        self.read_page(group, range, consistency, deadline).await
+        self.advance_group_clock(group, TxnOps::new(), deadline).await?;
+        self.read_page(group, &range, consistency, deadline).await
     }
 
     async fn read_page(
         &self,
         group: GroupId,
-        range: Box<ListRange>,
+        range: &ListRange,
         consistency: Consistency,
         deadline: Moment,
     ) -> Result<(ListPage, Vec<Key>), RequestError> {
-        let group_request = GroupRequest::List { keyspace: self.keyspace.id, range, consistency };
-        match self.client.send(group, group_request, deadline, true).await?.response {
+        let keyspace = self.keyspace.id;
+        let request =
+            || GroupRequest::List { keyspace, range: Box::new(range.clone()), consistency };
+        match self.send_read(group, &request, deadline).await? {
             GroupResponse::Listed { page, sets } => Ok((page, sets)),
-            _ => Err(unknown_response_error(group)),
+            _ => Err(unknown_response_error(self.group_name(group))),
         }
     }
 
-    /// Returns the current position in the Raft log of a partition.
+    /// Returns the current position in the Raft log of a shard.
     ///
     /// The returned index divides the writes. A write that was acknowledged before this method was
     /// called has at most that index. A write that starts after this method has returned has a
     /// higher index.
     pub(crate) async fn current_log_position(
         &self,
-        partition: PartitionId,
+        shard: PartitionId,
         options: &RequestOptions,
     ) -> Result<LogIndex, RequestError> {
-        let group = GroupId::from_partition(partition);
+        let group = GroupId::new(self.keyspace.id, shard);
         let deadline = self.request_deadline(options);
         // Read the empty key, which never has a value. Only the applied log index in the response
         // is needed.
         let key = Key::default();
         let consistency = Consistency::Linearizable;
-        Ok(self.read_record(group, &key, consistency, deadline).await?.1)
+        Ok(self.read_record(group, &key, consistency, deadline).await?.applied)
+    }
+
+    /// Commits an empty command in a shard and returns its revision. Every write that starts
+    /// after this call has returned gets a higher revision.
+    pub(crate) async fn current_revision(
+        &self,
+        shard: PartitionId,
+        options: &RequestOptions,
+    ) -> Result<Revision, RequestError> {
+        let group = GroupId::new(self.keyspace.id, shard);
+        let command = self.build_write_command(TxnOps::new(), None);
+        let result = self.propose(group, &command, self.request_deadline(options), true).await?;
+        Ok(decode_write_result(|| self.group_name(group), &result)?.0)
+    }
+
+    /// Sends a command to the leader of a shard, like [`GroupClient::send`]. If the keyspace is
+    /// dropped before the command can take effect, fails with [`RequestError::UnknownKeyspace`].
+    async fn propose(
+        &self,
+        group: GroupId,
+        command: &Command,
+        deadline: Moment,
+        idempotent: bool,
+    ) -> Result<GroupCallResult, RequestError> {
+        let request = || GroupRequest::Propose(command.encode());
+        self.client.send(group, &request, deadline, idempotent).await.map_err(|error| match error {
+            RequestError::OutcomeUnknown { waited_ms, .. } => {
+                RequestError::OutcomeUnknown { group: self.group_name(group), waited_ms }
+            }
+            error @ RequestError::Unfinished { .. } => error,
+            error => self.dropped_keyspace_error(group).unwrap_or(error),
+        })
+    }
+
+    /// Sends a read to a shard, like [`GroupClient::send`]. If the keyspace is dropped, fails with
+    /// [`RequestError::UnknownKeyspace`].
+    async fn send_read(
+        &self,
+        group: GroupId,
+        request: RequestBuilder<'_>,
+        deadline: Moment,
+    ) -> Result<GroupResponse, RequestError> {
+        match self.client.send(group, request, deadline, true).await {
+            Ok(result) => Ok(result.response),
+            Err(error) => Err(self.dropped_keyspace_error(group).unwrap_or(error)),
+        }
+    }
+
+    /// Returns the error for a request to `group` if the keyspace has been dropped.
+    fn dropped_keyspace_error(&self, group: GroupId) -> Option<RequestError> {
+        let error = || RequestError::UnknownKeyspace { name: self.keyspace.name.clone() };
+        self.client.gateway.is_group_dropped(group).then(error)
+    }
+
+    /// Returns the name of a shard. Unlike the system state, this works after the keyspace is
+    /// dropped.
+    fn group_name(&self, group: GroupId) -> String {
+        format!("{}/{}", self.keyspace.name, group.shard.0)
     }
 
     fn request_deadline(&self, options: &RequestOptions) -> Moment {
@@ -363,21 +443,24 @@ impl StrongKeyspaceCoordinator<'_> {
         self.client.env.now() + timeout.min(self.limits.max_request_timeout)
     }
 
-    /// Returns the group that serves all of `keys`. Fails if they span partitions.
+    /// Returns the group that serves all of `keys`. Fails if they span shards.
     fn group_for_keys<'k>(
         &self,
         keys: impl Iterator<Item = &'k Key>,
     ) -> Result<GroupId, RequestError> {
         let mut group = None;
         for key in keys {
-            let key_group =
-                GroupId::from_partition(self.ring.partitioning().partition_for_tagged_key(key));
-            let first_group = *group.get_or_insert(key_group);
+            let key_group = self.keyspace.group_for_key(key);
+            let key_group = key_group.expect("invariant: the keyspace is strong");
+            let first_group: GroupId = *group.get_or_insert(key_group);
             if first_group != key_group {
+                let shard = key_group.shard.0;
+                let first_shard = first_group.shard.0;
                 let problem = format!(
-                    "all keys of a transaction must be in the same partition, but {key} is in \
-                     partition {key_group} and the first key is in partition {first_group}; give them a \
-                     common hash tag, as in \"cart:{{42}}:items\" and \"cart:{{42}}:total\""
+                    "all keys of a transaction must be in the same shard, but {key} is in shard \
+                     {shard} and the first key is in shard {first_shard}; give them a common hash \
+                     tag, as in \"cart:{{42}}:items\" and \"cart:{{42}}:total\", or create the \
+                     keyspace with --shards 1"
                 );
                 return Err(RequestError::Invalid { field: "key", problem });
             }
@@ -393,9 +476,7 @@ impl StrongKeyspaceCoordinator<'_> {
         consistency: Consistency,
     ) -> Receipt {
         let factor = self.keyspace.replication.factor;
-        let state = self.client.gateway.durable_system_state();
-        let placement = state.as_ref().and_then(|state| state.groups().get(&group));
-        let replicas = placement.map_or(factor, |placement| placement.replicas.len() as u32);
+        let replicas = self.client.gateway.guaranteed_voters(group).unwrap_or(factor);
         Receipt {
             version: revision.map(Into::into),
             required: replicas / 2 + 1,
@@ -408,17 +489,43 @@ impl StrongKeyspaceCoordinator<'_> {
     }
 }
 
+/// Sets a group's time back to the confirmed time if it is in the future, and returns whether it
+/// was.
+pub(crate) async fn reset_group_time(
+    client: &GroupClient,
+    group: GroupId,
+    deadline: Moment,
+) -> Result<bool, RequestError> {
+    let request = || GroupRequest::Propose(Command::new(ResetTime).encode());
+    let call_result = client.send(group, &request, deadline, true).await?;
+    let (_, results) = decode_write_result(|| client.gateway.group_name(group), &call_result)?;
+    Ok(results.first().is_some_and(|result| result.count > 0))
+}
+
+/// Makes every later revision of a group higher than `floor`. Safe to repeat.
+pub(crate) async fn raise_group_revision(
+    client: &GroupClient,
+    group: GroupId,
+    floor: Revision,
+    deadline: Moment,
+) -> Result<(), RequestError> {
+    let request = || GroupRequest::Propose(Command::new(RaiseRevision { floor }).encode());
+    let call_result = client.send(group, &request, deadline, true).await?;
+    decode_write_result(|| client.gateway.group_name(group), &call_result).map(drop)
+}
+
 /// Decodes the group's response to a write into its revision and results.
 fn decode_write_result(
-    group: GroupId,
+    group_name: impl Fn() -> String,
     call_result: &GroupCallResult,
 ) -> Result<(Revision, Vec<TxnOpResult>), RequestError> {
-    let unknown = || RequestError::OutcomeUnknown { group, waited_ms: call_result.waited_ms };
+    let unknown =
+        || RequestError::OutcomeUnknown { group: group_name(), waited_ms: call_result.waited_ms };
     // If this node cannot decode the response, it cannot know whether the write took effect, so the
     // outcome is unknown.
     let GroupResponse::Proposed(reply) = &call_result.response else { return Err(unknown()) };
     match GroupReply::decode(reply).map_err(|_| unknown())? {
-        GroupReply::Written { revision, results } => Ok((revision, results)),
+        GroupReply::Written { revision, results } => Ok((revision, results.into_vec())),
         // The group rejected the client's session, but an earlier attempt of this write may have
         // been applied before the session expired. The outcome is therefore unknown.
         GroupReply::Rejected(WriteRejection::Session(_))
@@ -435,13 +542,13 @@ fn decode_write_result(
 ///
 /// A set update counts as a write even if it changes no element. Deleting a key that does not exist
 /// does not count.
-fn has_written_any_key(read_only: &[bool], results: &[TxnOpResult]) -> bool {
-    let changed = |(is_read_only, result): (&bool, &TxnOpResult)| {
+fn has_written_any_key(read_only: impl Iterator<Item = bool>, results: &[TxnOpResult]) -> bool {
+    let changed = |(is_read_only, result): (bool, &TxnOpResult)| {
         !is_read_only && (result.existed || result.created.is_some())
     };
     // Empty results mean that this write was a retry, and the original results were too large for
     // the session to cache. Assume that the write changed a key.
-    results.is_empty() || read_only.iter().zip(results).any(changed)
+    results.is_empty() || read_only.zip(results).any(changed)
 }
 
 fn to_request_error(rejection: WriteRejection) -> RequestError {
@@ -462,15 +569,12 @@ fn to_request_error(rejection: WriteRejection) -> RequestError {
             RequestError::WrongValue { operation_index: Some(op_index), problem }
         }
         WriteRejection::Session(error) => RequestError::Session(error),
-        WriteRejection::KeyspaceDropped { .. } => {
-            RequestError::invalid_field("keyspace", rejection)
-        }
         WriteRejection::Malformed { .. } => RequestError::invalid_field("request", rejection),
     }
 }
 
 /// Returns the error for a response from a Raft group that this binary cannot interpret.
-fn unknown_response_error(group: GroupId) -> RequestError {
+fn unknown_response_error(group: String) -> RequestError {
     let reason =
         "the leader sent a response in an unknown format; it may be running a newer version of \
          Coterie"
@@ -497,13 +601,13 @@ mod tests {
         let proposed = |reply: &GroupReply| GroupResponse::Proposed(reply.encode());
         let outcome = |response: GroupResponse, earlier_attempt_in_doubt: bool| {
             let call_result = GroupCallResult { response, earlier_attempt_in_doubt, waited_ms: 5 };
-            decode_write_result(GroupId(1), &call_result).map_err(|error| error.outcome())
+            decode_write_result(String::new, &call_result).map_err(|error| error.outcome())
         };
-        let session = SessionError::Unknown { sequence: 3 };
+        let session = SessionError::Unknown { sequence: 3, usable_start_ms: 7 };
         let rejected = GroupReply::Rejected(WriteRejection::Session(session));
         assert_eq!(outcome(proposed(&rejected), false), Err(Outcome::Failed));
         assert_eq!(outcome(proposed(&rejected), true), Err(Outcome::Unknown));
-        let result = GroupReply::Written { revision: Revision(7), results: Vec::new() };
+        let result = GroupReply::Written { revision: Revision(7), results: Default::default() };
         assert_eq!(outcome(proposed(&result), true), Ok((Revision(7), Vec::new())));
         let garbled = GroupResponse::Proposed(Bytes::from_static(b"?"));
         assert_eq!(outcome(garbled, false), Err(Outcome::Unknown));
@@ -521,7 +625,8 @@ mod tests {
         let missing = result(false, None);
         let existing = result(true, Some(3));
         let changed = |checks: &[bool], results: &[&TxnOpResult]| {
-            has_written_any_key(checks, &results.iter().copied().cloned().collect::<Vec<_>>())
+            let results: Vec<_> = results.iter().copied().cloned().collect();
+            has_written_any_key(checks.iter().copied(), &results)
         };
         assert!(changed(&[false], &[&put]) && changed(&[false], &[&deleted]));
         assert!(!changed(&[false], &[&missing]), "deleting a missing key");

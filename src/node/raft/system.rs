@@ -94,10 +94,10 @@ impl SystemClient {
     async fn read_linearizable(&self) -> Option<SystemState> {
         let keyspace = KeyspaceId::GROUP;
         let key = SystemStateMachine::system_state_key();
-        let group_request =
-            GroupRequest::Read { keyspace, key, consistency: Consistency::Linearizable };
+        let consistency = Consistency::Linearizable;
+        let group_request = || GroupRequest::Read { keyspace, key: key.clone(), consistency };
         let deadline = self.client.env.now() + SYSTEM_READ_TIMEOUT;
-        let result = self.client.send(GroupId::SYSTEM, group_request, deadline, true).await;
+        let result = self.client.send(GroupId::SYSTEM, &group_request, deadline, true).await;
         let GroupResponse::Read { record, .. } = result.ok()?.response else { return None };
         SystemStateMachine::decode_system_state(record.as_ref()).ok()?
     }
@@ -113,15 +113,15 @@ impl SystemClient {
         timeout: Duration,
     ) -> Result<SystemReply, RequestError> {
         let request = SystemRequest { request_id: self.client.env.random(), command };
-        let group_request = GroupRequest::Propose(request.encode().into());
+        let group_request = || GroupRequest::Propose(request.encode().into());
         let group = GroupId::SYSTEM;
         let deadline = self.client.env.now() + timeout;
         let GroupCallResult { response, waited_ms, .. } =
-            self.client.send(group, group_request, deadline, true).await?;
+            self.client.send(group, &group_request, deadline, true).await?;
         // If the reply cannot be decoded, the outcome is unknown: a leader that runs a newer
         // version may have applied the command and replied in a format that this node does not
         // know.
-        let unknown = || RequestError::OutcomeUnknown { group, waited_ms };
+        let unknown = || RequestError::OutcomeUnknown { group: group.to_string(), waited_ms };
         let GroupResponse::Proposed(reply) = response else { return Err(unknown()) };
         let outcome: Result<SystemReply, SystemRejection> =
             serde_json::from_slice(&reply).map_err(|_| unknown())?;

@@ -63,21 +63,21 @@ mod tests {
     #[test]
     fn group_scheduled_twice_keeps_earlier_deadline() {
         let mut timers = GroupTimers::default();
-        timers.schedule(GroupId(1), 10);
-        timers.schedule(GroupId(1), 20);
-        timers.schedule(GroupId(2), 15);
-        timers.schedule(GroupId(2), 12);
+        timers.schedule(GroupId::for_test(1), 10);
+        timers.schedule(GroupId::for_test(1), 20);
+        timers.schedule(GroupId::for_test(2), 15);
+        timers.schedule(GroupId::for_test(2), 12);
         assert_eq!(timers.earliest_deadline(), Some(10));
         assert_eq!(timers.take_due_groups(9), vec![]);
-        assert_eq!(timers.take_due_groups(12), vec![GroupId(1), GroupId(2)]);
+        assert_eq!(timers.take_due_groups(12), vec![GroupId::for_test(1), GroupId::for_test(2)]);
         assert_eq!(timers.earliest_deadline(), None);
     }
 
     #[test]
     fn removed_group_is_not_due() {
         let mut timers = GroupTimers::default();
-        timers.schedule(GroupId(1), 1);
-        timers.remove(GroupId(1));
+        timers.schedule(GroupId::for_test(1), 1);
+        timers.remove(GroupId::for_test(1));
         assert_eq!(timers.take_due_groups(5), vec![]);
     }
 }

@@ -7,8 +7,9 @@
 
 use std::collections::BTreeMap;
 
+use coterie_core::group::apply_batch::EntryRows;
 use coterie_core::message::{ForwardRejection, GroupResponse};
-use coterie_core::types::{GroupId, LogIndex, Row};
+use coterie_core::types::{GroupId, LogIndex};
 use coterie_core::watch::history::HistoryLimits;
 use coterie_core::watch::history::WatchHistory;
 use coterie_core::watch::{WatchPage, WatchPoll, WatchTarget};
@@ -19,9 +20,9 @@ use crate::raft::timers::duration_to_ticks;
 
 /// Maximum number of watch polls (long-poll requests for changes) waiting on one Raft driver.
 ///
-/// A watch has one poll for each Raft group that it covers, and a prefix watch covers the groups of
-/// all partitions. At the default partition count, the limit therefore allows 256 prefix watches.
-/// Their polls use about 20 MiB in total.
+/// A watch has one poll for each Raft group that it covers, and a prefix watch covers all shards of
+/// its keyspace. With 16 shards, the limit therefore allows 4,096 prefix watches. Their polls use
+/// about 20 MiB in total.
 const MAX_WAITING_POLLS: usize = 65_536;
 
 /// The change history and the waiting polls of one driver's groups.
@@ -96,7 +97,7 @@ impl WatchPolls {
     pub(crate) fn on_entries_applied(
         &mut self,
         group: &GroupReplica,
-        applied: &[(GroupId, LogIndex, Vec<Row>)],
+        applied: &[(GroupId, LogIndex, EntryRows)],
         now: u64,
     ) -> Vec<(Requester, GroupResult)> {
         if group.id == GroupId::SYSTEM {
@@ -202,13 +203,13 @@ mod tests {
 
     use bytes::Bytes;
     use coterie_core::group::stored::StoredValue;
-    use coterie_core::types::{Key, KeyspaceId, Revision};
+    use coterie_core::types::{Key, KeyspaceId, Revision, Row};
     use coterie_core::watch::{KeySelection, WatchEntry};
     use tokio::sync::oneshot;
 
     use super::*;
 
-    const GROUP: GroupId = GroupId(1);
+    const GROUP: GroupId = GroupId::for_test(1);
 
     /// Test fixture: the watch polls and change history of a group that has applied ten entries.
     struct WatchFixture {

@@ -15,17 +15,18 @@ mod crdt_merge;
 mod queue;
 mod ranking;
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use coterie_core::admission::Utilization;
-use coterie_core::message::{ReplicaRejection, VersionRank};
-use coterie_core::types::{Lsn, Moment, Row};
+use coterie_core::message::ReplicaRejection;
+use coterie_core::types::{Lsn, Moment, PartitionId, Row};
 use coterie_storage::StorageOptions;
 use coterie_storage::group_log;
 use coterie_storage::group_log::{CommitError, GroupLogs};
-use coterie_storage::store::Store;
-use coterie_storage::wal::{Wal, WalError, WalRecord, WalStats};
+use coterie_storage::store::{Store, SupersededRow};
+use coterie_storage::wal::{SegmentPreparer, Wal, WalError, WalRecord, WalStats};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
@@ -34,13 +35,10 @@ use crate::context::health::{DiskSpace, NodeHealth};
 use crate::context::tasks::StopSignal;
 use crate::replica::committer::batching::{GroupCommitPacer, TARGET_BATCH_WRITES};
 pub(crate) use crate::replica::committer::crdt_merge::DotGenerator;
-use crate::replica::committer::crdt_merge::MergedBatch;
 pub(crate) use crate::replica::committer::queue::{
     ClientCrdtUpdate, CommittedWrite, ReplyTo, RowSubmission,
 };
-use crate::replica::committer::queue::{
-    CommitBatch, CommitOutcomes, CommitQueue, QueueEntry, RowMeta, RowOrigin,
-};
+use crate::replica::committer::queue::{CommitQueue, QueueEntry, RowStatus};
 use crate::replica::committer::ranking::RecentVersions;
 use crate::telemetry::Metrics;
 
@@ -57,6 +55,10 @@ const MIN_GROUP_BACKLOG_BYTES: usize = 16 << 20;
 /// The number of memtables in normal operation: one active and one being flushed.
 const NORMAL_MEMTABLES: usize = 2;
 
+/// The two lists that alternate between the queue and the commit in progress shrink back to this
+/// many entries after a large commit. Each list then takes about 256 KiB.
+const MAX_RETAINED_QUEUE_ENTRIES: usize = 1024;
+
 /// Receives the outcome of each write that was submitted to the commit queue.
 pub(crate) trait CommitListener: Send + Sync {
     /// Delivers the outcome of a write to `reply_to`. `Ok` means that the write is durable and
@@ -68,14 +70,19 @@ pub(crate) trait CommitListener: Send + Sync {
 pub(crate) struct Committer {
     pub(super) env: Arc<dyn Env>,
     pub(super) options: StorageOptions,
+    /// The WAL. Its lock is held during syncs, so an async task must not wait for it: a stalled disk
+    /// would then block a worker thread of the runtime.
     pub(crate) wal: Arc<Mutex<Wal>>,
+    pub(super) segment_preparer: Arc<SegmentPreparer>,
+    /// Incremented when a commit starts and when it ends, so it is odd during a commit.
+    commit_sequence: AtomicU64,
     /// The WAL statistics as of the last commit.
-    wal_stats: Arc<Mutex<WalStats>>,
+    wal_stats: Mutex<WalStats>,
     /// The logs of this node's Raft groups. If both locks are needed, acquire `wal` before
     /// `group_logs`.
     pub(crate) group_logs: Arc<Mutex<GroupLogs>>,
     pub(super) store: Arc<Store>,
-    dot_generator: Arc<DotGenerator>,
+    dot_generator: DotGenerator,
     recent_versions: Mutex<RecentVersions>,
     pub(super) health: Arc<NodeHealth>,
     pub(super) metrics: Arc<Metrics>,
@@ -101,11 +108,13 @@ impl Committer {
         Committer {
             env,
             options,
-            wal_stats: Arc::new(Mutex::new(wal.stats())),
+            wal_stats: Mutex::new(wal.stats()),
+            segment_preparer: wal.segment_preparer(),
+            commit_sequence: AtomicU64::new(0),
             wal: Arc::new(Mutex::new(wal)),
             group_logs: Arc::new(group_logs),
             store: Arc::new(store),
-            dot_generator: Arc::new(dot_generator),
+            dot_generator,
             recent_versions: Mutex::default(),
             health,
             metrics: Arc::new(Metrics::default()),
@@ -127,11 +136,11 @@ impl Committer {
         submissions: impl IntoIterator<Item = RowSubmission>,
     ) -> Result<(), ReplicaRejection> {
         self.health.check_disk_space(DiskSpace::ReserveOnly)?;
+        let unflushed_backlog = self.unflushed_bytes_utilization();
         let mut queue = self.queue.lock();
         if queue.closed {
             return Err(ReplicaRejection::NotServing);
         }
-        let unflushed_backlog = self.unflushed_bytes_utilization();
         if queue.bytes > self.options.max_wal_queue_bytes
             || unflushed_backlog.used > unflushed_backlog.max
         {
@@ -143,7 +152,7 @@ impl Committer {
         for submission in submissions {
             queue.bytes += submission.queue_cost_bytes();
             queue.records += 1;
-            queue.waiting.push(QueueEntry::Row(submission));
+            queue.waiting.push(QueueEntry::Row(submission.into()));
         }
         // When the disk is nearly full, the node accepts only deletes. In that case, if any of the
         // new rows is not a delete, remove all of the new rows from the queue.
@@ -161,7 +170,8 @@ impl Committer {
 
     /// Queues Raft log records, and the rows produced by applied Raft commands, for the next WAL
     /// commit. `records` must not contain [`WalRecord::Row`], which is queued with
-    /// [`Committer::submit`].
+    /// [`Committer::submit`]. A caller that needs the records for a retry can pass them in an `Arc`,
+    /// which the committer drops before it notifies `reply_to`.
     ///
     /// After a crash, the WAL may contain only a prefix of the records. The queue's size limit does
     /// not apply, because Raft groups limit their own writes in flight, and stop accepting writes
@@ -173,9 +183,10 @@ impl Committer {
     /// `reply_to` is not notified.
     pub(crate) fn submit_raft_records(
         &self,
-        records: Vec<WalRecord>,
+        records: impl Into<Arc<Vec<WalRecord>>>,
         reply_to: ReplyTo,
     ) -> Result<(), ReplicaRejection> {
+        let records: Arc<Vec<WalRecord>> = records.into();
         let has_partition = |record: &WalRecord| !matches!(record, WalRecord::Row(_));
         debug_assert!(
             records.iter().all(has_partition),
@@ -225,10 +236,7 @@ impl Committer {
     /// above which writes are rejected.
     fn unflushed_bytes_utilization(&self) -> Utilization {
         let max = self.options.max_memtable_bytes.saturating_mul(MAX_BACKLOG_MEMTABLES);
-        Utilization {
-            used: self.store.active_memtable_bytes() + self.store.frozen_memtable_bytes(),
-            max,
-        }
+        Utilization { used: self.store.unflushed_bytes(), max }
     }
 
     /// Returns the number of memtable bytes not yet flushed to the storage engine, and the limit at
@@ -243,12 +251,19 @@ impl Committer {
     }
 
     /// Commits batches until shutdown is requested and the queue is empty.
-    pub(crate) async fn run(&self, completions: Arc<dyn CommitListener>, mut stop: StopSignal) {
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        completions: Arc<dyn CommitListener>,
+        mut stop: StopSignal,
+    ) {
         let mut batching = GroupCommitPacer::default();
+        let mut batch = Vec::new();
         loop {
-            // Take the whole queue. Writes that arrive during the commit form the next batch.
-            let waiting = std::mem::take(&mut *self.queue.lock()).waiting;
-            if waiting.is_empty() {
+            // Take the whole queue, and leave the previous batch's empty list in its place. Writes
+            // that arrive during the commit form the next batch.
+            let empty = CommitQueue { waiting: batch, ..CommitQueue::default() };
+            batch = std::mem::replace(&mut *self.queue.lock(), empty).waiting;
+            if batch.is_empty() {
                 if stop.is_stop_requested() && self.close_queue_if_empty() {
                     return;
                 }
@@ -260,9 +275,14 @@ impl Committer {
                 continue;
             }
             let started = self.env.now();
-            let batch = self.build_batch(waiting, &*completions);
-            batching.record_commit(batch.metas.len(), started);
-            self.commit_batch_and_notify(batch, &*completions).await;
+            reject_expired_rows(&mut batch, started, &*completions);
+            batching.record_commit(batch.iter().filter_map(QueueEntry::as_row).count(), started);
+            let result = self.commit_batch(&mut batch).await;
+            for entry in batch.drain(..) {
+                let (reply_to, outcome) = entry.into_outcome(result);
+                completions.on_committed(reply_to, outcome);
+            }
+            batch.shrink_to(MAX_RETAINED_QUEUE_ENTRIES);
             if self.queued_record_count() > 0 {
                 self.wait_for_batch(&batching).await;
             }
@@ -296,24 +316,6 @@ impl Committer {
         queue.closed
     }
 
-    /// Commits a batch and reports the outcome of each submission.
-    async fn commit_batch_and_notify(
-        &self,
-        mut batch: CommitBatch,
-        completions: &dyn CommitListener,
-    ) {
-        let replies = std::mem::take(&mut batch.replies);
-        let mut outcome = match batch.records.is_empty() {
-            true => Ok(CommitOutcomes::default()),
-            false => self.write_batch_to_wal_and_store(batch).await,
-        };
-        for (index, reply_to) in replies.into_iter().enumerate() {
-            let done = outcome.as_mut().map_err(|rejection| *rejection);
-            completions
-                .on_committed(reply_to, done.and_then(|outcomes| outcomes.take_outcome(index)));
-        }
-    }
-
     /// Returns the WAL statistics. If a commit holds the WAL lock, returns the statistics saved by
     /// the previous commit instead of waiting, because a hung disk could keep the lock held
     /// indefinitely.
@@ -321,132 +323,130 @@ impl Committer {
         self.wal.try_lock().map_or_else(|| *self.wal_stats.lock(), |wal| wal.stats())
     }
 
-    /// Writes a batch to the WAL and makes it visible.
-    async fn write_batch_to_wal_and_store(
-        &self,
-        batch: CommitBatch,
-    ) -> Result<CommitOutcomes, ReplicaRejection> {
-        let CommitBatch { records, metas, .. } = batch;
+    /// Returns a number that identifies the commit in progress, or `None` if there is none.
+    pub(crate) fn commit_in_progress(&self) -> Option<u64> {
+        let sequence = self.commit_sequence.load(Ordering::Relaxed);
+        (sequence % 2 == 1).then_some(sequence)
+    }
+
+    /// Returns whether plaintext segments remain in an encrypted WAL.
+    pub(super) async fn has_leftover_plaintext_segments(&self) -> bool {
         let wal = Arc::clone(&self.wal);
-        let group_logs = Arc::clone(&self.group_logs);
-        let store = Arc::clone(&self.store);
-        let dot_generator = Arc::clone(&self.dot_generator);
-        let env = Arc::clone(&self.env);
-        let sync_time = self.metrics.wal_sync_seconds.clone();
-        let stats = Arc::clone(&self.wal_stats);
-        let job = move || {
-            // At this point the rows of all earlier commits are visible in the store, and the rows
-            // of this commit are not. Conflict detection and CRDT merges therefore see exactly the
-            // state before this commit.
-            let conflicts = conflict_detection::find_conflicts(&store, &records, &metas);
-            let merged = crdt_merge::merge_batch(&store, &dot_generator, records, metas);
-            let mut wal = wal.lock();
-            // Skip the WAL write and sync if no record is left, which happens when all CRDT rows
-            // were unchanged or rejected.
-            let outcome = (!merged.records.is_empty()).then(|| {
-                let started = env.now();
-                let outcome =
-                    group_log::commit_and_apply_records(&mut wal, &group_logs, &merged.records);
-                sync_time.observe(env.now().since(started));
-                outcome
-            });
-            *stats.lock() = wal.stats();
-            (outcome, merged, wal.needs_spare_segment(), conflicts)
-        };
-        let (outcome, merged, wants_segment, conflicts) = run_blocking(&*self.env, job).await;
-        if wants_segment {
-            self.segment_needed.notify_one();
+        run_blocking(&*self.env, move || wal.lock().has_leftover_plaintext_segments()).await
+    }
+
+    /// Writes a batch to the WAL and makes it visible. Records the outcome of each row in its entry.
+    async fn commit_batch(
+        self: &Arc<Self>,
+        batch: &mut Vec<QueueEntry>,
+    ) -> Result<(), ReplicaRejection> {
+        if batch.iter().all(|entry| entry.wal_records().next().is_none()) {
+            return Ok(());
         }
-        let MergedBatch { records, metas, outcomes: crdt_results, engine_error } = merged;
-        if let Some(error) = engine_error {
+        self.commit_sequence.fetch_add(1, Ordering::Relaxed);
+        let written = self.run_blocking_step(batch, Committer::write_to_wal).await;
+        // Add the rows to the store only after the WAL sync has succeeded, so that reads never see
+        // a row that is not durable.
+        if let Ok(Some(last_lsn)) = written {
+            self.apply_to_store(last_lsn, batch).await;
+        }
+        self.commit_sequence.fetch_add(1, Ordering::Relaxed);
+        written.map(drop)
+    }
+
+    /// Lends `batch` to a step of its commit that may block on the disk.
+    async fn run_blocking_step<T: Send + 'static>(
+        self: &Arc<Self>,
+        batch: &mut Vec<QueueEntry>,
+        step: fn(&Committer, &mut [QueueEntry]) -> T,
+    ) -> T {
+        let committer = Arc::clone(self);
+        let mut entries = std::mem::take(batch);
+        let job = move || (step(&committer, &mut entries), entries);
+        let (result, entries) = run_blocking(&*self.env, job).await;
+        *batch = entries;
+        result
+    }
+
+    /// Detects conflicts, merges CRDT rows and makes the resulting records durable. Blocks on the
+    /// disk.
+    ///
+    /// Returns the LSN of the last record, or `None` if nothing had to be written because all rows
+    /// were CRDT rows that were unchanged or rejected.
+    fn write_to_wal(&self, batch: &mut [QueueEntry]) -> Result<Option<Lsn>, ReplicaRejection> {
+        // At this point the rows of all earlier commits are visible in the store, and the rows of
+        // this commit are not. Conflict detection and CRDT merges therefore see exactly the state
+        // before this commit.
+        conflict_detection::find_conflicts(&self.store, batch);
+        if let Some(error) = crdt_merge::merge_batch(&self.store, &self.dot_generator, batch) {
             self.health.mark_failed(format!("the storage engine failed: {error}"));
         }
-        let mut ranks = BTreeMap::new();
-        if let Some(outcome) = outcome {
-            // Add the rows to the store only after the WAL sync has succeeded, so that reads never
-            // see a row that is not durable.
-            let last_lsn = self.handle_commit_result(outcome)?;
-            self.recent_versions.lock().remember_versions_seen_by_clients(
-                &metas,
-                &conflicts,
-                self.dot_generator.time_ms(),
-            );
-            ranks = self.apply_to_store(last_lsn, records, metas).await;
+        let records = batch.iter().flat_map(QueueEntry::wal_records);
+        let record_count = records.clone().count();
+        if record_count == 0 {
+            return Ok(None);
         }
-        Ok(CommitOutcomes { conflicts, ranks, crdt_results })
+        let mut wal = self.wal.lock();
+        let started = self.env.now();
+        let outcome = group_log::commit_and_apply_records(&mut wal, &self.group_logs, records);
+        self.metrics.wal_sync_seconds.observe(self.env.now().since(started));
+        *self.wal_stats.lock() = wal.stats();
+        if wal.needs_spare_segment() {
+            self.segment_needed.notify_one();
+        }
+        drop(wal);
+        let last_lsn = self.handle_commit_result(outcome)?;
+        self.metrics.wal_commits.inc();
+        self.metrics.wal_records.inc_by(record_count as u64);
+        Ok(Some(last_lsn))
     }
 
-    /// Builds a batch from the queued entries, and rejects the rows whose deadline has passed.
-    fn build_batch(
-        &self,
-        waiting: Vec<QueueEntry>,
-        completions: &dyn CommitListener,
-    ) -> CommitBatch {
-        let now = self.env.now();
-        let mut batch = CommitBatch::default();
-        batch.records.reserve(waiting.len());
-        for queued in waiting {
-            match queued {
-                QueueEntry::Row(expired) if expired.deadline < now => {
-                    completions.on_committed(expired.reply_to, Err(ReplicaRejection::Expired));
-                }
-                QueueEntry::Row(submission) => batch.add_row(submission),
-                QueueEntry::Groups(records, reply_to) => {
-                    batch.records.extend(records);
-                    batch.replies.push(reply_to);
-                }
-            }
+    /// Makes a durable batch visible to reads, and determines whether each of its rows is the newest
+    /// version of its key.
+    async fn apply_to_store(self: &Arc<Self>, last_lsn: Lsn, batch: &mut Vec<QueueEntry>) {
+        let superseded = self.publish_batch(last_lsn, batch);
+        if self.store.active_memtable_bytes() >= self.options.max_memtable_bytes {
+            self.memtable_full.notify_one();
         }
-        batch
+        // For most rows, checking the memtable is sufficient. The remaining rows need a storage
+        // engine lookup, which may block.
+        let now_ms = self.dot_generator.time_ms();
+        if ranking::rank_versions_using_memtable(batch, superseded, now_ms) {
+            let lookup = |committer: &Committer, batch: &mut [QueueEntry]| {
+                ranking::rank_versions_using_store(&committer.store, batch);
+            };
+            self.run_blocking_step(batch, lookup).await;
+        }
+        let mut recent_versions = self.recent_versions.lock();
+        recent_versions.remember_versions_seen_by_clients(batch, now_ms);
+        recent_versions.resolve_version_ranks(batch, self.health.is_rebuilding(), now_ms);
     }
 
-    /// Makes durable records visible to reads by adding them to the store.
-    ///
-    /// Returns a [`VersionRank`] for each write that is not known to be the newest version of its
-    /// key. The returned map is keyed by the write's index in the batch's `replies`.
-    async fn apply_to_store(
+    /// Adds the records of a durable batch to the store. Returns the result of
+    /// [`Store::publish_rows`], in which the accepted rows precede the rows of Raft groups.
+    fn publish_batch(
         &self,
         last_lsn: Lsn,
-        records: Vec<WalRecord>,
-        metas: Vec<RowMeta>,
-    ) -> BTreeMap<usize, VersionRank> {
-        self.metrics.wal_commits.inc();
-        self.metrics.wal_records.inc_by(records.len() as u64);
+        batch: &mut [QueueEntry],
+    ) -> Vec<(usize, SupersededRow)> {
+        let now = self.env.now();
         // Apply keyspace and partition drops before any rows. Otherwise a drop would remove rows
         // that were written after it in the same batch.
-        for record in &records {
+        let mut drops_partition = false;
+        for record in batch.iter().flat_map(QueueEntry::raft_records) {
             match record {
-                WalRecord::DropKeyspace(keyspace) => {
-                    self.store.drop_keyspace(*keyspace, self.env.now());
-                }
+                WalRecord::DropKeyspace(keyspace) => self.store.drop_keyspace(*keyspace, now),
                 WalRecord::DropPartition(keyspace, partition) => {
-                    self.store.drop_partition((*keyspace, *partition), self.env.now());
+                    self.store.drop_partition((*keyspace, *partition), now);
+                    drops_partition = true;
                 }
                 _ => {}
             }
         }
-        let rows = collect_rows(records, metas);
-        let now_ms = self.dot_generator.time_ms();
-        let candidates = ranking::select_rank_candidates(&rows, now_ms);
-        let rows = rows.into_iter().map(|(meta, row)| (meta.partition, row));
-        let superseded = self.store.publish_rows(last_lsn, rows, self.env.now());
-        if self.store.active_memtable_bytes() >= self.options.max_memtable_bytes {
-            self.memtable_full.notify_one();
+        if drops_partition {
+            discard_dropped_rows(batch);
         }
-        // Determine whether each row is the newest version of its key. For most rows, checking the
-        // memtable is sufficient. The remaining rows need a storage engine lookup, which may block.
-        let (unresolved, mut ranked) =
-            ranking::rank_versions_using_memtable(candidates, superseded);
-        if !unresolved.is_empty() {
-            let store = Arc::clone(&self.store);
-            let lookup = move || ranking::rank_versions_using_store(&store, unresolved);
-            ranked.extend(run_blocking(&*self.env, lookup).await);
-        }
-        self.recent_versions.lock().resolve_version_ranks(
-            ranked,
-            self.health.is_rebuilding(),
-            now_ms,
-        )
+        self.store.publish_rows(last_lsn, rows_to_publish(batch), now)
     }
 
     /// Maps a WAL error to a rejection and updates the node's health.
@@ -478,27 +478,84 @@ fn is_batch_ready(queue: &CommitQueue) -> bool {
     queue.has_raft_records || queue.records >= TARGET_BATCH_WRITES
 }
 
-/// Extracts the rows from WAL records, in order, each with its metadata. If a record drops a
-/// partition, the earlier rows of that partition are discarded.
-fn collect_rows(records: Vec<WalRecord>, metas: Vec<RowMeta>) -> Vec<(RowMeta, Row)> {
-    let with_meta = |(partition, row)| {
-        let origin = RowOrigin::Other;
-        let reply = 0;
-        let seen = None;
-        let update = None;
-        (RowMeta { partition, origin, reply, seen, update }, row)
-    };
-    let mut metas = metas.into_iter();
-    let mut rows = Vec::with_capacity(records.len());
-    for record in records {
-        match record {
-            WalRecord::Row(row) => rows.extend(metas.next().map(|meta| (meta, row))),
-            WalRecord::Rows(all) => rows.extend(all.into_iter().map(with_meta)),
-            WalRecord::DropPartition(keyspace, partition) => {
-                rows.retain(|(meta, row)| (row.keyspace, meta.partition) != (keyspace, partition));
+/// Removes the rows whose deadline has passed from `batch`, and reports them as expired.
+fn reject_expired_rows(batch: &mut Vec<QueueEntry>, now: Moment, completions: &dyn CommitListener) {
+    let is_expired =
+        |entry: &mut QueueEntry| entry.as_row().is_some_and(|queued| queued.deadline < now);
+    for expired in batch.extract_if(.., is_expired) {
+        let (reply_to, outcome) = expired.into_outcome(Err(ReplicaRejection::Expired));
+        completions.on_committed(reply_to, outcome);
+    }
+}
+
+/// Discards the rows that precede a drop of their partition in `batch`.
+fn discard_dropped_rows(batch: &mut [QueueEntry]) {
+    let mut dropped_later = BTreeSet::new();
+    for entry in batch.iter_mut().rev() {
+        match entry {
+            QueueEntry::Row(queued) => {
+                if queued.is_accepted() && dropped_later.contains(&queued.location()) {
+                    queued.status = RowStatus::Skipped;
+                }
             }
-            WalRecord::DropKeyspace(_) | WalRecord::Group(_) => {}
+            QueueEntry::Groups(records, _) => {
+                for record in Arc::make_mut(records).iter_mut().rev() {
+                    match record {
+                        WalRecord::DropPartition(keyspace, partition) => {
+                            dropped_later.insert((*keyspace, *partition));
+                        }
+                        WalRecord::Rows(rows) => rows.retain(|(partition, row)| {
+                            !dropped_later.contains(&(row.keyspace, *partition))
+                        }),
+                        _ => {}
+                    }
+                }
+            }
         }
     }
-    rows
+}
+
+/// Returns the accepted rows of `batch`, followed by the rows in its Raft records.
+fn rows_to_publish(batch: &[QueueEntry]) -> impl Iterator<Item = (PartitionId, &Row)> + Clone {
+    let queued = batch.iter().filter_map(QueueEntry::as_row).filter(|queued| queued.is_accepted());
+    let applied = batch.iter().flat_map(QueueEntry::raft_records).flat_map(|record| match record {
+        WalRecord::Rows(rows) => rows.as_slice(),
+        _ => &[],
+    });
+    let queued = queued.map(|queued| (queued.partition, &queued.row));
+    queued.chain(applied.map(|(partition, row)| (*partition, row)))
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::types::{Key, KeyspaceId, Record, Version};
+
+    use super::*;
+    use crate::replica::committer::queue::QueuedRow;
+
+    #[test]
+    fn partition_drop_discards_only_earlier_rows_of_its_partition() {
+        let dropped = PartitionId(1);
+        let other = PartitionId(2);
+        let row = |key: &str| {
+            let record = Record::new(Version::NONE, None);
+            Row { keyspace: KeyspaceId::DEFAULT, key: Key::from(key), record }
+        };
+        let write =
+            |partition, key| QueueEntry::Row(QueuedRow::for_test(partition, row(key), None));
+        let records = Arc::new(vec![
+            WalRecord::Rows(vec![(dropped, row("c")), (other, row("d"))]),
+            WalRecord::DropPartition(KeyspaceId::DEFAULT, dropped),
+            WalRecord::Rows(vec![(dropped, row("e"))]),
+        ]);
+        let mut batch = [
+            write(dropped, "a"),
+            write(other, "b"),
+            QueueEntry::Groups(records, ReplyTo::Discard),
+            write(dropped, "f"),
+        ];
+        discard_dropped_rows(&mut batch);
+        let keys: String = rows_to_publish(&batch).map(|(_, row)| row.key.to_string()).collect();
+        assert_eq!(keys, "bfde");
+    }
 }

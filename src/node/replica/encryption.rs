@@ -5,13 +5,14 @@
 //! segments are deleted after the next flush, and plaintext hints are deleted once they are
 //! delivered or expire.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use coterie_core::message::TrafficClass;
 use coterie_core::system::partition_map::partition_ids;
-use coterie_core::types::{GroupId, KeyspacePartition};
+use coterie_core::types::KeyspacePartition;
 use coterie_file_watch::wait_for_next_check;
 use coterie_proto::v1::Activity;
 use coterie_storage::store::StoreError;
@@ -20,6 +21,7 @@ use crate::context::env::run_blocking;
 use crate::context::tasks::StopSignal;
 use crate::replica::LocalNode;
 use crate::replica::flusher::{CHECK_INTERVAL, FLUSH_SLICE_ROWS};
+use crate::replica::group_rows::{all_locations, groups_with_state_rows};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -47,7 +49,7 @@ impl LocalNode {
             let is_durable = is_settled() || checkpoints() >= target_checkpoints;
             if is_durable
                 && !self.hint_log.has_plaintext()
-                && !self.committer.wal.lock().has_leftover_plaintext_segments()
+                && !self.committer.has_leftover_plaintext_segments().await
             {
                 let hints = Arc::clone(&self.hint_log);
                 let identity_store = Arc::clone(&self.identity);
@@ -107,11 +109,16 @@ impl LocalNode {
     /// small batches of rows and pauses between batches to leave capacity for client requests.
     async fn encrypt_plaintext_rows(&self) -> Result<(), StoreError> {
         let partitions = self.identity.get().cluster.map_or(0, |cluster| cluster.partitions);
-        let partitions = partition_ids(partitions).chain([GroupId::SYSTEM.partition()]);
         let keyspaces = self.store.keyspaces();
-        let partition_keys: Vec<KeyspacePartition> = partitions
+        let mut partition_keys: BTreeSet<KeyspacePartition> = partition_ids(partitions)
             .flat_map(|partition| keyspaces.iter().map(move |keyspace| (*keyspace, partition)))
             .collect();
+        // A strong keyspace may have more shards than the ring has partitions, and each of its
+        // groups also has sessions and state rows.
+        let store = Arc::clone(&self.store);
+        for group in run_blocking(&*self.env, move || groups_with_state_rows(&store)).await? {
+            partition_keys.extend(all_locations(group));
+        }
         self.encryption.total.store(partition_keys.len(), Ordering::Relaxed);
         for partition_key in partition_keys {
             let mut after = None;

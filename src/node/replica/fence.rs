@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use coterie_core::message::ReplicaRejection;
-use coterie_core::reaping::write_cutoff_timestamp_at;
-use coterie_core::types::Timestamp;
+use coterie_core::reaping::next_fence;
+use coterie_core::types::{Moment, Timestamp};
+use parking_lot::Mutex;
 
 use crate::context::env::run_blocking;
 use crate::replica::LocalNode;
@@ -30,6 +31,8 @@ pub(crate) struct ReapFence {
     /// Whether the reap fence may be raised. This is false until the node has verified that its
     /// data directory was not rolled back to an earlier state.
     may_be_raised: AtomicBool,
+    /// When the fence last advanced, or when the node started.
+    advanced_at: Mutex<Moment>,
 }
 
 impl ReapFence {
@@ -40,6 +43,7 @@ impl ReapFence {
             reap_after,
             confirmed: AtomicU64::new(0),
             may_be_raised: AtomicBool::new(false),
+            advanced_at: Mutex::new(replica.env.now()),
         }
     }
 
@@ -68,9 +72,17 @@ impl ReapFence {
         if !self.may_be_raised() {
             return Err(ReplicaRejection::NotServing);
         }
-        let clock = &self.replica.clock;
-        let wall_ms = clock.highest_timestamp().wall_ms().max(clock.corrected_wall_ms());
-        let target = write_cutoff_timestamp_at(wall_ms, self.reap_after);
+        // The fence is permanent, so it must never follow a wrong clock or the HLC, which remembers
+        // wrong clocks. Without a confirmed time, the fence stays where it is.
+        let wall_ms = self.replica.clock.confirmed_reached_ms();
+        let current = self.fence_timestamp();
+        let now = self.replica.env.now();
+        let elapsed = now.since(*self.advanced_at.lock());
+        let target = next_fence(current, elapsed, wall_ms, self.reap_after);
+        if target > current {
+            *self.advanced_at.lock() = now;
+        }
+        let target = target.max(Timestamp(self.confirmed.load(Ordering::Acquire)));
         if self.confirmed.load(Ordering::Acquire) < target.0 {
             // First start rejecting writes at or below `target` and persist that timestamp. Then
             // wait for the writes that are already queued. After that, no new write at or below

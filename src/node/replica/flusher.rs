@@ -47,7 +47,7 @@ impl LocalNode {
     pub(crate) async fn run_flusher(self: Arc<Self>, mut stop: StopSignal) {
         let mut dirty_since = None;
         while !stop.is_stop_requested() {
-            if self.needs_flush() && self.refresh_disk_space_state() {
+            if self.needs_flush().await && self.refresh_disk_space_state() {
                 self.flush_and_checkpoint(Some(stop.clone())).await;
             }
             self.checkpoint_if_dirty_too_long(&mut dirty_since).await;
@@ -65,18 +65,15 @@ impl LocalNode {
     /// Preallocates WAL segments until shutdown.
     pub(crate) async fn preallocate_wal_segments(self: Arc<Self>, mut stop: StopSignal) {
         while !stop.is_stop_requested() {
-            let (preparer, needs_segment) = {
-                let wal = self.committer.wal.lock();
-                (wal.segment_preparer(), wal.needs_spare_segment())
-            };
-            if needs_segment {
+            let preparer = Arc::clone(&self.committer.segment_preparer);
+            if preparer.needs_segment() {
                 let prepared = run_blocking(&*self.env, move || preparer.prepare()).await;
                 let prepared = prepared.map_err(|error| FlushError::Log(error.into()));
                 self.handle_background_result("cannot preallocate a WAL segment", prepared);
             }
             // If preallocation failed, for example on a full disk, retry after the check interval.
             let retry = self.env.now() + CHECK_INTERVAL;
-            let still_needs_segment = self.committer.wal.lock().needs_spare_segment();
+            let still_needs_segment = self.committer.segment_preparer.needs_segment();
             tokio::select! { biased;
                 () = stop.wait_for_stop() => {}
                 () = self.committer.segment_needed.notified(), if !still_needs_segment => {}
@@ -90,7 +87,7 @@ impl LocalNode {
         if self.health.is_failed() {
             return;
         }
-        if self.store.active_memtable_bytes() + self.store.frozen_memtable_bytes() > 0 {
+        if self.store.unflushed_bytes() > 0 {
             // Each call flushes one memtable. Call it twice, because an immutable memtable may be
             // waiting for its flush in addition to the active one.
             self.flush_and_checkpoint(None).await;
@@ -108,16 +105,16 @@ impl LocalNode {
     /// - The memtable is too large or too old.
     /// - An earlier flush is unfinished.
     /// - Plaintext WAL segments are waiting for a flush so that they can be deleted.
-    fn needs_flush(&self) -> bool {
+    async fn needs_flush(&self) -> bool {
         let aged = self.store.oldest_write_at().is_some_and(|oldest| {
             self.env.now().since(oldest) >= self.committer.options.max_memtable_age
         });
         let large = self.store.active_memtable_bytes() >= self.committer.options.max_memtable_bytes;
-        let has_plaintext_wal = || {
-            self.has_plaintext_data() && self.committer.wal.lock().has_leftover_plaintext_segments()
-        };
-        let is_needed =
-            aged || large || self.store.frozen_memtable_bytes() > 0 || has_plaintext_wal();
+        let is_needed = aged
+            || large
+            || self.store.frozen_memtable_bytes() > 0
+            || (self.has_plaintext_data()
+                && self.committer.has_leftover_plaintext_segments().await);
         is_needed && !self.health.is_failed()
     }
 
@@ -129,8 +126,7 @@ impl LocalNode {
                 let engine = self.store.engine_stats();
                 let reserve = self.live.disk_reserve_bytes.get().max(engine.min_reserve_bytes);
                 // Acknowledged rows that are not flushed yet will also need space.
-                let unflushed = (self.store.active_memtable_bytes()
-                    + self.store.frozen_memtable_bytes()) as u64;
+                let unflushed = self.store.unflushed_bytes() as u64;
                 let space = classify_disk_space(free, engine.reusable_bytes, unflushed, reserve);
                 self.health.set_disk_space(space);
                 space != DiskSpace::Exhausted
@@ -263,7 +259,7 @@ impl LocalNode {
             Ok((through, group_log::truncate_wal_through(wal, group_logs, through)?))
         });
         let (through, segments) = dropped.await?;
-        if self.committer.wal.lock().needs_spare_segment() {
+        if self.committer.segment_preparer.needs_segment() {
             self.committer.segment_needed.notify_one();
         }
         self.metrics.engine_checkpoints.inc();

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 
 use coterie_core::group::StoredValueError;
 use coterie_core::group::applied_state::AppliedState;
-use coterie_core::system::partition_map::partition_ids;
 use coterie_core::types::{
-    GroupId, Incarnation, Key, KeyspaceId, PartitionId, Record, Row, Timestamp, Version,
+    GroupId, Incarnation, Key, KeyspaceId, KeyspacePartition, MAX_SHARDS, PartitionId, Record, Row,
+    Timestamp, Version,
 };
 use coterie_storage::group_log::GroupLogs;
 use coterie_storage::store::{Store, StoreError};
@@ -55,19 +55,20 @@ impl GroupError {
 
 /// Returns the row that sets or clears a Raft group's "installing" marker. While the marker is set,
 /// the group's rows are not a consistent snapshot and must not be served.
-pub(crate) fn snapshot_install_marker_row(timestamp: Timestamp, installing: bool) -> Row {
+pub(crate) fn snapshot_install_marker_row(
+    group: GroupId,
+    timestamp: Timestamp,
+    installing: bool,
+) -> (PartitionId, Row) {
     let version = Version { timestamp, incarnation: Incarnation(0) };
     let value = installing.then(|| bytes::Bytes::from_static(b"1"));
-    Row {
-        keyspace: KeyspaceId::GROUP,
-        key: Key::from(INSTALLING_KEY),
-        record: Record::new(version, value),
-    }
+    let (keyspace, partition) = group.marker_location();
+    let record = Record::new(version, value);
+    (partition, Row { keyspace, key: Key::from(INSTALLING_KEY), record })
 }
 
 pub(crate) fn is_installing_snapshot(group: GroupId, store: &Store) -> Result<bool, GroupError> {
-    let marker =
-        store.read_monotonic((KeyspaceId::GROUP, group.partition()), &Key::from(INSTALLING_KEY))?;
+    let marker = store.read_monotonic(group.marker_location(), &Key::from(INSTALLING_KEY))?;
     Ok(marker.is_some_and(|record| record.value.is_some()))
 }
 
@@ -78,12 +79,55 @@ pub(crate) fn read_applied_state(
     store: &Store,
 ) -> Result<Option<AppliedState>, GroupError> {
     let key = AppliedState::row_key();
-    let Some(record) = store.read_monotonic((KeyspaceId::GROUP, group.partition()), &key)? else {
+    let Some(record) = store.read_monotonic(group.state_location(), &key)? else {
         return Ok(None);
     };
     let row = Row { keyspace: KeyspaceId::GROUP, key, record };
     let applied = AppliedState::from_row(&row);
     applied.map_err(|error| GroupError::Rows { group, detail: error.to_string() })
+}
+
+/// Returns whether the store has any row at `location`, including a corrupt one.
+pub(crate) fn has_rows(location: KeyspacePartition, store: &Store) -> Result<bool, StoreError> {
+    let page = store.scan(location, None, 1)?;
+    Ok(!page.rows.is_empty() || !page.corrupt_keys.is_empty())
+}
+
+/// Returns whether the store has an applied state or an install marker of the group. A replica
+/// writes one of them with or before any other row.
+pub(crate) fn has_state_rows(group: GroupId, store: &Store) -> Result<bool, StoreError> {
+    Ok(has_rows(group.state_location(), store)? || has_rows(group.marker_location(), store)?)
+}
+
+/// Returns every location at which a replica of the group stores rows, with the install marker's
+/// last.
+pub(crate) fn all_locations(group: GroupId) -> [KeyspacePartition; 4] {
+    [
+        group.data_location(),
+        group.sessions_location(),
+        group.state_location(),
+        group.marker_location(),
+    ]
+}
+
+/// Returns the groups that have state rows in the store, including the system group. Blocks on the
+/// disk.
+///
+/// Probes every possible shard of every keyspace, so that the result depends on neither the system
+/// state nor the Raft logs, which may have been lost.
+pub(crate) fn groups_with_state_rows(store: &Store) -> Result<BTreeSet<GroupId>, StoreError> {
+    let mut groups = BTreeSet::new();
+    for shard in (0..MAX_SHARDS as u16).map(PartitionId) {
+        let (_, partition) = GroupId { shard, ..GroupId::SYSTEM }.state_location();
+        for keyspace in store.keyspaces_in_partition(partition) {
+            let group = GroupId::new(keyspace, shard);
+            let is_possible = keyspace < KeyspaceId::SESSIONS || group == GroupId::SYSTEM;
+            if is_possible && has_state_rows(group, store)? {
+                groups.insert(group);
+            }
+        }
+    }
+    Ok(groups)
 }
 
 /// The rows that mark Raft groups as needing a snapshot, each with its group's partition.
@@ -96,23 +140,16 @@ type SnapshotInstallMarkerRows = Vec<(PartitionId, Row)>;
 pub(crate) fn build_replica_removal_records(
     logs: &GroupLogs,
     store: &Store,
-    partitions: u32,
     timestamp: Timestamp,
 ) -> Result<(Vec<WalRecord>, SnapshotInstallMarkerRows), GroupError> {
-    let mut groups: BTreeSet<GroupId> = logs.groups().collect();
-    for group in partition_ids(partitions).map(GroupId::from_partition).chain([GroupId::SYSTEM]) {
-        if read_applied_state(group, store)?.is_some() {
-            groups.insert(group);
-        }
-    }
+    let mut groups = groups_with_state_rows(store)?;
+    groups.extend(logs.groups());
     let removed = logs.groups().filter_map(|group| {
         let replica = logs.get(group)?.replica;
         Some(WalRecord::Group(GroupRecord::for_removed_replica(group, replica)))
     });
-    let markers: SnapshotInstallMarkerRows = groups
-        .iter()
-        .map(|group| (group.partition(), snapshot_install_marker_row(timestamp, true)))
-        .collect();
+    let markers: SnapshotInstallMarkerRows =
+        groups.iter().map(|group| snapshot_install_marker_row(*group, timestamp, true)).collect();
     let mut records: Vec<WalRecord> = removed.collect();
     if !markers.is_empty() {
         records.push(WalRecord::Rows(markers.clone()));

@@ -202,16 +202,17 @@ impl RecoveredState {
         store: &Store,
         env: &dyn Env,
     ) -> Result<(), StartError> {
-        let Some(cluster) = &identity.cluster else { return Ok(()) };
+        if identity.cluster.is_none() {
+            return Ok(());
+        }
         let failed = |error: &dyn std::error::Error| {
             StartError::new("cannot remove the Raft replicas whose rows were lost", error)
         };
         let above = Timestamp::from_wall_ms(env.wall_ms()).max(self.max_timestamp);
         let timestamp = Timestamp(above.0 + 1);
         let logs = self.group_logs.lock();
-        let (records, markers) =
-            build_replica_removal_records(&logs, store, cluster.partitions, timestamp)
-                .map_err(|error| failed(&error))?;
+        let (records, markers) = build_replica_removal_records(&logs, store, timestamp)
+            .map_err(|error| failed(&error))?;
         drop(logs);
         let last = group_log::commit_and_apply_records(&mut self.wal, &self.group_logs, &records)
             .map_err(|error| failed(&error))?;
@@ -278,7 +279,7 @@ fn replay_wal(
     // The WAL may end with records that contain no rows. Advance the store's log sequence number
     // (LSN) to the end of the WAL, so that the next checkpoint can delete the segments that hold
     // those records.
-    store.publish_rows(wal.last_lsn(), std::iter::empty(), env.now());
+    store.publish_rows(wal.last_lsn(), std::iter::empty::<(_, Row)>(), env.now());
     let engine_was_empty = applied == Lsn(0);
     let group_logs = Mutex::new(group_logs);
     Ok(RecoveredState { wal, group_logs, recovery, max_timestamp, engine_was_empty })
@@ -300,27 +301,27 @@ impl WalReplay<'_> {
         match record {
             WalRecord::Row(row) => {
                 let placed = self.ring.as_ref().map(|ring| (ring.partition_of(&row.key), row));
-                self.add_rows_to_store(lsn, placed);
+                self.add_rows_to_store(lsn, placed.as_slice());
             }
-            WalRecord::Rows(rows) => self.add_rows_to_store(lsn, rows),
+            WalRecord::Rows(rows) => self.add_rows_to_store(lsn, &rows),
             WalRecord::Group(record) => self.group_logs.apply_record(lsn, &record)?,
             WalRecord::DropKeyspace(keyspace) => {
                 self.store.drop_keyspace(keyspace, self.now);
-                self.add_rows_to_store(lsn, None);
+                self.add_rows_to_store(lsn, &[]);
             }
             WalRecord::DropPartition(keyspace, partition) => {
                 self.store.drop_partition((keyspace, partition), self.now);
-                self.add_rows_to_store(lsn, None);
+                self.add_rows_to_store(lsn, &[]);
             }
         }
         Ok(())
     }
 
-    fn add_rows_to_store(&mut self, lsn: Lsn, rows: impl IntoIterator<Item = (PartitionId, Row)>) {
-        let floor = &mut self.max_timestamp;
-        let raise_floor =
-            |(_, row): &(PartitionId, Row)| *floor = (*floor).max(row.record.version.timestamp);
-        self.store.publish_rows(lsn, rows.into_iter().inspect(raise_floor), self.now);
+    fn add_rows_to_store(&mut self, lsn: Lsn, rows: &[(PartitionId, Row)]) {
+        let timestamps = rows.iter().map(|(_, row)| row.record.version.timestamp);
+        self.max_timestamp = timestamps.fold(self.max_timestamp, Timestamp::max);
+        let rows = rows.iter().map(|(partition, row)| (*partition, row));
+        self.store.publish_rows(lsn, rows, self.now);
     }
 }
 
@@ -332,7 +333,7 @@ fn open_store(
         engine = Arc::new(EncryptedEngine { engine, cipher });
     }
     let store = Store::new(engine)?;
-    for keyspace in [KeyspaceId::DEFAULT, KeyspaceId::GROUP, KeyspaceId::SESSIONS] {
+    for keyspace in [KeyspaceId::DEFAULT, KeyspaceId::GROUP] {
         store.create_keyspace(keyspace)?;
     }
     Ok(store)

@@ -12,6 +12,19 @@ use crate::service::SharedComponents;
 use crate::service::access::AccessService;
 use crate::telemetry::OperationKind;
 
+/// What a request does with stored data. It determines both the permissions that the request needs
+/// and whether it is audited.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DataAccess {
+    /// Whether the response can reveal stored data. This is true of many writes.
+    pub(crate) reads: bool,
+    pub(crate) writes: bool,
+}
+
+impl DataAccess {
+    pub(crate) const READ: DataAccess = DataAccess { reads: true, writes: false };
+}
+
 /// Decides which requests and connections are recorded in the audit log.
 pub struct AuditService {
     config: Arc<Config>,
@@ -48,17 +61,17 @@ impl AuditService {
     pub(crate) fn start_audit_event(
         &self,
         operation: OperationKind,
-        writes: bool,
+        access: DataAccess,
         options: &RequestOptions,
         keys: impl FnOnce() -> Vec<Key>,
     ) -> Option<Box<AuditEvent>> {
         let log = self.log.as_ref()?;
-        let audited_keyspaces = &self.config.audit;
-        let audited_keyspaces =
-            if writes { &audited_keyspaces.writes } else { &audited_keyspaces.reads };
-        let mut audited_keyspaces = audited_keyspaces.iter();
-        let is_audited =
-            audited_keyspaces.any(|name| name == "*" || name == options.keyspace_name());
+        let is_listed = |keyspaces: &[String]| {
+            keyspaces.iter().any(|name| name == "*" || name == options.keyspace_name())
+        };
+        let audited = &self.config.audit;
+        let is_audited = (access.reads && is_listed(&audited.reads))
+            || (access.writes && is_listed(&audited.writes));
         let requires_auth = self.access.requires_auth();
         if !is_audited && !requires_auth {
             return None;

@@ -6,6 +6,9 @@
 //! manifest written wins. If two nodes start different backups under one name, only the backup that
 //! is recorded in the start file (`begun.json`) can complete.
 //!
+//! A backup is complete only if it can be restored: before the manifest is written, every member
+//! must see the backup's files, and the files of its base backups must exist (decision 0048).
+//!
 //! Failures are reported as [`RequestError::Unfinished`], whose message states what failed and why.
 
 mod coordinator;
@@ -24,26 +27,29 @@ use coterie_core::system::partition_map::partition_ids;
 use coterie_core::types::{KeyspaceId, PartitionId};
 use parking_lot::Mutex;
 
-use self::coordinator::{BackupCoordinator, CandidateNodes, FileLocations, nodes_with_part_files};
+use self::coordinator::{
+    BackupCoordinator, CandidateNodes, FileLocations, check_lineage_files, check_part_files,
+};
 use self::error::{BackupError, unfinished_backup_error};
 use crate::backup::catalog::{
-    BackupCatalog, MANIFEST_FILE, START_FILE, USERS_FILE, add_note, backup_name_for_time,
-    latest_complete_backup_name,
+    BackupCatalog, add_note, backup_name_for_time, check_base, is_dated_in_future,
+    latest_complete_backup,
 };
 use crate::backup::chunk::object_name;
-use crate::backup::manifest::{BackupKeyspace, BackupPart, Manifest, part_metadata_file_name};
+use crate::backup::manifest::{
+    BackupKeyspace, BackupPart, MANIFEST_FILE, MAX_BACKUP_NAME_BYTES, Manifest, START_FILE,
+    USERS_FILE, is_backup_file, is_valid_name, part_metadata_file_name,
+};
 use crate::backup::{Backup, BackupProgress, BackupRequest};
 use crate::backups::parts::PartitionBackupRequest;
 use crate::backups::{BackupFileJob, BackupJob};
+use crate::overview::events::{EventLog, Severity, new_event};
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::access::AccessService;
 use crate::service::backups::restore::BackupRestorer;
 use crate::service::cluster::ClusterService;
 use crate::service::listing::ListingService;
-
-/// Maximum length of a backup name.
-const MAX_BACKUP_NAME_BYTES: usize = 64;
 
 /// A backup, restore or verification that this node coordinates. The string names the kind of
 /// operation. The weak reference points to the operation's progress, and becomes invalid when the
@@ -55,6 +61,7 @@ pub struct BackupService {
     local: Arc<LocalNode>,
     cluster: Arc<ClusterService>,
     restorer: BackupRestorer,
+    events: Arc<EventLog>,
     running: Mutex<Vec<TrackedBackupOperation>>,
 }
 
@@ -68,6 +75,7 @@ impl BackupService {
             local: Arc::clone(&shared.local),
             cluster: Arc::clone(&shared.cluster),
             restorer: BackupRestorer::new(shared, access, listing),
+            events: Arc::clone(&shared.events),
             running: Mutex::default(),
         }
     }
@@ -78,21 +86,45 @@ impl BackupService {
         request: &BackupRequest,
         progress: &Arc<Mutex<BackupProgress>>,
     ) -> Result<(), RequestError> {
+        if request.action == "abort_restore" {
+            return self.restorer.abort_restore(&request.keyspaces).await;
+        }
         let coordinator = self.backup_coordinator(&request.destination, progress)?;
         let kind = ["restore", "verify"].into_iter().find(|kind| *kind == request.action);
         self.track_backup(kind.unwrap_or("backup"), progress);
-        match &*request.action {
+        let result = match &*request.action {
             "create" => self.create_backup(&coordinator, request).await,
             "restore" => self.restorer.restore_backup(&coordinator, request).await,
             "verify" => {
                 coordinator.verify_backup(&request.name).await.map_err(unfinished_backup_error)
             }
             other => {
-                let problem =
-                    format!("unknown action {other:?}; expected create, verify or restore");
+                let problem = format!(
+                    "unknown action {other:?}; expected create, verify, restore or abort_restore"
+                );
                 Err(RequestError::invalid_field("action", problem))
             }
+        };
+        self.record_backup_event(&request.action, &progress.lock().name, result.is_ok());
+        result
+    }
+
+    /// Adds the outcome of a backup operation to the event log. The event omits the destination and
+    /// the error, because users without the admin permission can read it.
+    fn record_backup_event(&self, action: &str, name: &str, succeeded: bool) {
+        // A request that failed before it selected a backup had no effect.
+        if check_backup_name(name).is_err() {
+            return;
         }
+        let operation = match action {
+            "restore" => format!("restore of backup {name}"),
+            "verify" => format!("verification of backup {name}"),
+            _ => format!("backup {name}"),
+        };
+        let (severity, outcome) =
+            if succeeded { (Severity::Info, "completed") } else { (Severity::Error, "failed") };
+        let event = new_event(severity, "backup", "", format!("{operation} {outcome}"));
+        self.events.record(self.local.clock.corrected_wall_ms(), event);
     }
 
     /// Creates a backup, or resumes an interrupted one with the same name.
@@ -194,13 +226,17 @@ impl BackupCoordinator<'_> {
     ) -> Result<(), BackupError> {
         let name = started.summary.name.clone();
         if files.contains_key(&object_name(&name, MANIFEST_FILE)) {
-            return if request.is_retry { Ok(()) } else { Err(self.name_taken_error(&name)) };
+            return self.check_completed_by_earlier_attempt(&started, request).await;
+        }
+        if let Some(file) = files.keys().find(|file| !is_backup_file(file)) {
+            let destination = self.destination.to_owned();
+            return Err(BackupError::DirectoryInUse { destination, file: file.clone() });
         }
         self.check_encryption_keys_match().await?;
         let started =
             self.start_or_resume_backup(state, files, started, request.incremental).await?;
         self.note_incomplete_keyspaces(&started.keyspaces);
-        let part_requests = self.build_partition_backup_requests(&started).await?;
+        let part_requests = self.build_partition_backup_requests(state, &started).await?;
         self.progress.lock().parts = part_requests.len() as u64;
         let jobs = part_requests
             .into_iter()
@@ -213,6 +249,69 @@ impl BackupCoordinator<'_> {
         )
         .await?;
         self.store_final_manifest(manifest).await
+    }
+
+    /// Handles a request for a name that already has a manifest. Succeeds only for a retry that
+    /// finds a restorable backup of this cluster.
+    async fn check_completed_by_earlier_attempt(
+        &self,
+        requested: &Manifest,
+        request: &BackupRequest,
+    ) -> Result<(), BackupError> {
+        let name = &requested.summary.name;
+        if !request.is_retry {
+            return Err(self.name_taken_error(name));
+        }
+        let (lineage, files) = self.load_lineage(&self.list_backups().await?, name).await?;
+        if lineage[0].summary.cluster_id != requested.summary.cluster_id {
+            return Err(BackupError::StartedByOtherCluster(name.clone()));
+        }
+        check_lineage_files(&lineage, &files)
+    }
+
+    /// Returns the manifest of this cluster's most recent complete backup, on which an incremental
+    /// backup builds. Returns `None` if there is none or if it cannot be restored.
+    async fn choose_base(&self, cluster_id: &str) -> Result<Option<Manifest>, BackupError> {
+        let backups = self.list_backups().await?;
+        let now_ms = self.now_ms();
+        let candidates = backups.values().filter(|summary| {
+            summary.cluster_id == cluster_id && !is_dated_in_future(summary, now_ms)
+        });
+        let Some(Backup { name, .. }) = latest_complete_backup(candidates) else {
+            return Ok(None);
+        };
+        let loaded = self
+            .load_lineage(&backups, name)
+            .await
+            .and_then(|(lineage, files)| check_lineage_files(&lineage, &files).map(|()| lineage));
+        let error = match loaded {
+            Ok(lineage) => return Ok(lineage.into_iter().next()),
+            Err(error) => error,
+        };
+        tracing::warn!(base = name, %error, "base backup cannot be restored; taking a full backup");
+        let note = format!("took a full backup, because {name:?} cannot be restored: {error}");
+        add_note(&mut self.progress.lock(), &note);
+        Ok(None)
+    }
+
+    /// Like [`Self::load_lineage`], for the base of a backup. Returns nothing for a full backup.
+    async fn load_base(
+        &self,
+        backup: &Manifest,
+    ) -> Result<(Vec<Manifest>, FileLocations), BackupError> {
+        let base = &backup.summary.base;
+        if base.is_empty() {
+            return Ok((Vec::new(), FileLocations::new()));
+        }
+        let loaded = self.load_lineage(&self.list_backups().await?, base).await;
+        let checked = loaded.and_then(|(lineage, files)| {
+            check_base(backup, &lineage[0])?;
+            Ok((lineage, files))
+        });
+        checked.map_err(|error| BackupError::BaseUnusable {
+            base: base.clone(),
+            cause: Box::new(error),
+        })
     }
 
     fn name_taken_error(&self, name: &str) -> BackupError {
@@ -242,9 +341,11 @@ impl BackupCoordinator<'_> {
         keyspaces.retain(|name| !dropped.contains(name));
         parts.retain(|part| !dropped.contains(&part.keyspace));
         let written = |name: &str| parts.iter().filter(|part| part.keyspace == name).count();
-        let partitions = partition_ids(state.partitions()).count();
-        if let Some(incomplete) = keyspaces.iter().find(|name| written(name) != partitions) {
-            return Err(BackupError::PartitionsNotWritten(incomplete.clone()));
+        for BackupKeyspace { keyspace, .. } in &started.keyspaces {
+            let partitions = state.partitioning_of(keyspace).partition_count();
+            if written(&keyspace.name) != partitions as usize {
+                return Err(BackupError::PartitionsNotWritten(keyspace.name.clone()));
+            }
         }
         *rows = parts.iter().map(|part| part.rows).sum();
         *bytes = parts.iter().map(BackupPart::stored_bytes).sum();
@@ -252,13 +353,16 @@ impl BackupCoordinator<'_> {
     }
 
     /// Stores the manifest, unless another node has already completed this backup or started a
-    /// different one under the same name.
+    /// different one under the same name. Fails if a file that a restore needs is missing.
     ///
     /// Data files that no manifest refers to are kept until the backup is deleted, because another
     /// coordinator may still rely on them.
     async fn store_final_manifest(&self, mut completed: Manifest) -> Result<(), BackupError> {
         let name = &completed.summary.name;
-        let files = self.list_files(name).await?;
+        let chunks = completed.parts.iter().flat_map(|part| &part.chunks);
+        let required = chunks.map(|chunk| &*chunk.file).chain([START_FILE, USERS_FILE]);
+        let required: BTreeSet<String> = required.map(|file| object_name(name, file)).collect();
+        let mut files = self.list_shared_files(name, |file| required.contains(file)).await?;
         let manifest = object_name(name, MANIFEST_FILE);
         let is_complete = files.contains_key(&manifest);
         // Each backup has a random ID. If the stored manifest, or the file that was written when
@@ -273,9 +377,13 @@ impl BackupCoordinator<'_> {
         if is_complete {
             return Ok(());
         }
-        completed.summary.completed_ms =
-            Some(self.attached.ownership.replica.clock.corrected_wall_ms());
-        self.store_document(manifest, &completed).await
+        // The base may have been removed or replaced while the partitions were being written.
+        let (mut lineage, base_files) = self.load_base(&completed).await?;
+        files.extend(base_files);
+        completed.summary.completed_ms = Some(self.now_ms());
+        lineage.insert(0, completed);
+        check_lineage_files(&lineage, &files)?;
+        self.store_document(manifest, &lineage[0]).await
     }
 
     /// Starts a new backup or resumes an interrupted one, and returns its initial manifest.
@@ -294,9 +402,13 @@ impl BackupCoordinator<'_> {
         let cluster_id = &started.summary.cluster_id;
         let file = object_name(name, START_FILE);
         if files.contains_key(&file) {
+            self.list_shared_files(name, |listed| listed == file).await?;
             let existing: Manifest = self.read_document(files, file).await?;
             if existing.summary.cluster_id != *cluster_id {
                 return Err(BackupError::StartedByOtherCluster(name.clone()));
+            }
+            if existing.summary.name != *name {
+                return Err(self.name_taken_error(name));
             }
             if existing.requested_keyspaces != started.requested_keyspaces {
                 let [existing, requested] =
@@ -323,30 +435,28 @@ impl BackupCoordinator<'_> {
         started.summary.keyspaces =
             started.keyspaces.iter().map(|entry| entry.keyspace.name.clone()).collect();
         self.check_read_quorums_available(&started.keyspaces)?;
-        // An incremental backup builds on this cluster's most recent complete backup.
-        if incremental {
-            let backups = self.list_backups().await?;
-            let same_cluster = backups.values().filter(|summary| summary.cluster_id == *cluster_id);
-            started.summary.base =
-                latest_complete_backup_name(same_cluster).unwrap_or_default().to_owned();
+        if incremental && let Some(base) = self.choose_base(cluster_id).await? {
+            started.summary.base = base.summary.name;
+            started.base_id = Some(base.random_id);
         }
-        self.store_document(file, &started).await?;
+        self.store_document(file.clone(), &started).await?;
+        // Detect a destination that is not shared before any rows are written to the wrong disk.
+        if let Err(error) = self.list_shared_files(name, |listed| listed == file).await {
+            self.run_local_file_job(BackupFileJob::Remove { names: vec![file] }).await?;
+            return Err(error);
+        }
         Ok(started)
     }
 
-    /// Returns the requests to write the backup's data: one for each partition of each keyspace in
-    /// the initial manifest `started`.
+    /// Returns the requests to write the backup's data: one for each partition or shard of each
+    /// keyspace in the initial manifest `started`.
     async fn build_partition_backup_requests(
         &self,
+        state: &SystemState,
         started: &Manifest,
     ) -> Result<Vec<PartitionBackupRequest>, BackupError> {
-        let name = &started.summary.base;
-        let mut base = Manifest::default();
-        if !name.is_empty() {
-            base = self
-                .read_document(&self.list_files(name).await?, object_name(name, MANIFEST_FILE))
-                .await?;
-        }
+        let (lineage, _files) = self.load_base(started).await?;
+        let base = lineage.into_iter().next().unwrap_or_default();
         let mut part_requests = Vec::new();
         let keys = self.attached.backups.read_encryption_keys().await?.fingerprint();
         for BackupKeyspace { keyspace, last_restore, restoring_from } in &started.keyspaces {
@@ -361,7 +471,7 @@ impl BackupCoordinator<'_> {
                 base.parts.iter().filter(|part| is_incremental && part.keyspace == keyspace.name);
             let mut bases: BTreeMap<u16, &BackupPart> =
                 bases.map(|part| (part.partition, part)).collect();
-            for partition in partition_ids(self.attached.topology.load().ring.partition_count()) {
+            for partition in partition_ids(state.partitioning_of(keyspace).partition_count()) {
                 part_requests.push(PartitionBackupRequest {
                     backup: started.summary.name.clone(),
                     keyspace: keyspace.name.clone(),
@@ -401,9 +511,9 @@ impl BackupCoordinator<'_> {
         let existing = self.read_document::<BackupPart>(files, file).await.ok();
         let base_end = part_request.base.as_ref().map(|base| base.through);
         let existing = existing.filter(|part| {
-            let is_available =
-                nodes_with_part_files(files, &self.reachable_members(), &part_request.backup, part)
-                    .is_ok();
+            let is_available = (&part.keyspace, part.partition) == (&keyspace, partition)
+                && part.is_consistent()
+                && check_part_files(files, &part_request.backup, part).is_ok();
             // Another coordinator may have written this partition as an incremental backup on top
             // of a newer base backup than ours. Reusing that part would omit the changes between
             // the two bases.
@@ -422,10 +532,12 @@ impl BackupCoordinator<'_> {
         if written.is_err() && self.is_keyspace_dropped(id).await? {
             return Ok(None);
         }
-        let part = written.map_err(|error| BackupError::Partition {
-            keyspace,
-            partition,
-            cause: Box::new(error),
+        let part = written.map_err(|error| {
+            let cause = Box::new(error);
+            match self.attached.topology.load().placement(id) {
+                Some(_) => BackupError::Partition { keyspace, partition, cause },
+                None => BackupError::Shard { keyspace, shard: partition, cause },
+            }
         })?;
         self.record_part_done(&part);
         Ok(Some(part))
@@ -445,10 +557,8 @@ impl BackupCoordinator<'_> {
         self.verify_or_restore_keyspaces(&manifests, &files, &manifests[0].keyspaces, None).await
     }
 
-    /// Deletes all files of a backup.
-    ///
-    /// The manifest is removed first, so an interrupted deletion leaves a backup that is listed as
-    /// incomplete. Repeating the deletion removes the remaining files.
+    /// Deletes the files of a backup. Each member checks for itself that the directory is a backup,
+    /// because the same path may hold something else on another machine.
     async fn delete_backup_files(&self, name: &str) -> Result<(), BackupError> {
         let backups = self.list_backups().await?;
         if let Some(other) = backups.values().find(|backup| backup.base == name) {
@@ -464,9 +574,13 @@ impl BackupCoordinator<'_> {
                 name: name.to_owned(),
             });
         }
-        let mut names: Vec<String> = files.into_keys().collect();
-        names.sort_by_key(|file| (!file.ends_with(MANIFEST_FILE), file.ends_with(START_FILE)));
-        self.run_file_job_on_all_members::<()>(BackupFileJob::Remove { names }).await.map(drop)
+        let delete = BackupFileJob::DeleteBackup { backup: name.to_owned() };
+        if self.run_file_job_on_all_members::<bool>(delete).await?.into_values().any(|found| found)
+        {
+            return Ok(());
+        }
+        let destination = self.destination.to_owned();
+        Err(BackupError::NotABackup { destination, name: name.to_owned() })
     }
 }
 
@@ -479,9 +593,7 @@ fn describe_keyspaces(keyspaces: &BTreeSet<String>) -> String {
 
 /// Validates a backup name, which is also used as a directory name.
 fn check_backup_name(name: &str) -> Result<(), RequestError> {
-    let is_allowed =
-        |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '_' | '-');
-    if (1..=MAX_BACKUP_NAME_BYTES).contains(&name.len()) && name.chars().all(is_allowed) {
+    if is_valid_name(name) {
         return Ok(());
     }
     let rule = format!("use 1 to {MAX_BACKUP_NAME_BYTES} characters of a-z, 0-9, '_' and '-'");

@@ -11,7 +11,7 @@ use std::time::Duration;
 use coterie_core::kv::RequestError;
 use coterie_core::membership::MemberSet;
 use coterie_core::membership::liveness::Liveness;
-use coterie_core::system::state::RingState;
+use coterie_core::system::state::{FormationProgress, RingState};
 use coterie_core::system::{SystemCommand, SystemReply, SystemState};
 use coterie_core::types::{Epoch, GroupId, Key, Moment, NodeId};
 use coterie_net::tls::NodeTls;
@@ -20,6 +20,7 @@ use coterie_proto::v1::Serving;
 use parking_lot::Mutex;
 
 use crate::config::Config;
+use crate::context::health::DISK_STALLED;
 use crate::dispatcher::{ClusterComponents, Dispatcher};
 use crate::overview::join_names;
 use crate::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
@@ -146,7 +147,8 @@ impl ClusterService {
             .wait_for_system_state(attached, started + timeout, |state| find_result(&reply, state))
             .await;
         let waited_ms = self.local.env.now().since(started).as_millis() as u64;
-        applied.ok_or(RequestError::OutcomeUnknown { group: GroupId::SYSTEM, waited_ms })
+        applied
+            .ok_or(RequestError::OutcomeUnknown { group: GroupId::SYSTEM.to_string(), waited_ms })
     }
 
     /// Waits until `find` returns `Some` for this node's copy of the cluster metadata, and until
@@ -199,11 +201,11 @@ impl ClusterService {
         self.require_cluster_components()?.members.find_member_id("node", node)
     }
 
-    /// Returns the last known leader of the Raft group that serves `key` in strong keyspaces.
-    pub fn leader_for_key(&self, key: &Key) -> Option<NodeId> {
-        let attached = self.attached()?;
-        let partition = attached.topology.load().ring.partitioning().partition_for_tagged_key(key);
-        attached.groups.gateway.known_leader_of(GroupId::from_partition(partition))
+    /// Returns the last known leader of the Raft group that serves `key` in the keyspace with this
+    /// name. Returns `None` for a quorum keyspace.
+    pub fn leader_for_key(&self, keyspace: &str, key: &Key) -> Option<NodeId> {
+        let group = self.system_state()?.keyspace_named(keyspace)?.group_for_key(key)?;
+        self.attached()?.groups.gateway.known_leader_of(group)
     }
 
     /// Returns the initial metadata that the node gossips about itself.
@@ -228,6 +230,7 @@ impl ClusterService {
             requires_tls: self.tls.is_required(),
             ca_version: 0,
             drained: false,
+            disk_stalled: false,
         }
     }
 
@@ -239,19 +242,37 @@ impl ClusterService {
         let reason = match (fatal_reason, self.attached()) {
             (Some(fatal_reason), _) => fatal_reason,
             (None, None) => self.not_joined_reason.lock().clone(),
-            (None, Some(attached)) => self.not_ready_reason(attached).unwrap_or_default(),
+            (None, Some(attached)) => {
+                let reason = self.not_ready_reason(attached);
+                reason.or_else(|| forming_reason(attached)).unwrap_or_default()
+            }
         };
         let ready = reason.is_empty();
-        // If the node is ready but its clock is skewed, put the skew warning in `reason` so that
-        // operators see it. The node still counts as ready.
-        let fault = self.local.clock.skew_warning().filter(|_| ready);
+        // If the node is ready despite a stalled disk or a skewed clock, put the warning in
+        // `reason` so that operators see it.
+        let stall = health.is_disk_stalled().then(|| DISK_STALLED.to_owned());
+        let fault = stall.or_else(|| self.local.clock.skew_warning()).filter(|_| ready);
         Serving { ready, reason: fault.unwrap_or(reason) }
+    }
+
+    /// Returns whether the node would be ready if its new cluster had reached its expected size.
+    /// Such a node serves administrative calls, which are needed to add the other nodes.
+    pub fn is_waiting_for_expected_nodes(&self) -> bool {
+        self.require_cluster_components().is_ok_and(|attached| {
+            forming_reason(attached).is_some() && self.not_ready_reason(attached).is_none()
+        })
     }
 
     /// Returns why a node that has joined a cluster is not ready, or `None` if it is ready.
     fn not_ready_reason(&self, attached: &ClusterComponents) -> Option<String> {
         if attached.topology.load().drained.contains(&attached.ownership.local_id) {
             return Some(DRAINED_REASON.to_owned());
+        }
+        // If all disks have stalled, clients have no better node to go to, and reads still work. A
+        // load balancer should then keep all nodes.
+        if self.local.health.is_disk_stalled() && !attached.topology.load().are_all_disks_stalled()
+        {
+            return Some(DISK_STALLED.to_owned());
         }
         let reason = self.join_in_progress_reason(attached);
         // Ignore gossip errors in a single-node cluster: they can only be caused by a non-member,
@@ -283,8 +304,13 @@ impl ClusterService {
         {
             return Some(format!("cannot connect to any other node: {reason}"));
         }
+        // The wait applies only to startup. A node that has reported a quorum stays ready if it
+        // loses its peers, however soon that happens.
+        if connected >= required {
+            attached.has_reached_quorum.store(true, Ordering::Relaxed);
+        }
         let waited = self.local.env.now().since(attached.attached_at);
-        (connected < required && waited < STARTUP_QUORUM_TIMEOUT)
+        (!attached.has_reached_quorum.load(Ordering::Relaxed) && waited < STARTUP_QUORUM_TIMEOUT)
             .then(|| format!("waiting for a quorum: {connected} of {required} nodes connected"))
     }
 
@@ -313,6 +339,24 @@ impl ClusterService {
         attached.is_joining.store(false, Ordering::Relaxed);
         None
     }
+}
+
+/// Fails while a new cluster waits for its expected nodes. It would otherwise acknowledge quorum
+/// writes that have a single copy.
+pub(crate) fn check_cluster_formed(attached: &ClusterComponents) -> Result<(), RequestError> {
+    forming_reason(attached).map_or(Ok(()), |reason| Err(RequestError::NotServing { reason }))
+}
+
+/// Returns what a new cluster is waiting for, or `None` if it has formed.
+fn forming_reason(attached: &ClusterComponents) -> Option<String> {
+    let FormationProgress { joined, expected } = attached.groups.gateway.formation_progress()?;
+    Some(match joined < expected {
+        true => format!(
+            "the cluster is forming: {joined} of {expected} nodes have joined (--expected-nodes); \
+             start the remaining nodes"
+        ),
+        false => format!("the cluster is forming: placing partitions on its {joined} nodes"),
+    })
 }
 
 /// Returns the members that are up and connected, including this node.

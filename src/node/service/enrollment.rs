@@ -11,7 +11,7 @@
 //!   bootstrap node, even though it is stored neither in the replicated state nor on learners. The
 //!   system state records which nodes hold the CA key.
 //! * A member without the CA key forwards a new node's request to the other members.
-//! * The leader of the system group rotates the CA when necessary.
+//! * The leader of the system group rotates the CA when an operator requests it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -45,6 +45,10 @@ use crate::service::access::{AccessService, is_member_certificate, node_audit_na
 use crate::service::audit::AuditService;
 use crate::service::cluster::ClusterService;
 use crate::service::raft_admin::RaftAdminService;
+
+/// How far a node's clock may be ahead of the members' clocks when it signs a certificate: half of
+/// the day by which certificates are backdated.
+const MAX_SIGNING_CLOCK_LEAD_MS: u64 = 12 * 3600 * 1000;
 
 /// Default number of nodes that can join with one token.
 const DEFAULT_TOKEN_USES: u32 = 2;
@@ -103,7 +107,7 @@ impl EnrollmentService {
         let ca_fingerprint =
             self.key_directory().ca_fingerprint().map_err(RequestError::not_serving)?;
         let secret: [u8; 32] = random_bytes(|| self.local.env.random());
-        let expires_ms = self.local.env.wall_ms() + DEFAULT_JOIN_AND_LOGIN_TTL_MS;
+        let expires_ms = self.local.clock.ttl_start_ms() + DEFAULT_JOIN_AND_LOGIN_TTL_MS;
         let max_nodes = if nodes == 0 { DEFAULT_TOKEN_USES } else { nodes };
         let record =
             JoinTokenRecord { expires_ms, max_nodes, used_by: Default::default(), creator };
@@ -192,6 +196,7 @@ impl EnrollmentService {
                 Some(_) => Err(RequestError::not_serving("this node does not hold the CA key")),
             };
         };
+        self.check_clock_before_signing()?;
         // Sign before consuming the join token, so that a malformed request does not use it up.
         let signed = ca.issue_certificate(&request);
         let mut issued = signed.map_err(|error| {
@@ -216,7 +221,7 @@ impl EnrollmentService {
         // Record the public key in the system state before returning the certificate, so that other
         // members recognize the requester as soon as it connects with the new certificate.
         self.access
-            .apply_access_command(match certificate.key_hash.filter(|_| is_member) {
+            .commit_access_command(match certificate.key_hash.filter(|_| is_member) {
                 Some(current_key) => {
                     AccessCommand::ChangeNodeKey { node, presented: current_key, key }
                 }
@@ -248,6 +253,8 @@ impl EnrollmentService {
     /// group but lacks the CA key.
     pub(crate) async fn renew_certificate_if_needed(&self) -> Result<(), RequestError> {
         let local_name = self.local_node_name()?;
+        self.check_clock_before_signing()?;
+        self.reissue_certificate_if_not_valid().await?;
         let time_left = self.tls.time_until_expiry().unwrap_or_default();
         // Do not renew until this node is a member. Until then, it keeps the short-lived
         // certificate that it received in exchange for its join token.
@@ -298,10 +305,57 @@ impl EnrollmentService {
         Ok(())
     }
 
+    /// Fails if the members' clocks show that a certificate dated by this node's clock would not be
+    /// valid yet.
+    fn check_clock_before_signing(&self) -> Result<(), RequestError> {
+        let ahead_ms = self.local.env.wall_ms().saturating_sub(self.local.clock.expiry_check_ms());
+        if ahead_ms <= MAX_SIGNING_CLOCK_LEAD_MS {
+            return Ok(());
+        }
+        Err(RequestError::not_serving(format!(
+            "this node's clock is {} h ahead of the other members' clocks; correct it",
+            ahead_ms / 3_600_000
+        )))
+    }
+
+    /// Reissues this node's certificate with the local CA key if it is outside its validity period,
+    /// as it is after the clock has been corrected. A regular renewal is then impossible, because
+    /// the other members reject the node's connections.
+    async fn reissue_certificate_if_not_valid(&self) -> Result<(), RequestError> {
+        let key_directory = self.key_directory();
+        let addresses = self.config.certificate_addresses();
+        let now = std::time::Duration::from_millis(self.local.env.wall_ms());
+        let tls = Arc::clone(&self.tls);
+        let reissue = move || {
+            let reissued = key_directory.renew_if_not_valid_at(addresses, now);
+            if matches!(reissued, Ok(true)) {
+                tracing::info!("node certificate was not valid at the current time; reissued it");
+                tls.reload_if_changed();
+            }
+            reissued.map(drop)
+        };
+        run_blocking(&*self.local.env, reissue).await.map_err(RequestError::not_serving)
+    }
+
     fn is_connected_to_all_members(&self) -> bool {
         let Some(attached) = self.cluster.attached() else { return false };
         let others = attached.members.other_members();
         others.iter().all(|(node, _)| attached.transport.is_connected(*node))
+    }
+
+    /// Returns the CA certificates that clients should trust, PEM encoded. During the first phase
+    /// of a rotation they include the previous CA, which some nodes still use.
+    ///
+    /// # Errors
+    /// [`RequestError::Rejected`] if the cluster has no built-in CA.
+    pub fn ca_bundle(&self) -> Result<String, RequestError> {
+        let bundle = self.cluster.require_system_state()?.access().ca_state().trusted_certs();
+        if bundle.is_empty() {
+            let reason = "this cluster has no built-in CA; if its nodes use --tls-ca, give clients \
+                          that file";
+            return Err(RequestError::Rejected { reason: reason.to_owned() });
+        }
+        Ok(bundle)
     }
 
     /// Requests a rotation of the built-in CA.
@@ -319,7 +373,7 @@ impl EnrollmentService {
     /// Performs this node's part of a CA rotation. Once the current CA has issued the node's
     /// certificate, the node announces through gossip that it has switched to that CA.
     ///
-    /// If this node leads the system group, it also starts a CA rotation if one is due, or advances
+    /// If this node leads the system group, it also starts a requested CA rotation, or advances
     /// a running rotation to its next phase.
     pub(crate) async fn advance_ca_rotation(&self) -> Result<(), RequestError> {
         let local_name = self.local_node_name()?;
@@ -334,8 +388,10 @@ impl EnrollmentService {
         if attached.groups.gateway.known_leader_of(GroupId::SYSTEM) != Some(local_name.node) {
             return Ok(());
         }
-        let now_ms = self.local.env.wall_ms();
-        let starts_rotation = is_ca_rotation_due(&state);
+        // The overlap period must not start or end by a wrong clock.
+        let Some(time) = self.local.clock.confirmed_time() else { return Ok(()) };
+        let now_ms = time.reached_ms;
+        let starts_rotation = ca_state.is_rotation_requested();
         let next = if starts_rotation {
             // Create the new CA, cross-signed by the previous one. Persist the new CA's private key
             // before proposing the CA to the system group, so that the cluster never trusts a CA
@@ -364,8 +420,8 @@ impl EnrollmentService {
         self.set_ca_state(next).await?;
         if starts_rotation {
             tracing::warn!(
-                "CA rotation started; give clients the new ca.pem within one week (see \
-                 docs/how-to/rotate-the-ca.md)"
+                "CA rotation started; give clients the output of `coterie cluster ca` within one \
+                 week (see docs/how-to/rotate-the-ca.md)"
             );
         } else {
             tracing::info!("CA rotation advanced to the next phase");
@@ -373,15 +429,16 @@ impl EnrollmentService {
         Ok(())
     }
 
-    /// Returns the line of `coterie status` that is shown during a CA rotation.
+    /// Returns the line of `coterie status` that is shown during a CA rotation, or when a former
+    /// member may still have the CA key.
     pub(crate) fn ca_rotation_activity(&self, attached: &ClusterComponents) -> Option<Activity> {
         let state = self.cluster.system_state()?;
         let remaining_ms = state.access().ca_state().overlap_remaining_ms(self.local.env.wall_ms());
         let hours = remaining_ms.map(|remaining_ms| remaining_ms.div_ceil(3_600_000));
         let lagging = members_not_on_current_ca(attached, &state).join(", ");
         let detail = match hours {
-            _ if is_ca_rotation_due(&state) => "about to start".to_owned(),
-            None => return None,
+            _ if state.access().ca_state().is_rotation_requested() => "about to start".to_owned(),
+            None => return former_key_holders_activity(&state),
             Some(_) if !lagging.is_empty() => {
                 format!("waiting for {lagging} to switch to the new CA")
             }
@@ -406,7 +463,7 @@ impl EnrollmentService {
 
     /// Commits `next` as the cluster's CA state through the system group.
     async fn set_ca_state(&self, next: CaState) -> Result<(), RequestError> {
-        self.access.apply_access_command(AccessCommand::SetCaState(next)).await
+        self.access.commit_access_command(AccessCommand::SetCaState(next)).await
     }
 
     /// Sends a certificate request to each connected member in turn, until one of them issues the
@@ -464,7 +521,7 @@ impl EnrollmentService {
     }
 
     fn key_directory(&self) -> KeyDir {
-        KeyDir::new(&self.config.data_dir)
+        self.config.key_dir()
     }
 }
 
@@ -496,8 +553,15 @@ fn check_join_token(
     Ok(())
 }
 
-fn is_ca_rotation_due(state: &SystemState) -> bool {
-    state.access().ca_state().needs_rotation(|node| state.members().contains_key(node))
+/// Returns a line for `coterie status` if nodes that received the CA key have left the cluster.
+fn former_key_holders_activity(state: &SystemState) -> Option<Activity> {
+    let holders = state.access().ca_state().key_holders().iter();
+    let count = holders.filter(|node| !state.members().contains_key(node)).count();
+    let detail = format!(
+        "former members that had the CA key: {count}; unless their disks were erased or \
+         encrypted, run `coterie cluster rotate-ca`"
+    );
+    (count > 0).then(|| Activity::new("CA rotation", "idle", detail))
 }
 
 /// Returns the names of the members that have not reported switching to the current CA.

@@ -20,7 +20,7 @@ use coterie_core::message::{
     ReplicaReadResult, ReplicaRejection, TrafficClass,
 };
 use coterie_core::ring::{tagged_token_of, token_of};
-use coterie_core::system::keyspace::Mode;
+use coterie_core::system::keyspace::{Keyspace, Mode};
 use coterie_core::types::{GroupId, Key, KeyspaceId, NodeId, PartitionId, Token};
 use futures_util::future::join_all;
 use serde::Serialize;
@@ -31,7 +31,7 @@ use crate::replica::ownership_check::RejectReason;
 use crate::replica::{KeyLookup, LocalNode};
 use crate::service::SharedComponents;
 use crate::service::access::AccessService;
-use crate::service::audit::AuditService;
+use crate::service::audit::{AuditService, DataAccess};
 use crate::service::cluster::ClusterService;
 use crate::service::requests::{RequestService, ResolvedKeyspace, operation_cost};
 use crate::telemetry::OperationKind;
@@ -44,10 +44,13 @@ pub struct KeyOwners {
     pub key: String,
     /// The key's position on the hash ring.
     pub token: Token,
-    /// The partition that contains the key, or 0 if this node has not joined a cluster yet.
+    /// The partition or shard that contains the key, or 0 if this node has not joined a cluster
+    /// yet.
     pub partition: PartitionId,
+    /// The name of the key's Raft group, or `None` in a quorum keyspace.
+    pub group: Option<String>,
     /// The preference list. In a quorum keyspace, the primaries are followed by the fallback nodes.
-    /// In a strong keyspace, it holds the voters of the partition's Raft group, with the leader
+    /// In a strong keyspace, it holds the voters of the shard's Raft group, with the leader
     /// first if it is known. Empty if this node has not joined a cluster yet.
     pub owners: Vec<PreferenceListEntryView>,
 }
@@ -73,7 +76,7 @@ pub struct PreferenceListEntryView {
 pub struct KeyInspection {
     /// The mode of the key's keyspace.
     pub mode: Mode,
-    /// The partition that contains the key.
+    /// The partition or shard that contains the key.
     pub partition: PartitionId,
     /// A description of whether the copies agree.
     pub summary: String,
@@ -126,9 +129,12 @@ impl InspectionService {
         options: RequestOptions,
     ) -> Result<KeyInspection, RequestError> {
         let keyspace = options.keyspace.clone();
-        let audit_event =
-            self.audit
-                .start_audit_event(OperationKind::Inspect, false, &options, || vec![key.clone()]);
+        let audit_event = self.audit.start_audit_event(
+            OperationKind::Inspect,
+            DataAccess::READ,
+            &options,
+            || vec![key.clone()],
+        );
         let started = self.local.env.now();
         let outcome = self.read_and_compare_replica_copies(key, options).await;
         self.requests.record_finished_request(
@@ -155,9 +161,9 @@ impl InspectionService {
         self.access.authorize(options.caller.as_deref(), required)?;
         self.requests.charge_request_to_rate_limits(keyspace, operation_cost(key, 0), &options)?;
         let _ticket = self.local.admission.admit_request()?;
-        let KeyReplicas { partition, owners, is_moving } = match mode {
-            Mode::Quorum => replicas_in_quorum_keyspace(attached, keyspace, key),
-            Mode::Strong => replicas_in_strong_keyspace(attached, key),
+        let KeyReplicas { partition, owners, is_moving } = match &target {
+            ResolvedKeyspace::Quorum(_) => replicas_in_quorum_keyspace(attached, keyspace, key),
+            ResolvedKeyspace::Strong(strong) => replicas_in_strong_keyspace(attached, strong, key),
         };
         let lookup = KeyLookup {
             keyspace,
@@ -206,7 +212,9 @@ impl InspectionService {
             ResolvedKeyspace::Quorum(keyspace) => {
                 owners_in_quorum_keyspace(attached, keyspace, key)
             }
-            ResolvedKeyspace::Strong(_) => owners_in_strong_keyspace(attached, key),
+            ResolvedKeyspace::Strong(keyspace) => {
+                owners_in_strong_keyspace(attached, &keyspace, key)
+            }
         })
     }
 }
@@ -228,9 +236,12 @@ fn owners_in_quorum_keyspace(
 }
 
 /// Returns the voters of the key's Raft group, with the leader first.
-fn owners_in_strong_keyspace(attached: &ClusterComponents, key: &Key) -> KeyOwners {
-    let partition = attached.topology.load().ring.partitioning().partition_for_tagged_key(key);
-    let group = GroupId::from_partition(partition);
+fn owners_in_strong_keyspace(
+    attached: &ClusterComponents,
+    keyspace: &Keyspace,
+    key: &Key,
+) -> KeyOwners {
+    let group = keyspace.group_for_key(key).expect("invariant: a strong keyspace has shards");
     let leader = attached.groups.gateway.known_leader_of(group);
     let state = attached.groups.gateway.durable_system_state();
     let placement = state.as_ref().and_then(|state| state.groups().get(&group));
@@ -238,12 +249,13 @@ fn owners_in_strong_keyspace(attached: &ClusterComponents, key: &Key) -> KeyOwne
     let role = |node: &NodeId| if Some(*node) == leader { "leader" } else { "voter" };
     let mut owners: Vec<(NodeId, &str)> = voters.map(|node| (*node, role(node))).collect();
     owners.sort_by_key(|(node, role)| (*role, *node));
-    build_key_owners(
-        key,
-        tagged_token_of(key),
-        partition,
-        owner_views(attached, owners.into_iter()),
-    )
+    KeyOwners {
+        key: key.to_string(),
+        token: tagged_token_of(key),
+        partition: group.shard,
+        group: Some(format!("{}/{}", keyspace.name, group.shard.0)),
+        owners: owner_views(attached, owners.into_iter()),
+    }
 }
 
 /// Builds the status entry of each given node, with its role for the key. Nodes that are not
@@ -272,7 +284,7 @@ fn build_key_owners(
     partition: PartitionId,
     owners: Vec<PreferenceListEntryView>,
 ) -> KeyOwners {
-    KeyOwners { key: key.to_string(), token, partition, owners }
+    KeyOwners { key: key.to_string(), token, partition, group: None, owners }
 }
 
 /// Returns the current owners of the key's partition in a quorum keyspace. While the partition
@@ -298,9 +310,13 @@ fn replicas_in_quorum_keyspace(
     KeyReplicas { partition, owners, is_moving: pending.is_some() }
 }
 
-fn replicas_in_strong_keyspace(attached: &ClusterComponents, key: &Key) -> KeyReplicas {
-    let found = owners_in_strong_keyspace(attached, key);
-    let group = GroupId::from_partition(found.partition);
+fn replicas_in_strong_keyspace(
+    attached: &ClusterComponents,
+    keyspace: &Keyspace,
+    key: &Key,
+) -> KeyReplicas {
+    let found = owners_in_strong_keyspace(attached, keyspace, key);
+    let group = GroupId::new(keyspace.id, found.partition);
     let state = attached.groups.gateway.durable_system_state();
     let placement = state.as_ref().and_then(|state| state.groups().get(&group));
     let is_moving = placement.is_some_and(|placement| !placement.is_converged());
@@ -365,7 +381,7 @@ async fn read_copy_from_raft_replica(
     match attached
         .groups
         .client
-        .send_once(route, GroupId::from_partition(partition), request, deadline)
+        .send_once(route, GroupId::new(keyspace, partition), request, deadline)
         .await
     {
         Ok(GroupResponse::Read { record, .. }) => Ok(record),

@@ -19,7 +19,7 @@ use crate::dispatcher::ClusterComponents;
 use crate::raft::strong::{MAX_TRANSACTION_BYTES, check_disk_space, check_result_size};
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
-use crate::service::audit::AuditService;
+use crate::service::audit::{AuditService, DataAccess};
 use crate::service::cluster::ClusterService;
 use crate::service::requests::{RequestService, ResolvedKeyspace, find_keyspace, operation_cost};
 use crate::telemetry;
@@ -56,9 +56,11 @@ impl KvService {
     pub async fn call(&self, request: Request) -> Result<Reply, RequestError> {
         let operation = telemetry::OperationKind::from_request(&request.operation);
         let keyspace = request.options.keyspace.clone();
-        let (_, writes) = request.required_read_write_access();
-        let audit_event =
-            self.audit.start_audit_event(operation, writes, &request.options, || request.keys());
+        let audit_event = self.audit.log().and_then(|_| {
+            let find = |attached| find_keyspace(attached, request.options.keyspace_name()).ok();
+            let access = data_access(&request, self.cluster.attached().and_then(find).as_ref());
+            self.audit.start_audit_event(operation, access, &request.options, || request.keys())
+        });
         let started = self.local.env.now();
         let outcome = if let Some(span) = self.requests.start_span(operation, &request.options) {
             Box::pin(span.instrument(self.serve_key_value_request(request))).await
@@ -80,22 +82,15 @@ impl KvService {
         self.authorize_keys(attached, &target, &request)?;
         let _reservation = self.admit_request(&target, &request)?;
         let reply = match target {
-            // Box the futures of both match arms to keep the future of this function small. That
-            // future is moved several times before it is first polled, and each move copies it.
             ResolvedKeyspace::Quorum(keyspace) => {
-                Box::pin(attached.coordinator.serve_request(keyspace, request)).await?
+                attached.coordinator.serve_request(keyspace, &request).await?
             }
             ResolvedKeyspace::Strong(keyspace) => {
-                let topology = attached.topology.load();
                 self.check_transaction_limits(&request.operation).map_err(|error| {
+                    let topology = attached.topology.load();
                     error.with_node_names(|node| topology.state.node_name(node))
                 })?;
-                Box::pin(
-                    self.requests
-                        .strong_coordinator(attached, &topology.ring, &keyspace)
-                        .serve(request),
-                )
-                .await?
+                self.requests.strong_coordinator(attached, &keyspace).serve(request).await?
             }
         };
         if let Some(value) = &reply.value {
@@ -169,15 +164,7 @@ impl KvService {
             return Ok(());
         };
         let keyspace = target.keyspace_id();
-        let (reads, writes) = request.required_read_write_access();
-        // Some writes reveal stored data in their response, so they also need read permission.
-        let reveals_data = match target {
-            // In a CRDT keyspace, the response to a write contains the merged state.
-            ResolvedKeyspace::Quorum(keyspace) => keyspace.merge_strategy().is_crdt(),
-            // The response to a delete reveals whether the key existed.
-            ResolvedKeyspace::Strong(_) => matches!(request.operation, Operation::Delete),
-        };
-        let reads = reads || reveals_data;
+        let DataAccess { reads, writes } = data_access(request, Some(target));
         plant!(ReadsUnchecked, let reads = false);
         let caller = request.options.caller.as_deref();
         let now_ms = self.local.env.wall_ms();
@@ -213,9 +200,9 @@ impl KvService {
         let Some((item, denial)) = denied else { return Ok(()) };
         // Record the denial once for the whole batch, in the metrics and the audit log.
         let operation = telemetry::OperationKind::from_request(&item.operation);
-        let (_, writes) = item.required_read_write_access();
+        let access = data_access(item, Some(&target));
         let first_key = || items.first().map(|item| item.key.clone()).into_iter().collect();
-        let mut audit_event = self.audit.start_audit_event(operation, writes, options, first_key);
+        let mut audit_event = self.audit.start_audit_event(operation, access, options, first_key);
         if let Some(audit_event) = &mut audit_event {
             audit_event.key_count = items.len();
         }
@@ -227,6 +214,20 @@ impl KvService {
             Err(denial),
         )
     }
+}
+
+/// Returns whether a request reveals stored data and whether it changes any. If the keyspace is not
+/// known yet (`None`), the request is assumed to reveal data.
+fn data_access(request: &Request, target: Option<&ResolvedKeyspace>) -> DataAccess {
+    let (reads, writes) = request.required_read_write_access();
+    let reveals_data = match target {
+        // In a CRDT keyspace, the response to a write contains the merged state.
+        Some(ResolvedKeyspace::Quorum(keyspace)) => keyspace.merge_strategy().is_crdt(),
+        // The response to a delete reveals whether the key existed.
+        Some(ResolvedKeyspace::Strong(_)) => matches!(request.operation, Operation::Delete),
+        None => true,
+    };
+    DataAccess { reads: reads || reveals_data, writes }
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! Lists keys, one page at a time.
 //!
 //! A list request scans the partitions in order of their IDs. Each partition is read from a quorum
-//! of its replicas or from its Raft group.
+//! of its replicas. The partitions of a strong keyspace are its shards, each of which is read from
+//! its Raft group.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use crate::dispatcher::ClusterComponents;
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::access::AccessService;
-use crate::service::audit::AuditService;
+use crate::service::audit::{AuditService, DataAccess};
 use crate::service::cluster::ClusterService;
 use crate::service::requests::{RequestService, ResolvedKeyspace, operation_cost};
 use crate::telemetry;
@@ -137,9 +138,10 @@ impl ListingService {
         let started = self.local.env.now();
         let operation = telemetry::OperationKind::List;
         let keyspace = options.keyspace.clone();
-        let audit_event = self
-            .audit
-            .start_audit_event(operation, false, &options, || vec![Key(request.prefix.clone())]);
+        let audit_event =
+            self.audit.start_audit_event(operation, DataAccess::READ, &options, || {
+                vec![Key::new(&request.prefix)]
+            });
         let outcome = match self.requests.start_span(operation, &options) {
             None => self.list_page(&request, options, started).await,
             Some(span) => {
@@ -181,13 +183,13 @@ impl ListingService {
             RequiredAccess::Keys { keyspace, prefix: &request.prefix, reads: true, writes: false };
         self.access.authorize(options.caller.as_deref(), required)?;
         let _permit = attached.lists.acquire_list_permit()?;
-        let partitions = attached.topology.load().ring.partition_count();
+        let partitions = target.partitioning(attached).partition_count();
         let start = match &request.cursor {
             None => ListPosition::start_of_listing(),
             Some(cursor) => cursor::decode_cursor(cursor, keyspace, &request.prefix, partitions)
                 .map_err(|error| RequestError::invalid_field("cursor", error))?,
         };
-        let prefix = Key(request.prefix.clone());
+        let prefix = Key::new(&request.prefix);
         self.requests.charge_request_to_rate_limits(
             keyspace,
             operation_cost(&prefix, 0),
@@ -274,17 +276,10 @@ impl ListingService {
                     .list(lists, *keyspace, partition, range, context.options, context.deadline)
                     .await?;
                 self.repair_stale_keys(context, *keyspace, merged.stale);
-                (
-                    merged.rows,
-                    merged.complete_up_to,
-                    Vec::new(),
-                    self.local.clock.corrected_wall_ms(),
-                )
+                (merged.rows, merged.complete_up_to, Vec::new(), self.local.clock.expiry_check_ms())
             }
             ResolvedKeyspace::Strong(keyspace) => {
-                let topology = context.attached.topology.load();
-                let strong =
-                    self.requests.strong_coordinator(context.attached, &topology.ring, keyspace);
+                let strong = self.requests.strong_coordinator(context.attached, keyspace);
                 let page = strong.list(partition, range, context.options, context.deadline);
                 let (page, sets) = page.await?;
                 // The Raft group has already omitted expired values. Use 0 as the current time, so

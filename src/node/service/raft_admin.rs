@@ -1,19 +1,25 @@
-//! Administration of Raft groups: status, leadership transfer, and the forced recovery of groups
-//! that have permanently lost their majority.
+//! Administration of Raft groups: status, leadership transfer, resetting their time, and the forced
+//! recovery of groups that have permanently lost their majority.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use coterie_core::kv::RequestError;
 use coterie_core::system::{SystemCommand, SystemState};
 use coterie_core::types::{GroupId, NodeId};
+use futures_util::future::join_all;
 
 use crate::dispatcher::ClusterComponents;
 use crate::raft::gateway::DriverEvent;
 use crate::raft::report::GroupStatus;
+use crate::raft::strong::reset_group_time;
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::cluster::ClusterService;
+
+/// How long resetting the time waits for the groups. It is long enough for an election.
+const RESET_TIME_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Reports on the local Raft replicas, transfers leadership and recovers groups.
 pub struct RaftAdminService {
@@ -49,6 +55,25 @@ impl RaftAdminService {
             .await
     }
 
+    /// Sets the time of every shard's group back to the confirmed time if it is in the future,
+    /// and returns the groups that changed. Revisions are not affected.
+    ///
+    /// # Errors
+    /// The error of the first group that could not be reached. The other groups are reset anyway,
+    /// and the call is safe to repeat.
+    pub async fn reset_time(&self) -> Result<Vec<GroupId>, RequestError> {
+        let client = &self.cluster.require_cluster_components()?.groups.client;
+        let state = self.cluster.require_system_state()?;
+        let deadline = self.local.env.now() + RESET_TIME_TIMEOUT;
+        let resets = state.groups().keys().map(|group| reset_group_time(client, *group, deadline));
+        let results = join_all(resets).await;
+        let mut changed = Vec::new();
+        for (group, result) in state.groups().keys().zip(results) {
+            changed.extend(result?.then_some(*group));
+        }
+        Ok(changed)
+    }
+
     /// Forces the recovery of Raft groups that have lost their majority, by restarting them from
     /// this node's replicas.
     ///
@@ -63,11 +88,12 @@ impl RaftAdminService {
     pub async fn recover_groups(&self, groups: &BTreeSet<GroupId>) -> Result<(), RequestError> {
         let attached = self.cluster.require_cluster_components()?;
         let state = self.cluster.require_system_state()?;
-        let local_groups = self.group_statuses().await;
+        let statuses = self.group_statuses().await.into_iter();
+        let local_groups: BTreeMap<GroupId, GroupStatus> =
+            statuses.map(|status| (status.group, status)).collect();
         let node = self.local.identity.node_id();
         for group in groups {
-            let found = local_groups.iter().find(|status| status.group == *group);
-            let blocker = match found {
+            let blocker = match local_groups.get(group) {
                 None => Some(
                     "this node has no replica of it; run the command on a node that \
                      has one"
@@ -76,7 +102,8 @@ impl RaftAdminService {
                 Some(status) => reason_to_refuse_recovery(attached, &state, node, status),
             };
             if let Some(blocker) = blocker {
-                let reason = format!("cannot recover group {group} from this node: {blocker}");
+                let name = state.group_name(*group);
+                let reason = format!("cannot recover group {name} from this node: {blocker}");
                 return Err(RequestError::Rejected { reason });
             }
         }

@@ -1,18 +1,35 @@
-//! Anti-entropy repairs requested by an operator.
+//! Repairs requested by an operator.
 
 use std::sync::Arc;
 
 use coterie_core::kv::RequestError;
 use coterie_core::system::SystemState;
-use coterie_core::system::keyspace::Mode;
-use coterie_core::types::{KeyspaceId, PartitionId};
+use coterie_core::system::keyspace::Keyspace;
+use coterie_core::types::{GroupId, PartitionId};
 
 pub use crate::partitions::anti_entropy::RepairProgress;
 use crate::partitions::anti_entropy::RepairScope;
+pub use crate::partitions::verifier::ShardRepairProgress;
 use crate::service::SharedComponents;
 use crate::service::cluster::ClusterService;
 
-/// Starts anti-entropy repairs and reports their progress.
+/// The progress of a repair on this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RepairStatus {
+    /// The progress on quorum keyspaces, and the ID of the repair.
+    pub partitions: RepairProgress,
+    /// The progress on strong keyspaces.
+    pub shards: ShardRepairProgress,
+}
+
+impl RepairStatus {
+    /// Returns whether every partition and shard has been repaired or has failed.
+    pub fn is_done(&self) -> bool {
+        self.partitions.is_done() && self.shards.is_done()
+    }
+}
+
+/// Starts repairs and reports their progress.
 pub struct RepairService {
     cluster: Arc<ClusterService>,
 }
@@ -22,32 +39,52 @@ impl RepairService {
         RepairService { cluster: Arc::clone(&shared.cluster) }
     }
 
-    /// Starts comparing this node's copy of each partition with the copies on the partition's other
-    /// owners. This repair takes priority over scheduled anti-entropy work. It can be restricted to
-    /// one quorum keyspace, one partition, or both.
+    /// Starts repairing this node's replicas, with priority over scheduled background work. Each
+    /// partition of a quorum keyspace is compared with its other owners. Each shard of a strong
+    /// keyspace is verified, and rebuilt if it is corrupt.
+    ///
+    /// The repair can be restricted to one keyspace, one partition or shard number, or both. With
+    /// `accept_loss`, a shard that cannot be repaired continues with the rows of its leader.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] for an unknown keyspace or partition, or for a strong keyspace.
-    /// [`RequestError::NotServing`] before the node has joined.
+    /// [`RequestError::Invalid`] for an unknown keyspace or partition, or for `accept_loss` without
+    /// a strong keyspace. [`RequestError::NotServing`] before the node has joined.
     pub fn start_repair(
         &self,
         keyspace: Option<&str>,
         partition: Option<u32>,
-    ) -> Result<RepairProgress, RequestError> {
+        accept_loss: bool,
+    ) -> Result<RepairStatus, RequestError> {
         let attached = self.cluster.require_cluster_components()?;
         let state = self.cluster.require_system_state()?;
-        let keyspace = keyspace.map(|name| resolve_quorum_keyspace_id(&state, name)).transpose()?;
-        let partition =
-            partition.map(|number| validate_partition_number(&state, number)).transpose()?;
-        Ok(attached.anti_entropy.start_repair(&RepairScope { keyspace, partition }))
+        let keyspace = keyspace.map(|name| find_keyspace(&state, name)).transpose()?;
+        if accept_loss && keyspace.is_none_or(|keyspace| keyspace.shards.is_none()) {
+            let problem = "accepting a loss requires the name of a strong keyspace".to_owned();
+            return Err(RequestError::invalid_field("keyspace", problem));
+        }
+        let partition = partition.map(|number| find_partition(&state, keyspace, number));
+        let partition = partition.transpose()?;
+        let keyspace = keyspace.map(|keyspace| keyspace.id);
+        let partitions = attached.anti_entropy.start_repair(&RepairScope { keyspace, partition });
+        let shards = state.groups().iter().filter(|(group, placement)| {
+            **group != GroupId::SYSTEM
+                && keyspace.is_none_or(|keyspace| keyspace == group.keyspace)
+                && partition.is_none_or(|shard| shard == group.shard)
+                && placement.replica_on(attached.ownership.local_id).is_some()
+        });
+        let shards = shards.map(|(group, _)| (*group, state.group_name(*group))).collect();
+        attached.verifier.start_repair(partitions.run, shards, accept_loss);
+        self.repair_progress(partitions.run)
     }
 
     /// Returns the progress of a repair run.
     ///
     /// # Errors
     /// [`RequestError::Invalid`] if the run is unknown or no longer tracked.
-    pub fn repair_progress(&self, run: u64) -> Result<RepairProgress, RequestError> {
-        let progress = self.cluster.require_cluster_components()?.anti_entropy.repair_progress(run);
+    pub fn repair_progress(&self, run: u64) -> Result<RepairStatus, RequestError> {
+        let attached = self.cluster.require_cluster_components()?;
+        let partitions = attached.anti_entropy.repair_progress(run);
+        let progress = partitions.zip(attached.verifier.repair_progress(run));
         let explanation =
             "it may have finished long ago, or the node may have restarted since it began";
         let not_found = || {
@@ -56,31 +93,30 @@ impl RepairService {
                 format!("repair {run} not found on this node; {explanation}"),
             )
         };
-        progress.ok_or_else(not_found)
+        let (partitions, shards) = progress.ok_or_else(not_found)?;
+        Ok(RepairStatus { partitions, shards })
     }
 }
 
-fn resolve_quorum_keyspace_id(state: &SystemState, name: &str) -> Result<KeyspaceId, RequestError> {
-    let invalid = |problem: String| RequestError::invalid_field("keyspace", problem);
-    match state.keyspace_named(name) {
-        None => Err(invalid(format!("keyspace {name:?} does not exist"))),
-        Some(keyspace) if keyspace.mode == Mode::Strong => Err(invalid(format!(
-            "{name:?} is a strong keyspace; Raft keeps its replicas consistent, so it needs no \
-             repair"
-        ))),
-        Some(keyspace) => Ok(keyspace.id),
-    }
+fn find_keyspace<'a>(state: &'a SystemState, name: &str) -> Result<&'a Keyspace, RequestError> {
+    state.keyspace_named(name).ok_or_else(|| {
+        RequestError::invalid_field("keyspace", format!("keyspace {name:?} does not exist"))
+    })
 }
 
-fn validate_partition_number(
+/// Checks the number of a shard if `keyspace` is strong, and of a ring partition otherwise.
+fn find_partition(
     state: &SystemState,
+    keyspace: Option<&Keyspace>,
     number: u32,
 ) -> Result<PartitionId, RequestError> {
-    let partitions = state.partitions();
-    let valid = u16::try_from(number).ok().filter(|_| number < partitions);
+    let (noun, count) = match keyspace.and_then(|keyspace| keyspace.shards) {
+        Some(shards) => ("shard", shards),
+        None => ("partition", state.partitions()),
+    };
+    let valid = u16::try_from(number).ok().filter(|_| number < count);
     valid.map(PartitionId).ok_or_else(|| {
-        let problem =
-            format!("partition {number} does not exist; expected 0 to {}", partitions - 1);
+        let problem = format!("{noun} {number} does not exist; expected 0 to {}", count - 1);
         RequestError::invalid_field("partition", problem)
     })
 }

@@ -19,19 +19,22 @@ use std::sync::Arc;
 use coterie_core::access::{Caller, RequiredAccess};
 use coterie_core::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
 use coterie_core::system::partition_map::partition_ids;
-use coterie_core::types::{GroupId, KeyspaceId, NodeId, PartitionId};
+use coterie_core::types::{KeyspaceId, NodeId, PartitionId};
 use coterie_net::connections::PortConnections;
 use coterie_net::tls::NodeTls;
 use coterie_proto::v1::{
-    HotKey, KeyspaceReport, NodeReport, Overview, Partition, Quorums, RingResponse, RingSummary,
+    EngineReport, EventsResponse, HotKey, KeyspaceReport, NodeReport, Overview, OverviewRequest,
+    Partition, Quorums, RingResponse, RingSummary,
 };
 use parking_lot::Mutex;
 
+use self::collect::ReportScope;
 use self::sampler::Samples;
 use crate::config::Config;
 use crate::context::tasks::NodeTasks;
 use crate::dispatcher::Dispatcher;
-use crate::overview::{aggregate_reports, encode_report, finalize_report};
+use crate::overview::events::{EventLog, Severity, merge_events, new_event};
+use crate::overview::{aggregate_reports_with_details, encode_report, finalize_report};
 use crate::partitions::sizes::SizeEstimator;
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
@@ -67,6 +70,7 @@ pub struct ReportService {
     clients: Arc<PortConnections>,
     dispatcher: Arc<Dispatcher>,
     sizes: Arc<SizeEstimator>,
+    events: Arc<EventLog>,
     cluster: Arc<ClusterService>,
     sources: ReportSources,
     samples: Mutex<Samples>,
@@ -82,20 +86,30 @@ impl ReportService {
             clients: Arc::clone(&shared.clients),
             dispatcher: Arc::clone(&shared.dispatcher),
             sizes: Arc::clone(&shared.sizes),
+            events: Arc::clone(&shared.events),
             cluster: Arc::clone(&shared.cluster),
             sources,
             samples: Mutex::default(),
         }
     }
 
+    /// Returns this node's history of events.
+    pub(crate) fn event_log(&self) -> Arc<EventLog> {
+        Arc::clone(&self.events)
+    }
+
     /// Registers the handler that responds to other nodes' requests for this node's report. Also
     /// starts the background tasks that sample the node's counters and count its keys.
     pub(crate) fn start_overview_reporting(self: &Arc<Self>) {
         let Some(attached) = self.cluster.attached() else { return };
+        let name = &self.config.name;
+        let text = format!("{name} started (version {})", env!("CARGO_PKG_VERSION"));
+        let started = new_event(Severity::Info, "start", name, text);
+        self.events.record(self.local.clock.corrected_wall_ms(), started);
         let service = Arc::downgrade(self);
         self.dispatcher.reporter.get_or_init(|| {
             Box::new(move |body| {
-                let report = service.upgrade()?.node_report(body == collect::WITH_HISTORY);
+                let report = service.upgrade()?.node_report(ReportScope::decode(body));
                 Some(encode_report(&report))
             })
         });
@@ -107,7 +121,7 @@ impl ReportService {
     /// not contact other nodes.
     pub fn status(&self) -> NodeReport {
         let attached = self.cluster.require_cluster_components().ok();
-        let mut report = self.node_report(false);
+        let mut report = self.node_report(ReportScope::Summary);
         report.quorums = self.partition_availability();
         report.activities = activities::activity_statuses(self, attached);
         report.hot_keys = self.hot_keys();
@@ -137,10 +151,26 @@ impl ReportService {
 
     /// Collects a report from every member and summarizes the health of the cluster. Waits up to
     /// one second for a member that does not respond.
-    pub async fn cluster_overview(&self, with_history: bool) -> Overview {
-        let mut overview = collect::collect_reports(self, with_history).await;
-        aggregate_reports(&mut overview);
+    pub async fn cluster_overview(&self, request: &OverviewRequest) -> Overview {
+        let scope = if request.history { ReportScope::History } else { ReportScope::Summary };
+        let mut overview = collect::collect_reports(self, scope).await;
+        aggregate_reports_with_details(&mut overview, &request.node);
         overview
+    }
+
+    /// Collects the recent events of every member and merges them. Waits up to one second for a
+    /// member that does not respond.
+    pub async fn cluster_events(&self) -> EventsResponse {
+        let mut logs = Vec::new();
+        let mut missing = Vec::new();
+        for member in collect::collect_reports(self, ReportScope::Events).await.nodes {
+            match member.report {
+                Some(report) => logs.push((member.name, report.events)),
+                None => missing.push(member.name),
+            }
+        }
+        missing.sort();
+        EventsResponse { events: merge_events(logs), missing }
     }
 
     /// Returns the members of the ring and the owners of each partition.
@@ -149,14 +179,11 @@ impl ReportService {
             return RingResponse { summary: Some(RingSummary::default()), ..Default::default() };
         };
         let topology = attached.topology.load();
-        let leaders = attached.groups.gateway.known_leaders();
         let describe = |partition: PartitionId| {
-            let leader = leaders.get(&GroupId::from_partition(partition));
             let primaries = topology.ring.primaries(partition);
             Partition {
                 partition: partition.0.into(),
                 primaries: primaries.iter().map(NodeId::to_string).collect(),
-                leader: leader.map(NodeId::to_string).unwrap_or_default(),
             }
         };
         RingResponse {
@@ -166,7 +193,8 @@ impl ReportService {
         }
     }
 
-    /// Returns how many partitions have a quorum, or `None` until the node belongs to a cluster.
+    /// Returns how many partitions and shards are available, or `None` until the node belongs to a
+    /// cluster.
     pub fn partition_availability(&self) -> Option<Quorums> {
         let attached = self.cluster.require_cluster_components().ok()?;
         Some(quorums::quorum_availability(self, attached))
@@ -190,7 +218,7 @@ impl ReportService {
 
     /// Builds the report that this node sends to its peers. Never blocks on disk I/O, so that the
     /// node can still report when its disk is failing.
-    fn node_report(&self, with_history: bool) -> NodeReport {
+    fn node_report(&self, scope: ReportScope) -> NodeReport {
         let local = &self.local;
         // The cluster components (`attached`) are unavailable if this node has not joined a
         // cluster, was removed from the cluster, or can no longer trust its own identity. The
@@ -198,6 +226,7 @@ impl ReportService {
         let attached = self.cluster.require_cluster_components().ok();
         let members = attached.map(|attached| members::describe_members(self, attached));
         let keyspaces = self.keyspace_reports();
+        let engine = local.store.engine_stats();
         let mut report = NodeReport {
             binary_version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster_id: self.cluster_id(),
@@ -215,11 +244,17 @@ impl ReportService {
             failed: local.health.failure_cause().is_some(),
             keys: keyspaces.iter().map(|keyspace| keyspace.keys).sum(),
             data_bytes: keyspaces.iter().map(|keyspace| keyspace.data_bytes).sum(),
-            disk_used_bytes: local.store.engine_stats().disk_bytes
-                + local.committer.wal_stats().bytes,
+            disk_used_bytes: engine.disk_bytes + local.committer.wal_stats().bytes,
+            engine: engine.kind.map(|kind| EngineReport {
+                name: kind.name().to_owned(),
+                file_bytes: engine.disk_bytes,
+                stored_bytes: engine.stored_bytes,
+                cache_bytes: self.config.storage.engine_cache_bytes,
+            }),
             disk_free_bytes: local.metrics.disk_free_bytes.get(),
             disk_reserve_bytes: local.live.disk_reserve_bytes.get(),
             disk_full: local.health.is_disk_full(),
+            disk_stalled: local.health.is_disk_stalled(),
             clock_error_ms: local.clock.skew_ms(),
             keyspaces,
             ..NodeReport::default()
@@ -228,8 +263,12 @@ impl ReportService {
         report.disk_sync_us = samples.history.sync_latency_us();
         report.load = Some(samples.history.loads.back().cloned().unwrap_or_default());
         report.tasks.clone_from(&samples.tracker.tasks);
-        if with_history {
-            report.history = samples.history.loads.iter().cloned().collect();
+        match scope {
+            ReportScope::Summary => {}
+            ReportScope::History => {
+                report.history = samples.history.loads.iter().cloned().collect();
+            }
+            ReportScope::Events => report.events = self.events.to_vec(),
         }
         report
     }
@@ -256,6 +295,7 @@ impl ReportService {
                 name: keyspace.name.clone(),
                 kind: kind.to_owned(),
                 replicas: keyspace.replication.factor,
+                shards: keyspace.shards,
                 partitions,
                 keys: size.keys,
                 data_bytes: size.bytes,

@@ -4,13 +4,16 @@
 //! Keyspace rate limits apply per node and are enforced before any replica is contacted. For a
 //! keyspace without limits, the rate limit check costs only the read of a single flag.
 
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::access::RequiredAccess;
 use coterie_core::kv::{RequestError, RequestOptions};
+use coterie_core::plant;
 use coterie_core::rate_limit::{RateLimitExceeded, RequestCost};
-use coterie_core::ring::Ring;
+use coterie_core::ring::Partitioning;
+use coterie_core::system::SystemState;
 use coterie_core::system::keyspace::{DEFAULT_KEYSPACE_NAME, Keyspace, Mode};
 use coterie_core::types::{Epoch, Key, KeyspaceId, Moment};
 
@@ -23,14 +26,30 @@ use crate::raft::system::SYSTEM_READ_TIMEOUT;
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::access::AccessService;
+use crate::service::cluster::check_cluster_formed;
 use crate::telemetry;
 
 /// The keyspace that a request names, after the name has been looked up.
 pub enum ResolvedKeyspace {
     /// A quorum keyspace: the coordinator contacts the replicas directly.
     Quorum(KeyspaceId),
-    /// A strong keyspace: the request goes to the partition's Raft group.
-    Strong(Keyspace),
+    /// A strong keyspace: the request goes to the Raft group of the key's shard.
+    Strong(StrongKeyspace),
+}
+
+/// A strong keyspace as it is in one version of the system state. Dereferences to its metadata,
+/// which is shared with that state instead of being copied for every request.
+pub struct StrongKeyspace {
+    state: Arc<SystemState>,
+    id: KeyspaceId,
+}
+
+impl Deref for StrongKeyspace {
+    type Target = Keyspace;
+
+    fn deref(&self) -> &Keyspace {
+        self.state.keyspace(self.id).expect("invariant: the keyspace was found in this state")
+    }
 }
 
 impl ResolvedKeyspace {
@@ -40,6 +59,16 @@ impl ResolvedKeyspace {
             ResolvedKeyspace::Quorum(keyspace) => *keyspace,
             ResolvedKeyspace::Strong(keyspace) => keyspace.id,
         }
+    }
+
+    /// Returns how the keyspace's keys are divided: into its shards, or into the partitions of the
+    /// ring.
+    pub fn partitioning(&self, attached: &ClusterComponents) -> Partitioning {
+        let shards = match self {
+            ResolvedKeyspace::Quorum(_) => None,
+            ResolvedKeyspace::Strong(keyspace) => keyspace.shard_partitioning(),
+        };
+        shards.unwrap_or_else(|| attached.topology.load().ring.partitioning())
     }
 
     /// Returns whether this is a quorum or a strong keyspace.
@@ -142,7 +171,8 @@ impl RequestService {
     /// can use a new keyspace on any node as soon as the request that created it has returned. Each
     /// node has at most one such query in flight, which bounds the load that nonexistent names put
     /// on the system group's leader. Time spent on this query is deducted from the request's
-    /// timeout.
+    /// timeout. The same query confirms that a keyspace is still being restored, so that a client
+    /// can use it on any node as soon as the restore has returned.
     ///
     /// The caller must hold the epoch guard until the request completes. A node that is leaving the
     /// cluster waits for such guards to be dropped, because a request that uses an older ring may
@@ -150,8 +180,9 @@ impl RequestService {
     ///
     /// # Errors
     /// [`RequestError::UnknownKeyspace`] if the keyspace does not exist.
+    /// [`RequestError::KeyspaceRestoring`] if a restore into the keyspace is incomplete.
     /// [`RequestError::NotServing`] if the name is unknown locally and the system group does not
-    /// respond.
+    /// respond, or if a new cluster is still waiting for its expected nodes.
     pub async fn resolve_keyspace(
         &self,
         attached: &ClusterComponents,
@@ -163,16 +194,25 @@ impl RequestService {
             // put load on the system group.
             self.access.authorize(options.caller.as_deref(), RequiredAccess::Authenticated)?;
         }
-        match find_keyspace(attached, options.keyspace_name()) {
-            Err(RequestError::UnknownKeyspace { .. }) => {}
+        check_cluster_formed(attached)?;
+        let local_error = match find_serving_keyspace(attached, options.keyspace_name()) {
+            Err(
+                error @ (RequestError::UnknownKeyspace { .. }
+                | RequestError::KeyspaceRestoring { .. }),
+            ) => error,
             result => return Ok((result?, epoch)),
+        };
+        match (Box::pin(self.wait_for_keyspace(attached, options)).await, local_error) {
+            (Ok(remaining), _) => options.timeout = Some(remaining),
+            (Err(_), error @ RequestError::KeyspaceRestoring { .. }) | (Err(error), _) => {
+                return Err(error);
+            }
         }
-        options.timeout = Some(Box::pin(self.wait_for_keyspace(attached, options)).await?);
-        Ok((find_keyspace(attached, options.keyspace_name())?, epoch))
+        Ok((find_serving_keyspace(attached, options.keyspace_name())?, epoch))
     }
 
-    /// Waits until the keyspace is known locally or is confirmed not to exist. Returns the
-    /// request's remaining timeout.
+    /// Waits until the keyspace is usable locally, or is confirmed not to exist or to be in a
+    /// restore. Returns the request's remaining timeout.
     async fn wait_for_keyspace(
         &self,
         attached: &ClusterComponents,
@@ -199,7 +239,6 @@ impl RequestService {
     pub(crate) fn strong_coordinator<'a>(
         &'a self,
         attached: &'a ClusterComponents,
-        ring: &'a Ring,
         keyspace: &'a Keyspace,
     ) -> StrongKeyspaceCoordinator<'a> {
         let client = &*attached.groups.client;
@@ -210,7 +249,6 @@ impl RequestService {
             clock,
             limits,
             timeout: self.request_timeout(),
-            ring,
             keyspace,
         }
     }
@@ -241,8 +279,25 @@ pub(crate) fn find_keyspace(
         Some(keyspace) if keyspace.mode == Mode::Quorum => {
             Ok(ResolvedKeyspace::Quorum(keyspace.id))
         }
-        Some(keyspace) => Ok(ResolvedKeyspace::Strong(keyspace.clone())),
+        Some(keyspace) => Ok(ResolvedKeyspace::Strong(StrongKeyspace { id: keyspace.id, state })),
     }
+}
+
+/// Like [`find_keyspace`], but rejects a keyspace that is being restored. Its reads would miss rows,
+/// and the restore would overwrite its writes.
+fn find_serving_keyspace(
+    attached: &ClusterComponents,
+    name: &str,
+) -> Result<ResolvedKeyspace, RequestError> {
+    let keyspace = find_keyspace(attached, name)?;
+    let state = attached.groups.gateway.durable_system_state();
+    let is_restoring =
+        state.is_some_and(|state| state.backups().is_restoring(keyspace.keyspace_id()));
+    plant!(RestoringKeyspaceServed, let is_restoring = false);
+    if is_restoring {
+        return Err(RequestError::KeyspaceRestoring { name: name.to_owned() });
+    }
+    Ok(keyspace)
 }
 
 /// Checks with the system group whether a keyspace exists and, if so, waits until it is usable
@@ -257,6 +312,13 @@ async fn confirm_keyspace_with_system_group(
         // local system state, so by then `find_keyspace` can resolve the keyspace's name as
         // well.
         attached.topology.wait_until(|topology| topology.knows_keyspace(keyspace.id)).await;
+        if !committed.backups().is_restoring(keyspace.id) {
+            let mut states = attached.groups.gateway.subscribe_to_system_state();
+            let is_restored = states.wait_for(|state| {
+                state.as_ref().is_some_and(|state| !state.backups().is_restoring(keyspace.id))
+            });
+            is_restored.await.ok()?;
+        }
     }
     Some(())
 }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use coterie_core::kv::RequestError;
 use coterie_core::membership::liveness::Liveness;
 use coterie_core::ring::OwnerChange;
-use coterie_core::system::group_moves::pending_group_moves;
 use coterie_core::system::partition_map::MovePhase;
 use coterie_core::system::ring_change_plan::{
     DataLossRisk, RingChangePlan, partitions_gained_and_lost_per_node, plan_ring_change,
@@ -67,9 +66,19 @@ impl RingService {
         let attached = self.cluster.require_cluster_components()?;
         let state = system_state(attached)?;
         let (_, planned) = plan_commands_and_moves(attached, &state, change)?;
-        let sizes = self.sizes.sizes_by_keyspace().into_values();
-        let bytes = sizes.map(|(partitions, size)| size.bytes / u64::from(partitions)).sum();
-        Ok(to_ring_plan(attached, &state, planned, bytes))
+        let mut partition_bytes = 0;
+        let mut shard_bytes = 0;
+        for (id, (partitions, size)) in self.sizes.sizes_by_keyspace() {
+            let average = size.bytes / u64::from(partitions);
+            match state.keyspace(id).and_then(|keyspace| keyspace.shards) {
+                None => partition_bytes += average,
+                Some(shards) => shard_bytes += average * u64::from(shards),
+            }
+        }
+        let average_shard_bytes = shard_bytes / state.groups().len().max(1) as u64;
+        let mut plan = to_ring_plan(attached, &state, planned, partition_bytes);
+        plan.bytes_estimated += average_shard_bytes * u64::from(plan.groups);
+        Ok(plan)
     }
 
     /// Commits a ring change and returns the resulting ring epoch.
@@ -96,7 +105,10 @@ impl RingService {
                 // has changed.
                 Err(_) => {
                     let waited_ms = self.local.env.now().since(started).as_millis() as u64;
-                    return Err(RequestError::OutcomeUnknown { group: GroupId::SYSTEM, waited_ms });
+                    return Err(RequestError::OutcomeUnknown {
+                        group: GroupId::SYSTEM.to_string(),
+                        waited_ms,
+                    });
                 }
             };
         }
@@ -172,10 +184,7 @@ fn pending_leave_reason(attached: &ClusterComponents, epoch: Epoch) -> String {
 
 /// Counts the Raft groups whose membership change is pending or in progress.
 fn count_moving_groups(state: &SystemState) -> usize {
-    let due: BTreeSet<GroupId> =
-        pending_group_moves(state).into_iter().map(|due| due.group).collect();
-    let groups = state.groups().iter();
-    groups.filter(|(id, placement)| !placement.is_converged() || due.contains(*id)).count()
+    state.groups().values().filter(|placement| placement.is_moving()).count()
 }
 
 fn system_state(attached: &ClusterComponents) -> Result<std::sync::Arc<SystemState>, RequestError> {
@@ -211,7 +220,9 @@ fn ring_change_commands(
         commands.push(SystemCommand::ChangeRing { join, leave, replace, expected_epoch });
     }
     for node in all("remove", &change.remove)? {
-        commands.push(SystemCommand::Remove { node, expected_epoch: None });
+        // A node that is up can still transfer its shards, so not even `force` abandons them.
+        let abandon_shards = change.force && attached.members.liveness(node) != Liveness::Up;
+        commands.push(SystemCommand::Remove { node, expected_epoch: None, abandon_shards });
     }
     Ok(commands)
 }
@@ -280,7 +291,7 @@ fn describe_data_loss_risk(risk: &DataLossRisk) -> String {
     let DataLossRisk { keyspace, degraded, lost, leaderless } = risk;
     if *leaderless > 0 {
         return format!(
-            "keyspace {keyspace}: {leaderless} partitions would lose a majority of their \
+            "keyspace {keyspace}: {leaderless} shards would lose a majority of their \
              replicas and may be unavailable until `coterie raft recover` is run"
         );
     }

@@ -1,11 +1,11 @@
 //! Serves one client's watch on a strong keyspace.
 //!
-//! The watch long-polls one replica of each partition for the changes after the watch's current
-//! position in that partition, and merges the responses into a single stream.
+//! The watch long-polls one replica of each shard for the changes after the watch's current
+//! position in that shard, and merges the responses into a single stream.
 //!
-//! Each partition has at most one poll in flight, and the next poll starts only after the client
+//! Each shard has at most one poll in flight, and the next poll starts only after the client
 //! has consumed the previous response. A slow client therefore blocks no other client, and the node
-//! buffers at most one page of changes per partition for it. [`coterie_core::watch`] defines the
+//! buffers at most one page of changes per shard for it. [`coterie_core::watch`] defines the
 //! requests and chooses the replica.
 
 use std::collections::BTreeMap;
@@ -17,11 +17,10 @@ use coterie_core::access::{Caller, DenyEntry, RequiredAccess};
 use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::message::{GroupRequest, GroupResponse};
-use coterie_core::ring::Partitioning;
 use coterie_core::system::SystemState;
-use coterie_core::types::{GroupId, Key, LogIndex, Moment, PartitionId};
+use coterie_core::types::{GroupId, Key, KeyspaceId, LogIndex, Moment, PartitionId};
 use coterie_core::watch::selector::{ReplicaSelector, WatchAction};
-use coterie_core::watch::token::{self, WatchPositions};
+use coterie_core::watch::token::{self, WatchOrigin, WatchPositions};
 use coterie_core::watch::{
     KeySelection, WATCH_WAIT, WatchEntry, WatchPage, WatchPoll, WatchTarget,
 };
@@ -36,7 +35,7 @@ use crate::raft::client::{GroupClient, GroupRoute};
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::access::AccessService;
-use crate::service::audit::AuditService;
+use crate::service::audit::{AuditService, DataAccess};
 use crate::service::cluster::{ClusterService, DRAINED_REASON};
 use crate::service::requests::{RequestService, ResolvedKeyspace};
 use crate::telemetry::OperationKind;
@@ -48,7 +47,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// size.
 const TARGET_MESSAGE_BYTES: usize = 1 << 20;
 
-/// Number of partitions whose current Raft log position is fetched concurrently when a watch starts
+/// Number of shards whose current Raft log position is fetched concurrently when a watch starts
 /// without a resume token.
 const START_CONCURRENCY: usize = 64;
 
@@ -59,7 +58,7 @@ const RESPONSE_GRACE: Duration = Duration::from_secs(2);
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Target for the total size of the responses that one watch buffers. It is divided among the
-/// watched partitions to get the size limit for each poll response.
+/// watched shards to get the size limit for each poll response.
 const TOTAL_PAGE_BYTES: usize = 4 << 20;
 /// Lower bound of the size limit for a poll response.
 const MIN_PAGE_BYTES: usize = 16 << 10;
@@ -91,9 +90,9 @@ pub enum WatchUpdate {
     Changes(Vec<LogEntryChanges>),
     /// No watched key changed. The message only updates the client's resume token.
     Progress,
-    /// The changes after the watch's position are no longer retained. The client must list the keys
-    /// and start a new watch. This is the last message.
-    Lost(LostWatchPosition),
+    /// The changes after the watch's position are not available. The client must list the keys and
+    /// start a new watch. This is the last message.
+    Lost(WatchLoss),
     /// The watch ended with an error. This is the last message.
     Ended(RequestError),
 }
@@ -101,19 +100,46 @@ pub enum WatchUpdate {
 /// The changes that one Raft log entry made. They were applied atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntryChanges {
-    /// The partition whose Raft log contains the entry.
+    /// The shard whose Raft log contains the entry.
     pub partition: PartitionId,
     /// The log entry and its events.
     pub entry: WatchEntry,
 }
 
-/// Describes a watch that cannot continue, because no replica of a partition retains changes as far
-/// back as the watch's position.
+/// Why a watch cannot continue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum WatchLoss {
+    /// No replica of a shard retains changes as far back as the watch's position.
+    #[error(
+        "changes in shard {} between positions {} and {} are no longer retained",
+        .0.partition.0, .0.position.0, .0.oldest.0
+    )]
+    NotRetained(LostWatchPosition),
+    /// The watch's positions belong to another history of the keyspace.
+    #[error("its position is from another cluster, or from before the keyspace was restored")]
+    OtherOrigin,
+}
+
+impl WatchLoss {
+    /// Returns where the watch fell behind. All fields are 0 if it was lost for another reason.
+    pub fn position(self) -> LostWatchPosition {
+        match self {
+            WatchLoss::NotRetained(position) => position,
+            WatchLoss::OtherOrigin => LostWatchPosition {
+                partition: PartitionId(0),
+                position: LogIndex(0),
+                oldest: LogIndex(0),
+            },
+        }
+    }
+}
+
+/// The position at which a watch fell behind the changes that the replicas retain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LostWatchPosition {
-    /// The partition in which the watch fell behind.
+    /// The shard in which the watch fell behind.
     pub partition: PartitionId,
-    /// The last log index that the watch has seen in this partition.
+    /// The last log index that the watch has seen in this shard.
     pub position: LogIndex,
     /// The oldest log index from which a replica can still resume a watch.
     pub oldest: LogIndex,
@@ -194,8 +220,10 @@ impl Drop for WatchPermit {
 /// An open watch. Call [`Watch::next`] for each message, and drop the watch to cancel it.
 pub struct Watch {
     context: Arc<WatchContext>,
-    partitioning: Partitioning,
     positions: WatchPositions,
+    /// The client's resume token, if it has another origin. The watch returns it unchanged, so that
+    /// a client that resumes again is also notified of the loss.
+    foreign_token: Option<String>,
     polls: FuturesUnordered<PollFuture>,
     /// The update that ends the watch. It is held back until the changes that were collected before
     /// it have been sent to the client.
@@ -259,8 +287,8 @@ impl WatchService {
         let keyspace = options.keyspace.clone();
         let watched = request.selection.key_or_prefix();
         let audit_event =
-            self.audit.start_audit_event(OperationKind::Watch, false, &options, || {
-                vec![Key(watched.clone())]
+            self.audit.start_audit_event(OperationKind::Watch, DataAccess::READ, &options, || {
+                vec![Key::new(watched)]
             });
         let outcome = self.open_watch(request, options).await;
         self.requests.record_finished_request(
@@ -283,6 +311,7 @@ impl WatchService {
             selection => self.requests.check_key_size(selection.key_or_prefix())?,
         }
         let (target, _epoch) = self.requests.resolve_keyspace(attached, &mut options).await?;
+        let partitioning = target.partitioning(attached);
         let ResolvedKeyspace::Strong(keyspace) = target else {
             let name = options.keyspace_name();
             let feature = KeyspaceFeature::StrongOnly("watch");
@@ -292,15 +321,16 @@ impl WatchService {
                 target.keyspace_id().merge_strategy(),
             ));
         };
-        let partitioning = attached.topology.load().ring.partitioning();
         let watched = WatchTarget { keyspace: keyspace.id, selection: request.selection };
         let partitions = watched.selection.candidate_partitions(partitioning);
         let page_bytes = TOTAL_PAGE_BYTES / partitions.len().max(1);
+        let origin = current_origin(&*self.cluster.require_system_state()?, keyspace.id);
         let context = WatchContext {
+            origin,
             client: Arc::clone(&attached.groups.client),
             watched,
             caller: options.caller.clone(),
-            keyspace_name: keyspace.name,
+            keyspace_name: keyspace.name.clone(),
             page_bytes: page_bytes.clamp(MIN_PAGE_BYTES, MAX_PAGE_BYTES) as u32,
         };
         // Subscribe to system state changes before checking the caller's permission, so that a
@@ -312,10 +342,14 @@ impl WatchService {
             requires_auth.then(|| self.access.caller_name(options.caller.as_deref())).flatten();
         let permit = self.registry.acquire_permit(user)?;
         let positions = match &request.from {
-            Some(text) => token::decode(text, &context.watched, partitioning)
+            Some(text) => token::decode(text, &context.watched, origin, partitioning)
                 .map_err(|error| RequestError::invalid_field("from", error))?,
-            None => self.fetch_start_positions(attached, &context, partitions, &options).await?,
+            None => {
+                Some(self.fetch_start_positions(attached, &context, partitions, &options).await?)
+            }
         };
+        let foreign_token = request.from.filter(|_| positions.is_none());
+        let positions = positions.unwrap_or_default();
         let context = Arc::new(context);
         let first = |(partition, position): (&PartitionId, &LogIndex)| {
             poll_partition(Arc::clone(&context), *partition, *position, ReplicaSelector::default())
@@ -323,9 +357,11 @@ impl WatchService {
         Ok(Watch {
             polls: positions.iter().map(first).collect(),
             context: Arc::clone(&context),
-            partitioning,
             positions,
-            final_update: None,
+            final_update: foreign_token
+                .is_some()
+                .then_some(WatchUpdate::Lost(WatchLoss::OtherOrigin)),
+            foreign_token,
             is_finished: false,
             last_message_at: self.local.env.now(),
             local: Arc::clone(&self.local),
@@ -335,7 +371,7 @@ impl WatchService {
         })
     }
 
-    /// Reads the current Raft log position of each partition, which is where a new watch starts.
+    /// Reads the current Raft log position of each shard, which is where a new watch starts.
     /// Every write acknowledged so far is at or before that position.
     async fn fetch_start_positions(
         &self,
@@ -344,12 +380,11 @@ impl WatchService {
         partitions: Vec<PartitionId>,
         options: &RequestOptions,
     ) -> Result<WatchPositions, RequestError> {
-        let topology = attached.topology.load();
         let state = attached.groups.gateway.durable_system_state();
         let keyspace = state.as_ref().and_then(|state| state.keyspace(context.watched.keyspace));
         let not_found = || RequestError::UnknownKeyspace { name: context.keyspace_name.clone() };
         let keyspace = keyspace.ok_or_else(not_found)?;
-        let strong = self.requests.strong_coordinator(attached, &topology.ring, keyspace);
+        let strong = self.requests.strong_coordinator(attached, keyspace);
         let position = async |partition| {
             let position = strong.current_log_position(partition, options).await?;
             Ok::<_, RequestError>((partition, position))
@@ -362,10 +397,11 @@ impl WatchService {
 impl Watch {
     /// Returns the resume token for the current position.
     pub fn resume_token(&self) -> String {
-        token::encode(&self.context.watched, self.partitioning, &self.positions)
+        let encode = || token::encode(&self.context.watched, self.context.origin, &self.positions);
+        self.foreign_token.clone().unwrap_or_else(encode)
     }
 
-    /// Returns, for each partition, the last log index that the watch has delivered or skipped as
+    /// Returns, for each shard, the last log index that the watch has delivered or skipped as
     /// irrelevant.
     pub fn positions(&self) -> &WatchPositions {
         &self.positions
@@ -421,6 +457,9 @@ impl Watch {
             if let Err(error) = self.context.check_keyspace_and_permission(&self.local) {
                 return WatchUpdate::Ended(error);
             }
+            if self.context.has_restore_started() {
+                return WatchUpdate::Lost(WatchLoss::OtherOrigin);
+            }
             let changes = polled.map(|polled| self.collect_changes(polled)).unwrap_or_default();
             if !changes.is_empty() {
                 return WatchUpdate::Changes(changes);
@@ -432,7 +471,7 @@ impl Watch {
     }
 
     /// Collects the changes from the poll result `first` and from any other polls that have already
-    /// completed. Starts the next poll for each partition whose result was collected.
+    /// completed. Starts the next poll for each shard whose result was collected.
     fn collect_changes(&mut self, first: PollResult) -> Vec<LogEntryChanges> {
         let mut changes = Vec::new();
         let mut bytes = 0;
@@ -443,7 +482,7 @@ impl Watch {
                 Ok(page) => page,
                 Err(oldest) => {
                     let lost = LostWatchPosition { partition, position, oldest };
-                    self.final_update = Some(WatchUpdate::Lost(lost));
+                    self.final_update = Some(WatchUpdate::Lost(WatchLoss::NotRetained(lost)));
                     return changes;
                 }
             };
@@ -463,23 +502,24 @@ impl Watch {
 struct WatchContext {
     client: Arc<GroupClient>,
     watched: WatchTarget,
+    origin: WatchOrigin,
     caller: Option<Arc<Caller>>,
     keyspace_name: String,
     page_bytes: u32,
 }
 
-/// The result of polling one partition.
+/// The result of polling one shard.
 struct PollResult {
     partition: PartitionId,
     /// Tracks which replica to poll next.
     source: ReplicaSelector,
-    /// On success, the new log entries and the log index up to which the partition has now been
+    /// On success, the new log entries and the log index up to which the shard has now been
     /// read. If no replica retains the requested position, the error holds the oldest position from
     /// which a watch can still resume.
     outcome: Result<(Vec<WatchEntry>, LogIndex), LogIndex>,
 }
 
-/// A pending long poll for the changes in one partition.
+/// A pending long poll for the changes in one shard.
 type PollFuture = Pin<Box<dyn Future<Output = PollResult> + Send>>;
 
 impl WatchContext {
@@ -501,6 +541,15 @@ impl WatchContext {
         Ok(())
     }
 
+    /// Returns whether a restore into the keyspace has started since the watch was opened.
+    fn has_restore_started(&self) -> bool {
+        let keyspace = self.watched.keyspace;
+        self.client.gateway.durable_system_state().is_some_and(|state| {
+            state.backups().is_restoring(keyspace)
+                || current_origin(&state, keyspace) != self.origin
+        })
+    }
+
     fn build_poll_request(&self, after: LogIndex) -> GroupRequest {
         let target = self.watched.clone();
         let max_bytes = self.page_bytes;
@@ -508,7 +557,12 @@ impl WatchContext {
     }
 }
 
-/// Long-polls the replicas of a partition for the changes after the log index `after`. Completes
+fn current_origin(state: &SystemState, keyspace: KeyspaceId) -> WatchOrigin {
+    let last_restore = state.backups().restored.get(&keyspace).copied().unwrap_or_default();
+    WatchOrigin { cluster: state.settings().cluster_id, last_restore }
+}
+
+/// Long-polls the replicas of a shard for the changes after the log index `after`. Completes
 /// when a replica returns a (possibly empty) page of changes, or when all replicas report that they
 /// no longer retain that position.
 fn poll_partition(
@@ -518,7 +572,7 @@ fn poll_partition(
     mut source: ReplicaSelector,
 ) -> PollFuture {
     Box::pin(async move {
-        let group = GroupId::from_partition(partition);
+        let group = GroupId::new(context.watched.keyspace, partition);
         let client = &context.client;
         loop {
             let replicas = client.candidate_nodes(group);

@@ -23,6 +23,7 @@ use coterie_core::system::member_report::MemberReport;
 use coterie_core::system::settings::ClusterSettings;
 use coterie_core::system::state::RingState;
 use coterie_core::types::{Epoch, NodeId};
+use coterie_net::peer::REMOVED_NODE_REASON;
 use coterie_net::transport::{DiscoveredNode, Discovery, DiscoveryHealth, NodeMetadata, Transport};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -34,10 +35,6 @@ use crate::topology::epochs::EpochsInUse;
 use crate::topology::{Topology, TopologyCell};
 
 const LEFT_CLUSTER_MESSAGE: &str = "node has left the cluster and can be shut down permanently";
-
-/// The reason given when rejecting a removed node.
-const REMOVED_NODE_REASON: &str =
-    "it was removed from this cluster and needs an empty data directory to rejoin";
 
 /// The reason given when rejecting a node on the local deny list.
 const DENIED_REASON: &str = "it was denied by an administrator; run `coterie node allow` on the rejecting node to undo \
@@ -157,12 +154,28 @@ impl MembershipTracker {
     /// Runs the membership task, which applies gossip updates and persists the member set. The task
     /// ends when gossip stops.
     pub(crate) async fn run(self: Arc<Self>) {
+        // Persist in a separate loop, so that a stalled disk does not hold up gossip updates.
+        let updated = Notify::new();
+        let persist = async {
+            loop {
+                updated.notified().await;
+                self.persist_member_set().await;
+            }
+        };
+        tokio::select! { biased;
+            () = self.apply_gossip_updates(&updated) => {}
+            () = persist => {}
+        }
+    }
+
+    /// Applies gossip updates until gossip stops, and notifies `updated` after each one.
+    async fn apply_gossip_updates(&self, updated: &Notify) {
         let mut discovered = self.deps.discovery.watch_discovered_nodes();
         self.sync_transport_and_gossip();
         loop {
             let latest = Arc::clone(&discovered.borrow_and_update());
             self.on_nodes_discovered(&latest);
-            self.persist_member_set().await;
+            updated.notify_one();
             tokio::select! { biased;
                 () = self.changed.notified() => {}
                 changed = discovered.changed() => {
@@ -312,6 +325,12 @@ impl MembershipTracker {
         self.rebuild_topology(&self.inner.lock());
     }
 
+    /// Sets whether this node's disk has stalled, both in gossip and in the local topology.
+    pub(crate) fn set_disk_stalled(&self, stalled: bool) {
+        self.update_metadata(|metadata| metadata.disk_stalled = stalled);
+        self.rebuild_topology(&self.inner.lock());
+    }
+
     /// Resolves the node ID or member name given in the request field `field`.
     ///
     /// # Errors
@@ -389,7 +408,9 @@ impl MembershipTracker {
     ) {
         let mut inner = self.inner.lock();
         let view = |inner: &MembershipState| {
-            (live_members(inner), drained_nodes(inner), inner.state.epoch())
+            let drained = nodes_reporting(inner, |metadata| metadata.drained);
+            let stalled = nodes_reporting(inner, |metadata| metadata.disk_stalled);
+            (live_members(inner), drained, stalled, inner.state.epoch())
         };
         let set_before = inner.view.members.clone();
         let view_before = view(&inner);
@@ -475,14 +496,17 @@ fn live_members(inner: &MembershipState) -> Vec<NodeId> {
     inner.view.members.iter().map(|(node, _)| node).filter(|node| inner.view.is_up(*node)).collect()
 }
 
-/// Returns the nodes that report themselves as drained.
-fn drained_nodes(inner: &MembershipState) -> BTreeSet<NodeId> {
+/// Returns the nodes whose metadata satisfies `condition`.
+fn nodes_reporting(
+    inner: &MembershipState,
+    condition: fn(&NodeMetadata) -> bool,
+) -> BTreeSet<NodeId> {
     let local = &inner.metadata;
     let gossiped = inner.discovered.values().map(|entry| &entry.metadata);
     let others = gossiped.filter(|metadata| metadata.node_id != local.node_id);
     others
         .chain([local])
-        .filter(|metadata| metadata.drained)
+        .filter(|metadata| condition(metadata))
         .map(|metadata| metadata.node_id)
         .collect()
 }
@@ -538,7 +562,8 @@ fn build_topology(inner: &MembershipState) -> Result<Topology, RingError> {
     let is_registered =
         local.is_some_and(|local| local.member.incarnation == inner.metadata.incarnation);
     let mut topology = Topology::new(&inner.state, members, up, is_registered)?;
-    topology.drained = drained_nodes(inner);
+    topology.drained = nodes_reporting(inner, |metadata| metadata.drained);
+    topology.stalled = nodes_reporting(inner, |metadata| metadata.disk_stalled);
     Ok(topology)
 }
 

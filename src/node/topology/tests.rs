@@ -34,7 +34,14 @@ pub(crate) fn create_keyspace_command(
     let name = name.to_owned();
     let limits = LimitOptions::default();
     let merge = MergeStrategy::Lww;
-    SystemCommand::CreateKeyspace { name, mode, merge, replication: requested, limits }
+    SystemCommand::CreateKeyspace {
+        name,
+        mode,
+        merge,
+        replication: requested,
+        limits,
+        shards: None,
+    }
 }
 
 /// Returns the state of a new cluster after applying `commands`.

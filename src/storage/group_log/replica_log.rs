@@ -96,8 +96,7 @@ impl ReplicaLog {
         let start = start.clone();
         let last = self.log.last_position().index;
         out.push(record(GroupChange::Base { hard_state, start, last }));
-        let batches =
-            GroupRecord::split_entries(entries.iter().cloned(), max_record_bytes).into_iter();
+        let batches = GroupRecord::split_entries(entries.clone(), max_record_bytes);
         out.extend(batches.map(|entries| record(GroupChange::BaseEntries(entries))));
     }
 

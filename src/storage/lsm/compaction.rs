@@ -53,6 +53,13 @@ const L0_STALL_RUNS: usize = 64;
 /// deleted or dropped rows.
 const MIN_GARBAGE_BYTES: u64 = 4 << 20;
 
+/// An idle engine also runs a full compaction if it has at least this many delete markers, and they
+/// are at least 1/[`MARKER_RATIO_DIVISOR`] of its entries. Markers take little space, but every
+/// scan has to skip them, which makes listing an empty keyspace slow.
+const MIN_DELETE_MARKERS: u64 = 256;
+
+const MARKER_RATIO_DIVISOR: u64 = 20;
+
 /// A full compaction starts when garbage makes up at least 1/`GARBAGE_RATIO_DIVISOR` (20%) of the
 /// bytes on disk.
 ///
@@ -129,7 +136,7 @@ impl Compactor {
     pub(super) fn run(&self) {
         let is_closing = || self.tree.shared.is_closing.load(Ordering::Relaxed);
         let mut next_full_compaction = Instant::now();
-        let mut idle_at = Instant::now();
+        let mut idle_at = Instant::now() + IDLE_AFTER;
         lower_thread_priority();
         while !is_closing() {
             // Take the pending wakeup flags and reset them. A wakeup that arrives after this point
@@ -145,7 +152,7 @@ impl Compactor {
                 // attempt waits for ten times the duration of the current attempt, measured from
                 // its start. Ignore the limit if a keyspace was dropped or the engine is idle.
                 if pending.keyspace_dropped || started >= next_full_compaction.min(idle_at) {
-                    self.reclaim_garbage()?;
+                    self.reclaim_garbage(started >= idle_at && self.has_many_delete_markers())?;
                     next_full_compaction = started + 10 * started.elapsed();
                 }
                 self.run_leveled_compaction()
@@ -218,9 +225,15 @@ impl Compactor {
         Ok(did_compact)
     }
 
+    fn has_many_delete_markers(&self) -> bool {
+        let lsm = &self.tree.lsm;
+        let entries = lsm.approximate_len() as u64;
+        lsm.tombstone_count() >= MIN_DELETE_MARKERS.max(entries / MARKER_RATIO_DIVISOR)
+    }
+
     /// Deletes the tables that contain only rows of dropped keyspaces. Then runs a full compaction
-    /// if enough bytes are obsolete and there is enough free disk space.
-    fn reclaim_garbage(&self) -> Result<(), EngineError> {
+    /// if enough bytes are obsolete or `purge_markers` is set, and there is enough free disk space.
+    fn reclaim_garbage(&self, purge_markers: bool) -> Result<(), EngineError> {
         let lsm = &self.tree.lsm;
         let shadowed = self.tree.garbage.lock().bytes;
         let mut garbage = shadowed;
@@ -251,7 +264,9 @@ impl Compactor {
         }
         let total_bytes = lsm.disk_space();
         let available_bytes = self.bytes_available_for_compaction()?;
-        let should_compact = garbage >= MIN_GARBAGE_BYTES.max(total_bytes / GARBAGE_RATIO_DIVISOR);
+        let is_wasteful = garbage >= MIN_GARBAGE_BYTES.max(total_bytes / GARBAGE_RATIO_DIVISOR);
+        // Markers alone do not justify a compaction that is short of disk space.
+        let should_compact = is_wasteful || purge_markers && total_bytes <= available_bytes;
         // A full compaction needs free space for a copy of the live rows. Measuring their size
         // requires a full scan, so skip the measurement if there is space for a copy of all tables
         // anyway.

@@ -33,9 +33,9 @@ use parking_lot::Mutex;
 use self::compaction::Compactor;
 use self::layout::{KeyspacePrefix, PREFIX_BYTES};
 use self::tree::LsmTree;
-use crate::StorageOptions;
 use crate::engine::guard::ErrorContext;
 use crate::engine::{Engine, EngineError, EngineStats, MAX_PAGE_BYTES, RowChange};
+use crate::{EngineKind, StorageOptions};
 
 /// The sequence number for all reads and compactions. Reads see the newest version of a key, and
 /// compactions keep only that version.
@@ -131,7 +131,7 @@ impl LsmEngine {
                 break;
             }
             bytes += value.len();
-            page.rows.push((Key(Bytes::copy_from_slice(&key[PREFIX_BYTES..])), map_value(&value)));
+            page.rows.push((Key::new(&key[PREFIX_BYTES..]), map_value(&value)));
         }
         Ok(page)
     }
@@ -262,6 +262,7 @@ impl Engine for LsmEngine {
 
     fn stats(&self) -> EngineStats {
         EngineStats {
+            kind: Some(EngineKind::Lsm),
             disk_bytes: self.tree.view.read().disk_bytes,
             checkpoints: self.tree.guard.checkpoint_count(),
             compactions: self.compactor.compactions.load(Ordering::Relaxed),

@@ -15,7 +15,7 @@ use bytes::{Bytes, BytesMut};
 use coterie_core::message::Page;
 use coterie_core::types::{Key, PartitionId};
 
-use super::layout::{self, CHUNK_BYTES, ChunkManifest, StoredValue};
+use super::layout::{self, CHUNK_BYTES, ChunkManifest, MAX_INLINE_BYTES, StoredValue};
 use crate::engine::guard::ErrorContext;
 use crate::engine::{EngineError, MAX_PAGE_BYTES, RowChange};
 
@@ -48,7 +48,7 @@ impl KeyspaceTrees {
     ) -> Result<(), EngineError> {
         let row_key = layout::row_key(change.partition, &change.key);
         let Some(value) = &change.value else { return self.replace_row(&row_key, None, None) };
-        if value.len() <= CHUNK_BYTES {
+        if value.len() <= MAX_INLINE_BYTES {
             return self.replace_row(&row_key, Some(&layout::encode_inline_value(value)), None);
         }
         // Write the chunks under a new generation number, which is part of their keys. The old

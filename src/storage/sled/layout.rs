@@ -12,6 +12,7 @@ use std::ops::Bound;
 use ::sled::IVec;
 use bytes::Bytes;
 use coterie_core::types::{Key, KeyspaceId, PartitionId};
+use smallvec::SmallVec;
 
 use crate::engine::EngineError;
 
@@ -30,13 +31,18 @@ pub(super) fn stored_bytes_key(keyspace: KeyspaceId) -> String {
     format!("stored-bytes-{:08x}", keyspace.0)
 }
 
-/// Values larger than this are split into chunks of this size.
+/// Values larger than this are split into chunks.
 ///
 /// Small rows keep sled's memory use low: sled's cache always keeps at least 256 B-tree leaves of
 /// up to 16 rows each, which comes to 68 MiB if every row has this size. The limit is 17 KiB so
-/// that a 16 KiB value and its record header fit in one row. Values that were written with a
-/// different chunk size can still be read.
-pub(super) const CHUNK_BYTES: usize = 17 * 1024;
+/// that a 16 KiB value and its record header fit in one row.
+pub(super) const MAX_INLINE_BYTES: usize = 17 * 1024;
+
+/// The size of the chunks of a large value.
+///
+/// Chunks are smaller than the largest inline value, because the requests that carry large values
+/// need more memory themselves. Values that were written with another chunk size can still be read.
+pub(super) const CHUNK_BYTES: usize = 9 * 1024;
 
 /// A value as it is stored in the row tree.
 pub(super) enum StoredValue {
@@ -64,12 +70,15 @@ pub(super) fn keyspace_from_tree_name(tree: &[u8], prefix: &str) -> Option<Keysp
     u32::from_str_radix(digits, 16).ok().map(KeyspaceId)
 }
 
-pub(super) fn row_key(partition: PartitionId, key: &Key) -> Vec<u8> {
-    [&partition.0.to_be_bytes()[..], key.as_bytes()].concat()
+/// Returns the sled key of a row. A key of typical length needs no allocation.
+pub(super) fn row_key(partition: PartitionId, key: &Key) -> SmallVec<[u8; 64]> {
+    let mut row_key = SmallVec::from_slice(&partition.0.to_be_bytes());
+    row_key.extend_from_slice(key.as_bytes());
+    row_key
 }
 
 pub(super) fn user_key_from_row_key(row_key: &IVec) -> Key {
-    Key(Bytes::copy_from_slice(row_key.get(PARTITION_BYTES..).unwrap_or_default()))
+    Key::new(row_key.get(PARTITION_BYTES..).unwrap_or_default())
 }
 
 /// Returns the range of row keys in `partition` that come after the key `after`. If `after` is
@@ -82,7 +91,7 @@ pub(super) fn partition_key_range(
     after: Option<&Key>,
 ) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
     let from = match after {
-        Some(key) => Bound::Excluded(row_key(partition, key)),
+        Some(key) => Bound::Excluded(row_key(partition, key).into_vec()),
         None => Bound::Included(partition.0.to_be_bytes().to_vec()),
     };
     let next = partition.0.checked_add(1);
@@ -169,7 +178,7 @@ mod tests {
 
     #[test]
     fn chunk_ranges_of_different_keys_are_disjoint() {
-        let long = Key(Bytes::from([&b"a"[..], &[0; 12]].concat()));
+        let long = Key::new(&[&b"a"[..], &[0; 12]].concat());
         let [short, long] =
             [Key::from("a"), long].map(|key| chunk_prefix(&row_key(PartitionId(1), &key)));
         assert!(!chunk_key(&long, 0, 0).starts_with(&short));

@@ -42,6 +42,7 @@ use parking_lot::RwLock;
 
 use self::keyspace::KeyspaceTrees;
 use self::watchdog::Watchdog;
+use crate::EngineKind;
 use crate::engine::guard::{EngineGuard, ErrorContext};
 use crate::engine::{Engine, EngineError, EngineStats, RowChange};
 
@@ -114,6 +115,9 @@ impl Engine for SledEngine {
         self.guard.write_and_mark_dirty("applying a batch", || {
             // Write the rows before the LSN, so that a recovered LSN never covers missing rows.
             self.write_rows(&keyspaces, batch)?;
+            // Each thread keeps up to 64 replaced pages until it has enough to free them together.
+            // Batches run on many threads, so hand this thread's pages over for collection now.
+            ::sled::pin().flush();
             self.store_applied_lsn(last_lsn)
         })
     }
@@ -192,6 +196,8 @@ impl Engine for SledEngine {
         let disk_bytes = self.disk_bytes.load(Ordering::Relaxed);
         let stored_bytes = self.keyspaces.read().values().map(KeyspaceTrees::stored_bytes).sum();
         EngineStats {
+            kind: Some(EngineKind::Sled),
+            stored_bytes: Some(stored_bytes),
             disk_bytes,
             reusable_bytes: reusable_bytes(disk_bytes, stored_bytes),
             min_reserve_bytes: MIN_RESERVE_BYTES,

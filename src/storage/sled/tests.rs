@@ -16,7 +16,7 @@ use crate::engine::guard::open_or_quarantine;
 const CACHE_BYTES: u64 = 8 * 1024 * 1024;
 /// Sizes of test values that are split into two and three chunks. In both, the last chunk is only
 /// partly filled.
-const TWO_CHUNK_VALUE_BYTES: usize = layout::CHUNK_BYTES + 100;
+const TWO_CHUNK_VALUE_BYTES: usize = layout::MAX_INLINE_BYTES + 100;
 const THREE_CHUNK_VALUE_BYTES: usize = 2 * layout::CHUNK_BYTES + 100;
 const KEYSPACE: KeyspaceId = KeyspaceId(5);
 const PARTITION: PartitionId = PartitionId(7);

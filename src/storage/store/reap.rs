@@ -11,6 +11,9 @@
 //!
 //! Reap floors advance continuously, but most partitions have nothing to reclaim. [`ReapSchedule`]
 //! tracks which ones do, so that the others are not scanned.
+//!
+//! The shards of strong keyspaces have a watermark instead of a reap floor. It applies only to
+//! tombstones, and the Raft group hides them, not the store. See [`Store::reap_tombstones`].
 
 use std::collections::BTreeMap;
 
@@ -29,10 +32,21 @@ use crate::record_codec;
 pub struct ReapProgress {
     /// The number of rows removed.
     pub rows: u64,
+    /// The number of rows that were scanned and not removed.
+    pub kept_rows: u64,
     /// The total size of the rows scanned.
     pub read_bytes: u64,
     /// The last key scanned, or `None` at the end of the partition.
     pub after: Option<Key>,
+}
+
+/// The tombstones that the engine holds for a partition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TombstoneSummary {
+    /// An upper bound on their number. It includes those overwritten since the last reap scan.
+    pub count: u64,
+    /// A lower bound on their timestamps, or `None` if there are no tombstones.
+    pub oldest: Option<Timestamp>,
 }
 
 /// Tracks, for each partition, the earliest timestamp at which one of the partition's engine rows
@@ -51,8 +65,15 @@ pub(super) struct ReapSchedule {
 struct ReapDeadline {
     /// The earliest time at which a row of the partition can be reaped, in Unix milliseconds.
     at_ms: u64,
-    /// Whether `at_ms` accounts for all rows of the partition.
+    tombstones: TombstoneSummary,
+    /// Whether the other fields account for all rows of the partition.
     is_complete: bool,
+}
+
+impl ReapDeadline {
+    fn new(is_complete: bool) -> ReapDeadline {
+        ReapDeadline { at_ms: u64::MAX, tombstones: TombstoneSummary::default(), is_complete }
+    }
 }
 
 impl ReapSchedule {
@@ -61,9 +82,7 @@ impl ReapSchedule {
     }
 
     fn deadline_mut(&mut self, location: KeyspacePartition) -> &mut ReapDeadline {
-        self.deadlines
-            .entry(location)
-            .or_insert(ReapDeadline { at_ms: u64::MAX, is_complete: self.started_empty })
+        self.deadlines.entry(location).or_insert(ReapDeadline::new(self.started_empty))
     }
 
     /// Updates the partition's earliest reap (purge) time if `record` can be reaped before that
@@ -77,6 +96,12 @@ impl ReapSchedule {
         if let Some(expiry_ms) = expiry_ms {
             let deadline = self.deadline_mut(location);
             deadline.at_ms = deadline.at_ms.min(expiry_ms.max(record.version.timestamp.wall_ms()));
+            if record.value.is_none() {
+                let TombstoneSummary { count, oldest } = &mut deadline.tombstones;
+                let timestamp = record.version.timestamp;
+                *count += 1;
+                *oldest = Some(oldest.map_or(timestamp, |oldest| oldest.min(timestamp)));
+            }
         }
     }
 
@@ -125,32 +150,77 @@ impl Store {
         after: Option<&Key>,
         max_rows: usize,
     ) -> Result<ReapProgress, StoreError> {
-        let (keyspace, partition) = location;
         // Block concurrent flushes. Otherwise a flush could store a newer row for a key between the
         // scan and the delete below, and the delete would remove it.
         let schedule = &mut self.flush_state.lock().reap_schedule;
         let floor = self.reap_floor(location);
         // At the start of a scan, skip the partition if none of its rows is old enough to be purged
-        // yet. Otherwise reset the partition's earliest purge time, which the scan recomputes from
-        // the rows that it keeps.
+        // yet.
+        let deadline = schedule.deadline_mut(location);
+        if after.is_none() && deadline.is_complete && floor.at.wall_ms() < deadline.at_ms {
+            return Ok(ReapProgress::default());
+        }
+        self.reap_page(schedule, location, after, max_rows, |record| floor.can_purge_record(record))
+    }
+
+    /// Returns what is known about a partition's tombstones in the engine, or `None` if the
+    /// partition has not been scanned since the store was opened. Blocks during a flush.
+    pub fn tombstone_summary(&self, location: KeyspacePartition) -> Option<TombstoneSummary> {
+        let schedule = &self.flush_state.lock().reap_schedule;
+        match schedule.deadlines.get(&location) {
+            Some(deadline) => deadline.is_complete.then_some(deadline.tombstones),
+            None => schedule.started_empty.then(TombstoneSummary::default),
+        }
+    }
+
+    /// Like [`Store::reap`], but deletes the tombstones at or below a watermark. Expired values are
+    /// kept, because only their Raft group may delete them.
+    ///
+    /// `watermark` may read from the store. It is called while flushes are blocked, so its result
+    /// is never applied to rows that a later snapshot has written.
+    pub fn reap_tombstones(
+        &self,
+        location: KeyspacePartition,
+        after: Option<&Key>,
+        max_rows: usize,
+        watermark: impl FnOnce() -> Timestamp,
+    ) -> Result<ReapProgress, StoreError> {
+        let schedule = &mut self.flush_state.lock().reap_schedule;
+        let watermark = watermark();
+        self.reap_page(schedule, location, after, max_rows, |record| {
+            record.value.is_none() && record.version.timestamp <= watermark
+        })
+    }
+
+    /// Scans the next `max_rows` engine rows of a partition, and deletes those that `can_purge`
+    /// selects. The caller blocks flushes by holding the lock on `schedule`.
+    fn reap_page(
+        &self,
+        schedule: &mut ReapSchedule,
+        location: KeyspacePartition,
+        after: Option<&Key>,
+        max_rows: usize,
+        can_purge: impl Fn(&Record) -> bool,
+    ) -> Result<ReapProgress, StoreError> {
+        let (keyspace, partition) = location;
+        // A scan recomputes the partition's earliest purge time from the rows that it keeps.
         if after.is_none() {
-            let deadline = schedule.deadline_mut(location);
-            if deadline.is_complete && floor.at.wall_ms() < deadline.at_ms {
-                return Ok(ReapProgress::default());
-            }
-            *deadline = ReapDeadline { at_ms: u64::MAX, is_complete: false };
+            *schedule.deadline_mut(location) = ReapDeadline::new(false);
         }
         let page = self.engine.scan(location, after, max_rows)?;
         let cost = |(key, bytes): &(Key, Bytes)| key.0.len() + bytes.len() + ROW_OVERHEAD_BYTES;
         let read_bytes = page.rows.iter().map(cost).sum::<usize>() as u64;
+        let scanned_rows = page.rows.len() as u64;
         let tables = self.tables.read();
         let is_reaped = |(key, bytes): &(Key, Bytes)| {
             let Ok(record) = record_codec::decode(key, bytes) else { return false };
             // Keep the engine's row while a memtable has a row for the same key. The memtable's row
             // may be older, and it would become visible if the engine's row were removed.
-            let should_remove =
-                floor.can_purge_record(&record) && tables.lookup(location, key).0.is_none();
-            if !should_remove {
+            let (unflushed, _) = tables.lookup(location, key);
+            let should_remove = can_purge(&record) && unflushed.is_none();
+            // A newer row replaces this one at the next flush, and is tracked then.
+            let is_superseded = unflushed.is_some_and(|newer| newer.version > record.version);
+            if !should_remove && !is_superseded {
                 schedule.track_row(location, &record);
             }
             should_remove
@@ -169,7 +239,7 @@ impl Store {
         // The partition's earliest purge time is reliable only once the scan has seen all of the
         // partition's rows.
         schedule.deadline_mut(location).is_complete = page.reached.is_none();
-        Ok(ReapProgress { rows, read_bytes, after: page.reached })
+        Ok(ReapProgress { rows, kept_rows: scanned_rows - rows, read_bytes, after: page.reached })
     }
 
     /// Removes the rows with a timestamp at or below `cutoff` from the active memtable.
@@ -258,6 +328,28 @@ mod tests {
         assert!(store.reap(LOCATION, None, 1).expect("reap failed").after.is_some());
         let swept = [51, 59, 60, 90, 100].map(|floor_ms| reap_up_to(&store, floor_ms));
         assert_eq!(swept, [(0, true), (0, false), (1, true), (1, true), (0, false)]);
+    }
+
+    #[test]
+    fn watermark_removes_tombstones_but_not_expired_values() {
+        let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::open(MemoryDisk::new()));
+        let store = Store::new(Arc::clone(&engine)).expect("failed to open the store");
+        let rows = [("expired", 1, Some(Bytes::new())), ("old", 10, None), ("new", 11, None)];
+        let rows = rows.map(|(key, at, value)| {
+            let version = Version { timestamp: Timestamp(at), incarnation: Incarnation(0) };
+            let record = Record::new(version, value).with_expiry((at == 1).then_some(Expiry(0)));
+            (LOCATION.1, Row { keyspace: LOCATION.0, key: Key::from(key), record })
+        });
+        store.publish_rows(Lsn(1), rows.into_iter(), Moment(0));
+        flush_memtable(&store);
+        let summary = |count, at| Some(TombstoneSummary { count, oldest: Some(Timestamp(at)) });
+        assert_eq!(store.tombstone_summary(LOCATION), summary(2, 10));
+
+        let store = Store::new(engine).expect("failed to reopen the store");
+        assert_eq!(store.tombstone_summary(LOCATION), None);
+        let reaped = store.reap_tombstones(LOCATION, None, 10, || Timestamp(10));
+        assert_eq!(reaped.map(|progress| (progress.rows, progress.kept_rows)).ok(), Some((1, 2)));
+        assert_eq!(store.tombstone_summary(LOCATION), summary(1, 11));
     }
 
     #[test]

@@ -231,7 +231,7 @@ fn list_page(
     range: &ListRange,
     monotonic: bool,
 ) -> Result<Page<Record>, StoreError> {
-    let prefix = Key(range.prefix.clone());
+    let prefix = Key::new(&range.prefix);
     let mut after = range.after.clone().filter(|after| *after >= prefix);
     let mut first = None;
     if after.is_none() && !prefix.0.is_empty() {

@@ -343,12 +343,12 @@ fn memtable_freeze_waits_for_rows_being_published() {
     let rows = ["b", "c"].map(|key| row(key, record(2, 1, None)));
     std::thread::scope(|scope| {
         let store = &store;
-        let (flushed, flush_done) = std::sync::mpsc::channel();
-        let mut rows = rows.iter().cloned().enumerate();
-        let interrupted = std::iter::from_fn(move || {
-            let (index, row) = rows.next()?;
-            if index == 1 {
-                let flushed = flushed.clone();
+        let (flushed, flush_done) = std::sync::mpsc::channel::<()>();
+        let pause = std::cell::Cell::new(Some((flushed, flush_done)));
+        let interrupted = rows.iter().enumerate().map(|(index, (partition, row))| {
+            if index == 1
+                && let Some((flushed, flush_done)) = pause.take()
+            {
                 scope.spawn(move || {
                     store.freeze_memtable();
                     flush_all(store);
@@ -359,7 +359,7 @@ fn memtable_freeze_waits_for_rows_being_published() {
                 let early = flush_done.recv_timeout(std::time::Duration::from_millis(100));
                 assert!(early.is_err(), "the memtable was frozen in the middle of a publish");
             }
-            Some(row)
+            (*partition, row)
         });
         store.publish_rows(Lsn(2), interrupted, Moment(2));
     });

@@ -6,11 +6,13 @@
 //! [`coterie_core::merkle`]). Freezing and flushing a memtable change no rows and therefore no
 //! trees. A tree that was evicted or lost in a restart is rebuilt by one scan of the partition.
 
+use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use coterie_core::merkle::{BucketSet, MerkleTree, TreeRefresh, bucket_for_key};
 use coterie_core::message::Page;
+use coterie_core::plant;
 use coterie_core::types::{
     Key, KeyspaceId, KeyspacePartition, PartitionId, Record, Row, Version, cost_bytes,
 };
@@ -75,23 +77,19 @@ pub(super) struct MerkleTreeCache {
     read_bytes: AtomicU64,
 }
 
-/// Returns the partition and the Merkle tree bucket that must be marked as stale when `row` is
-/// inserted into the store.
-pub(super) fn bucket_changed_by_row(partition: PartitionId, row: &Row) -> (KeyspacePartition, u16) {
-    ((row.keyspace, partition), bucket_for_key(&row.key))
-}
-
 impl MerkleTreeCache {
-    /// Marks Merkle tree buckets as needing to be rehashed. The rows that changed them must already
-    /// be visible to reads.
-    pub(super) fn mark_stale(&self, marks: Vec<(KeyspacePartition, u16)>) {
+    /// Marks the Merkle tree buckets of `rows` as needing to be rehashed. The rows must already be
+    /// visible to reads. A key is hashed only if its partition has a cached tree.
+    pub(super) fn mark_stale(&self, rows: impl Iterator<Item = (PartitionId, impl Borrow<Row>)>) {
         let mut cached = self.cached.lock();
         if cached.is_empty() {
             return;
         }
-        for (location, bucket) in marks {
-            if let Some(cached) = cached.get_mut(&location) {
-                cached.tree.mark_stale(bucket);
+        for (partition, row) in rows {
+            let row: &Row = row.borrow();
+            plant!(TreeMissesDeletes if row.record.value.is_none(), continue);
+            if let Some(cached) = cached.get_mut(&(row.keyspace, partition)) {
+                cached.tree.mark_stale(bucket_for_key(&row.key));
             }
         }
     }

@@ -74,7 +74,7 @@ const TAG_VOTE: u8 = 1;
 
 /// The encoded size of the fields that precede the entries in a record of Raft log entries: kind,
 /// group, replica and entry count.
-const ENTRIES_HEADER_BYTES: usize = 1 + 2 + 8 + 4;
+const ENTRIES_HEADER_BYTES: usize = 1 + 8 + 8 + 4;
 
 impl GroupRecord {
     /// Returns the first WAL record of a new Raft replica, whose log has no entries yet.
@@ -95,25 +95,22 @@ impl GroupRecord {
     }
 
     /// Splits `entries` into batches whose records are at most `max_record_bytes` each, unless a
-    /// single entry is larger.
+    /// single entry is larger. Does not allocate if all entries fit in one record.
     pub fn split_entries(
-        entries: impl IntoIterator<Item = Entry>,
+        mut entries: Vec<Entry>,
         max_record_bytes: usize,
-    ) -> Vec<Vec<Entry>> {
-        let mut batches: Vec<Vec<Entry>> = Vec::new();
-        let mut bytes = 0;
-        for entry in entries {
-            let entry_bytes = encoded_len(|out| encode_entry(&entry, out));
-            bytes += entry_bytes;
-            match batches.last_mut() {
-                Some(batch) if bytes <= max_record_bytes => batch.push(entry),
-                _ => {
-                    bytes = ENTRIES_HEADER_BYTES + entry_bytes;
-                    batches.push(vec![entry]);
-                }
+    ) -> impl Iterator<Item = Vec<Entry>> {
+        std::iter::from_fn(move || {
+            let mut bytes = ENTRIES_HEADER_BYTES;
+            let first_excess = entries.iter().position(|entry| {
+                bytes += encoded_len(|out| encode_entry(entry, out));
+                bytes > max_record_bytes
+            });
+            match first_excess {
+                Some(index) => Some(entries.drain(..index.max(1)).collect()),
+                None => (!entries.is_empty()).then(|| std::mem::take(&mut entries)),
             }
-        }
-        batches
+        })
     }
 
     /// Returns the size of the encoded record in bytes.
@@ -130,7 +127,7 @@ impl GroupRecord {
             GroupChange::Base { .. } => KIND_BASE,
             GroupChange::BaseEntries(_) => KIND_BASE_ENTRIES,
         }]);
-        out.put(&self.group.0.to_le_bytes());
+        out.put(&self.group.to_bits().to_le_bytes());
         out.put(&self.replica.0.to_le_bytes());
         match &self.change {
             GroupChange::Entries(entries) | GroupChange::BaseEntries(entries) => {
@@ -153,7 +150,8 @@ impl GroupRecord {
         if !(KIND_ENTRIES..=KIND_BASE_ENTRIES).contains(&kind) {
             return Err(RecordDecodeError::UnknownKind { kind });
         }
-        let group = GroupId(bytes.try_get_u16_le()?);
+        let group = GroupId::from_bits(bytes.try_get_u64_le()?)
+            .ok_or(RecordDecodeError::Malformed { reason: "a Raft group ID is out of range" })?;
         let replica = ReplicaId(bytes.try_get_u64_le()?);
         let change = match kind {
             KIND_ENTRIES => GroupChange::Entries(take_list(bytes, decode_entry)?),
@@ -269,6 +267,7 @@ fn decode_membership(bytes: &mut &[u8]) -> Result<Membership, RecordDecodeError>
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use coterie_core::types::{KeyspaceId, PartitionId};
     use std::collections::BTreeSet;
 
     use bytes::Bytes;
@@ -320,20 +319,22 @@ pub(crate) mod tests {
     /// Returns a strategy for group records of every kind.
     pub(in super::super) fn any_group_record() -> impl Strategy<Value = GroupRecord> {
         let parts = (any_entries(), any_hard_state(), any_log_start(), any::<u64>());
-        (0..6, any::<u16>(), any::<u64>(), parts).prop_map(|(kind, group, replica, parts)| {
-            let group = GroupId(group);
-            let replica = ReplicaId(replica);
-            let (entries, hard_state, start, last) = parts;
-            let change = match kind {
-                0 => GroupChange::Entries(entries),
-                1 => GroupChange::HardState(hard_state),
-                2 => GroupChange::Start(start),
-                3 => GroupChange::Removed,
-                4 => GroupChange::Base { hard_state, start, last: LogIndex(last) },
-                _ => GroupChange::BaseEntries(entries),
-            };
-            GroupRecord { group, replica, change }
-        })
+        (0..6, (any::<u32>(), 0..1024_u16), any::<u64>(), parts).prop_map(
+            |(kind, group, replica, parts)| {
+                let group = GroupId::new(KeyspaceId(group.0), PartitionId(group.1));
+                let replica = ReplicaId(replica);
+                let (entries, hard_state, start, last) = parts;
+                let change = match kind {
+                    0 => GroupChange::Entries(entries),
+                    1 => GroupChange::HardState(hard_state),
+                    2 => GroupChange::Start(start),
+                    3 => GroupChange::Removed,
+                    4 => GroupChange::Base { hard_state, start, last: LogIndex(last) },
+                    _ => GroupChange::BaseEntries(entries),
+                };
+                GroupRecord { group, replica, change }
+            },
+        )
     }
 
     proptest! {
@@ -351,13 +352,14 @@ pub(crate) mod tests {
             entries in any_entries(),
             max_record_bytes in 1..400usize,
         ) {
-            let group = GroupId(1);
+            let group = GroupId::for_test(1);
             let replica = ReplicaId(1);
             let bytes = |entries: &[Entry]| {
                 let change = GroupChange::BaseEntries(entries.to_vec());
                 GroupRecord { group, replica, change }.encoded_len()
             };
-            let batches = GroupRecord::split_entries(entries.clone(), max_record_bytes);
+            let batches: Vec<_> =
+                GroupRecord::split_entries(entries.clone(), max_record_bytes).collect();
             prop_assert_eq!(batches.concat(), entries);
             for batch in &batches {
                 prop_assert!(batch.len() == 1 || bytes(batch) <= max_record_bytes);
@@ -376,7 +378,8 @@ pub(crate) mod tests {
     #[test]
     fn oversized_count_is_rejected_without_allocating() {
         for kind in [KIND_ENTRIES, KIND_START, KIND_BASE_ENTRIES] {
-            let bytes = [0xff; 200];
+            let mut bytes = [0xff; 200];
+            bytes[..8].copy_from_slice(&GroupId::SYSTEM.to_bits().to_le_bytes());
             let decoded = GroupRecord::decode(kind, &mut &bytes[..]);
             assert!(matches!(decoded, Err(RecordDecodeError::Malformed { .. })), "kind {kind}");
         }

@@ -22,7 +22,6 @@
 //! so a full disk can still fail a commit and poison the WAL.
 
 use std::collections::VecDeque;
-use std::ops::Range;
 use std::sync::Arc;
 
 use coterie_core::plant;
@@ -34,6 +33,8 @@ use crate::files::Files;
 pub(crate) mod encoding;
 mod error;
 mod frame;
+#[cfg(feature = "testing")]
+pub mod fuzzing;
 mod group_record;
 mod preparer;
 pub(crate) mod record;
@@ -47,7 +48,7 @@ pub use error::{ReplayError, WalError};
 use frame::{FRAME_HEADER_BYTES, FrameKind};
 pub use group_record::{GroupChange, GroupRecord};
 pub use preparer::SegmentPreparer;
-pub use record::WalRecord;
+pub use record::{WalRecord, WalRecordRef};
 use recovery::RecoveryScan;
 pub use recovery::WalRecoveryReport;
 pub use segment::WAL_DIR;
@@ -151,28 +152,27 @@ impl Wal {
     /// After `WalError::DiskFull`, `WalError::TooManyOpenFiles` or a `WalError::Io` from preparing
     /// a segment, nothing was written and the WAL remains usable. After any other `WalError::Io`,
     /// the WAL is poisoned and the records may or may not be recovered at the next startup.
-    pub fn commit(&mut self, records: &[WalRecord]) -> Result<Lsn, WalError> {
+    pub fn commit<'a>(
+        &mut self,
+        records: impl IntoIterator<Item: Into<WalRecordRef<'a>>, IntoIter: Clone>,
+    ) -> Result<Lsn, WalError> {
         self.check_not_poisoned()?;
-        let frames = self.plan_frames(records);
+        let mut records = records.into_iter().map(Into::<WalRecordRef<'a>>::into);
+        let frames = self.plan_frames(records.clone().map(WalRecordRef::encoded_len));
         // Allocate all needed segments before the first write, so that a full disk rejects the
         // whole batch instead of leaving part of it in the WAL.
         let segments: Vec<u64> = frames.iter().filter_map(|frame| frame.segment_bytes).collect();
         self.preparer.reserve_segments(&segments)?;
-        let first_lsn = self.next_lsn;
         // Each frame is synced before the next is written, so a crash can tear only the last one.
         for frame in frames {
             if frame.segment_bytes.is_some() {
                 self.start_next_segment()?;
             }
-            self.append_frame(FrameKind::Data, &records[frame.records])?;
+            self.append_frame(FrameKind::Data, records.by_ref().take(frame.records))?;
             self.closed = false;
             self.commits += 1;
         }
-        assert_eq!(
-            self.next_lsn.0 - first_lsn.0,
-            records.len() as u64,
-            "invariant: every record of a commit gets one LSN"
-        );
+        assert!(records.next().is_none(), "invariant: every record of a commit gets one LSN");
         Ok(self.last_lsn())
     }
 
@@ -241,7 +241,7 @@ impl Wal {
     pub fn close(&mut self) -> Result<(), WalError> {
         self.check_not_poisoned()?;
         if !self.closed {
-            self.append_frame(FrameKind::Closed, &[])?;
+            self.append_frame(FrameKind::Closed, std::iter::empty())?;
             self.closed = true;
         }
         Ok(())
@@ -259,48 +259,46 @@ impl Wal {
     }
 }
 
-/// A range of a batch's records that will be written as one frame.
+/// Consecutive records of a batch that will be written as one frame.
 struct PlannedFrame {
-    records: Range<usize>,
+    /// The number of records.
+    records: usize,
     /// The minimum size of the new segment, if the frame starts one.
     segment_bytes: Option<u64>,
 }
 
 impl Wal {
-    /// Splits a batch into frames. A batch that fits in one segment becomes a single frame. A
-    /// larger batch becomes as few frames as possible, each in a new segment.
-    fn plan_frames(&self, records: &[WalRecord]) -> Vec<PlannedFrame> {
+    /// Splits a batch, whose records have the encoded `sizes`, into frames. A batch that fits in one
+    /// segment becomes a single frame. A larger batch becomes as few frames as possible, each in a
+    /// new segment.
+    fn plan_frames(&self, sizes: impl Iterator<Item = usize> + Clone) -> Vec<PlannedFrame> {
         let encryption_overhead = self.encryption_overhead();
-        let total: usize = records.iter().map(|record| record.encoded_len()).sum();
-        if records.is_empty() {
+        let mut records = 0;
+        let total: usize = sizes.clone().inspect(|_| records += 1).sum();
+        if records == 0 {
             return Vec::new();
         }
         // Common case: the batch fits in the rest of the active segment.
         if (total + encryption_overhead) as u64 <= self.active.remaining_payload_bytes() {
-            return vec![PlannedFrame { records: 0..records.len(), segment_bytes: None }];
+            return vec![PlannedFrame { records, segment_bytes: None }];
         }
         // The batch does not fit in the active segment. Leave the rest of that segment unused and
         // pack the records greedily into new segments. An oversized record gets a segment of its
         // own size.
         let mut frames: Vec<PlannedFrame> = Vec::new();
         let mut free = 0;
-        for (index, record) in records.iter().enumerate() {
-            let bytes = record.encoded_len();
+        for bytes in sizes {
             match frames.last_mut() {
-                Some(frame) if bytes <= free => frame.records.end = index + 1,
+                Some(frame) if bytes <= free => frame.records += 1,
                 _ => {
                     let segment_bytes =
                         Some(segment_size_for((bytes + encryption_overhead) as u64));
-                    frames.push(PlannedFrame { records: index..index + 1, segment_bytes });
+                    frames.push(PlannedFrame { records: 1, segment_bytes });
                     free = self.max_record_bytes().max(bytes);
                 }
             }
             free -= bytes;
         }
-        debug_assert!(
-            frames.windows(2).all(|pair| pair[0].records.end == pair[1].records.start),
-            "invariant: frames hold consecutive records"
-        );
         frames
     }
 
@@ -311,20 +309,26 @@ impl Wal {
 
     /// Writes and syncs one frame. A data frame holds `records`. The other kinds mark the end of a
     /// segment or a clean shutdown, and have no records.
-    fn append_frame(&mut self, kind: FrameKind, records: &[WalRecord]) -> Result<(), WalError> {
+    fn append_frame<'a>(
+        &mut self,
+        kind: FrameKind,
+        records: impl Iterator<Item = WalRecordRef<'a>>,
+    ) -> Result<(), WalError> {
         assert!(
             self.poison.is_none(),
             "invariant: nothing is written after a failed write or sync"
         );
-        debug_assert_eq!(
-            kind == FrameKind::Data,
-            !records.is_empty(),
-            "invariant: data frames, and only data frames, have records"
-        );
         frame::start_frame(&mut self.buffer);
+        let mut count = 0;
         for record in records {
             record.encode(&mut self.buffer);
+            count += 1;
         }
+        debug_assert_eq!(
+            kind == FrameKind::Data,
+            count > 0,
+            "invariant: data frames, and only data frames, have records"
+        );
         let segment = self.active.header.segment;
         // Encrypt the payload before computing the checksums, so that they cover the bytes on disk.
         // Only data frames have a payload to encrypt.
@@ -334,12 +338,12 @@ impl Wal {
             let aad = frame::associated_data(segment, self.next_lsn);
             cipher.encrypt(&aad, &mut self.buffer, FRAME_HEADER_BYTES);
         }
-        frame::finish_frame(&mut self.buffer, segment, kind, self.next_lsn, records.len());
+        frame::finish_frame(&mut self.buffer, segment, kind, self.next_lsn, count);
         self.syncs += 1;
         let appended = self.active.append(&self.buffer);
         // Advance the LSN only after the frame is durable. A failure poisons the WAL.
         self.poison_on_error(appended)?;
-        self.next_lsn.0 += records.len() as u64;
+        self.next_lsn.0 += count as u64;
         self.buffer.clear();
         self.buffer.shrink_to(MAX_RETAINED_BUFFER_BYTES);
         Ok(())
@@ -358,7 +362,7 @@ impl Wal {
             next.header.segment > self.active.header.segment,
             "invariant: segments are used in order"
         );
-        self.append_frame(FrameKind::Sealed, &[])?;
+        self.append_frame(FrameKind::Sealed, std::iter::empty())?;
         let old = std::mem::replace(&mut self.active, next);
         self.sealed.push_back(old.to_sealed_segment(self.last_lsn()));
         Ok(())

@@ -65,7 +65,7 @@ impl SegmentPreparer {
     }
 
     /// Returns whether no segment is ready or being prepared.
-    pub(super) fn needs_segment(&self) -> bool {
+    pub fn needs_segment(&self) -> bool {
         let pool = self.pool.lock();
         pool.ready.is_empty() && !pool.is_preparing
     }

@@ -31,6 +31,36 @@ pub enum WalRecord {
     Group(GroupRecord),
 }
 
+/// A borrowed [`WalRecord`]. It lets a commit encode records from wherever their owners keep them,
+/// without first moving or cloning them into one list.
+#[derive(Clone, Copy, Debug)]
+pub enum WalRecordRef<'a> {
+    /// A row that is written as [`WalRecord::Row`].
+    Row(&'a Row),
+    /// A record of any kind.
+    Record(&'a WalRecord),
+}
+
+impl<'a> From<&'a WalRecord> for WalRecordRef<'a> {
+    fn from(record: &'a WalRecord) -> Self {
+        WalRecordRef::Record(record)
+    }
+}
+
+impl WalRecordRef<'_> {
+    /// Returns the size of the encoded record in bytes.
+    pub(super) fn encoded_len(self) -> usize {
+        encoded_len(|out| self.encode(out))
+    }
+
+    pub(super) fn encode(self, out: &mut impl ByteSink) {
+        match self {
+            WalRecordRef::Row(row) => encode_row_record(row, out),
+            WalRecordRef::Record(record) => record.encode(out),
+        }
+    }
+}
+
 /// The kind bytes that identify WAL records. A value must never be reused for a different kind, and
 /// 16 to 31 are reserved for [`GroupRecord`].
 const KIND_ROW: u8 = 1;
@@ -54,16 +84,14 @@ impl WalRecord {
     }
 
     /// Returns the size of the encoded record in bytes.
+    #[cfg(test)]
     pub(super) fn encoded_len(&self) -> usize {
-        encoded_len(|out| self.encode(out))
+        WalRecordRef::from(self).encoded_len()
     }
 
     pub(super) fn encode(&self, out: &mut impl ByteSink) {
         match self {
-            WalRecord::Row(row) => {
-                out.put(&[KIND_ROW]);
-                encode_row(row, out);
-            }
+            WalRecord::Row(row) => encode_row_record(row, out),
             WalRecord::DropKeyspace(keyspace) => {
                 out.put(&[KIND_DROP_KEYSPACE]);
                 out.put(&keyspace.0.to_le_bytes());
@@ -104,6 +132,11 @@ impl WalRecord {
     }
 }
 
+fn encode_row_record(row: &Row, out: &mut impl ByteSink) {
+    out.put(&[KIND_ROW]);
+    encode_row(row, out);
+}
+
 /// Encodes a row. The hint log uses the same encoding.
 pub(crate) fn encode_row(row: &Row, out: &mut impl ByteSink) {
     out.put(&row.keyspace.0.to_le_bytes());
@@ -128,7 +161,7 @@ pub(crate) fn decode_row(bytes: &mut &[u8]) -> Result<Row, RecordDecodeError> {
         timestamp: Timestamp(bytes.try_get_u64_le()?),
         incarnation: Incarnation(bytes.try_get_u64_le()?),
     };
-    let key = Key(take_bytes(bytes)?);
+    let key = Key::from(take_bytes(bytes)?);
     let tag = bytes.try_get_u8()?;
     if tag & !(TAG_VALUE | TAG_EXPIRY) != 0 {
         return Err(RecordDecodeError::Malformed { reason: "a row has unknown flags" });
@@ -163,7 +196,7 @@ mod tests {
                     incarnation: Incarnation(incarnation),
                 };
                 let record = Record::new(version, value.map(Bytes::from)).with_expiry(expiry);
-                Row { keyspace: KeyspaceId(keyspace), key: Key(key.into()), record }
+                Row { keyspace: KeyspaceId(keyspace), key: Key::new(&key), record }
             },
         )
     }
@@ -226,6 +259,15 @@ mod tests {
             &[1, 0, 0, 0, b'k', 1, 1, 0, 0, 0, b'v'],
         ];
         assert_eq!(bytes, expected.concat());
+    }
+
+    #[test]
+    fn borrowed_row_is_decoded_as_row_record() {
+        let row = sample_row(Some(Expiry(9)));
+        let mut bytes = Vec::new();
+        WalRecordRef::Row(&row).encode(&mut bytes);
+        assert_eq!(bytes.len(), WalRecordRef::Row(&row).encoded_len());
+        assert_eq!(WalRecord::decode(&mut &bytes[..]), Ok(WalRecord::Row(row)));
     }
 
     #[test]

@@ -115,6 +115,7 @@ pub(super) fn data<D: From<Bytes>>() -> Option<D> {
 const GRPC_CASES: &[(&str, &str)] = &[
     ("coterie.v1.Admin/Status", USERS),
     ("coterie.v1.Admin/Overview", OBSERVE),
+    ("coterie.v1.Admin/Events", OBSERVE),
     ("coterie.v1.Admin/Ring", OBSERVE),
     ("coterie.v1.Admin/Owners", OBSERVE),
     ("coterie.v1.Admin/ListSettings", OBSERVE),
@@ -127,8 +128,10 @@ const GRPC_CASES: &[(&str, &str)] = &[
     ("coterie.v1.Admin/ListKeyspaces", USERS),
     ("coterie.v1.Admin/CreateKeyspace", ADMIN),
     ("coterie.v1.Admin/Groups", OBSERVE),
+    ("coterie.v1.Admin/Relay", OBSERVE),
     ("coterie.v1.Admin/TransferLeader", OPERATE),
     ("coterie.v1.Admin/RecoverGroups", ADMIN),
+    ("coterie.v1.Admin/ResetGroupTime", ADMIN),
     ("coterie.v1.Admin/LogIn", ALL),
     ("coterie.v1.Admin/WhoAmI", USERS),
     ("coterie.v1.Admin/ListUsers", ADMIN),
@@ -147,6 +150,7 @@ const GRPC_CASES: &[(&str, &str)] = &[
     ("coterie.v1.Admin/ListBackups", ADMIN),
     ("coterie.v1.Admin/DeleteBackup", ADMIN),
     ("coterie.v1.Admin/ScheduleBackups", ADMIN),
+    ("coterie.v1.Admin/GetCa", USERS),
     ("coterie.v1.Admin/RotateCa", ADMIN),
     ("grpc.health.v1.Health/Check", ALL),
     ("grpc.health.v1.Health/List", ALL),
@@ -188,12 +192,17 @@ const HTTP_CASES: &[HttpCase] = &[
     ("/v1/{keyspace}", "POST", "/v1/visits?op=batch", GET_AND_PUT, READ_AND_WRITE),
     ("/v1/{keyspace}", "POST", "/v1/orders?op=batch", APPENDS, READ_AND_WRITE),
     ("/", "GET", "/", "", ALL),
+    ("/openapi.json", "GET", "/openapi.json", "", ALL),
     ("/healthz", "GET", "/healthz", "", ALL),
     ("/readyz", "GET", "/readyz?quorum=true", "", ALL),
     ("/ui", "GET", "/ui", "", ALL),
     ("/ui/", "GET", "/ui/", "", ALL),
-    ("/ui/page.css", "GET", "/ui/page.css", "", ALL),
-    ("/ui/page.js", "GET", "/ui/page.js", "", ALL),
+    ("/ui/{file}", "GET", "/ui/app.js", "", ALL),
+    ("/whoami", "GET", "/whoami", "", USERS),
+    ("/keyspaces", "GET", "/keyspaces", "", USERS),
+    ("/events", "GET", "/events", "", OBSERVE),
+    ("/backups", "GET", "/backups?destination=/nowhere", "", ADMIN),
+    ("/backup-schedules", "GET", "/backup-schedules", "", ADMIN),
     ("/overview", "GET", "/overview", "", OBSERVE),
     ("/status", "GET", "/status", "", OBSERVE),
     ("/ring", "GET", "/ring", "", OBSERVE),
@@ -265,8 +274,6 @@ pub(super) fn served_routes() -> Vec<String> {
             served_routes.extend(service.method.iter().map(method));
         }
     }
-    let router = include_str!("../../../src/api/http/mod.rs").split(".route(\"").skip(1);
-    let paths = router.filter_map(|rest| rest.split('"').next()).map(str::to_owned);
-    served_routes.extend(paths);
+    served_routes.extend(crate::openapi::http_routes().map(str::to_owned));
     served_routes
 }

@@ -2,6 +2,7 @@
  *
  *   SICK_SYNC_MS   delay added to each fdatasync, in milliseconds
  *   SICK_LATE_S    offset subtracted from the wall clock, in seconds
+ *   SICK_LATE_WHILE  if set, the offset applies only while this file exists
  */
 #define _GNU_SOURCE
 #include <stdlib.h>
@@ -21,6 +22,8 @@ int fdatasync(int file) {
 
 int clock_gettime(clockid_t clock, struct timespec *time) {
     int failed = syscall(SYS_clock_gettime, clock, time);
-    if (!failed && clock == CLOCK_REALTIME) time->tv_sec -= setting("SICK_LATE_S");
+    if (failed || clock != CLOCK_REALTIME) return failed;
+    const char *flag = getenv("SICK_LATE_WHILE");
+    if (!flag || access(flag, F_OK) == 0) time->tv_sec -= setting("SICK_LATE_S");
     return failed;
 }

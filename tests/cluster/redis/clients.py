@@ -42,7 +42,7 @@ def check_values(client):
 
 
 def check_pipelines(client):
-    # redis-py wraps this in MULTI and EXEC, although the keys span many partitions.
+    # redis-py wraps this in MULTI and EXEC, although the keys span many shards.
     with client.pipeline() as pipe:
         for page, text in PAGES.items():
             pipe.set(page, text)

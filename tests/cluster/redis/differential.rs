@@ -2,8 +2,8 @@
 //! real Redis server, and compares the replies.
 //!
 //! The commands are derived from a seed. With an even seed, all keys share a hash tag, so they are
-//! in one partition and the sequence can use transactions. With an odd seed, the keys are in
-//! several partitions, and the sequence can use commands that cover the whole keyspace. Values with
+//! in one shard and the sequence can use transactions. With an odd seed, the keys are in
+//! several shards, and the sequence can use commands that cover the whole keyspace. Values with
 //! a TTL either expire immediately or last for years, so the results do not depend on timing.
 
 use std::collections::BTreeSet;
@@ -82,9 +82,9 @@ fn expand_template(rng: &mut StdRng, template: &str) -> String {
 }
 
 /// Generates a random command. One in ten has an extra or a missing argument.
-fn random_step(rng: &mut StdRng, is_multi_partition: bool) -> CommandStep {
+fn random_step(rng: &mut StdRng, is_multi_shard: bool) -> CommandStep {
     let templates = match rng.random_bool(0.3) {
-        true if is_multi_partition => KEYSPACE_COMMANDS,
+        true if is_multi_shard => KEYSPACE_COMMANDS,
         true => TRANSACTION_COMMANDS,
         false => KEY_COMMANDS,
     };
@@ -95,7 +95,7 @@ fn random_step(rng: &mut StdRng, is_multi_partition: bool) -> CommandStep {
         1 => command.truncate(command.rfind(' ').unwrap_or(command.len())),
         _ => {}
     }
-    let command = if is_multi_partition { command.replace("{t}", "") } else { command };
+    let command = if is_multi_shard { command.replace("{t}", "") } else { command };
     (usize::from(rng.random_bool(0.25)), command)
 }
 

@@ -5,7 +5,7 @@ use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_for
 
 use crate::strong::{key_path, start_cluster_with_strong_keyspace, wait_until_serving};
 
-/// The number of keys to write, which is enough to cover several partitions.
+/// The number of keys to write, which is enough to cover several shards.
 const KEYS: usize = 8;
 const RAW_CONTENT_TYPE: (&str, &str) = ("content-type", "application/octet-stream");
 
@@ -13,7 +13,7 @@ const RAW_CONTENT_TYPE: (&str, &str) = ("content-type", "application/octet-strea
 /// same session and sequence number, so the append is applied exactly once.
 fn append_until_acknowledged(node: &NodeProcess, key: usize, sequence: u64) {
     let path = format!("{}?op=append&timeout=1s", key_path(&format!("key-{key}")));
-    let session = format!("{:016x}/{sequence}/{}", key + 1, sequence - 1);
+    let session = format!("{:016x}@1/{sequence}/{}", key + 1, sequence - 1);
     let headers = [RAW_CONTENT_TYPE, ("coterie-session", session.as_str())];
     let suffix = format!("{sequence},");
     wait_until(&format!("{sequence} is appended to key {key}"), WAIT_TIMEOUT, || {
@@ -32,7 +32,7 @@ fn read_value(node: &NodeProcess, key: usize) -> String {
     })
 }
 
-/// Returns the index of the node that leads the key's partition.
+/// Returns the index of the node that leads the key's shard.
 fn leader_index_for_key(cluster: &Cluster, key: usize) -> usize {
     let response = cluster.nodes[0].get(&key_path(&format!("key-{key}")));
     let leader = response.header("coterie-leader").to_owned();

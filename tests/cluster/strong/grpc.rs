@@ -126,7 +126,8 @@ fn check_session_spans_keys(cluster: &Cluster) {
     let grpc = cluster.nodes[0].grpc_clients();
     let client = "00000000000000aa".to_owned();
     let append = |sequence| {
-        let session = v1::Session { client: client.clone(), sequence, acknowledged: 0 };
+        let session =
+            v1::Session { client: client.clone(), started_ms: 1, sequence, acknowledged: 0 };
         let key = format!("session-{}", sequence % 20);
         let request =
             v1::AppendRequest { session: Some(session), ..append_request_for(NAME, &key, "x") };
@@ -171,7 +172,8 @@ fn check_compare_and_set(cluster: &Cluster) {
 
 fn check_retried_write_is_deduplicated(cluster: &Cluster) {
     let session = |sequence| {
-        Some(v1::Session { client: "00000000000000ef".to_owned(), sequence, acknowledged: 0 })
+        let client = "00000000000000ef".to_owned();
+        Some(v1::Session { client, started_ms: 1, sequence, acknowledged: 0 })
     };
     let request =
         v1::AppendRequest { session: session(1), ..append_request_for(NAME, "once", "x") };
@@ -215,15 +217,15 @@ fn check_transactions_are_atomic(cluster: &Cluster) {
     let results = run_transaction(&grpc, operations(absent)).expect("done").results;
     assert_eq!(results.iter().map(|result| result.value_bytes).collect::<Vec<_>>(), [1, 1, 0]);
     assert!(read_key(&grpc, "{t}b").is_ok());
-    let cross_partition = (0..32)
+    let cross_shard = (0..32)
         .map(|n| transaction_operation(&format!("apart-{n}"), operation::Action::Delete(true)))
         .collect();
     let status = assert_rejected(
-        run_transaction(&grpc, cross_partition),
+        run_transaction(&grpc, cross_shard),
         Code::InvalidArgument,
         "invalid_argument",
     );
-    assert!(status.message().contains("must be in the same partition"), "{status:?}");
+    assert!(status.message().contains("must be in the same shard"), "{status:?}");
 }
 
 fn check_batch_requests(cluster: &Cluster) {

@@ -141,7 +141,7 @@ fn check_conditional_writes(cluster: &Cluster) {
 
 fn check_retried_append_is_deduplicated(cluster: &Cluster) {
     let [first, second, third] = &cluster.nodes[..] else { panic!("three nodes") };
-    let session = [("coterie-session", "00000000000000ab/1")];
+    let session = [("coterie-session", "00000000000000ab@1/1")];
     let original = append_to_key(first, "log", &session, "x").expect_status(200).json();
     for node in [first, second, third] {
         let again = append_to_key(node, "log", &session, "x").expect_status(200).json();
@@ -150,15 +150,15 @@ fn check_retried_append_is_deduplicated(cluster: &Cluster) {
     assert_rejected(&append_to_key(second, "log", &session, "other"), 409, "session_reused");
     let deleted = third.http_request("DELETE", &key_path("log"), &session, b"");
     assert_rejected(&deleted, 409, "session_reused");
-    append_to_key(second, "log", &[("coterie-session", "00000000000000ab/2/1")], "y")
+    append_to_key(second, "log", &[("coterie-session", "00000000000000ab@1/2/1")], "y")
         .expect_status(200);
     assert_rejected(&append_to_key(third, "log", &session, "x"), 409, "session_acknowledged");
     // A new session that starts at sequence number 7 must be accepted. A Raft group may first see a
-    // session at any number, because the client's earlier writes can go to other partitions.
-    append_to_key(third, "log", &[("coterie-session", "00000000000000cd/7")], "z")
+    // session at any number, because the client's earlier writes can go to other shards.
+    append_to_key(third, "log", &[("coterie-session", "00000000000000cd@1/7")], "z")
         .expect_status(200);
     assert_rejected(
-        &append_to_key(third, "log", &[("coterie-session", "1/1")], "z"),
+        &append_to_key(third, "log", &[("coterie-session", "1@1/1")], "z"),
         400,
         "invalid_argument",
     );
@@ -178,7 +178,7 @@ fn check_get_and_set(cluster: &Cluster) {
         json!([body["existed"], body["value"], body["value_hex"]])
     };
     assert_eq!(previous_value(set(first, &[], b"one")), json!([false, null, null]));
-    let session = [("coterie-session", "00000000000000ac/1")];
+    let session = [("coterie-session", "00000000000000ac@1/1")];
     for node in [first, second, third] {
         assert_eq!(
             previous_value(set(node, &session, &[0xff])),
@@ -201,7 +201,7 @@ fn check_get_and_set(cluster: &Cluster) {
     // returns that value as the previous one, but a retry of it reports only that a value existed.
     let large = vec![b'x'; 5000];
     set(first, &[], &large);
-    let session = [("coterie-session", "00000000000000ac/2/1")];
+    let session = [("coterie-session", "00000000000000ac@1/2/1")];
     assert_eq!(previous_value(set(second, &session, b"six"))[1].as_str().map(str::len), Some(5000));
     assert_eq!(previous_value(set(third, &session, b"six")), json!([true, null, null]));
     let (code, text, stderr) =
@@ -291,11 +291,11 @@ fn check_transactions_are_atomic(cluster: &Cluster) {
     assert_rejected(&again, 412, "condition_failed");
     assert_eq!(json!([again.json()["operation_index"], again.json()["value"]]), json!([1, "4"]));
     assert_eq!(read_value(third, "cart:%7B7%7D:items"), "tea,");
-    let cross_partition: Vec<Value> =
+    let cross_shard: Vec<Value> =
         (0..32).map(|n| json!({"key": format!("k{n}"), "put": "v"})).collect();
-    let reply = run_transaction(second, &json!(cross_partition));
+    let reply = run_transaction(second, &json!(cross_shard));
     assert_rejected(&reply, 400, "invalid_argument");
-    assert!(reply.text().contains("must be in the same partition"), "{}", reply.text());
+    assert!(reply.text().contains("must be in the same shard"), "{}", reply.text());
     (0..32)
         .for_each(|n| assert_rejected(&third.get(&key_path(&format!("k{n}"))), 404, "not_found"));
     assert_rejected(&run_transaction(first, &json!([])), 400, "invalid_argument");
@@ -338,7 +338,7 @@ fn check_unsupported_options_are_rejected(cluster: &Cluster) {
             "not_available",
         );
     }
-    let session = [("coterie-session", "00000000000000ab/1")];
+    let session = [("coterie-session", "00000000000000ab@1/1")];
     assert_rejected(&node.http_request("GET", &key_path("k"), &session, b""), 400, "not_available");
     assert_rejected(
         &node.http_request("POST", &key_path("k"), &RAW_CONTENT_TYPE, b"v"),
@@ -360,7 +360,7 @@ fn check_quorum_keyspaces_reject_conditions(cluster: &Cluster) {
     let written = node.put("/v1/default/plain", "v").expect_status(200);
     assert_eq!(node.get("/kv/plain").expect_status(200).json()["value"], "v");
     assert_eq!(written.header("coterie-leader"), "");
-    let session = ("coterie-session", "00000000000000ab/1");
+    let session = ("coterie-session", "00000000000000ab@1/1");
     for header in [("if-match", written.header("etag")), ("if-none-match", "*"), session] {
         for path in ["/kv/plain", "/v1/default/plain"] {
             let reply = node.http_request("PUT", path, &[RAW_CONTENT_TYPE[0], header], b"w");

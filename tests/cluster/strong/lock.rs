@@ -2,11 +2,12 @@
 //! they hold a lock, and the client library's lock API.
 
 use std::io::{BufRead, BufReader, Lines, read_to_string};
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::process::{Child, ChildStdin, ChildStdout, Stdio};
 use std::time::Duration;
 
 use coterie_client::Client;
 use coterie_client::ClientError;
+use coterie_test_support::binary::coterie_command;
 use coterie_test_support::harness::{
     NodeProcess, WAIT_TIMEOUT, run_coterie_cli, signals, wait_for,
 };
@@ -30,7 +31,7 @@ struct LockHolder {
 impl LockHolder {
     fn spawn(node: &NodeProcess) -> LockHolder {
         let address = node.spec.client_address.to_string();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_coterie"));
+        let mut command = coterie_command();
         command.args(["--node", &address, "lock", "job", "-k", NAME, "--ttl", TTL, "--"]);
         command.args(["sh", "-c", "echo $COTERIE_FENCING_TOKEN; exec cat"]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -5,7 +5,10 @@ mod grpc;
 mod http;
 mod lease;
 mod lock;
+mod placement;
 mod redis;
+mod sessions;
+mod shards;
 mod value_types;
 mod watch;
 
@@ -17,7 +20,7 @@ const NAME: &str = "lists";
 
 /// Starts three nodes with a strong keyspace and waits until all of them serve it.
 ///
-/// There are only 8 partitions, because each is a Raft group and the test machine may be small.
+/// The cluster has 8 partitions, so the keyspace has 8 shards.
 fn start_cluster_with_strong_keyspace() -> Cluster {
     start_strong_cluster_with_arguments(&[])
 }
@@ -40,10 +43,10 @@ pub(crate) fn start_strong_cluster_with_arguments(arguments: &[&str]) -> Cluster
 }
 
 /// Waits until `node` knows the strong test keyspace and can read from it, which requires the
-/// partitions' Raft groups to have leaders.
+/// shards' Raft groups to have leaders.
 fn wait_until_serving(node: &NodeProcess) {
     for number in 0..16 {
-        let description = format!("{} reads from all partitions", node.spec.name);
+        let description = format!("{} reads from all shards", node.spec.name);
         wait_until(&description, WAIT_TIMEOUT, || {
             let reply = node.get(&key_path(&format!("warm-{number}")));
             let is_not_found = reply.status == 404 && reply.json()["code"] == "not_found";

@@ -43,7 +43,7 @@ fn check_increments_count_once(cluster: &Cluster) {
             });
         }
     });
-    let session = [("coterie-session", "00000000000000ad/1")];
+    let session = [("coterie-session", "00000000000000ad@1/1")];
     for node in [first, second, third] {
         let result = post_operation(node, "sum", "increment", &session, "");
         assert_eq!(result["value"], "91", "a retried increment must count once");

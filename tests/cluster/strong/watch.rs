@@ -13,6 +13,7 @@ use coterie_proto::v1;
 use coterie_proto::v1::operation::Action;
 use coterie_proto::v1::watch_request::Selection;
 use coterie_proto::v1::watch_response::Kind;
+use coterie_test_support::binary::coterie_command;
 use coterie_test_support::harness::{
     Cluster, GrpcClients, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
@@ -252,8 +253,8 @@ struct WatchProcess {
 impl WatchProcess {
     fn spawn(node: &NodeProcess, arguments: &[&str]) -> WatchProcess {
         let address = node.spec.client_address.to_string();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_coterie"));
-        command.args(["--node", &address, "watch", NAME]).args(arguments);
+        let mut command = coterie_command();
+        command.args(["--node", &address, "watch", "-k", NAME]).args(arguments);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("the coterie binary runs");
         let lines = BufReader::new(child.stdout.take().expect("piped")).lines();
@@ -332,7 +333,7 @@ fn check_invalid_watch_requests_are_rejected(node: &NodeProcess) {
     let reply = node.get(&format!("/v1/{NAME}?watch=true&limit=1")).expect_status(400).json();
     let error = reply["error"].as_str().unwrap_or_default();
     assert!(error.starts_with("query: unknown parameter \"limit\""), "{error}");
-    let (code, _, error) = run_coterie_cli(node, &["watch", "default"]);
+    let (code, _, error) = run_coterie_cli(node, &["watch", "-k", "default"]);
     assert!(code == 2 && error.contains("requires a strong keyspace"), "{code} {error}");
 }
 
@@ -370,7 +371,7 @@ fn watch_that_falls_behind_is_ended_and_watch_limit_is_enforced() {
     let end = grpc.block_on(stream.message()).expect("a clean end of stream");
     assert_eq!(end, None);
     let (code, _, error) =
-        run_coterie_cli(&cluster.nodes[1], &["watch", NAME, "k", "--from", &token]);
+        run_coterie_cli(&cluster.nodes[1], &["watch", "-k", NAME, "k", "--from", &token]);
     assert!(code == 1 && error.contains("the watch cannot resume"), "{code} {error}");
     // A node that shuts down must not wait for open watches.
     let mut stream = start_watch(&grpc, key, "").expect("a watch");
@@ -419,7 +420,7 @@ async fn record_watch_events(keyspace: Keyspace, history: Arc<WriteHistory>) {
 }
 
 /// Kills the node that serves a watch while clients keep writing. That node also leads some
-/// partitions and follows others. The watch must still report every acknowledged write exactly once
+/// shards and follows others. The watch must still report every acknowledged write exactly once
 /// and in order.
 #[test]
 fn acknowledged_writes_are_observed_once_across_node_failure() {

@@ -7,7 +7,7 @@ use coterie_test_support::harness::{
     Cluster, GrpcClients, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
 };
 
-use crate::leaders::workers::{KEYSPACE, PARTITIONS};
+use crate::leaders::workers::{KEYSPACE, SHARDS};
 
 /// Connections to the admin service of every node.
 pub(crate) struct ClusterAdmin {
@@ -17,11 +17,12 @@ pub(crate) struct ClusterAdmin {
 }
 
 impl ClusterAdmin {
-    /// Creates the test's strong keyspace, and waits until all its partitions have leaders.
+    /// Creates the test's strong keyspace, and waits until all its shards have leaders.
     pub(crate) fn start(cluster: &Cluster) -> Self {
         let bootstrap_node = &cluster.nodes[0];
-        let (code, _, error) =
-            run_coterie_cli(bootstrap_node, &["keyspace", "create", KEYSPACE, "--mode", "strong"]);
+        let shards = format!("--shards={SHARDS}");
+        let create = ["keyspace", "create", KEYSPACE, "--mode=strong", &shards];
+        let (code, _, error) = run_coterie_cli(bootstrap_node, &create);
         assert_eq!(code, 0, "{error}");
         let nodes: Vec<GrpcClients> =
             cluster.nodes.iter().map(|node| node.grpc_clients()).collect();
@@ -32,7 +33,7 @@ impl ClusterAdmin {
         admin
     }
 
-    /// Returns one hash tag per partition. Keys with that tag belong to that partition.
+    /// Returns one hash tag per shard. Keys with that tag belong to that shard.
     pub(crate) fn hash_tags(&self) -> Vec<String> {
         self.tags.clone()
     }
@@ -47,7 +48,7 @@ impl ClusterAdmin {
     fn agreed_leader(&self, group: u32) -> Result<usize, String> {
         let leader = |node: usize| -> Result<String, String> {
             let groups = self.fetch_group_statuses(node)?;
-            let found = groups.into_iter().find(|view| view.group == group);
+            let found = groups.into_iter().find(|view| view.group == group_name(group));
             found.map(|view| view.leader).ok_or_else(|| format!("node {node} has no group {group}"))
         };
         let leaders = (0..self.nodes.len()).map(leader).collect::<Result<Vec<_>, _>>()?;
@@ -59,38 +60,45 @@ impl ClusterAdmin {
         wait_for("all agree on the leader", WAIT_TIMEOUT, || self.agreed_leader(group))
     }
 
-    /// Returns the partitions that `node` reports that it leads.
-    pub(crate) fn partitions_led_by(&self, node: usize) -> Vec<u32> {
+    /// Returns the shards that `node` reports that it leads.
+    pub(crate) fn shards_led_by(&self, node: usize) -> Vec<u32> {
         let groups = self.fetch_group_statuses(node).expect("the node runs");
-        let led = groups.iter().filter(|view| view.role == "leader" && view.group < PARTITIONS);
-        led.map(|view| view.group).collect()
+        let leads = |shard: &u32| {
+            groups.iter().any(|view| view.role == "leader" && view.group == group_name(*shard))
+        };
+        (0..SHARDS).filter(leads).collect()
     }
 
-    /// Waits until all nodes agree on the leader of every partition.
+    /// Waits until all nodes agree on the leader of every shard.
     pub(crate) fn wait_for_leaders(&self) {
-        wait_until("every partition has a leader", WAIT_TIMEOUT, || {
-            (0..PARTITIONS).try_for_each(|group| self.agreed_leader(group).map(drop))
+        wait_until("every shard has a leader", WAIT_TIMEOUT, || {
+            (0..SHARDS).try_for_each(|group| self.agreed_leader(group).map(drop))
         });
     }
 
     /// Requests a leadership transfer. Returns `false` if `from` is no longer the leader.
     pub(crate) fn transfer_leadership(&self, group: u32, from: usize, to: usize) -> bool {
         let grpc = &self.nodes[from];
+        let group = group_name(group);
         let request = v1::TransferLeaderRequest { group, node: self.ids[to].clone() };
         grpc.block_on(grpc.admin().transfer_leader(request)).is_ok()
     }
 }
 
-/// Returns one hash tag for each partition, found by asking the cluster which partition each of the
+fn group_name(shard: u32) -> String {
+    format!("{KEYSPACE}/{shard}")
+}
+
+/// Returns one hash tag for each shard, found by asking the cluster which shard each of the
 /// numbers 0, 1, 2, ... hashes to.
 fn find_hash_tags(grpc: &GrpcClients) -> Vec<String> {
     const MAX_CANDIDATES: u32 = 1000;
     let mut found: BTreeMap<u32, String> = BTreeMap::new();
     for tag in (0..MAX_CANDIDATES).map(|number| number.to_string()) {
-        let request = v1::OwnersRequest { key: tag.clone(), ..Default::default() };
+        let request = v1::OwnersRequest { key: tag.clone(), keyspace: KEYSPACE.to_owned() };
         let owners = grpc.block_on(grpc.admin().owners(request)).expect("a formed cluster");
         found.entry(owners.into_inner().partition).or_insert(tag);
-        if found.len() == PARTITIONS as usize {
+        if found.len() == SHARDS as usize {
             return found.into_values().collect();
         }
     }

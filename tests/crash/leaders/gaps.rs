@@ -1,8 +1,8 @@
-//! Measures the periods during which a partition acknowledged no writes.
+//! Measures the periods during which a shard acknowledged no writes.
 
 use std::fmt;
 
-/// The durations, in nanoseconds, of periods during which a partition acknowledged no writes.
+/// The durations, in nanoseconds, of periods during which a shard acknowledged no writes.
 #[derive(Debug, Default)]
 pub(crate) struct WriteGaps(Vec<u64>);
 

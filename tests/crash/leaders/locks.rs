@@ -8,9 +8,10 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
+use coterie_test_support::binary::coterie_command;
 use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, signals, wait_for};
 
 use crate::leaders::admin::ClusterAdmin;
@@ -94,7 +95,7 @@ impl<'a> LockContest<'a> {
         self.highest_at_start
             .push(self.recorded_fencing_tokens().last().map_or(0, |(token, _)| *token));
         let address = self.cluster.nodes[node].spec.client_address.to_string();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_coterie"));
+        let mut command = coterie_command();
         command.args(["--node", &address, "lock", LOCK, "-k", KEYSPACE]);
         command.args(["--ttl", TTL, "--wait", "10m", "--", "sh", "-c", RECORD_TOKEN]);
         command.arg(number.to_string()).arg(&self.tokens);

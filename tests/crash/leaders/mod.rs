@@ -10,7 +10,7 @@
 //! * high-volume registers with unique values, checked by a faster checker that needs no search
 //!   (`linearizability::zones`).
 //!
-//! The test prints how long each partition went without acknowledging a write, both after its
+//! The test prints how long each shard went without acknowledging a write, both after its
 //! leader was killed and during a leadership transfer.
 //!
 //! The `pipelines` module kills leaders while Redis clients send pipelined commands, and the
@@ -28,7 +28,7 @@ use coterie_test_support::rng::SimRng;
 
 use crate::leaders::admin::ClusterAdmin;
 use crate::leaders::gaps::WriteGaps;
-use crate::leaders::workers::{Histories, PARTITIONS, Workers, Workload};
+use crate::leaders::workers::{Histories, SHARDS, Workers, Workload};
 use crate::plan::{TestPlan, sleep_for_random_time};
 
 const ARGUMENTS: [&str; 4] =
@@ -89,24 +89,23 @@ fn kill_and_restart_leader(
     stays_down: bool,
     gaps: &mut WriteGaps,
 ) {
-    let group = rng.between(0, u64::from(PARTITIONS) - 1);
-    let group = u32::try_from(group).expect("few partitions");
+    let group = rng.between(0, u64::from(SHARDS) - 1);
+    let group = u32::try_from(group).expect("few shards");
     // Retry, because leadership can move between looking up the group's leader and listing the
     // groups that this node leads.
     let (victim, affected) = wait_for("a node leads a group", WAIT_TIMEOUT, || {
         let victim = admin.wait_for_leader_of(group);
-        let affected = admin.partitions_led_by(victim);
+        let affected = admin.shards_led_by(victim);
         if affected.is_empty() { Err("leadership has moved") } else { Ok((victim, affected)) }
     });
     let id = cluster.nodes[victim].node_id();
     cluster.nodes[victim].kill();
     let killed_at = workers.now();
     if stays_down {
-        for partition in affected {
-            let description =
-                format!("partition {partition} acknowledges a write without its leader");
+        for shard in affected {
+            let description = format!("shard {shard} acknowledges a write without its leader");
             let acknowledged = wait_for(&description, WAIT_TIMEOUT, || {
-                workers.first_ack_time_from_other_node(partition, killed_at, &id).ok_or("none yet")
+                workers.first_ack_time_from_other_node(shard, killed_at, &id).ok_or("none yet")
             });
             gaps.record(acknowledged - killed_at);
         }
@@ -127,8 +126,8 @@ fn transfer_leadership(
     rng: &mut SimRng,
     gaps: &mut WriteGaps,
 ) {
-    let group = rng.between(0, u64::from(PARTITIONS) - 1);
-    let group = u32::try_from(group).expect("few partitions");
+    let group = rng.between(0, u64::from(SHARDS) - 1);
+    let group = u32::try_from(group).expect("few shards");
     let from = admin.wait_for_leader_of(group);
     let to = (from + 1 + rng.random_index(NODES - 1)) % NODES;
     let started_at = workers.now();

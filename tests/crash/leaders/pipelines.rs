@@ -5,7 +5,7 @@ use coterie_test_support::redis::RedisClients;
 use coterie_test_support::rng::SimRng;
 
 use crate::leaders::admin::ClusterAdmin;
-use crate::leaders::workers::{KEYSPACE, PARTITIONS};
+use crate::leaders::workers::{KEYSPACE, SHARDS};
 use crate::leaders::{ARGUMENTS, NODES};
 use crate::plan::{TestPlan, sleep_for_random_time};
 
@@ -26,22 +26,19 @@ fn redis_pipelines_are_linearizable_across_leader_kills() {
     clients.check_histories();
 }
 
-/// Kills a leader, and restarts it once other nodes serve all of its partitions.
+/// Kills a leader, and restarts it once other nodes serve all of its shards.
 fn kill_and_restart_leader(
     cluster: &mut Cluster,
     admin: &ClusterAdmin,
     clients: &RedisClients,
     rng: &mut SimRng,
 ) {
-    let group = u32::try_from(rng.random_index(PARTITIONS as usize)).expect("few partitions");
+    let group = u32::try_from(rng.random_index(SHARDS as usize)).expect("few shards");
     let victim = admin.wait_for_leader_of(group);
-    let led = admin.partitions_led_by(victim);
+    let led = admin.shards_led_by(victim);
     cluster.nodes[victim].kill();
-    // There is one hash tag per partition, so a partition's number is also the index of its tag.
-    clients.wait_for_progress(
-        led.into_iter().map(|partition| partition as usize),
-        "without its leader",
-    );
+    // There is one hash tag per shard, so a shard's number is also the index of its tag.
+    clients.wait_for_progress(led.into_iter().map(|shard| shard as usize), "without its leader");
     cluster.nodes[victim].start();
     cluster.wait_until_formed();
     admin.wait_for_leaders();

@@ -18,7 +18,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
 pub(crate) const KEYSPACE: &str = "contested";
-pub(crate) const PARTITIONS: u32 = 8;
+pub(crate) const SHARDS: u32 = 8;
 
 const WORKERS_PER_WORKLOAD: u64 = 3;
 /// Timeout of one call, including retries. Longer than any election.
@@ -49,7 +49,7 @@ impl Workload {
 
 /// An acknowledged write, used to measure failover time.
 struct AcknowledgedWrite {
-    partition: u32,
+    shard: u32,
     returned: u64,
     leader: Option<String>,
 }
@@ -164,33 +164,33 @@ impl Workers {
     }
 
     /// Returns the earliest time after `after` at which a node other than `leader` acknowledged a
-    /// write to `partition`.
+    /// write to `shard`.
     pub(crate) fn first_ack_time_from_other_node(
         &self,
-        partition: u32,
+        shard: u32,
         after: u64,
         leader: &str,
     ) -> Option<u64> {
         let histories = self.shared.histories();
         let writes = histories.acknowledgements.iter().filter(|write| {
             let by_another = write.leader.as_deref().is_some_and(|other| other != leader);
-            write.partition == partition && write.returned > after && by_another
+            write.shard == shard && write.returned > after && by_another
         });
         writes.map(|write| write.returned).min()
     }
 
     /// Returns the latest time before `before` at which the node `leader` acknowledged a write to
-    /// `partition`.
+    /// `shard`.
     pub(crate) fn last_ack_time_from_node(
         &self,
-        partition: u32,
+        shard: u32,
         before: u64,
         leader: &str,
     ) -> Option<u64> {
         let histories = self.shared.histories();
         let writes = histories.acknowledgements.iter().filter(|write| {
             let by_leader = write.leader.as_deref() == Some(leader);
-            write.partition == partition && write.returned < before && by_leader
+            write.shard == shard && write.returned < before && by_leader
         });
         writes.map(|write| write.returned).max()
     }
@@ -206,9 +206,9 @@ impl Workers {
         let rng = SimRng::new(0);
         let shared = Arc::clone(&self.shared);
         let reader = Worker { id: u64::MAX, workload: Workload::Lists, keyspace, rng, shared };
-        for partition in 0..PARTITIONS {
+        for shard in 0..SHARDS {
             self.runtime
-                .block_on(reader.read_list(&reader.key_in_partition(partition)))
+                .block_on(reader.read_list(&reader.key_in_shard(shard)))
                 .expect("a healthy cluster");
         }
         std::mem::take(&mut *self.shared.histories())
@@ -232,29 +232,28 @@ struct Worker {
 impl Worker {
     async fn run(mut self) {
         while !self.shared.stop.load(Ordering::SeqCst) {
-            let partition =
-                u32::try_from(self.rng.random_index(PARTITIONS as usize)).expect("fits in u32");
-            let key = self.key_in_partition(partition);
+            let shard = u32::try_from(self.rng.random_index(SHARDS as usize)).expect("fits in u32");
+            let key = self.key_in_shard(shard);
             match self.workload {
-                Workload::Registers => self.run_random_register_operation(partition, &key).await,
-                Workload::Swaps => self.read_modify_write(partition, &key).await,
+                Workload::Registers => self.run_random_register_operation(shard, &key).await,
+                Workload::Swaps => self.read_modify_write(shard, &key).await,
                 Workload::Bulk if self.rng.chance(READS_PER_MILLE) => drop(self.read(&key).await),
-                Workload::Bulk => self.put(partition, &key).await,
+                Workload::Bulk => self.put(shard, &key).await,
                 Workload::Lists if self.rng.chance(LIST_READS_PER_MILLE) => {
                     let _ = self.read_list(&key).await;
                 }
-                Workload::Lists => self.append_to_list(partition, &key).await,
+                Workload::Lists => self.append_to_list(shard, &key).await,
             }
         }
     }
 
-    /// Returns this workload's key in `partition`.
+    /// Returns this workload's key in `shard`.
     ///
     /// The `Lists` and `Bulk` workloads keep one key for the whole test. The `Registers` and
     /// `Swaps` workloads switch to a new key in each test round (one leader failure), because their
     /// checker is too slow for long histories.
-    fn key_in_partition(&self, partition: u32) -> String {
-        let tag = &self.shared.tags[partition as usize];
+    fn key_in_shard(&self, shard: u32) -> String {
+        let tag = &self.shared.tags[shard as usize];
         let round = self.shared.round.load(Ordering::SeqCst);
         match self.workload {
             Workload::Registers => format!("register:{{{tag}}}:{round}"),
@@ -264,25 +263,25 @@ impl Worker {
         }
     }
 
-    async fn run_random_register_operation(&mut self, partition: u32, key: &str) {
+    async fn run_random_register_operation(&mut self, shard: u32, key: &str) {
         match self.rng.between(0, 9) {
             0..4 => drop(self.read(key).await),
-            4..7 => self.put(partition, key).await,
-            7 => self.delete(partition, key).await,
+            4..7 => self.put(shard, key).await,
+            7 => self.delete(shard, key).await,
             8 => {
                 let new = self.unique_value();
-                self.compare_and_set(partition, key, None, Some(new)).await;
+                self.compare_and_set(shard, key, None, Some(new)).await;
             }
-            _ => self.append_to_register(partition, key).await,
+            _ => self.append_to_register(shard, key).await,
         }
     }
 
     /// Performs a read-modify-write with compare-and-set.
-    async fn read_modify_write(&mut self, partition: u32, key: &str) {
+    async fn read_modify_write(&mut self, shard: u32, key: &str) {
         let Ok(expect) = self.read(key).await else { return };
         let is_delete = expect.is_some() && self.rng.chance(100);
         let new = (!is_delete).then(|| self.unique_value());
-        self.compare_and_set(partition, key, expect, new).await;
+        self.compare_and_set(shard, key, expect, new).await;
     }
 
     fn unique_value(&self) -> Bytes {
@@ -298,30 +297,30 @@ impl Worker {
         Ok(value)
     }
 
-    async fn put(&self, partition: u32, key: &str) {
+    async fn put(&self, shard: u32, key: &str) {
         let value = self.unique_value();
         let invoked = self.shared.now();
         let result = self.keyspace.put(key, value.clone()).await;
-        self.record_write(partition, key, Call::Write(value), invoked, result);
+        self.record_write(shard, key, Call::Write(value), invoked, result);
     }
 
-    async fn delete(&self, partition: u32, key: &str) {
+    async fn delete(&self, shard: u32, key: &str) {
         let invoked = self.shared.now();
         let result = self.keyspace.delete(key).await;
-        self.record_write(partition, key, Call::Delete, invoked, result);
+        self.record_write(shard, key, Call::Delete, invoked, result);
     }
 
-    async fn append_to_register(&self, partition: u32, key: &str) {
+    async fn append_to_register(&self, shard: u32, key: &str) {
         let value = Bytes::from(format!("+{}", self.shared.next_value()));
         let invoked = self.shared.now();
         let result = self.keyspace.append(key, value.clone()).await;
         let result = result.map(|appended| appended.receipt);
-        self.record_write(partition, key, Call::Append(value), invoked, result);
+        self.record_write(shard, key, Call::Append(value), invoked, result);
     }
 
     async fn compare_and_set(
         &self,
-        partition: u32,
+        shard: u32,
         key: &str,
         expect: Option<Bytes>,
         new: Option<Bytes>,
@@ -345,15 +344,15 @@ impl Worker {
             );
             return;
         }
-        self.record_write(partition, key, call(CasOutcome::Succeeded), invoked, result);
+        self.record_write(shard, key, call(CasOutcome::Succeeded), invoked, result);
     }
 
-    async fn append_to_list(&self, partition: u32, key: &str) {
+    async fn append_to_list(&self, shard: u32, key: &str) {
         let element = self.shared.next_value();
         let invoked = self.shared.now();
         let result = self.keyspace.append(key, encode(element)).await;
         let result = result.map(|appended| appended.receipt);
-        if let Some(returned) = self.classify_write_result(partition, result) {
+        if let Some(returned) = self.classify_write_result(shard, result) {
             self.record_list_operation(key, ListCall::Append(element), invoked, returned);
         }
     }
@@ -371,13 +370,13 @@ impl Worker {
 
     fn record_write(
         &self,
-        partition: u32,
+        shard: u32,
         key: &str,
         call: Call,
         invoked: u64,
         result: Result<Receipt, ClientError>,
     ) {
-        if let Some(returned) = self.classify_write_result(partition, result) {
+        if let Some(returned) = self.classify_write_result(shard, result) {
             self.record_register_operation(key, call, invoked, returned);
         }
     }
@@ -388,7 +387,7 @@ impl Worker {
     /// and `None` if it was definitely not applied.
     fn classify_write_result(
         &self,
-        partition: u32,
+        shard: u32,
         result: Result<Receipt, ClientError>,
     ) -> Option<Option<u64>> {
         let returned = self.shared.now();
@@ -396,7 +395,7 @@ impl Worker {
         match result {
             Ok(receipt) => {
                 let leader = receipt.leader;
-                histories.acknowledgements.push(AcknowledgedWrite { partition, returned, leader });
+                histories.acknowledgements.push(AcknowledgedWrite { shard, returned, leader });
                 *histories.writes.entry(self.workload).or_default() += 1;
                 Some(Some(returned))
             }

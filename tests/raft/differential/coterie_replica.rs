@@ -22,6 +22,7 @@ pub(super) fn options_matching_reference() -> RaftOptions {
     RaftOptions {
         election_ticks: ELECTION_TICKS,
         heartbeat_ticks: HEARTBEAT_TICKS,
+        lease_ticks: ELECTION_TICKS,
         max_append_bytes: 1 << 20,
         max_appends_in_flight: 16,
         max_uncommitted_bytes: 1 << 20,

@@ -168,6 +168,7 @@ impl ScriptRunner {
         let options = RaftOptions {
             election_ticks: 10,
             heartbeat_ticks: 2,
+            lease_ticks: 10,
             max_append_bytes: self.max_append_bytes.map_or(1_000, |bytes| bytes as usize),
             max_appends_in_flight: 4,
             max_uncommitted_bytes: 10_000,

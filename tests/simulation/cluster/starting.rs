@@ -14,7 +14,7 @@ use coterie_node::service::Node;
 use coterie_storage::memory::MemoryEngine;
 use coterie_test_support::rng::SimRng;
 
-use super::{Cluster, NodeProcess, node_config};
+use super::{Cluster, NodeProcess, accelerate_background_work, node_config};
 use crate::machine::SimEnv;
 use crate::raft_observer::NodeObserver;
 
@@ -32,6 +32,9 @@ impl Cluster {
             return self.log(format_args!("{machine} waits for a seed"));
         }
         let mut config = node_config(&self.spec, machine);
+        if !self.production_settings.load(SeqCst) {
+            accelerate_background_work(&self.spec, &mut config);
+        }
         config.max_protocol_version = *self.hosts[machine].max_protocol_version.lock();
         if *self.hosts[machine].manual_join.lock() {
             config.join = Trigger::Manual;
@@ -79,8 +82,12 @@ impl Cluster {
             true => rng.fork("threads").pick(&[2, 4, 6, 8]),
             false => 1,
         };
+        let env = match self.production_settings.load(SeqCst) {
+            true => SimEnv::new(host.machine.clone(), rng),
+            false => SimEnv::with_observer(host.machine.clone(), rng, threads, Arc::new(observer)),
+        };
         NodeResources {
-            env: SimEnv::with_observer(host.machine.clone(), rng, threads, Arc::new(observer)),
+            env,
             files: cipher.map_or_else(
                 || host.disk.mount(),
                 |cipher_rng| host.disk.mount_encrypted(cipher_rng),

@@ -141,12 +141,8 @@ async fn corrupt_replica_is_restored() -> bool {
     start_initial_nodes(&cluster).await;
     strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
     assert!(write_strong(&cluster, &key, "old").await);
-    let node = cluster.session(0).expect("node is running").node;
-    let state = node.cluster().system_state().expect("node has the system state");
-    let keyspace = state.keyspace_named(strong::KEYSPACE).expect("keyspace exists").id;
-    let partition = node.inspection().owners(&key).partition;
-    let keyspace_partition = (keyspace, partition);
-    let group = GroupId(partition.0);
+    let group = strong::group_of(&cluster, &key);
+    let keyspace_partition = group.data_location();
     let is_stored = || cluster.engine_disk(corrupt).contains(keyspace_partition, &key);
     assert!(
         wait_until(&cluster, STEP_TIMEOUT, is_stored).await,
@@ -160,7 +156,7 @@ async fn corrupt_replica_is_restored() -> bool {
         wait_until(&cluster, STEP_TIMEOUT, || cluster.is_settled()).await,
         "cluster did not settle after the restart"
     );
-    make_leader(&cluster, group, corrupt).await;
+    request_leadership(&cluster, group, corrupt).await;
     // Retry until the formerly corrupt replica leads the group and can read the row. The snapshot
     // that repairs this replica contains the row at the same version as the corrupt copy in the
     // replica's storage engine. A successful read shows that the snapshot's row replaced the
@@ -169,7 +165,10 @@ async fn corrupt_replica_is_restored() -> bool {
     while !strong_read_returns_old_value(&cluster, &key).await
         || leader_seen_by(&cluster, group, corrupt).await != to
     {
-        make_leader(&cluster, group, corrupt).await;
+        // The replica gives its leadership up again, and needs some time as a follower to request
+        // and install the snapshot.
+        cluster.scheduler.sleep(Duration::from_secs(3)).await;
+        request_leadership(&cluster, group, corrupt).await;
         tries += 1;
         if tries == MAX_ATTEMPTS {
             cluster.shut_down();
@@ -203,17 +202,27 @@ pub(super) async fn leader_seen_by(
 pub(super) async fn make_leader(cluster: &Cluster, group: GroupId, machine: usize) {
     let to = cluster.node_ids()[&machine];
     for _ in 0..MAX_ATTEMPTS {
-        for node in cluster.running_nodes() {
-            // Ignore the result: every node is asked, and all but the current leader reject the
-            // request.
-            let _rejected = node.raft().transfer_leader(group, to).await;
-        }
+        send_transfer_requests(cluster, group, to).await;
         if leader_seen_by(cluster, group, machine).await == Some(to) {
             return;
         }
         cluster.scheduler.sleep(Duration::from_secs(1)).await;
     }
     panic!("{to} did not become the leader of {group}");
+}
+
+/// Starts one transfer of the leadership of `group` to `machine`, and allows time for the election.
+async fn request_leadership(cluster: &Cluster, group: GroupId, machine: usize) {
+    send_transfer_requests(cluster, group, cluster.node_ids()[&machine]).await;
+    cluster.scheduler.sleep(Duration::from_millis(100)).await;
+}
+
+async fn send_transfer_requests(cluster: &Cluster, group: GroupId, to: NodeId) {
+    for node in cluster.running_nodes() {
+        // Ignore the result: every node is asked, and all but the current leader reject the
+        // request.
+        let _rejected = node.raft().transfer_leader(group, to).await;
+    }
 }
 
 /// Returns whether reading `key` from the strong keyspace yields the value "old". If not, sleeps

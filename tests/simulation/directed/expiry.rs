@@ -6,17 +6,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::group::command::{Action, Precondition};
 use coterie_core::kv::Operation;
-use coterie_core::types::{Expiry, GroupId, Key, KeyspaceId, Revision, Row};
+use coterie_core::planted::PlantedBug;
+use coterie_core::types::{Expiry, Key, KeyspaceId, Revision, Row};
+use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::convergence::read_local_rows_of_group;
-use crate::directed::corruption::strong_options;
+use crate::directed::corruption::{make_leader, strong_options};
+use crate::directed::moves::assert_detects_planted_bug;
 use crate::disk::UnsyncedDataSurvival;
 use crate::requests::{NodeClient, RequestError, RequestOptions};
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
-use crate::strong;
+use crate::strong::{self, group_of};
 
 const SPEC: ClusterSpec = ClusterSpec { machines: 3, ..crate::directed::SPEC };
 
@@ -27,7 +30,7 @@ const TTL: Duration = Duration::from_secs(2);
 const MAX_EXPIRY_DELAY: Duration = Duration::from_secs(2);
 
 /// How long to wait for the cluster to restart, or for Raft leaders to find expired values by
-/// scanning their partitions.
+/// scanning their shards.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts a cluster and writes a key with a TTL. The third node's clock is skewed by `skew_ms`.
@@ -104,11 +107,133 @@ fn lock_is_reacquired_only_after_expiry_despite_skew() {
     });
 }
 
-/// Returns the number of values that each replica has in the partition of `key`.
+const HOUR_MS: i64 = 3_600_000;
+
+/// The TTL of the locks in the tests with wrong clocks. It outlasts every wait in those tests.
+const LOCK_TTL: Duration = Duration::from_secs(40);
+
+/// Tries to acquire the lock `key` through `machine`, and returns the fencing token.
+async fn acquire_lock(
+    cluster: &Cluster,
+    machine: usize,
+    key: &Key,
+    ttl: Duration,
+) -> Result<Revision, RequestError> {
+    let node = cluster.session(machine).expect("node is running").node;
+    let expect = Some(Precondition::Absent);
+    let options = RequestOptions { expect, ttl: Some(ttl), ..strong_options() };
+    let receipt = node.put(key.clone(), Bytes::from_static(b"holder"), options).await?;
+    Ok(receipt.version.and_then(Revision::from_version).expect("version is a revision"))
+}
+
+/// Returns whether every node refuses to hand out the lock `key`.
+async fn is_locked_on_all_nodes(cluster: &Cluster, key: &Key) -> bool {
+    for machine in 0..SPEC.machines {
+        let attempt = acquire_lock(cluster, machine, key, LOCK_TTL).await;
+        if !matches!(attempt, Err(RequestError::ConditionFailed { .. })) {
+            return false;
+        }
+    }
+    true
+}
+
+/// Restarts the third node with a wrong clock while it is cut off, and then makes it the leader.
+/// Returns whether locks from before, during and after the fault last exactly as long as their TTL.
+async fn locks_survive_wrong_clock(skew_ms: i64) -> bool {
+    const WRONG: usize = 2;
+    let (cluster, key) = start_cluster_with_expiring_key(0).await;
+    let locks = ["{key}before", "{key}during", "{key}after"].map(Key::from);
+    let started = cluster.scheduler.now();
+    let set_isolated = |isolated| {
+        for other in 0..WRONG {
+            cluster.network.set_link_blocked(WRONG, other, isolated);
+            cluster.network.set_link_blocked(other, WRONG, isolated);
+        }
+    };
+    acquire_lock(&cluster, 0, &locks[0], LOCK_TTL).await.expect("the lock is free");
+    cluster.crash(WRONG, UnsyncedDataSurvival::Everything);
+    cluster.machine(WRONG).set_skew_ms(skew_ms);
+    set_isolated(true);
+    cluster.start_node(WRONG);
+    cluster.scheduler.sleep(Duration::from_secs(5)).await;
+    acquire_lock(&cluster, WRONG, &key, TTL).await.expect_err("the node is cut off");
+    set_isolated(false);
+    assert!(wait_until(&cluster, SCAN_TIMEOUT, || cluster.is_settled()).await);
+    make_leader(&cluster, group_of(&cluster, &key), WRONG).await;
+    let healed = cluster.scheduler.now();
+    let mut holds = acquire_lock(&cluster, WRONG, &locks[1], LOCK_TTL).await.is_ok();
+    cluster.machine(WRONG).set_skew_ms(0);
+    holds &= acquire_lock(&cluster, WRONG, &locks[2], LOCK_TTL).await.is_ok();
+    let acquired = cluster.scheduler.now();
+    for (lock, requested) in locks.iter().zip([started, healed, healed]) {
+        let just_before_expiry = requested + (LOCK_TTL - TTL);
+        cluster.scheduler.sleep(just_before_expiry.since(cluster.scheduler.now())).await;
+        holds &= is_locked_on_all_nodes(&cluster, lock).await;
+    }
+    cluster.scheduler.sleep((acquired + LOCK_TTL + TTL).since(cluster.scheduler.now())).await;
+    for lock in &locks {
+        holds &= acquire_lock(&cluster, 0, lock, TTL).await.is_ok();
+    }
+    cluster.shut_down();
+    holds
+}
+
+#[test]
+fn minority_of_wrong_clocks_never_shortens_a_lock() {
+    for skew_ms in [HOUR_MS, -HOUR_MS] {
+        assert_detects_planted_bug(PlantedBug::OwnClockTrusted, async || {
+            locks_survive_wrong_clock(skew_ms).await
+        });
+    }
+}
+
+#[test]
+fn future_group_time_is_reported_and_reset_without_lowering_versions() {
+    run_in_virtual_time(async {
+        let (cluster, key) = start_cluster_with_expiring_key(0).await;
+        let set_all_clocks = async |skew_ms| {
+            (0..SPEC.machines).for_each(|machine| cluster.machine(machine).set_skew_ms(skew_ms));
+            // Wait until the nodes have discarded their earlier readings of each other's clocks.
+            cluster.scheduler.sleep(Duration::from_secs(10)).await;
+        };
+        let is_reported = || {
+            let warnings = |node: Arc<Node>| node.reports().status().warnings;
+            let mut all = cluster.running_nodes().into_iter().flat_map(warnings);
+            all.any(|warning| warning.contains("coterie raft reset-time"))
+        };
+        set_all_clocks(HOUR_MS).await;
+        let future_token = acquire_lock(&cluster, 0, &key, TTL).await.expect("the lock is free");
+        set_all_clocks(0).await;
+        assert!(is_reported());
+        let held = Key::from("{key}held");
+        acquire_lock(&cluster, 1, &held, TTL).await.expect("the lock is free");
+        assert!(is_locked_on_all_nodes(&cluster, &held).await, "a TTL starts at the group's time");
+
+        let node = cluster.session(2).expect("node is running").node;
+        assert_eq!(node.raft().reset_time().await, Ok(vec![group_of(&cluster, &key)]));
+        assert_eq!(node.raft().reset_time().await, Ok(Vec::new()));
+        assert!(wait_until(&cluster, TTL, || !is_reported()).await, "the warning did not clear");
+        (0..3).for_each(|machine| cluster.crash(machine, UnsyncedDataSurvival::Everything));
+        (0..3).for_each(|machine| cluster.start_node(machine));
+        assert!(wait_until(&cluster, SCAN_TIMEOUT, || cluster.is_settled()).await);
+        make_leader(&cluster, group_of(&cluster, &key), 0).await;
+
+        let lock = Key::from("{key}new");
+        let token = acquire_lock(&cluster, 0, &lock, TTL).await.expect("the lock is free");
+        assert!(token > future_token, "{token} is not above {future_token}");
+        assert!(is_locked_on_all_nodes(&cluster, &lock).await);
+        cluster.scheduler.sleep(TTL).await;
+        let next_token = acquire_lock(&cluster, 1, &lock, TTL).await.expect("the lock has expired");
+        assert!(next_token > token && !is_reported());
+        cluster.shut_down();
+    });
+}
+
+/// Returns the number of values that each replica has in the shard of `key`.
 fn value_count_per_replica(cluster: &Cluster, key: &Key) -> [usize; 3] {
     [0, 1, 2].map(|machine| {
         let node = cluster.session(machine).expect("node is running").node;
-        let group = GroupId(node.inspection().owners(key).partition.0);
+        let group = group_of(cluster, key);
         let rows = read_local_rows_of_group(&node, group).expect("read local rows");
         let is_value = |row: &&Row| row.keyspace != KeyspaceId::SESSIONS;
         rows.iter().filter(is_value).filter(|row| row.record.value.is_some()).count()
@@ -170,7 +295,7 @@ fn read_of_expired_value_writes_a_tombstone() {
             let options = RequestOptions { ttl: Some(TTL), ..strong_options() };
             node.put(key.clone(), value.clone(), options).await.expect("write should succeed");
             cluster.scheduler.sleep(TTL + Duration::from_millis(1)).await;
-            // Write another key in the same partition. This advances the Raft group's time past the
+            // Write another key in the same shard. This advances the Raft group's time past the
             // expiry without touching the expired value.
             node.put(other.clone(), value.clone(), strong_options())
                 .await
@@ -183,7 +308,7 @@ fn read_of_expired_value_writes_a_tombstone() {
     });
 }
 
-/// Writes 2,000 values with a TTL to one partition, and checks that all of them expire. The Raft
+/// Writes 2,000 values with a TTL to one shard, and checks that all of them expire. The Raft
 /// leader tracks only about 1,300 expiry times in memory, so it must find the rest by scanning.
 #[test]
 fn values_that_do_not_fit_in_the_expiry_index_also_expire() {
@@ -200,13 +325,13 @@ fn values_that_do_not_fit_in_the_expiry_index_also_expire() {
         };
         let operations = (0..VALUES).flat_map(expiring_put).collect();
         node.transact(operations, strong_options()).await.expect("transaction should succeed");
-        let partition_key = Key::from("many");
-        let all_hold = || value_count_per_replica(&cluster, &partition_key) == [VALUES; 3];
+        let shard_key = Key::from("many");
+        let all_hold = || value_count_per_replica(&cluster, &shard_key) == [VALUES; 3];
         assert!(
             wait_until(&cluster, TTL + MAX_EXPIRY_DELAY, all_hold).await,
             "not all replicas have the values"
         );
-        let none_holds = || value_count_per_replica(&cluster, &partition_key) == [0; 3];
+        let none_holds = || value_count_per_replica(&cluster, &shard_key) == [0; 3];
         assert!(
             wait_until(&cluster, SCAN_TIMEOUT, none_holds).await,
             "some expired values were not removed"

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::group::command::Action;
-use coterie_core::types::{GroupId, Key};
+use coterie_core::types::Key;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
@@ -36,8 +36,7 @@ fn request_to_paused_leader_fails_at_its_deadline() {
         let leader_machine = 1;
         let node = cluster.session(coordinator).expect("node is running").node;
         let key = Key::from("key");
-        make_leader(&cluster, GroupId(node.inspection().owners(&key).partition.0), leader_machine)
-            .await;
+        make_leader(&cluster, strong::group_of(&cluster, &key), leader_machine).await;
         cluster.set_paused(leader_machine, true);
         let started = cluster.scheduler.now();
         let options = RequestOptions { timeout: Some(TIMEOUT), ..strong_options() };
@@ -65,7 +64,7 @@ fn requests_are_forwarded_around_a_broken_link() {
         let third = 2;
         let node = cluster.session(isolated).expect("node is running").node;
         let key = Key::from("key");
-        let group = GroupId(node.inspection().owners(&key).partition.0);
+        let group = strong::group_of(&cluster, &key);
         make_leader(&cluster, group, leader_machine).await;
         for (from, to) in [(isolated, leader_machine), (leader_machine, isolated)] {
             cluster.network.set_link_blocked(from, to, true);
@@ -112,9 +111,7 @@ fn non_replica_learns_new_leader_after_failover() {
         start_initial_nodes(&cluster).await;
         strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
         let key = Key::from("key");
-        let partition =
-            cluster.session(0).expect("node is running").node.inspection().owners(&key).partition;
-        let group = GroupId(partition.0);
+        let group = strong::group_of(&cluster, &key);
         let mut replica_machines = Vec::new();
         let mut other_machines = Vec::new();
         for machine in 0..cluster.spec.machines {
@@ -135,7 +132,7 @@ fn non_replica_learns_new_leader_after_failover() {
         let write = || node.put(key.clone(), Bytes::from_static(b"v"), strong_options());
         write().await.expect("write should succeed");
         let previous = cluster.node_ids()[leader_machine];
-        assert_eq!(node.cluster().leader_for_key(&key), Some(previous));
+        assert_eq!(node.cluster().leader_for_key(strong::KEYSPACE, &key), Some(previous));
 
         cluster.crash(*leader_machine, UnsyncedDataSurvival::Everything);
         let is_down = || {
@@ -155,7 +152,8 @@ fn non_replica_learns_new_leader_after_failover() {
             cluster.scheduler.sleep(Duration::from_millis(100)).await;
         }
         write().await.expect("two of three replicas are serving");
-        assert!(node.cluster().leader_for_key(&key).is_some_and(|leader| leader != previous));
+        let leader = node.cluster().leader_for_key(strong::KEYSPACE, &key);
+        assert!(leader.is_some_and(|leader| leader != previous));
         cluster.shut_down();
     });
 }

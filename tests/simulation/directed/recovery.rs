@@ -82,8 +82,8 @@ async fn lost_writes_do_not_return(seed: u64) -> bool {
 
     // Recover the system group first, then the data groups.
     force_recovery(&cluster, survivor, BTreeSet::from([GroupId::SYSTEM])).await;
-    // The partition count fits in a `u16`.
-    force_recovery(&cluster, survivor, (0..SPEC.partitions as u16).map(GroupId).collect()).await;
+    let groups = strong::keyspace(&cluster, strong::KEYSPACE).groups().collect();
+    force_recovery(&cluster, survivor, groups).await;
     let node = cluster.session(survivor).expect("node is running").node;
     for (key, value) in &expected {
         let read = node.get(key.clone(), strong_options()).await.expect("read should succeed");
@@ -111,7 +111,7 @@ async fn lost_writes_do_not_return(seed: u64) -> bool {
 
 #[test]
 fn forced_recovery_keeps_only_the_survivors_data() {
-    assert_detects_planted_bug(PlantedBug::LeftoversKept, async || {
+    assert_detects_planted_bug(PlantedBug::SnapshotMerged, async || {
         lost_writes_do_not_return(1).await
     });
     for seed in 2..5 {
@@ -130,7 +130,11 @@ async fn write_strong_keys(cluster: &Cluster, machine: usize, keys: &[Key], valu
 
 /// Forces the recovery of the groups from their replicas on `machine`, retrying until that machine
 /// leads them all.
-async fn force_recovery(cluster: &Cluster, machine: usize, group_ids: BTreeSet<GroupId>) {
+pub(super) async fn force_recovery(
+    cluster: &Cluster,
+    machine: usize,
+    group_ids: BTreeSet<GroupId>,
+) {
     let local_id = cluster.node_ids()[&machine];
     for _ in 0..MAX_ATTEMPTS {
         let session = cluster.session(machine).expect("node is running");
@@ -164,7 +168,7 @@ async fn wait_until_all_machines_are_voters(cluster: &Cluster, machine: usize) {
 fn stores_expected_values(cluster: &Cluster, machine: usize, expected: &ExpectedValues) -> bool {
     let Some(session) = cluster.session(machine) else { return false };
     expected.iter().all(|(key, value)| {
-        let group = GroupId::from_partition(session.node.inspection().owners(key).partition);
+        let group = strong::group_of(cluster, key);
         let rows = read_local_rows_of_group(&session.node, group).unwrap_or_default();
         let row = rows.iter().find(|row| row.key == *key);
         let actual = row.and_then(|row| StoredValue::from_record(&row.record).ok()?.value);

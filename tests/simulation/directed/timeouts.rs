@@ -55,6 +55,7 @@ fn keyspace_lookup_counts_toward_the_request_timeout() {
             name: "late".to_owned(),
             mode: Mode::Quorum,
             merge: MergeStrategy::Lww,
+            shards: None,
             replication: None,
             limits: LimitOptions::default(),
         };

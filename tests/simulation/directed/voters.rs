@@ -67,6 +67,7 @@ async fn system_group_can_commit(cluster: &Cluster, node: &Node) -> bool {
         name: "late".to_owned(),
         mode: Mode::Quorum,
         merge: MergeStrategy::Lww,
+        shards: None,
         replication: None,
         limits: LimitOptions::default(),
     };

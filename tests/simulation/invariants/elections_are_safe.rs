@@ -39,7 +39,7 @@ mod tests {
 
     #[test]
     fn check_passes_for_one_leader_per_term_and_group() {
-        let other_group = ReplicaSample { group: GroupId(2), ..leader_sample(2, 1) };
+        let other_group = ReplicaSample { group: GroupId::for_test(2), ..leader_sample(2, 1) };
         assert!(
             check(&recorded_run_from_samples(vec![
                 leader_sample(1, 1),

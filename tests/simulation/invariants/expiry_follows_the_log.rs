@@ -5,8 +5,8 @@
 //! cannot acquire the lock until the group's time has passed the first holder's expiry. The lock's
 //! fencing tokens, which are revisions, only increase.
 //!
-//! The invariant holds because the expiry time is part of the record and revisions never decrease
-//! (decision record 0025).
+//! The invariant holds because the expiry time is part of the record and the group's time is
+//! replicated state (decision record 0046).
 //!
 //! The check replays the applied entries on a model of the group's time and of all expiry times,
 //! and compares the actual result of each operation with the model's.
@@ -32,6 +32,7 @@ type ExpiresAt = Option<Expiry>;
 struct GroupModel {
     index: LogIndex,
     revision: Revision,
+    time_ms: u64,
     /// The expiry time of every key that has a value. An expired value stays in this map until an
     /// operation next accesses its key.
     expiries: BTreeMap<(KeyspaceId, Key), ExpiresAt>,
@@ -72,7 +73,10 @@ impl GroupModel {
         };
         let timestamp = command.as_ref().map_or(Timestamp(0), |command| command.timestamp);
         self.revision = self.revision.next(timestamp);
-        let Operation::Write(operations) = command?.operation else { return None };
+        self.time_ms = self.time_ms.max(timestamp.wall_ms());
+        let command = command?;
+        let ttl_start_ms = command.ttl_start_ms.max(self.time_ms);
+        let Operation::Write(operations) = command.operation else { return None };
         let reply = CommandReply::decode(observed.reply.as_ref()?).ok()?;
         let CommandReply::Written { revision, results } = reply else { return None };
         if revision > self.revision {
@@ -88,9 +92,9 @@ impl GroupModel {
         }
         for (op, result) in operations.iter().zip(results) {
             let reported = (result.existed, result.expires_at);
-            let expected = self.apply_operation(op);
+            let expected = self.apply_operation(op, ttl_start_ms);
             if reported != expected {
-                let now_ms = revision.wall_ms();
+                let now_ms = self.time_ms;
                 return Some(format!(
                     "at {now_ms} ms, {op:?} returned {reported:?}, expected {expected:?}"
                 ));
@@ -101,14 +105,16 @@ impl GroupModel {
 
     /// Applies an operation to the model. Returns whether the key had a value before the operation,
     /// and the key's expiry time afterward.
-    fn apply_operation(&mut self, TxnOp { keyspace, key, action }: &TxnOp) -> (bool, ExpiresAt) {
-        let now_ms = self.revision.wall_ms();
+    fn apply_operation(&mut self, op: &TxnOp, ttl_start_ms: u64) -> (bool, ExpiresAt) {
+        let TxnOp { keyspace, key, action } = op;
+        let now_ms = self.time_ms;
         let is_live = |expiry: &ExpiresAt| expiry.is_none_or(|expiry| now_ms < expiry.0);
         let entry_key = (*keyspace, key.clone());
         let before = self.expiries.remove(&entry_key).filter(is_live);
         let after = match action {
             Action::Check(_) | Action::Read => before,
             Action::SetExpiry(expiry) => before.map(|_| *expiry),
+            Action::SetTtl(ttl_ms) => before.map(|_| Some(Expiry(ttl_start_ms + ttl_ms))),
             Action::Delete
             | Action::GetAndDelete
             | Action::CompareAndSet { new_value: None, .. } => None,
@@ -165,10 +171,10 @@ mod tests {
             results.push(TxnOpResult { existed, expires_at, ..TxnOpResult::default() });
         }
         let timestamp = Timestamp::from_wall_ms(timestamp_ms);
-        let operation = Operation::Write(requested);
-        let command = Command { timestamp, max_value_bytes: 9, session: None, operation };
+        let operation = Operation::Write(requested.into());
+        let command = Command { timestamp, max_value_bytes: 9, ..Command::new(operation) };
         let revision = Revision(Timestamp::from_wall_ms(revision_ms).0);
-        let reply = CommandReply::Written { revision, results };
+        let reply = CommandReply::Written { revision, results: results.into() };
         let payload = Payload::Command(command.encode());
         let entry = Entry { term: Term(1), index: LogIndex(index), payload };
         AppliedEntry { entry, reply: Some(reply.encode()) }
@@ -187,7 +193,8 @@ mod tests {
             vec![put_action_with_result(false), set_expiry_action_with_result(9, 9)],
         );
         let entries = [first, applied_entry(2, timestamp_ms, reached_ms, operations)];
-        let applied = entries.map(|observed| ((GroupId(1), observed.entry.index), observed)).into();
+        let applied =
+            entries.map(|observed| ((GroupId::for_test(1), observed.entry.index), observed)).into();
         let strong = StrongObservations { applied, ..StrongObservations::default() };
         check(&RecordedRun { strong, ..RecordedRun::default() }).len()
     }

@@ -1,5 +1,5 @@
-//! After faults stop, every Raft group has one leader and all its assigned replicas catch up. Every
-//! partition accepts a write, and every key is readable.
+//! After faults stop, every Raft group has one leader, and its voters are the N replicas of its
+//! placement and catch up. Every shard accepts a write, and every key is readable.
 //!
 //! This holds because elections terminate while a majority is connected (Ongaro 2014, section 3.4),
 //! lagging replicas receive snapshots (section 5), and group membership follows the placement
@@ -43,7 +43,7 @@ mod tests {
         unanswered.attempts[0].result = None;
         let mut run = recorded_run_from_commands(vec![unanswered]);
         run.strong.unhealthy_groups.push("group 1 has 2 leaders".to_owned());
-        run.strong.failed_requests.push("partition 1 rejects writes".to_owned());
+        run.strong.failed_requests.push("group 1/1 rejects writes".to_owned());
         assert_eq!(check(&run).len(), 3);
     }
 }

@@ -12,11 +12,13 @@ use crate::history::RecordedRun;
 
 pub(crate) mod acknowledged_write_is_never_lost;
 pub(crate) mod cluster_serves_after_healing;
+pub(crate) mod consecutive_quorums_overlap;
 pub(crate) mod disks_are_encrypted;
 pub(crate) mod elections_are_safe;
 pub(crate) mod errors_are_accurate;
 pub(crate) mod expiry_follows_the_log;
 pub(crate) mod groups_serve_after_healing;
+pub(crate) mod healthy_replicas_pass_verification;
 pub(crate) mod hints_drain_after_healing;
 pub(crate) mod increments_are_counted_once;
 pub(crate) mod later_writes_supersede;
@@ -30,11 +32,13 @@ pub(crate) mod reads_respect_context;
 pub(crate) mod reads_return_written_values;
 pub(crate) mod receipts_are_accurate;
 pub(crate) mod rejected_writes_are_never_read;
+pub(crate) mod removed_replicas_leave_nothing;
 pub(crate) mod replica_ids_are_unique;
 pub(crate) mod replica_state_is_monotonic;
 pub(crate) mod replicas_apply_deterministically;
 pub(crate) mod replicas_converge_without_reads;
 pub(crate) mod replicas_of_a_group_agree;
+pub(crate) mod rows_are_in_their_shard;
 pub(crate) mod session_at_most_once;
 pub(crate) mod sessions_execute_once;
 pub(crate) mod sets_are_add_wins;
@@ -44,15 +48,19 @@ pub(crate) mod strong_operations_are_linearizable;
 pub(crate) mod transactions_are_atomic;
 pub(crate) mod values_expire_on_time;
 pub(crate) mod watches_match_applied_entries;
+pub(crate) mod writes_take_effect_once;
 
 /// Checks one invariant. Returns a description of each violation.
 type InvariantCheck = fn(&RecordedRun) -> Vec<String>;
 
 /// All invariants that are checked after a run, with their names.
-const POST_RUN_INVARIANTS: [(&str, InvariantCheck); 30] = [
+const POST_RUN_INVARIANTS: &[(&str, InvariantCheck)] = &[
     (acknowledged_write_is_never_lost::NAME, acknowledged_write_is_never_lost::check),
     (reads_return_written_values::NAME, reads_return_written_values::check),
     (cluster_serves_after_healing::NAME, cluster_serves_after_healing::check),
+    (consecutive_quorums_overlap::NAME, consecutive_quorums_overlap::check),
+    (removed_replicas_leave_nothing::NAME, removed_replicas_leave_nothing::check),
+    (rows_are_in_their_shard::NAME, rows_are_in_their_shard::check),
     (errors_are_accurate::NAME, errors_are_accurate::check),
     (groups_serve_after_healing::NAME, groups_serve_after_healing::check),
     (hints_drain_after_healing::NAME, hints_drain_after_healing::check),
@@ -83,6 +91,7 @@ const POST_RUN_INVARIANTS: [(&str, InvariantCheck); 30] = [
     (transactions_are_atomic::NAME, transactions_are_atomic::check),
     (values_expire_on_time::NAME, values_expire_on_time::check),
     (watches_match_applied_entries::NAME, watches_match_applied_entries::check),
+    (writes_take_effect_once::NAME, writes_take_effect_once::check),
 ];
 
 /// A violation of an invariant.

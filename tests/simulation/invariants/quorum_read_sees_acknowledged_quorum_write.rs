@@ -122,7 +122,7 @@ mod tests {
             recorded_run(vec![acknowledged_put("a", 5, 2, 1..2), successful_get(None, 2, 3..4)]);
         run.destroyed.insert(NodeId(9));
         if let Some(OperationResult::Written(receipt)) = &mut run.operations[0].result {
-            receipt.acknowledged = vec![NodeId(8), NodeId(9)];
+            receipt.acknowledged = vec![NodeId(8), NodeId(9)].into();
         }
         assert_eq!(check(&run).len(), 1);
         run.destroyed.insert(NodeId(8));

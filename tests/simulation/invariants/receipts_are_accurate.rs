@@ -1,6 +1,7 @@
 //! A receipt (a response's report of how the request was served) is accurate.
 //!
-//! * It reports the required number of replicas and lists at least that many distinct nodes.
+//! * It reports the required number of replicas and lists at least that many distinct nodes, but
+//!   no more nodes than the key has replicas.
 //! * It lists fallback nodes only if the request allowed a sloppy quorum.
 //! * A write's version is higher than the version that the client sent as its causal context.
 //! * Concurrent (`unseen`) versions are reported only for writes with a causal context, and are
@@ -72,6 +73,10 @@ fn violated_rules(
             "fewer nodes are listed than required",
         ),
         (
+            distinct_nodes.len() as u64 <= u64::from(receipt.replicas),
+            "more nodes are listed than there are replicas",
+        ),
+        (
             receipt.fallbacks.iter().all(|node| distinct_nodes.contains(node)),
             "a fallback is not among the acknowledging nodes",
         ),
@@ -129,10 +134,12 @@ mod tests {
         assert_eq!(violation_count(|_, receipt| receipt.under_replicated = true), 1);
         assert_eq!(violation_count(|write, _| write.options.level = Some(Level::All)), 1);
         assert_eq!(
-            violation_count(|_, receipt| receipt.acknowledged = vec![NodeId(1), NodeId(1)]),
+            violation_count(|_, receipt| receipt.acknowledged = vec![NodeId(1), NodeId(1)].into()),
             2
         );
         assert_eq!(violation_count(|_, receipt| receipt.fallbacks = vec![NodeId(1)]), 1);
+        let four_nodes = (1..=4).map(NodeId).collect();
+        assert_eq!(violation_count(|_, receipt| receipt.acknowledged = four_nodes), 1);
         assert_eq!(violation_count(|_, receipt| receipt.fallbacks = vec![NodeId(7)]), 2);
         assert_eq!(violation_count(|write, _| write.options.context = Some(version_at(5))), 1);
         assert_eq!(violation_count(|_, receipt| receipt.unseen = vec![version_at(4)]), 1);

@@ -54,7 +54,7 @@ mod tests {
     fn fails_for_id_on_two_nodes_or_in_two_groups() {
         let copy = ReplicaSample { replica: ReplicaId(1), ..follower_sample(2, 2) };
         assert_eq!(check(&recorded_run_from_samples(vec![follower_sample(1, 1), copy])).len(), 1);
-        let other_group = ReplicaSample { group: GroupId(2), ..follower_sample(2, 1) };
+        let other_group = ReplicaSample { group: GroupId::for_test(2), ..follower_sample(2, 1) };
         assert_eq!(
             check(&recorded_run_from_samples(vec![follower_sample(1, 1), other_group])).len(),
             1

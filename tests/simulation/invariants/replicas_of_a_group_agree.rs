@@ -68,7 +68,7 @@ mod tests {
         let record = value.map(|value| Record::new(version_at(1), Some(Bytes::from(value))));
         let row = |record| Row { keyspace: KeyspaceId(1), key: Key::from("k"), record };
         ReplicaContents {
-            group: GroupId(1),
+            group: GroupId::for_test(1),
             replica: ReplicaId(node),
             node: NodeId(node),
             applied: LogIndex(applied),

@@ -44,18 +44,19 @@ impl SessionAtMostOnce {
 mod tests {
     use coterie_core::group::command::{Operation, SessionTag};
     use coterie_core::raft::entry::Entry;
-    use coterie_core::types::{LogIndex, Term, Timestamp};
+    use coterie_core::types::{LogIndex, Term};
 
     use super::*;
 
     fn applied_entry(sequence: u64, index: u64, revision: u64) -> AppliedEntry {
+        let client = ClientId(1);
         let session =
-            Some(SessionTag { client: ClientId(1), sequence, acknowledged: 0, request: None });
-        let operation = Operation::Write(Vec::new());
-        let command =
-            Command { session, timestamp: Timestamp(0), max_value_bytes: 1, operation }.encode();
+            Some(SessionTag { client, started_ms: 1, sequence, acknowledged: 0, request: None });
+        let operation = Operation::Write(Default::default());
+        let command = Command { session, max_value_bytes: 1, ..Command::new(operation) }.encode();
         let payload = Payload::Command(command);
-        let reply = CommandReply::Written { revision: Revision(revision), results: Vec::new() };
+        let reply =
+            CommandReply::Written { revision: Revision(revision), results: Default::default() };
         let entry = Entry { term: Term(1), index: LogIndex(index), payload };
         AppliedEntry { entry, reply: Some(reply.encode()) }
     }

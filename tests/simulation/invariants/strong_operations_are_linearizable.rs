@@ -2,7 +2,7 @@
 //! between its invocation and its response. A command and its retries in the same client session
 //! count as one operation.
 //!
-//! This holds because each partition has one Raft log (Ongaro 2014, section 3), sessions
+//! This holds because each shard has one Raft log (Ongaro 2014, section 3), sessions
 //! deduplicate retries (section 6.3), and the leader confirms reads with a quorum (section 6.4).
 
 use coterie_test_support::linearizability::history::{Call, Operation, Verdict, check_each_key};

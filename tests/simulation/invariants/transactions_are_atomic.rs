@@ -4,7 +4,7 @@
 //! must never differ, neither at the end of the run nor when a transaction checks both. Likewise,
 //! the elements that one transaction appends to a list must be adjacent and in order.
 //!
-//! This holds because a transaction is one entry in the partition's log, and its rows become
+//! This holds because a transaction is one entry in the shard's log, and its rows become
 //! visible and durable together (Ongaro 2014, section 3; Gray and Reuter, "Transaction Processing",
 //! 1993).
 
@@ -17,6 +17,7 @@ use coterie_test_support::linearizability::appends::{self, Element};
 use crate::history::RecordedRun;
 use crate::requests::RequestError;
 use crate::strong::history::{AttemptResult, RecordedCommand, StrongRequest};
+use crate::strong::keys::pair_name;
 
 pub(crate) const NAME: &str = "transactions_are_atomic";
 
@@ -28,10 +29,10 @@ pub(crate) fn check(evidence: &RecordedRun) -> Vec<String> {
         .collect();
     violations.extend(find_non_atomic_appends(&evidence.strong.commands));
     for copy in &evidence.strong.replica_contents {
-        let mut pairs: BTreeMap<Vec<u8>, Vec<&Record>> = BTreeMap::new();
+        let mut pairs: BTreeMap<String, Vec<&Record>> = BTreeMap::new();
         for row in copy.rows.iter().filter(|row| row.keyspace != KeyspaceId::SESSIONS) {
-            if let Some(tag) = hash_tag(&row.key) {
-                pairs.entry(tag).or_default().push(&row.record);
+            if let Some(name) = pair_name(&row.key) {
+                pairs.entry(name).or_default().push(&row.record);
             }
         }
         let differing =
@@ -49,13 +50,6 @@ pub(crate) fn check(evidence: &RecordedRun) -> Vec<String> {
 /// versions. The versions must be equal, because one Raft entry writes both keys.
 fn versions_differ(records: &[&Record]) -> bool {
     records.windows(2).any(|pair| pair[0].version != pair[1].version)
-}
-
-/// Returns a key's hash tag, which is the part between its leading `{` and the next `}`. Keys with
-/// the same hash tag are in the same partition.
-fn hash_tag(key: &Key) -> Option<Vec<u8>> {
-    let bytes = key.0.strip_prefix(b"{")?;
-    Some(bytes.split(|byte| *byte == b'}').next()?.to_vec())
 }
 
 /// Returns whether `command` observed half of a transaction: it checked the same condition on two
@@ -130,7 +124,7 @@ mod tests {
         let right = right.map(|timestamp| row("{pair-0}-right", timestamp));
         let mut evidence = recorded_run_from_commands(Vec::new());
         evidence.strong.replica_contents.push(ReplicaContents {
-            group: GroupId(1),
+            group: GroupId::for_test(1),
             replica: ReplicaId(1),
             node: NodeId(1),
             applied: LogIndex(1),

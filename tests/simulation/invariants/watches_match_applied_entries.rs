@@ -2,7 +2,7 @@
 //! position and its current position.
 //!
 //! Each entry is delivered once, with all of its changes, and in log order. After the faults stop,
-//! the watch catches up with the end of every partition's log.
+//! the watch catches up with the end of every shard's log.
 //!
 //! This holds because all replicas apply the same committed entries (Ongaro 2014, section 3). A
 //! watch position therefore means the same on every replica, and any of them can continue the
@@ -46,7 +46,9 @@ type ExpectedChangesByPartition = BTreeMap<PartitionId, BTreeMap<LogIndex, Expec
 /// entries.
 pub(crate) fn check(evidence: &RecordedRun) -> Vec<String> {
     let strong = &evidence.strong;
-    let expected = expected_changes(&strong.applied);
+    let mut applied = strong.applied.clone();
+    applied.retain(|(group, _), _| Some(group.keyspace) == strong.watched_keyspace);
+    let expected = expected_changes(&applied);
     let violations =
         strong.watch_segments.iter().flat_map(|segment| check_watch_segment(segment, &expected));
     strong.lagging_watches.iter().cloned().chain(violations).collect()
@@ -165,7 +167,7 @@ fn expected_changes(applied: &AppliedEntries) -> ExpectedChangesByPartition {
         }
         if !keys.is_empty() {
             let change = ExpectedChange { revision, keys };
-            expected.entry(group.partition()).or_default().insert(*index, change);
+            expected.entry(group.shard).or_default().insert(*index, change);
         }
     }
     expected
@@ -181,7 +183,7 @@ fn decode_successful_write(
     };
     let reply = CommandReply::decode(observed.reply.as_ref()?).ok()?;
     let CommandReply::Written { revision, results } = reply else { return None };
-    Some((operations, revision, results))
+    Some((operations.into_vec(), revision, results.into_vec()))
 }
 
 fn expected_value(action: Action, result: TxnOpResult) -> Option<ExpectedValue> {
@@ -199,7 +201,7 @@ fn expected_value(action: Action, result: TxnOpResult) -> Option<ExpectedValue> 
         }
         // Setting an expiry time does not change the value, so a watch reports nothing. If the new
         // time has already passed, the key is deleted, which a watch does report.
-        Action::SetExpiry(_) => deleted.filter(|_| result.created.is_none()),
+        Action::SetExpiry(_) | Action::SetTtl(_) => deleted.filter(|_| result.created.is_none()),
         Action::Check(_) | Action::Read => None,
     }
 }
@@ -231,15 +233,17 @@ mod tests {
         let operations = vec![TxnOp { keyspace: KeyspaceId(1), key: Key::from("k"), action }];
         let command = Command {
             timestamp: Timestamp(0),
+            ttl_start_ms: 0,
             max_value_bytes: 100,
             session: None,
-            operation: Operation::Write(operations),
+            operation: Operation::Write(operations.into()),
         };
-        let reply = CommandReply::Written { revision: Revision(revision), results: vec![result] };
+        let reply =
+            CommandReply::Written { revision: Revision(revision), results: [result].into() };
         let payload = Payload::Command(command.encode());
         let entry = Entry { term: Term(1), index: LogIndex(index), payload };
         let observed = AppliedEntry { entry, reply: Some(reply.encode()) };
-        ((GroupId::from_partition(PARTITION), LogIndex(index)), observed)
+        ((GroupId::for_test(PARTITION.0), LogIndex(index)), observed)
     }
 
     fn delivered_changes(index: u64, value: &str) -> LogEntryChanges {
@@ -263,6 +267,7 @@ mod tests {
         .into();
         let strong = StrongObservations {
             applied,
+            watched_keyspace: Some(KeyspaceId(1)),
             watch_segments: vec![segment],
             ..StrongObservations::default()
         };

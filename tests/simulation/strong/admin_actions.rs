@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coterie_core::raft::Role;
 use coterie_core::system::SystemCommand;
+use coterie_core::system::group_moves::GroupMove;
 use coterie_core::types::NodeId;
 use coterie_test_support::rng::SimRng;
 
@@ -61,7 +62,8 @@ pub(crate) async fn move_replicas(cluster: Arc<Cluster>, machine: usize, seed: u
         }
         let expected_generation = placement.generation;
         let node = session.node.clone();
-        let command = SystemCommand::PlaceGroup { group: *group, expected_generation, nodes };
+        let moves = vec![GroupMove { group: *group, expected_generation, nodes }];
+        let command = SystemCommand::PlaceGroups { moves };
         let description = format!("{command:?}");
         let result = tokio::select! {
             biased;

@@ -76,7 +76,8 @@ pub(crate) fn recorded_read(
 /// history position `at` and succeeds with the revision `revision`.
 pub(crate) fn with_retry(mut command: RecordedCommand, at: u64, revision: u64) -> RecordedCommand {
     let client = ClientId(1);
-    command.session = Some(SessionTag { client, sequence: 1, acknowledged: 0, request: None });
+    command.session =
+        Some(SessionTag { client, started_ms: 1, sequence: 1, acknowledged: 0, request: None });
     let result = Some((history_position(at + 1), written_result(revision)));
     command.attempts.push(CommandAttempt { machine: 1, invoked: history_position(at), result });
     command
@@ -89,7 +90,7 @@ pub(crate) fn follower_sample(at: u64, node: u64) -> ReplicaSample {
         at: Moment(at),
         node: NodeId(node),
         boot: 0,
-        group: GroupId(1),
+        group: GroupId::for_test(1),
         replica: ReplicaId(node),
         is_leader: false,
         term: Term(1),

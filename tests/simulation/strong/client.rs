@@ -11,18 +11,20 @@ use bytes::Bytes;
 use coterie_core::consistency::Consistency;
 use coterie_core::group::command::{Action, Precondition, SessionTag, SetUpdate};
 use coterie_core::kv::Operation;
-use coterie_core::types::{ClientId, Expiry, Key};
+use coterie_core::types::{ClientId, Expiry, Key, Moment};
 use coterie_test_support::linearizability::appends;
 use coterie_test_support::rng::SimRng;
 
-use super::KEYSPACE;
 use super::history::{AttemptResult, CommandOutcome, StrongHistory, StrongRequest};
-use super::keys::{CommandTarget, KeyCounts};
+use super::keys::{CommandTarget, KeyCounts, keyspace_of};
 use crate::cluster::{Cluster, RESPONSE_TIMEOUT, Session};
 use crate::requests::{NodeClient, RequestOptions};
 
 /// Maximum number of attempts per command.
 const MAX_ATTEMPTS: usize = 6;
+
+/// How long a client waits before a deliberately late retry.
+const LATE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Parameters of the strong-keyspace workload.
 #[derive(Clone, Copy, Debug)]
@@ -34,6 +36,36 @@ pub(crate) struct StrongWorkload {
     /// The fraction of writes that use a client session to deduplicate their retries, in
     /// thousandths.
     pub(crate) sessions_per_mille: u64,
+    pub(crate) idle: Option<IdlePeriods>,
+}
+
+/// Recurring periods in which no client starts a command, so that all Raft groups become quiet.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct IdlePeriods {
+    busy_ms: u64,
+    idle_ms: u64,
+}
+
+impl IdlePeriods {
+    /// Randomly decides whether a run has idle periods, and returns them if so.
+    pub(crate) fn random(rng: &SimRng) -> Option<IdlePeriods> {
+        let mut rng = rng.fork("idle periods");
+        let busy_ms = rng.pick(&[2000, 4000]);
+        let idle_ms = rng.pick(&[1500, 2500, 4000]);
+        rng.chance(500).then_some(IdlePeriods { busy_ms, idle_ms })
+    }
+
+    /// Returns how long `busy_ms` of work takes if it is interrupted by the idle periods.
+    pub(crate) fn stretch(self, busy_ms: u64) -> u64 {
+        busy_ms * (self.busy_ms + self.idle_ms) / self.busy_ms
+    }
+
+    /// Returns the remainder of the idle period at `now`, which is zero while clients are busy.
+    fn remaining_at(self, now: Moment) -> Duration {
+        let period_ms = self.busy_ms + self.idle_ms;
+        let offset_ms = now.0 / 1000 % period_ms;
+        Duration::from_millis(if offset_ms < self.busy_ms { 0 } else { period_ms - offset_ms })
+    }
 }
 
 /// A simulated client of the strong keyspace.
@@ -53,6 +85,7 @@ pub(crate) struct StrongClient {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientSession {
     client: ClientId,
+    started_ms: u64,
     next_sequence: u64,
 }
 
@@ -63,6 +96,10 @@ impl StrongClient {
         for count in 0..self.workload.commands_per_client {
             let think = self.rng.between(0, self.workload.max_think_ms);
             self.cluster.scheduler.sleep(Duration::from_millis(think)).await;
+            if let Some(idle) = self.workload.idle {
+                let scheduler = &self.cluster.scheduler;
+                scheduler.sleep(idle.remaining_at(scheduler.now())).await;
+            }
             let target = targets[self.rng.random_index(targets.len())].clone();
             match self.rng.between(0, 99) {
                 0..55 => self.send_random_write(&target, count).await,
@@ -120,14 +157,17 @@ impl StrongClient {
             self.send_once(command).await;
             return;
         }
-        let fresh = ClientSession { client: ClientId(self.rng.next()), next_sequence: 1 };
+        // The client shares the clock of a machine, so clock faults also affect its start times.
+        let clock_ms = self.cluster.machine(self.number % self.cluster.spec.machines).wall_ms();
+        let client = ClientId(self.rng.next());
+        let fresh = ClientSession { client, started_ms: clock_ms.max(1), next_sequence: 1 };
         let session = *self.session.get_or_insert(fresh);
         // Let the acknowledged sequence number lag behind by a random amount, so that the Raft
         // group has to keep several cached results for this session.
         let lag = self.rng.between(1, 3);
         let acknowledged = session.next_sequence.saturating_sub(lag);
-        let ClientSession { client, next_sequence: sequence } = session;
-        let session_tag = SessionTag { client, sequence, acknowledged, request: None };
+        let ClientSession { client, started_ms, next_sequence: sequence } = session;
+        let session_tag = SessionTag { client, started_ms, sequence, acknowledged, request: None };
         let command = self.history.add_command(
             self.number,
             Some(session_tag),
@@ -140,7 +180,14 @@ impl StrongClient {
             CommandOutcome::NoEffect if !self.history.has_session_error(command) => {}
             // The command's outcome is unknown or the session was rejected, so the client cannot
             // know which sequence number to use next. Start a new session.
-            CommandOutcome::Unknown | CommandOutcome::NoEffect => self.session = None,
+            CommandOutcome::Unknown | CommandOutcome::NoEffect => {
+                let start_ms = self.history.usable_session_start_ms(command);
+                self.session = start_ms.map(|started_ms| ClientSession {
+                    client: ClientId(self.rng.next()),
+                    started_ms,
+                    next_sequence: 1,
+                });
+            }
         }
     }
 
@@ -159,10 +206,19 @@ impl StrongClient {
             if matches!(self.history.outcome(command), CommandOutcome::Completed(..)) {
                 break;
             }
+            if self.history.usable_session_start_ms(command).is_some() {
+                break;
+            }
             let pause = Duration::from_millis(self.rng.between(10, 500));
             self.cluster.scheduler.sleep(pause).await;
         }
         if self.rng.chance(150) {
+            // Sometimes wait until a session with a short timeout has expired.
+            if self.cluster.spec.groups.sessions.idle_timeout <= LATE_RETRY_DELAY
+                && self.rng.chance(300)
+            {
+                self.cluster.scheduler.sleep(LATE_RETRY_DELAY).await;
+            }
             self.send_once(command).await;
         }
         self.history.outcome(command)
@@ -343,7 +399,7 @@ async fn execute_request(
     timeout: Duration,
 ) -> AttemptResult {
     let options = RequestOptions {
-        keyspace: Some(KEYSPACE.into()),
+        keyspace: Some(keyspace_of(request.first_key()).into()),
         timeout: Some(timeout),
         session: session_tag,
         ..RequestOptions::default()

@@ -1,5 +1,5 @@
 //! The final checks, which run after faults have stopped. They wait for the Raft groups to become
-//! healthy, write to every partition, read every key, and capture the contents of every replica.
+//! healthy, write to every shard, read every key, and capture the contents of every replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,14 +10,15 @@ use coterie_core::group::command::Action;
 use coterie_core::raft::Role;
 use coterie_core::system::SystemState;
 use coterie_core::system::keyspace::Keyspace;
-use coterie_core::types::{GroupId, Key, NodeId, PartitionId, ReplicaId};
+use coterie_core::types::{GroupId, Key, NodeId, ReplicaId};
 use coterie_node::raft::report::GroupStatus;
 use coterie_test_support::rng::SimRng;
 
 use super::history::{AttemptResult, StrongHistory, StrongRequest};
-use super::keys::KeyCounts;
+use super::keys::{KeyCounts, key_in};
+use super::keyspaces::{JOURNAL, group_of, keyspace};
 use super::monitor::node_group_statuses;
-use super::{ReplicaContents, StrongObservations, client};
+use super::{KEYSPACE, ReplicaContents, StrongObservations, client};
 use crate::cluster::Cluster;
 use crate::convergence::read_local_rows_of_group;
 use crate::run::has_panicked;
@@ -28,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time that the groups may take to become healthy after the nodes have recovered.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Timeout of a command on a healthy partition.
+/// Timeout of a command on a healthy shard.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of attempts per command.
@@ -76,7 +77,7 @@ pub(super) async fn replica_statuses(
 /// Returns the reasons why the groups are not healthy.
 ///
 /// A healthy group has one leader, and it has exactly the replicas assigned to it by the system
-/// group. Each of those replicas has applied every committed entry.
+/// group, as many as its keyspace's N. Each of those replicas has applied every committed entry.
 async fn find_group_health_problems(cluster: &Cluster) -> Vec<String> {
     cluster.stop_departed_nodes();
     let states: Vec<_> =
@@ -113,10 +114,29 @@ async fn find_group_health_problems(cluster: &Cluster) -> Vec<String> {
     if state.groups().is_empty() {
         problems.push("no group has been placed".to_owned());
     }
+    problems.extend(find_placement_problems(state));
     let statuses = replica_statuses(cluster).await;
     for (group, placement) in state.groups() {
         let replicas = statuses.get(group).map(Vec::as_slice).unwrap_or_default();
         problems.extend(find_group_problem(*group, &placement.replicas, replicas));
+    }
+    problems
+}
+
+/// Returns a problem for each shard that is not placed on as many distinct nodes as its keyspace's
+/// replication factor requires, or that still has to move.
+fn find_placement_problems(state: &SystemState) -> Vec<String> {
+    let mut problems = Vec::new();
+    for keyspace in state.keyspaces() {
+        let expected = state.members().len().min(keyspace.replication.factor as usize);
+        for group in keyspace.groups() {
+            let placement = state.groups().get(&group);
+            let counts = placement.map(|placed| (placed.replicas.len(), placed.nodes().len()));
+            let is_moving = placement.is_some_and(|placed| placed.is_moving());
+            if is_moving || counts != Some((expected, expected)) {
+                problems.push(format!("group {group} needs {expected} replicas: {placement:?}"));
+            }
+        }
     }
     problems
 }
@@ -149,7 +169,7 @@ pub(super) fn find_group_problem(
     None
 }
 
-/// Writes to every partition, reads every key and captures the contents of every replica.
+/// Writes to every shard, reads every key and captures the contents of every replica.
 pub(crate) async fn collect_final_state(
     cluster: &Cluster,
     history: &StrongHistory,
@@ -161,15 +181,15 @@ pub(crate) async fn collect_final_state(
     // groups are already reported as failures, and every further attempt on them would only wait
     // until it times out.
     let max_attempts = if evidence.unhealthy_groups.is_empty() { MAX_ATTEMPTS } else { 1 };
-    let partitions = one_key_per_partition(cluster).into_iter();
-    for (partition, key) in partitions.filter(|_| max_attempts > 1) {
+    let names = [KEYSPACE].into_iter().chain(keys.has_journal.then_some(JOURNAL));
+    let names = names.filter(|_| max_attempts > 1);
+    let shards: Vec<_> = names.flat_map(|name| one_key_per_shard(cluster, name)).collect();
+    for (group, key) in shards {
         let value = Bytes::from_static(b"served");
         let request = StrongRequest::Write(vec![(key, Action::Put(value))]);
         if let Err(result) = retry_until_served(cluster, history, request, rng, max_attempts).await
         {
-            evidence
-                .failed_requests
-                .push(format!("partition {} rejects writes: {result}", partition.0));
+            evidence.failed_requests.push(format!("group {group} rejects writes: {result}"));
         }
     }
     for key in keys.all_command_targets().iter().flat_map(|target| target.keys()) {
@@ -181,8 +201,9 @@ pub(crate) async fn collect_final_state(
     }
     cluster.scheduler.sleep(QUIESCE_TIME).await;
     // Wait for the groups to be healthy again. Leadership may just have moved back to a group's
-    // preferred node, and followers take up to one heartbeat to learn of that.
-    evidence.unhealthy_groups.extend(wait_for_groups(cluster, QUIESCE_TIME).await);
+    // preferred node, and followers take up to one heartbeat to learn of that. A delayed command
+    // may also have started another move.
+    evidence.unhealthy_groups.extend(wait_until_groups_healthy(cluster).await);
     let deadline = cluster.scheduler.now() + QUIESCE_TIME;
     loop {
         evidence.replica_contents =
@@ -223,15 +244,15 @@ async fn retry_until_served(
     Err(last_error)
 }
 
-/// Returns one key in each partition. None of these keys is used by the workload's clients.
-fn one_key_per_partition(cluster: &Cluster) -> BTreeMap<PartitionId, Key> {
+/// Returns one key in each shard of a keyspace. None of these keys is used by the clients.
+fn one_key_per_shard(cluster: &Cluster, name: &str) -> BTreeMap<GroupId, Key> {
     const MAX_KEYS: usize = 10_000;
+    let shards = keyspace(cluster, name).groups().count();
     let mut keys = BTreeMap::new();
-    let Some(node) = cluster.running_nodes().first().cloned() else { return keys };
     for number in 0..MAX_KEYS {
-        let key = Key::from(format!("served-{number}"));
-        keys.entry(node.inspection().owners(&key).partition).or_insert(key);
-        if keys.len() as u64 == u64::from(cluster.spec.partitions) {
+        let key = key_in(name, &format!("served-{number}"));
+        keys.entry(group_of(cluster, &key)).or_insert(key);
+        if keys.len() == shards {
             break;
         }
     }

@@ -151,7 +151,7 @@ impl LinearizabilityHistories {
                 let element = String::from_utf8_lossy(element).into_owned();
                 Call::Update { change: Update::Insert(element), result: None }
             }
-            Action::Check(_) | Action::SetExpiry(_) => return,
+            Action::Check(_) | Action::SetExpiry(_) | Action::SetTtl(_) => return,
             other => unreachable!("simulated clients never send {other:?}"),
         };
         self.registers.push(history_operation(command, key, call, returned));

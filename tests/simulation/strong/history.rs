@@ -19,6 +19,16 @@ pub(crate) enum StrongRequest {
     Read(Key, Consistency),
 }
 
+impl StrongRequest {
+    /// Returns the key by which the request is routed.
+    pub(crate) fn first_key(&self) -> &Key {
+        match self {
+            StrongRequest::Write(operations) => &operations[0].0,
+            StrongRequest::Read(key, _) => key,
+        }
+    }
+}
+
 /// The result of one attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum AttemptResult {
@@ -187,6 +197,15 @@ impl StrongHistory {
         let state = self.state.lock();
         let command = &state.commands[command];
         (command.request.clone(), command.session)
+    }
+
+    /// Returns the start time for a new session that the latest rejected attempt suggested.
+    pub(crate) fn usable_session_start_ms(&self, command: usize) -> Option<u64> {
+        let state = self.state.lock();
+        state.commands[command].attempts.iter().rev().find_map(|attempt| match &attempt.result {
+            Some((_, AttemptResult::Error(error))) => error.usable_session_start_ms(),
+            _ => None,
+        })
     }
 
     /// Returns whether any attempt failed with a session error.

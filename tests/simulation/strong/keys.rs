@@ -1,7 +1,13 @@
-//! The keys of the simulated strong keyspace, grouped by how they are used.
+//! The keys of the simulated strong keyspaces, grouped by how they are used.
+//!
+//! The keys of the journal keyspace end in `@journal`. Keys are thus unique across keyspaces, and
+//! the checkers need not distinguish keyspaces.
 
 use coterie_core::types::Key;
 use coterie_test_support::rng::SimRng;
+
+use super::KEYSPACE;
+use super::keyspaces::JOURNAL;
 
 /// The number of keys of each kind in the simulated workload of a strong keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +26,9 @@ pub(crate) struct KeyCounts {
     /// value also turns on an unrelated feature: transactions that append several list elements at
     /// once.
     pub(crate) leases: usize,
+    /// Whether the run has the journal keyspace. It then stores every second register, list and
+    /// lease, and an additional pair of keys that have no hash tag.
+    pub(crate) has_journal: bool,
 }
 
 /// The key or keys that one command accesses.
@@ -45,30 +54,47 @@ impl KeyCounts {
             pairs: up_to(2),
             has_extra_types,
             leases: 0,
+            has_journal: false,
         }
     }
 
     /// Returns every key or key pair that the workload's commands can access.
     pub(crate) fn all_command_targets(self) -> Vec<CommandTarget> {
-        let registers = (0..self.registers).map(register_key).map(CommandTarget::Register);
-        let lists = (0..self.lists).map(list_key).map(CommandTarget::List);
-        let pairs =
-            (0..self.pairs).map(key_pair).map(|(left, right)| CommandTarget::Pair(left, right));
+        let registers = self.numbered_keys("register", self.registers).map(CommandTarget::Register);
+        let lists = self.numbered_keys("list", self.lists).map(CommandTarget::List);
+        let untagged = (key_in(JOURNAL, "pair-left"), key_in(JOURNAL, "pair-right"));
+        let pairs = (0..self.pairs).map(key_pair).chain(self.has_journal.then_some(untagged));
+        let pairs = pairs.map(|(left, right)| CommandTarget::Pair(left, right));
         let extra =
             [CommandTarget::Counter(Key::from("number")), CommandTarget::Set(Key::from("set"))];
         let extra = extra.into_iter().filter(|_| self.has_extra_types);
-        let leases = (0..self.leases)
-            .map(|number| CommandTarget::Lease(Key::from(format!("lease-{number}"))));
+        let leases = self.numbered_keys("lease", self.leases).map(CommandTarget::Lease);
         registers.chain(lists).chain(pairs).chain(extra).chain(leases).collect()
+    }
+
+    fn numbered_keys(self, kind: &'static str, count: usize) -> impl Iterator<Item = Key> {
+        (0..count).map(move |number| {
+            let keyspace = if self.has_journal && number % 2 == 1 { JOURNAL } else { KEYSPACE };
+            key_in(keyspace, &format!("{kind}-{number}"))
+        })
     }
 }
 
-fn register_key(number: usize) -> Key {
-    Key::from(format!("register-{number}"))
+/// Returns a key for which [`keyspace_of`] returns `keyspace`.
+pub(crate) fn key_in(keyspace: &str, name: &str) -> Key {
+    Key::from(if keyspace == JOURNAL { format!("{name}@{JOURNAL}") } else { name.to_owned() })
 }
 
-fn list_key(number: usize) -> Key {
-    Key::from(format!("list-{number}"))
+/// Returns the name of the strong keyspace that a key of the workload belongs to.
+pub(crate) fn keyspace_of(key: &Key) -> &'static str {
+    if key.0.ends_with(JOURNAL.as_bytes()) { JOURNAL } else { KEYSPACE }
+}
+
+/// Returns the name that the two keys of a pair have in common, or `None` for other keys.
+pub(crate) fn pair_name(key: &Key) -> Option<String> {
+    let text = String::from_utf8_lossy(key.as_bytes());
+    let (name, _) = text.split_once("-left").or_else(|| text.split_once("-right"))?;
+    Some(name.to_owned())
 }
 
 fn key_pair(number: usize) -> (Key, Key) {

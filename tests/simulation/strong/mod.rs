@@ -9,16 +9,15 @@ mod final_checks;
 pub(crate) mod histories;
 pub(crate) mod history;
 pub(crate) mod keys;
+pub(crate) mod keyspaces;
+pub(crate) mod leftovers;
 pub(crate) mod monitor;
 pub(crate) mod watcher;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-use coterie_core::system::SystemCommand;
-use coterie_core::system::keyspace::Mode;
-use coterie_core::system::limits::LimitOptions;
-use coterie_core::types::{GroupId, LogIndex, MergeStrategy, NodeId, ReplicaId, Row};
+use coterie_core::types::{GroupId, KeyspaceId, LogIndex, NodeId, ReplicaId, Row};
 use coterie_test_support::rng::SimRng;
 
 use crate::cluster::Cluster;
@@ -28,17 +27,15 @@ pub(crate) use admin_actions::{move_replicas, transfer_leaders};
 use client::{StrongClient, StrongWorkload};
 pub(crate) use final_checks::{collect_final_state, wait_until_groups_healthy};
 use history::{RecordedCommand, StrongHistory};
+pub(crate) use keyspaces::{create_strong_keyspace, group_of, keyspace};
 use monitor::{RaftMonitor, ReplicaSample};
 use watcher::{AppliedEntries, WatchLog, WatchSegment, Watcher};
 
-/// The strong keyspace that the clients use.
+/// The strong keyspace that every run has. See [`keyspaces`] for the others.
 pub(crate) const KEYSPACE: &str = "ledger";
 
-/// The maximum time that creating a keyspace may take in the absence of faults.
-const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Everything that a simulation run records about its strong keyspace. The invariant checks examine
-/// it after the run.
+/// Everything that a simulation run records about its strong keyspaces. The invariant checks
+/// examine it after the run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StrongObservations {
     /// All commands, in the order of their first attempt.
@@ -51,12 +48,18 @@ pub(crate) struct StrongObservations {
     pub(crate) failed_requests: Vec<String>,
     /// The final contents of every replica.
     pub(crate) replica_contents: Vec<ReplicaContents>,
+    /// The shard count with which each permanent strong keyspace was created.
+    pub(crate) shard_counts: BTreeMap<KeyspaceId, u32>,
+    /// Descriptions of what nodes still hold of dropped keyspaces and removed replicas.
+    pub(crate) leftovers: Vec<String>,
+    /// The keyspace that the watch client watches, if the run has such a client.
+    pub(crate) watched_keyspace: Option<KeyspaceId>,
     /// Every Raft log entry that was applied, in all groups.
     pub(crate) applied: AppliedEntries,
     /// The changes that the watch client received. A new segment starts wherever the client could
     /// not resume its watch. Empty in runs without a watch client.
     pub(crate) watch_segments: Vec<WatchSegment>,
-    /// Descriptions of the partitions on which the watch did not catch up after all faults had been
+    /// Descriptions of the shards on which the watch did not catch up after all faults had been
     /// removed.
     pub(crate) lagging_watches: Vec<String>,
 }
@@ -69,29 +72,6 @@ pub(crate) struct ReplicaContents {
     pub(crate) node: NodeId,
     pub(crate) applied: LogIndex,
     pub(crate) rows: Vec<Row>,
-}
-
-/// Creates the strong keyspace and waits until all its Raft groups are healthy.
-pub(crate) async fn create_strong_keyspace(cluster: &Cluster, rng: &mut SimRng) {
-    let machine = rng.random_index(cluster.running_nodes().len());
-    let node = cluster.running_nodes()[machine].clone();
-    let name = KEYSPACE.to_owned();
-    let mode = Mode::Strong;
-    let command = SystemCommand::CreateKeyspace {
-        name,
-        mode,
-        merge: MergeStrategy::Lww,
-        replication: None,
-        limits: LimitOptions::default(),
-    };
-    let created = node.cluster().propose(command).await;
-    assert!(created.is_ok(), "failed to create the keyspace: {created:?}");
-    let problems = final_checks::wait_for_groups(cluster, CREATE_TIMEOUT).await;
-    assert!(
-        problems.is_empty(),
-        "the groups of the new keyspace did not become healthy: {problems:?}"
-    );
-    cluster.log(format_args!("{KEYSPACE} was created by {machine}"));
 }
 
 /// The history recorder, Raft monitor and watch log of the strong keyspace. The methods of this

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::types::{GroupId, LogIndex};
+use coterie_core::types::{GroupId, KeyspaceId, LogIndex};
 use coterie_core::watch::KeySelection;
 use coterie_core::watch::token::WatchPositions;
 use coterie_node::context::observer::AppliedEntry;
@@ -14,7 +14,7 @@ use coterie_node::service::watch::{LogEntryChanges, Watch, WatchRequest, WatchUp
 use coterie_test_support::rng::SimRng;
 use parking_lot::Mutex;
 
-use super::KEYSPACE;
+use super::{KEYSPACE, keyspace};
 use crate::cluster::{Cluster, Session};
 use crate::requests::RequestOptions;
 use crate::run::has_panicked;
@@ -35,9 +35,9 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
 /// they must not have missed any change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct WatchSegment {
-    /// The log position in each partition at which the segment's first watch started.
+    /// The log position in each shard at which the segment's first watch started.
     pub(crate) start: WatchPositions,
-    /// The log position in each partition that the segment's latest watch has reached.
+    /// The log position in each shard that the segment's latest watch has reached.
     pub(crate) reached: WatchPositions,
     /// The changes received, in order.
     pub(crate) changes: Vec<LogEntryChanges>,
@@ -69,13 +69,14 @@ impl WatchLog {
     }
 
     /// Waits until the watch client has received the changes of all Raft log entries applied so
-    /// far. Returns a description of each partition on which it is still behind after
+    /// far. Returns a description of each shard on which it is still behind after
     /// `CATCH_UP_TIMEOUT`.
     pub(crate) async fn wait_until_caught_up(&self, cluster: &Cluster) -> Vec<String> {
         let applied = cluster.steps.applied_entries();
+        let watched = keyspace(cluster, KEYSPACE).id;
         let deadline = cluster.scheduler.now() + CATCH_UP_TIMEOUT;
         loop {
-            let behind = self.lagging_partitions(&applied);
+            let behind = self.lagging_shards(watched, &applied);
             if behind.is_empty() || cluster.scheduler.now() >= deadline || has_panicked() {
                 return behind;
             }
@@ -83,16 +84,16 @@ impl WatchLog {
         }
     }
 
-    fn lagging_partitions(&self, applied: &AppliedEntries) -> Vec<String> {
+    fn lagging_shards(&self, watched: KeyspaceId, applied: &AppliedEntries) -> Vec<String> {
         let segments = self.segments.lock();
         let Some(last) = segments.last() else { return vec!["the watch never started".to_owned()] };
-        let last_indexes = applied.keys().filter(|(group, _)| *group != GroupId::SYSTEM);
+        let last_indexes = applied.keys().filter(|(group, _)| group.keyspace == watched);
         let last_indexes: BTreeMap<GroupId, LogIndex> = last_indexes.copied().collect();
-        let reached = |group: GroupId| last.reached.get(&group.partition()).copied();
+        let reached = |group: GroupId| last.reached.get(&group.shard).copied();
         let is_behind = |(group, end): &(GroupId, LogIndex)| reached(*group) < Some(*end);
         let describe = |(group, end)| {
             format!(
-                "the watch on partition {group} is at {:?}, but the log ends at {end}",
+                "the watch on group {group} is at {:?}, but the log ends at {end}",
                 reached(group)
             )
         };

@@ -12,6 +12,7 @@ use super::*;
 const OPTIONS: RaftOptions = RaftOptions {
     election_ticks: 20,
     heartbeat_ticks: 5,
+    lease_ticks: 20,
     max_append_bytes: 1000,
     max_appends_in_flight: 4,
     max_uncommitted_bytes: 10_000,

@@ -21,6 +21,7 @@ fn owners_convert_to_proto() {
         key: "k".to_owned(),
         token: Token(u64::MAX),
         partition: PartitionId(7),
+        group: None,
         owners: vec![owner],
     }
     .to_proto();

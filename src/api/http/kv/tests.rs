@@ -14,7 +14,7 @@ fn sample_read_reply(value: Option<&'static [u8]>) -> Reply {
         version: Some(version),
         required: 2,
         replicas: 3,
-        acknowledged: vec![NodeId(1), NodeId(2)],
+        acknowledged: vec![NodeId(1), NodeId(2)].into(),
         ..Receipt::default()
     };
     Reply { value: value.map(Bytes::from_static), receipt, ..Reply::default() }

@@ -11,6 +11,7 @@ fn default_keyspaces() -> Vec<v1::Keyspace> {
     let named = |name: &str, mode: &str| v1::Keyspace {
         name: name.to_owned(),
         mode: mode.to_owned(),
+        shards: (mode == "strong").then_some(256),
         ..Default::default()
     };
     vec![named("strong", "strong"), named("default", "quorum")]
@@ -47,8 +48,8 @@ impl Admin for FakeNode {
         &self,
         request: Request<v1::CreateKeyspaceRequest>,
     ) -> Result<Response<v1::KeyspaceResponse>, Status> {
-        let v1::CreateKeyspaceRequest { name, mode, .. } = request.into_inner();
-        let keyspace = Some(v1::Keyspace { name, mode, ..Default::default() });
+        let v1::CreateKeyspaceRequest { name, mode, shards, .. } = request.into_inner();
+        let keyspace = Some(v1::Keyspace { name, mode, shards, ..Default::default() });
         Ok(Response::new(v1::KeyspaceResponse { keyspace }))
     }
 }

@@ -13,6 +13,7 @@ fn any_precondition() -> impl Strategy<Value = Precondition> {
         Just(Precondition::Present),
         any::<u64>().prop_map(|revision| Precondition::Revision(Revision(revision))),
         any_bytes().prop_map(Precondition::Value),
+        any::<u64>().prop_map(|revision| Precondition::UnmodifiedSince(Revision(revision))),
         any::<u64>().prop_map(|revision| Precondition::AbsentSince(Revision(revision))),
     ]
 }
@@ -37,32 +38,38 @@ fn any_txn_op() -> impl Strategy<Value = TxnOp> {
         (any_set_elements(), any_set_elements())
             .prop_map(|(add, remove)| Action::UpdateSet(SetUpdate { add, remove })),
         any::<Option<u64>>().prop_map(|expiry| Action::SetExpiry(expiry.map(Expiry))),
+        any::<u64>().prop_map(Action::SetTtl),
     ];
     (any::<u32>(), any_bytes(), action).prop_map(|(keyspace, key, action)| TxnOp {
         keyspace: KeyspaceId(keyspace),
-        key: Key(key),
+        key: Key::from(key),
         action,
     })
 }
 
 fn any_command() -> impl Strategy<Value = Command> {
-    let numbers = any::<(u64, u64, u64)>();
+    let numbers = any::<(u64, u64, u64, u64)>();
     let session = (numbers, any::<Option<(u64, u64)>>()).prop_map(
-        |((client, sequence, acknowledged), request)| {
+        |((client, started_ms, sequence, acknowledged), request)| {
             let request = request.map(|(user, operation)| RequestFingerprint { user, operation });
-            SessionTag { client: ClientId(client), sequence, acknowledged, request }
+            SessionTag { client: ClientId(client), started_ms, sequence, acknowledged, request }
         },
     );
     let operation = prop_oneof![
-        4 => vec(any_txn_op(), 0..5).prop_map(Operation::Write),
-        1 => any::<u64>()
-            .prop_map(|timestamp| Operation::ExpireSessions { idle_since: Timestamp(timestamp) }),
-        1 => any::<u32>()
-            .prop_map(|keyspace| Operation::DropKeyspace { keyspace: KeyspaceId(keyspace) }),
+        4 => vec(any_txn_op(), 0..5).prop_map(|ops| Operation::Write(ops.into())),
+        1 => any::<[u64; 2]>().prop_map(|[timestamp, max_bytes]| {
+            Operation::ExpireSessions { idle_since: Timestamp(timestamp), max_bytes }
+        }),
+        1 => Just(Operation::ResetTime),
+        1 => any::<u64>().prop_map(|at| Operation::RaiseRevision { floor: Revision(at) }),
+        1 => any::<u64>().prop_map(|at| Operation::RaiseWatermark { watermark: Revision(at) }),
+        1 => any::<(u64, u64)>()
+            .prop_map(|(holder, at)| Operation::HoldTombstones { holder, above: Revision(at) }),
     ];
-    (any::<u64>(), any::<u32>(), proptest::option::of(session), operation).prop_map(
-        |(timestamp, max_value_bytes, session, operation)| Command {
+    (any::<[u64; 2]>(), any::<u32>(), proptest::option::of(session), operation).prop_map(
+        |([timestamp, ttl_start_ms], max_value_bytes, session, operation)| Command {
             timestamp: Timestamp(timestamp),
+            ttl_start_ms,
             max_value_bytes,
             session,
             operation,
@@ -73,7 +80,17 @@ fn any_command() -> impl Strategy<Value = Command> {
 proptest! {
     #[test]
     fn command_round_trips(command in any_command()) {
+        prop_assert_eq!(Command::decode_shared(&command.encode()), Ok(command.clone()));
         prop_assert_eq!(Command::decode(&command.encode()), Ok(command));
+    }
+
+    #[test]
+    fn stamping_changes_only_the_time(command in any_command(), ms in any::<[u32; 2]>()) {
+        let [reached_ms, ttl_start_ms] = ms.map(u64::from);
+        let time = ConfirmedTime { reached_ms, ttl_start_ms };
+        let stamped = Command::decode(&Command::stamp_encoded(command.encode(), time));
+        let timestamp = Timestamp::from_wall_ms(reached_ms);
+        prop_assert_eq!(stamped, Ok(Command { timestamp, ttl_start_ms, ..command }));
     }
 
     #[test]
@@ -111,9 +128,10 @@ proptest! {
 fn decode_error_reports_unknown_version_or_kind() {
     let command = Command {
         timestamp: Timestamp(1),
+        ttl_start_ms: 3,
         max_value_bytes: 9,
         session: None,
-        operation: Operation::ExpireSessions { idle_since: Timestamp(2) },
+        operation: Operation::ExpireSessions { idle_since: Timestamp(2), max_bytes: 4 },
     };
     let decode_with_byte = |at: usize, byte: u8| {
         let mut bytes = command.encode().to_vec();
@@ -125,14 +143,14 @@ fn decode_error_reports_unknown_version_or_kind() {
         decode_with_byte(0, 7),
         error("a command has format version 7, which this binary does not support")
     );
-    assert_eq!(decode_with_byte(13, 2), error("a command's session has unknown kind 2"));
-    assert_eq!(decode_with_byte(14, 9), error("a command's operation has unknown kind 9"));
+    assert_eq!(decode_with_byte(21, 2), error("a command's session has unknown kind 2"));
+    assert_eq!(decode_with_byte(22, 99), error("a command's operation has unknown kind 99"));
 }
 
 #[test]
 fn decoding_huge_operation_count_fails_without_allocating() {
     let mut bytes = vec![VERSION; 1];
-    bytes.extend_from_slice(&[0; 13]);
+    bytes.extend_from_slice(&[0; 21]);
     bytes.push(OPERATION_WRITE);
     bytes.extend_from_slice(&u32::MAX.to_le_bytes());
     assert_eq!(Command::decode(&bytes), Err(DecodeError::UnexpectedEnd));
@@ -145,8 +163,9 @@ fn command_with_session(actions: Vec<Action>) -> Command {
     let op = |action| TxnOp { keyspace: KeyspaceId(1), key: Key::from("k"), action };
     Command {
         timestamp: Timestamp(1),
+        ttl_start_ms: 3,
         max_value_bytes: 9,
-        session: Some(SessionTag { client, sequence, acknowledged, request: None }),
+        session: Some(SessionTag { client, started_ms: 6, sequence, acknowledged, request: None }),
         operation: Operation::Write(actions.into_iter().map(op).collect()),
     }
 }
@@ -187,10 +206,11 @@ fn command_encoding_is_stable() {
     let mut command = command_with_session(vec![put, Action::Delete, update]);
     command.session.as_mut().unwrap().request = Some(RequestFingerprint { user: 4, operation: 5 });
     let expected = [
-        // The format version, the timestamp and the maximum value size.
-        &[1, 1, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0][..],
+        // The format version, the timestamp, the start of TTLs and the maximum value size.
+        &[3, 1, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0][..],
         // The session and its fingerprint.
-        &[1, 7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],
+        &[1, 7, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0],
+        &[1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],
         &[1, 4, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0],
         // A write with three operations.
         &[1, 3, 0, 0, 0],

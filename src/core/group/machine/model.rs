@@ -10,10 +10,16 @@ use super::*;
 use crate::group::ValueError;
 use crate::group::apply_batch::ApplyBatch;
 use crate::group::command::{SESSION_WINDOW, SessionTag};
+use crate::group::rejection::SessionError;
+use crate::group::session_watermarks::MAX_START_LEAD_MS;
+use crate::group::sessions::SESSION_OVERHEAD_BYTES;
 use crate::types::{ClientId, Expiry, Record, Term};
 use crate::version::lww;
 
-/// An in-memory store of the rows of one partition, by keyspace and key.
+/// The keyspace that the replicas in tests replicate.
+pub(super) const KEYSPACE: KeyspaceId = KeyspaceId(1);
+
+/// An in-memory store of the rows of one shard, by keyspace and key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct RowTable(pub(super) BTreeMap<(KeyspaceId, Key), Record>);
 
@@ -40,12 +46,6 @@ impl RowTable {
         }
     }
 
-    pub(super) fn remove_keyspaces(&mut self, dropped: impl IntoIterator<Item = KeyspaceId>) {
-        for dropped in dropped {
-            self.0.retain(|(keyspace, _), _| *keyspace != dropped);
-        }
-    }
-
     pub(super) fn rows(&self) -> impl Iterator<Item = Row> + '_ {
         self.0.iter().map(|((keyspace, key), record)| Row {
             keyspace: *keyspace,
@@ -63,7 +63,7 @@ impl RowTable {
         });
         let rows = self.rows().filter(|row| row.keyspace == KeyspaceId::SESSIONS);
         let sessions = rows.filter_map(|row| Session::from_row(&row).unwrap());
-        StateMachine::new(applied, sessions, limits)
+        StateMachine::new(KEYSPACE, applied, sessions, limits)
     }
 }
 
@@ -86,7 +86,6 @@ impl InMemoryReplica {
         let mut batch = ApplyBatch::default();
         let mut overlay = self.table.clone();
         let mut replies = Vec::new();
-        let already_dropped = self.machine.applied_state().dropped.clone();
         for entry in entries {
             let applied = self.machine.apply(entry, &overlay).unwrap();
             overlay.merge(applied.rows.clone());
@@ -94,12 +93,6 @@ impl InMemoryReplica {
             replies.push(applied.reply);
         }
         self.table.merge(batch.into_rows(self.machine.applied_state().to_row()));
-        // Remove the rows of only those keyspaces that this batch dropped, not of keyspaces dropped
-        // earlier. That way, if a later batch wrongly writes a row to a dropped keyspace, the row
-        // remains and tests can detect it.
-        self.table.remove_keyspaces(
-            self.machine.applied_state().dropped.difference(&already_dropped).copied(),
-        );
         replies
     }
 
@@ -151,6 +144,7 @@ pub(super) fn live_user_values(table: &RowTable) -> ModelValues {
 /// A client session in the reference model, with its cached replies.
 #[derive(Clone, Debug, Default)]
 struct ModelSession {
+    started_ms: u64,
     last_used: Revision,
     acknowledged: u64,
     replies: BTreeMap<u64, CommandReply>,
@@ -169,8 +163,8 @@ pub(super) struct ReferenceModel {
     revision: Revision,
     limits: SessionLimits,
     sessions: BTreeMap<ClientId, ModelSession>,
-    expired_sessions: BTreeSet<ClientId>,
-    dropped: BTreeSet<KeyspaceId>,
+    /// The start times of all expired sessions.
+    expired_sessions: BTreeSet<u64>,
 }
 
 impl ReferenceModel {
@@ -183,7 +177,6 @@ impl ReferenceModel {
             limits,
             sessions: BTreeMap::new(),
             expired_sessions: BTreeSet::new(),
-            dropped: BTreeSet::new(),
         }
     }
 
@@ -214,8 +207,8 @@ impl ReferenceModel {
         let expired = self.values.iter().filter(|(_, value)| value.is_expired(revision));
         self.expired_values.extend(expired.map(|(row_key, _)| row_key.clone()));
         self.values.retain(|_, value| !value.is_expired(revision));
-        if let Some(keyspace) = find_internal_keyspace(&command.operation) {
-            let detail = format!("keyspace {} is reserved for internal use", keyspace.0);
+        if let Some(keyspace) = find_other_keyspace(&command.operation, KEYSPACE) {
+            let detail = format!("the group does not replicate keyspace {}", keyspace.0);
             return CommandReply::Rejected(WriteRejection::Malformed { detail });
         }
         if let Some(reply) = command.session.and_then(|tag| self.cached_reply_or_session_error(tag))
@@ -223,27 +216,40 @@ impl ReferenceModel {
             return reply;
         }
         let reply = match &command.operation {
-            Operation::Write(ops) => match self.execute_transaction(ops, command.max_value_bytes) {
-                Ok(results) => {
-                    CommandReply::Written { revision: self.reply_revision(ops), results }
+            Operation::Write(ops) => {
+                let start_ms = command.ttl_start_ms.max(revision.wall_ms());
+                let ops: Vec<TxnOp> = ops.iter().map(|op| resolve_ttl(op, start_ms)).collect();
+                match self.execute_transaction(&ops, command.max_value_bytes) {
+                    Ok(results) => {
+                        CommandReply::Written { revision: self.reply_revision(&ops), results }
+                    }
+                    Err(rejection) => CommandReply::Rejected(rejection),
                 }
-                Err(rejection) => CommandReply::Rejected(rejection),
-            },
-            _ => CommandReply::Written { revision, results: Vec::new() },
+            }
+            _ => CommandReply::without_results(revision),
         };
         if let Some(tag) = command.session {
             self.cache_reply(tag, reply.clone());
         }
         match command.operation {
-            Operation::ExpireSessions { idle_since } => {
+            Operation::ExpireSessions { idle_since, max_bytes } => {
                 let bound = idle_since.0.min(revision.0);
                 self.expire_sessions(|session| session.last_used.0 < bound);
-            }
-            Operation::DropKeyspace { keyspace } => {
-                self.dropped.insert(keyspace);
-                self.values.retain(|(id, _), _| *id != keyspace);
+                while let Some(oldest) = self.oldest_session_use().filter(|at| *at < revision)
+                    && self.sessions.len() * SESSION_OVERHEAD_BYTES
+                        + self.total_cached_reply_bytes()
+                        > max_bytes as usize
+                {
+                    self.expire_sessions(|session| session.last_used == oldest);
+                }
             }
             Operation::Write(_) => {}
+            Operation::RaiseWatermark { .. } | Operation::HoldTombstones { .. } => {
+                unreachable!("the model keeps all tombstones")
+            }
+            Operation::ResetTime | Operation::RaiseRevision { .. } => {
+                unreachable!("the model derives the time from the revision")
+            }
         }
         reply
     }
@@ -254,6 +260,9 @@ impl ReferenceModel {
         let reject = |error| Some(CommandReply::Rejected(WriteRejection::Session(error)));
         let empty = ModelSession::default();
         let session = self.sessions.get(&tag.client);
+        if let Some(session) = session.filter(|session| session.started_ms != tag.started_ms) {
+            return reject(SessionError::StartChanged { started_ms: session.started_ms });
+        }
         if let Some(reply) = session.and_then(|session| session.replies.get(&sequence)) {
             return Some(reply.clone());
         }
@@ -264,8 +273,19 @@ impl ReferenceModel {
         if sequence > acknowledged + SESSION_WINDOW {
             return reject(SessionError::WindowExceeded { sequence, acknowledged });
         }
-        if session.is_none() && self.expired_sessions.contains(&tag.client) {
-            return reject(SessionError::Unknown { sequence });
+        if session.is_some() {
+            return None;
+        }
+        let started_ms = tag.started_ms;
+        let now_ms = self.revision.wall_ms();
+        let earliest_ms = self.expired_sessions.last().map_or(1, |latest| latest + 1);
+        let latest_ms = earliest_ms.max(now_ms + MAX_START_LEAD_MS);
+        let usable_start_ms = if now_ms < earliest_ms { latest_ms } else { now_ms };
+        if started_ms < earliest_ms {
+            return reject(SessionError::Unknown { sequence, usable_start_ms });
+        }
+        if started_ms > latest_ms {
+            return reject(SessionError::StartInFuture { started_ms, usable_start_ms });
         }
         None
     }
@@ -275,6 +295,7 @@ impl ReferenceModel {
     fn cache_reply(&mut self, tag: SessionTag, reply: CommandReply) {
         let reply = reply.truncated_to_fit(self.limits.max_reply_bytes);
         let session = self.sessions.entry(tag.client).or_default();
+        session.started_ms = tag.started_ms;
         session.last_used = self.revision;
         session.acknowledged = session.acknowledged.max(tag.acknowledged);
         session.replies.insert(tag.sequence, reply);
@@ -284,9 +305,13 @@ impl ReferenceModel {
             && (self.sessions.len() > self.limits.max_sessions
                 || self.total_cached_reply_bytes() > self.limits.max_replies_bytes)
         {
-            let oldest = self.sessions.values().map(|session| session.last_used).min();
+            let oldest = self.oldest_session_use();
             self.expire_sessions(|session| Some(session.last_used) == oldest);
         }
+    }
+
+    fn oldest_session_use(&self) -> Option<Revision> {
+        self.sessions.values().map(|session| session.last_used).min()
     }
 
     fn total_cached_reply_bytes(&self) -> usize {
@@ -297,7 +322,7 @@ impl ReferenceModel {
 
     fn expire_sessions(&mut self, should_expire: impl Fn(&ModelSession) -> bool) {
         let expiring = self.sessions.iter().filter(|(_, session)| should_expire(session));
-        self.expired_sessions.extend(expiring.map(|(client, _)| *client));
+        self.expired_sessions.extend(expiring.map(|(_, session)| session.started_ms));
         self.sessions.retain(|_, session| !should_expire(session));
     }
 
@@ -306,16 +331,13 @@ impl ReferenceModel {
         &mut self,
         ops: &[TxnOp],
         max_bytes: u32,
-    ) -> Result<Vec<TxnOpResult>, WriteRejection> {
+    ) -> Result<TxnOpResults, WriteRejection> {
         let before =
             (self.values.clone(), self.last_changed_at.clone(), self.expired_values.clone());
-        let results = ops.iter().enumerate().map(|(op_index, op)| {
-            if self.dropped.contains(&op.keyspace) {
-                let keyspace = op.keyspace;
-                return Err(WriteRejection::KeyspaceDropped { op_index, keyspace });
-            }
-            self.execute_op(op_index, op, u64::from(max_bytes))
-        });
+        let results = ops
+            .iter()
+            .enumerate()
+            .map(|(op_index, op)| self.execute_op(op_index, op, u64::from(max_bytes)));
         let results = results.collect();
         if Result::is_err(&results) {
             (self.values, self.last_changed_at, self.expired_values) = before;
@@ -395,6 +417,12 @@ impl ReferenceModel {
     }
 }
 
+/// Replaces a TTL that counts from `start_ms` with the equivalent expiry time.
+fn resolve_ttl(op: &TxnOp, start_ms: u64) -> TxnOp {
+    let Action::SetTtl(ttl_ms) = op.action else { return op.clone() };
+    TxnOp { action: Action::SetExpiry(Some(Expiry(start_ms + ttl_ms))), ..op.clone() }
+}
+
 /// Computes the effect of `action` on a key, assuming that the action's condition holds. Returns
 /// the key's new content, followed by the values of the `count` and `elements` fields of the
 /// `TxnOpResult`.
@@ -420,6 +448,7 @@ fn action_outcome(
         }
         Action::Check(_) | Action::Read => current,
         Action::SetExpiry(expiry) => current.map(|(bytes, is_set, _)| (bytes, is_set, *expiry)),
+        Action::SetTtl(_) => unreachable!("TTLs are resolved to expiry times first"),
         Action::Add(delta) => {
             let digits = bytes.map_or("0".to_owned(), |raw| String::from_utf8(raw).unwrap());
             let number: i64 = digits.parse().map_err(|_| ValueError::NotAnInteger)?;
@@ -446,7 +475,8 @@ fn action_outcome(
 fn condition_holds(expect: &Precondition, value: Option<&ModelValue>, changed: Revision) -> bool {
     match expect {
         Precondition::Absent => value.is_none(),
-        Precondition::AbsentSince(revision) => value.is_none() && changed == *revision,
+        Precondition::AbsentSince(revision) => value.is_none() && changed <= *revision,
+        Precondition::UnmodifiedSince(revision) => changed <= *revision,
         Precondition::Present => value.is_some(),
         Precondition::Revision(revision) => value.is_some_and(|value| value.modified == *revision),
         Precondition::Value(bytes) => value.is_some_and(|value| value.content.0 == *bytes),

@@ -9,9 +9,12 @@ use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 
-use super::model::{InMemoryReplica, ReferenceModel, RowTable, live_user_values};
+use super::model::{InMemoryReplica, KEYSPACE, ReferenceModel, RowTable, live_user_values};
 use super::*;
 use crate::group::command::{SessionTag, SetUpdate};
+use crate::group::rejection::SessionError;
+use crate::group::session_watermarks::MAX_START_LEAD_MS;
+use crate::group::verification::RowCondition;
 use crate::raft::membership::Membership;
 use crate::types::{ClientId, Expiry, ReplicaId, Term};
 
@@ -29,6 +32,7 @@ fn any_precondition() -> impl Strategy<Value = Precondition> {
         Just(Precondition::Present),
         (0..60_u64).prop_map(|revision| Precondition::Revision(Revision(revision))),
         any_value().prop_map(Precondition::Value),
+        (0..60_u64).prop_map(|revision| Precondition::UnmodifiedSince(Revision(revision))),
         prop_oneof![Just(0), 0..60_u64]
             .prop_map(|revision| Precondition::AbsentSince(Revision(revision))),
     ]
@@ -53,33 +57,37 @@ fn any_txn_op() -> impl Strategy<Value = TxnOp> {
         2 => (-2..3_i64).prop_map(Action::Add),
         2 => any_set_update().prop_map(Action::UpdateSet),
         2 => option::of((0..4_u64).prop_map(Expiry)).prop_map(Action::SetExpiry),
+        1 => (0..3_u64).prop_map(Action::SetTtl),
     ];
-    (1..4_u32, select(&["a", "b", "c"][..]), action).prop_map(|(keyspace, key, action)| TxnOp {
-        keyspace: KeyspaceId(keyspace),
-        key: Key::from(key),
-        action,
-    })
+    // A few operations name a keyspace that the group does not replicate.
+    let keyspace = prop_oneof![60 => Just(KEYSPACE), 1 => Just(KeyspaceId::GROUP)];
+    (keyspace, select(&["a", "b", "c", "d", "e"][..]), action)
+        .prop_map(|(keyspace, key, action)| TxnOp { keyspace, key: Key::from(key), action })
 }
 
 fn any_operation() -> impl Strategy<Value = Operation> {
-    let internal = Operation::DropKeyspace { keyspace: KeyspaceId::GROUP };
     prop_oneof![
-        30 => vec(any_txn_op(), 0..4).prop_map(Operation::Write),
-        2 => (0..70_u64).prop_map(|at| Operation::ExpireSessions { idle_since: Timestamp(at) }),
-        1 => (2..4_u32).prop_map(|id| Operation::DropKeyspace { keyspace: KeyspaceId(id) }),
-        1 => Just(internal),
+        30 => vec(any_txn_op(), 0..4).prop_map(|ops| Operation::Write(ops.into())),
+        2 => (0..70_u64, 0..5000_u64).prop_map(|(at, max_bytes)| {
+            Operation::ExpireSessions { idle_since: Timestamp(at), max_bytes }
+        }),
     ]
 }
 
 fn any_session_tag() -> impl Strategy<Value = SessionTag> {
     let sequence = prop_oneof![20 => 0..7_u64, 1 => 60..80_u64];
     let acknowledged = prop_oneof![5 => Just(0), 2 => 0..5_u64];
-    (1..6_u64, sequence, acknowledged).prop_map(|(client, sequence, acknowledged)| SessionTag {
-        client: ClientId(client),
-        sequence,
-        acknowledged,
-        request: None,
-    })
+    // A few commands have an inconsistent start time, which may be in the future.
+    let delay_ms = prop_oneof![20 => Just(0), 1 => 0..2 * MAX_START_LEAD_MS];
+    (1..9_u64, delay_ms, sequence, acknowledged).prop_map(
+        |(client, delay_ms, sequence, acknowledged)| SessionTag {
+            client: ClientId(client),
+            started_ms: client + delay_ms,
+            sequence,
+            acknowledged,
+            request: None,
+        },
+    )
 }
 
 fn any_command() -> impl Strategy<Value = Command> {
@@ -93,6 +101,7 @@ fn any_command() -> impl Strategy<Value = Command> {
     )
         .prop_map(|(timestamp, session, operation)| Command {
             timestamp: Timestamp(timestamp),
+            ttl_start_ms: timestamp % 3,
             max_value_bytes: 8,
             session,
             operation,
@@ -147,12 +156,14 @@ fn any_commands_from_valid_sessions() -> impl Strategy<Value = Vec<Command>> {
             let acknowledged = sequence.saturating_sub(1 + lag);
             let client = ClientId(client);
             let sequence = *sequence;
-            let session = SessionTag { client, sequence, acknowledged, request: None };
+            let session =
+                SessionTag { client, started_ms: 1, sequence, acknowledged, request: None };
             Command {
                 timestamp: Timestamp(number * 1000),
+                ttl_start_ms: 0,
                 max_value_bytes: 8,
                 session: Some(session),
-                operation: Operation::Write(ops),
+                operation: Operation::Write(ops.into()),
             }
         });
         commands.collect()
@@ -176,11 +187,16 @@ fn apply_and_record_history(entries: &[Entry]) -> (Vec<Vec<Row>>, Vec<RowTable>)
     (outcomes, tables)
 }
 
-/// Applies `entries` to a new replica and returns the keyspaces that they dropped.
-fn dropped_keyspaces(entries: &[Entry]) -> Vec<KeyspaceId> {
-    let mut replica = InMemoryReplica::new(LIMITS);
-    replica.apply_batch(entries);
-    replica.machine.applied_state().dropped.iter().copied().collect()
+/// Adds a page of at most one row to the verification scan, and returns whether it is complete.
+fn scan_next_row(replica: &mut InMemoryReplica) -> bool {
+    let cursor = replica.machine.verification().scan_cursor();
+    let is_next = |row: &Row| row.keyspace == KEYSPACE && Some(&row.key) > cursor;
+    let mut page = DigestPage::default();
+    if let Some(Row { key, record, .. }) = replica.table.rows().find(is_next) {
+        page.rows.insert(key.clone(), Some(StateDigest::of_record(&key, &record)));
+        page.last = Some(key);
+    }
+    replica.machine.add_scan_page(page)
 }
 
 proptest! {
@@ -197,6 +213,43 @@ proptest! {
             let known: Vec<ClientId> = known.map(|session| session.id.client).collect();
             prop_assert_eq!(known, model.clients_with_sessions());
         }
+    }
+
+    /// Scans one key at a time while entries are applied. Without a loss, no scan may fail. After
+    /// a value has been lost, every later scan must fail, even if the key is written again.
+    #[test]
+    fn scan_during_writes_fails_exactly_after_a_loss(
+        entries in any_log(),
+        pages in vec(0..3_usize, 40),
+        loss in option::of(any::<(Index, Index)>()),
+    ) {
+        let mut replica = InMemoryReplica::new(LIMITS);
+        let mut expected = RowCondition::Intact;
+        for (at, entry) in entries.iter().enumerate() {
+            replica.apply_batch(std::slice::from_ref(entry));
+            let values: Vec<_> = live_user_values(&replica.table).into_keys().collect();
+            if let Some((when, which)) = &loss
+                && when.index(entries.len()) == at
+                && !values.is_empty()
+            {
+                replica.table.0.remove(which.get(&values));
+                replica.machine = replica.table.restore_state_machine(LIMITS);
+                expected = RowCondition::Corrupt;
+            }
+            for _ in 0..pages[at] {
+                if scan_next_row(&mut replica) {
+                    prop_assert_eq!(replica.machine.verification().condition(), expected);
+                }
+            }
+        }
+        while !scan_next_row(&mut replica) {}
+        prop_assert_eq!(replica.machine.verification().condition(), expected);
+        // After a restart, the sessions come from their stored rows.
+        replica.machine = replica.table.restore_state_machine(LIMITS);
+        while !scan_next_row(&mut replica) {}
+        prop_assert_eq!(replica.machine.accept_stored_rows(), expected == RowCondition::Corrupt);
+        while !scan_next_row(&mut replica) {}
+        prop_assert_eq!(replica.machine.verification().condition(), RowCondition::Intact);
     }
 
     #[test]
@@ -274,11 +327,9 @@ proptest! {
         });
         let mut merged = RowTable::default();
         merged.merge(rows);
-        merged.remove_keyspaces(dropped_keyspaces(&entries));
         prop_assert_eq!(Some(&merged), tables.last());
         let machine = merged.restore_state_machine(LIMITS);
         merged.merge(outcomes.concat());
-        merged.remove_keyspaces(dropped_keyspaces(&entries));
         prop_assert_eq!(Some(&merged), tables.last());
         prop_assert_eq!(merged.restore_state_machine(LIMITS), machine);
     }
@@ -305,7 +356,6 @@ proptest! {
             snapshot.merge(row);
         }
         snapshot.merge(outcomes[from..to].concat());
-        snapshot.remove_keyspaces(dropped_keyspaces(&entries[..to]));
         prop_assert_eq!(&snapshot, &tables[to]);
 
         let mut restored = InMemoryReplica { machine: snapshot.restore_state_machine(LIMITS), table: snapshot };

@@ -2,13 +2,14 @@ mod value_types;
 
 use bytes::Bytes;
 
-use super::model::{InMemoryReplica, live_user_values};
+use super::model::{InMemoryReplica, KEYSPACE, live_user_values};
 use super::*;
 use crate::group::command::SessionTag;
+use crate::group::rejection::SessionError;
+use crate::group::session_watermarks::MAX_START_LEAD_MS;
 use crate::raft::membership::Membership;
 use crate::types::{ClientId, ReplicaId, Term};
 
-const KEYSPACE: KeyspaceId = KeyspaceId(1);
 /// The maximum value size that test commands allow.
 const MAX_BYTES: u32 = 10;
 
@@ -26,11 +27,11 @@ fn txn_op(key: &str, action: Action) -> TxnOp {
 
 fn command_at(timestamp: u64, operation: Operation) -> Command {
     let timestamp = Timestamp(timestamp);
-    Command { timestamp, max_value_bytes: MAX_BYTES, session: None, operation }
+    Command { timestamp, max_value_bytes: MAX_BYTES, ..Command::new(operation) }
 }
 
 fn write_command(timestamp: u64, ops: Vec<TxnOp>) -> Command {
-    command_at(timestamp, Operation::Write(ops))
+    command_at(timestamp, Operation::Write(ops.into()))
 }
 
 fn put_op(key: &str, value: &str) -> TxnOp {
@@ -50,7 +51,7 @@ fn txn_op_result(existed: bool, created: Option<u64>, value_bytes: u64) -> TxnOp
 }
 
 fn written_reply(revision: u64, results: Vec<TxnOpResult>) -> CommandReply {
-    CommandReply::Written { revision: Revision(revision), results }
+    CommandReply::Written { revision: Revision(revision), results: results.into() }
 }
 
 /// Builds the reply for a failed condition. `current` is the key's value, followed by the revisions
@@ -228,6 +229,29 @@ fn failed_condition_returns_current_value() {
 }
 
 #[test]
+fn conditions_do_not_depend_on_whether_a_tombstone_behind_the_watermark_is_stored() {
+    let mut kept = new_replica();
+    for (revision, key) in [(10, "k"), (20, "other")] {
+        kept.apply_command(&write_command(revision, vec![put_op(key, "v")]));
+        kept.apply_command(&write_command(revision + 5, vec![txn_op(key, Action::Delete)]));
+    }
+    kept.apply_command(&Command::new(Operation::RaiseWatermark { watermark: Revision(99) }));
+    let tombstones = kept.machine.applied_state().tombstones.clone();
+    assert_eq!(tombstones.watermark, Revision(25), "the revision of the latest tombstone");
+    let mut removed = kept.clone();
+    removed.table.0.retain(|_, record| !tombstones.is_removed(record));
+    for (since, holds) in [(5, false), (15, false), (24, false), (25, true), (26, true)] {
+        for condition in [Precondition::AbsentSince, Precondition::UnmodifiedSince] {
+            let check = txn_op("k", Action::Check(condition(Revision(since))));
+            let command = write_command(30, vec![check]);
+            let reply = kept.apply_command(&command);
+            assert_eq!(reply, removed.apply_command(&command));
+            assert_eq!(matches!(reply, CommandReply::Written { .. }), holds, "since {since}");
+        }
+    }
+}
+
+#[test]
 fn oversized_value_is_rejected() {
     let cases = [
         (Action::Put(bytes("0123456789a")), 11),
@@ -294,14 +318,6 @@ fn transaction_is_atomic() {
 }
 
 #[test]
-fn keyspaces_are_isolated() {
-    let mut replica = replica_with_initial_state(InitialState::Value);
-    let elsewhere = TxnOp { keyspace: KeyspaceId(2), ..check_op("k", Precondition::Absent) };
-    let reply = replica.apply_command(&write_command(30, vec![elsewhere]));
-    assert_eq!(reply, written_reply(30, vec![txn_op_result(false, None, 0)]));
-}
-
-#[test]
 fn revisions_increase_and_follow_timestamps() {
     let mut replica = new_replica();
     let revision = |replica: &InMemoryReplica| replica.machine.applied_state().revision.0;
@@ -315,6 +331,41 @@ fn revisions_increase_and_follow_timestamps() {
     assert_eq!(revision(&replica), 103);
     replica.apply_command(&write_command(500, vec![]));
     assert_eq!(revision(&replica), 500);
+}
+
+#[test]
+fn raising_the_revision_affects_later_versions_but_not_the_time() {
+    let mut replica = new_replica();
+    let floor = Timestamp::from_wall_ms(1_000_000).0;
+    // A lower floor and an impossibly high one only take the next revision.
+    for floor in [floor, 5, u64::MAX] {
+        replica
+            .apply_command(&command_at(100, Operation::RaiseRevision { floor: Revision(floor) }));
+    }
+    replica.apply_command(&write_command(200, vec![put_op("k", "1")]));
+    assert_eq!(read_from_replica(&replica, "k"), expected_value(floor + 3, floor + 3, "1"));
+    assert_eq!(replica.machine.applied_state().time_ms, Timestamp(200).wall_ms());
+}
+
+#[test]
+fn raising_the_revision_rejects_sessions_that_the_backup_can_contain() {
+    const BACKUP_MS: u64 = 50_000;
+    const NOW_MS: u64 = 60_000;
+    let now = Timestamp::from_wall_ms(NOW_MS).0;
+    let mut replica = new_replica();
+    let floor = Revision(Timestamp::from_wall_ms(BACKUP_MS).0);
+    replica.apply_command(&command_at(now, Operation::RaiseRevision { floor }));
+    replica.machine = replica.table.restore_state_machine(SessionLimits::default());
+    let mut write_in_session = |started_ms| {
+        let session = Some(session_tag(started_ms, 1));
+        replica.apply_command(&Command { session, ..write_command(now, vec![put_op("k", "1")]) })
+    };
+    for started_ms in [1, BACKUP_MS, BACKUP_MS + MAX_START_LEAD_MS] {
+        let unknown = SessionError::Unknown { sequence: 1, usable_start_ms: NOW_MS };
+        assert_eq!(write_in_session(started_ms), CommandReply::Rejected(unknown.into()));
+    }
+    let reply = write_in_session(BACKUP_MS + MAX_START_LEAD_MS + 1);
+    assert!(matches!(reply, CommandReply::Written { .. }), "{reply:?}");
 }
 
 #[test]
@@ -353,7 +404,7 @@ fn malformed_command_is_rejected_with_reason() {
     let unknown = "a command has format version 4, which this binary does not support";
     let cases = [
         (vec![], "unexpected end of data"),
-        (vec![1, 2], "unexpected end of data"),
+        (vec![3, 2], "unexpected end of data"),
         (vec![4, 0], unknown),
     ];
     for (bytes, detail) in
@@ -368,37 +419,20 @@ fn malformed_command_is_rejected_with_reason() {
 }
 
 #[test]
-fn internal_keyspaces_are_not_accessible() {
+fn other_keyspaces_are_not_accessible() {
     let mut replica = new_replica();
-    for keyspace in [KeyspaceId::SESSIONS, KeyspaceId::GROUP, KeyspaceId(u32::MAX)] {
+    for keyspace in [KeyspaceId(2), KeyspaceId::SESSIONS, KeyspaceId::GROUP, KeyspaceId(u32::MAX)] {
         let ops = vec![put_op("k", "v"), TxnOp { keyspace, ..put_op("applied", "v") }];
-        for operation in [Operation::Write(ops), Operation::DropKeyspace { keyspace }] {
-            let reply = replica.apply_command(&command_at(1, operation));
-            let detail = format!("keyspace {} is reserved for internal use", keyspace.0);
-            assert_eq!(reply, CommandReply::Rejected(WriteRejection::Malformed { detail }));
-        }
+        let reply = replica.apply_command(&write_command(1, ops));
+        let detail = format!("the group does not replicate keyspace {}", keyspace.0);
+        assert_eq!(reply, CommandReply::Rejected(WriteRejection::Malformed { detail }));
     }
     assert_eq!(replica.table.0.len(), 1, "only the applied state row is written");
-    assert!(replica.machine.applied_state().dropped.is_empty());
-}
-
-#[test]
-fn dropped_keyspace_rejects_writes() {
-    let mut replica = replica_with_initial_state(InitialState::Value);
-    let reply =
-        replica.apply_command(&command_at(30, Operation::DropKeyspace { keyspace: KEYSPACE }));
-    assert_eq!(reply, written_reply(30, vec![]));
-    assert_eq!(live_user_values(&replica.table).len(), 0);
-    let other = TxnOp { keyspace: KeyspaceId(2), ..put_op("k", "v") };
-    let late = write_command(40, vec![other.clone(), put_op("k", "late")]);
-    let rejection = WriteRejection::KeyspaceDropped { op_index: 1, keyspace: KEYSPACE };
-    assert_eq!(replica.apply_command(&late), CommandReply::Rejected(rejection));
-    let reply = replica.apply_command(&write_command(50, vec![other]));
-    assert_eq!(reply, written_reply(50, vec![txn_op_result(false, Some(50), 1)]));
 }
 
 fn session_tag(client: u64, sequence: u64) -> SessionTag {
-    SessionTag { client: ClientId(client), sequence, acknowledged: 0, request: None }
+    let started_ms = client;
+    SessionTag { client: ClientId(client), started_ms, sequence, acknowledged: 0, request: None }
 }
 
 #[test]
@@ -458,8 +492,13 @@ fn expired_session_rejects_commands() {
     replica.apply_command(&session_command(1, 1));
     replica.apply_command(&session_command(2, 1));
     assert_eq!(replica.machine.sessions.len(), 1);
+    // The rejection must survive the removal of the tombstone, a restart and a forced recovery.
+    replica.table.0.retain(|_, record| record.value.is_some());
+    replica.machine = replica.table.restore_state_machine(limits);
+    replica.machine.start_next_generation(BTreeMap::new(), Timestamp(0));
     for sequence in [1, 2] {
-        let rejection = SessionError::Unknown { sequence }.into();
+        let usable_start_ms = MAX_START_LEAD_MS;
+        let rejection = SessionError::Unknown { sequence, usable_start_ms }.into();
         assert_eq!(
             replica.apply_command(&session_command(1, sequence)),
             CommandReply::Rejected(rejection)
@@ -475,13 +514,14 @@ fn expire_sessions_command_does_not_expire_its_own_session() {
         session: Some(session_tag(client, 1)),
         ..command_at(timestamp, operation)
     };
-    replica.apply_command(&session_command(1, 10, Operation::Write(vec![])));
-    replica.apply_command(&session_command(2, 20, Operation::Write(vec![])));
-    assert_eq!(replica.machine.oldest_session_last_used_revision(), Some(Revision(10)));
-    replica.apply_command(&command_at(30, Operation::ExpireSessions { idle_since: Timestamp(20) }));
-    assert_eq!(replica.machine.oldest_session_last_used_revision(), Some(Revision(20)));
-    let expire_all = Operation::ExpireSessions { idle_since: Timestamp(1000) };
+    replica.apply_command(&session_command(1, 10, Operation::Write(SmallVec::new())));
+    replica.apply_command(&session_command(2, 20, Operation::Write(SmallVec::new())));
+    assert_eq!(replica.machine.session_usage().unwrap().oldest_use, Revision(10));
+    let expire = Operation::ExpireSessions { idle_since: Timestamp(20), max_bytes: u64::MAX };
+    replica.apply_command(&command_at(30, expire));
+    assert_eq!(replica.machine.session_usage().unwrap().oldest_use, Revision(20));
+    let expire_all = Operation::ExpireSessions { idle_since: Timestamp(1000), max_bytes: 0 };
     replica.apply_command(&session_command(3, 40, expire_all));
-    assert_eq!(replica.machine.oldest_session_last_used_revision(), Some(Revision(40)));
+    assert_eq!(replica.machine.session_usage().unwrap().oldest_use, Revision(40));
     assert_eq!(replica.machine.sessions.len(), 1);
 }

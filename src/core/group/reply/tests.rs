@@ -5,7 +5,6 @@ use proptest::sample::select;
 
 use super::*;
 use crate::group::rejection::{SessionError, ValueError};
-use crate::types::KeyspaceId;
 
 fn any_txn_op_result() -> impl Strategy<Value = TxnOpResult> {
     let previous = prop_oneof![3 => Just(None), 1 => option::of(vec(any::<u8>(), 0..40))];
@@ -54,12 +53,15 @@ fn any_rejection() -> impl Strategy<Value = WriteRejection> {
         (0..100_usize, numbers()).prop_map(|(op_index, (bytes, max_bytes))| {
             WriteRejection::ValueTooLarge { op_index, bytes, max_bytes }
         }),
-        (0..100_usize, any::<u32>()).prop_map(|(op_index, keyspace)| {
-            WriteRejection::KeyspaceDropped { op_index, keyspace: KeyspaceId(keyspace) }
-        }),
         (0..100_usize, select(&ValueError::ALL[..]))
             .prop_map(|(op_index, problem)| WriteRejection::WrongValue { op_index, problem }),
-        any::<u64>().prop_map(|sequence| SessionError::Unknown { sequence }.into()),
+        numbers().prop_map(|(sequence, usable_start_ms)| {
+            SessionError::Unknown { sequence, usable_start_ms }.into()
+        }),
+        numbers().prop_map(|(started_ms, usable_start_ms)| {
+            SessionError::StartInFuture { started_ms, usable_start_ms }.into()
+        }),
+        any::<u64>().prop_map(|started_ms| SessionError::StartChanged { started_ms }.into()),
         any::<u64>().prop_map(|sequence| SessionError::Reused { sequence }.into()),
         numbers().prop_map(|(sequence, acknowledged)| {
             SessionError::Acknowledged { sequence, acknowledged }.into()
@@ -74,7 +76,7 @@ fn any_rejection() -> impl Strategy<Value = WriteRejection> {
 /// Generates an arbitrary reply.
 pub(in crate::group) fn any_reply() -> impl Strategy<Value = CommandReply> {
     let written = (any::<u64>(), vec(any_txn_op_result(), 0..5)).prop_map(|(revision, results)| {
-        CommandReply::Written { revision: Revision(revision), results }
+        CommandReply::Written { revision: Revision(revision), results: results.into() }
     });
     prop_oneof![written, any_rejection().prop_map(CommandReply::Rejected)]
 }
@@ -82,6 +84,7 @@ pub(in crate::group) fn any_reply() -> impl Strategy<Value = CommandReply> {
 proptest! {
     #[test]
     fn reply_round_trips(reply in any_reply()) {
+        prop_assert_eq!(reply.encoded_len(), reply.encode().len());
         prop_assert_eq!(CommandReply::decode(&reply.encode()), Ok(reply));
     }
 
@@ -145,7 +148,8 @@ fn truncated_rejection_keeps_revisions_and_omits_value() {
 
 #[test]
 fn reply_truncation_drops_values_before_operation_results() {
-    let written = |results| CommandReply::Written { revision: Revision(7), results };
+    let written =
+        |results: Vec<_>| CommandReply::Written { revision: Revision(7), results: results.into() };
     let op_result = |previous| TxnOpResult { existed: true, previous, ..TxnOpResult::default() };
     let full = written(vec![op_result(Some(Bytes::from_static(&[7; 100])))]);
     assert_eq!(full.clone().truncated_to_fit(50), written(vec![op_result(None)]));
@@ -165,7 +169,8 @@ fn reply_encoding_is_stable() {
         expires_at: Some(Expiry(6)),
         ..minimal.clone()
     };
-    let reply = CommandReply::Written { revision: Revision(7), results: vec![minimal, full] };
+    let reply =
+        CommandReply::Written { revision: Revision(7), results: vec![minimal, full].into() };
     let expected = [
         // The format version, the kind, the revision and the number of results.
         &[1, 1, 7, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0][..],

@@ -1,3 +1,4 @@
+use bytes::Bytes;
 use proptest::collection::btree_map;
 use proptest::prelude::*;
 
@@ -6,12 +7,12 @@ use crate::group::command::{Action, Command, Operation, TxnOp};
 use crate::group::rejection::WriteRejection;
 use crate::group::reply::TxnOpResult;
 use crate::group::reply::tests::any_reply;
-use crate::types::{Key, Record};
+use crate::types::Key;
 
 const CLIENT: ClientId = ClientId(9);
 
 fn session_tag(sequence: u64, acknowledged: u64) -> SessionTag {
-    SessionTag { client: CLIENT, sequence, acknowledged, request: None }
+    SessionTag { client: CLIENT, started_ms: 1, sequence, acknowledged, request: None }
 }
 
 fn tag_for_first_command(client: u64) -> SessionTag {
@@ -19,12 +20,19 @@ fn tag_for_first_command(client: u64) -> SessionTag {
 }
 
 fn written_reply(revision: u64) -> CommandReply {
-    CommandReply::Written { revision: Revision(revision), results: Vec::new() }
+    CommandReply::without_results(Revision(revision))
 }
 
 impl SessionTable {
     pub(in crate::group) fn len(&self) -> usize {
         self.sessions.len()
+    }
+
+    /// Caches a reply, and discards the watermarks of any evicted sessions.
+    fn record_reply(&mut self, tag: SessionTag, reply: &CommandReply, at: Revision) -> EntryRows {
+        let mut changed = EntryRows::new();
+        self.cache_reply(tag, reply, at, &mut SessionWatermarks::default(), &mut changed);
+        changed
     }
 }
 
@@ -37,7 +45,7 @@ fn empty_table(limits: SessionLimits) -> SessionTable {
 fn table_with_executed_commands(commands: &[(u64, u64)]) -> SessionTable {
     let mut table = empty_table(SessionLimits::default());
     for (revision, (sequence, acknowledged)) in (10..).step_by(10).zip(commands) {
-        table.cache_reply(
+        table.record_reply(
             session_tag(*sequence, *acknowledged),
             &written_reply(revision),
             Revision(revision),
@@ -100,8 +108,9 @@ fn tag_with_fingerprint(user: &str, key: &str, session: SessionTag) -> SessionTa
     let action = Action::GetAndSet(Bytes::from_static(b"v"));
     let op = TxnOp { keyspace: KeyspaceId(5), key: Key::from(key), action };
     let session = Some(session);
-    let operation = Operation::Write(vec![op]);
-    let mut command = Command { timestamp: Timestamp(1), max_value_bytes: 9, session, operation };
+    let operation = Operation::Write([op].into());
+    let mut command =
+        Command { timestamp: Timestamp(1), max_value_bytes: 9, session, ..Command::new(operation) };
     command.set_fingerprint(user);
     command.session.expect("the command has a session")
 }
@@ -109,7 +118,7 @@ fn tag_with_fingerprint(user: &str, key: &str, session: SessionTag) -> SessionTa
 #[test]
 fn session_belongs_to_one_user_and_cached_reply_to_one_request() {
     let mut table = empty_table(SessionLimits::default());
-    table.cache_reply(
+    table.record_reply(
         tag_with_fingerprint("root", "boss", session_tag(1, 0)),
         &written_reply(10),
         Revision(10),
@@ -128,7 +137,7 @@ fn session_belongs_to_one_user_and_cached_reply_to_one_request() {
     // must open a separate session and leave the first user's session unchanged.
     let foreign = tag_with_fingerprint("helpdesk", "boss", session_tag(60, 59));
     assert_eq!(table.check_command(foreign), Ok(SessionDecision::Open));
-    table.cache_reply(foreign, &written_reply(20), Revision(20));
+    table.record_reply(foreign, &written_reply(20), Revision(20));
     assert_eq!(
         table.check_command(tag_with_fingerprint("root", "boss", session_tag(1, 0))),
         duplicate
@@ -151,7 +160,7 @@ fn retry_is_detected_while_auth_is_being_enabled() {
     let pairs = [(anonymous, authenticated), (anonymous, unhashed), (authenticated, unhashed)];
     for (first, retry) in pairs.into_iter().chain(pairs.map(|(first, retry)| (retry, first))) {
         let mut table = empty_table(SessionLimits::default());
-        table.cache_reply(first, &written_reply(10), Revision(10));
+        table.record_reply(first, &written_reply(10), Revision(10));
         assert_eq!(
             table.check_command(retry),
             Ok(SessionDecision::Duplicate(written_reply(10))),
@@ -159,13 +168,15 @@ fn retry_is_detected_while_auth_is_being_enabled() {
         );
         let next = SessionTag { sequence: 2, ..retry };
         assert_eq!(table.check_command(next), Ok(SessionDecision::Execute), "{next:?}");
+        table.record_reply(next, &written_reply(20), Revision(20));
+        assert_eq!(table.len(), 1, "all replies of a session must expire together");
     }
 }
 
 #[test]
 fn reused_sequence_number_is_detected_with_auth_disabled() {
     let mut table = empty_table(SessionLimits::default());
-    table.cache_reply(
+    table.record_reply(
         tag_with_fingerprint("", "boss", session_tag(1, 0)),
         &written_reply(10),
         Revision(10),
@@ -182,7 +193,7 @@ fn replies_are_cached_for_every_sequence_number_in_the_window() {
             table.check_command(session_tag(sequence, 0)),
             Ok(SessionDecision::Execute | SessionDecision::Open)
         ));
-        table.cache_reply(session_tag(sequence, 0), &written_reply(sequence), Revision(sequence));
+        table.record_reply(session_tag(sequence, 0), &written_reply(sequence), Revision(sequence));
     }
     for sequence in 1..=SESSION_WINDOW {
         let repeated = table.check_command(session_tag(sequence, 0));
@@ -196,7 +207,7 @@ fn replies_are_cached_for_every_sequence_number_in_the_window() {
 #[test]
 fn stale_acknowledgment_is_ignored() {
     let mut table = table_with_executed_commands(&[(1, 0), (5, 4)]);
-    table.cache_reply(session_tag(6, 2), &written_reply(70), Revision(70));
+    table.record_reply(session_tag(6, 2), &written_reply(70), Revision(70));
     let error = SessionError::Acknowledged { sequence: 3, acknowledged: 4 };
     assert_eq!(table.check_command(session_tag(3, 0)), Err(error));
 }
@@ -205,24 +216,25 @@ fn stale_acknowledgment_is_ignored() {
 fn least_recently_used_session_is_evicted() {
     let mut table = empty_table(SessionLimits { max_sessions: 3, ..SessionLimits::default() });
     for client in 1..=3 {
-        table.cache_reply(tag_for_first_command(client), &written_reply(client), Revision(client));
+        table.record_reply(tag_for_first_command(client), &written_reply(client), Revision(client));
     }
     let retry = SessionTag { sequence: 2, ..tag_for_first_command(1) };
-    assert!(expired_clients(&table.cache_reply(retry, &written_reply(4), Revision(4))).is_empty());
-    let rows = table.cache_reply(tag_for_first_command(4), &written_reply(5), Revision(5));
+    assert!(expired_clients(&table.record_reply(retry, &written_reply(4), Revision(4))).is_empty());
+    let rows = table.record_reply(tag_for_first_command(4), &written_reply(5), Revision(5));
     assert_eq!(expired_clients(&rows), [2], "session 1 was used more recently");
     assert!(rows.iter().all(|row| Revision::from_version(row.record.version) == Some(Revision(5))));
-    assert_eq!((table.len(), table.lru_session_revision()), (3, Some(Revision(3))));
+    let usage = table.usage().unwrap();
+    assert_eq!((usage.count, usage.oldest_use), (3, Revision(3)));
 }
 
 #[test]
 fn total_size_of_cached_replies_is_limited() {
-    let bytes = encode_cached_reply(None, &written_reply(1)).len();
+    let bytes = CachedReply { request: None, reply: written_reply(1) }.encoded_len();
     let limits = SessionLimits { max_replies_bytes: 3 * bytes, ..SessionLimits::default() };
     let mut table = empty_table(limits);
     for client in 1..=3 {
         assert!(
-            expired_clients(&table.cache_reply(
+            expired_clients(&table.record_reply(
                 tag_for_first_command(client),
                 &written_reply(client),
                 Revision(client)
@@ -231,7 +243,7 @@ fn total_size_of_cached_replies_is_limited() {
         );
     }
     assert_eq!(
-        expired_clients(&table.cache_reply(
+        expired_clients(&table.record_reply(
             tag_for_first_command(4),
             &written_reply(4),
             Revision(4)
@@ -240,11 +252,11 @@ fn total_size_of_cached_replies_is_limited() {
     );
     for sequence in 2..=5 {
         let tag = SessionTag { sequence, ..tag_for_first_command(4) };
-        table.cache_reply(tag, &written_reply(sequence), Revision(sequence + 3));
+        table.record_reply(tag, &written_reply(sequence), Revision(sequence + 3));
     }
     assert_eq!(table.len(), 1, "the session in use is kept even above the limit");
     let tag = SessionTag { sequence: 6, acknowledged: 5, ..tag_for_first_command(4) };
-    table.cache_reply(tag, &written_reply(9), Revision(9));
+    table.record_reply(tag, &written_reply(9), Revision(9));
     assert_eq!(table.replies_bytes, bytes, "acknowledged replies are discarded");
 }
 
@@ -264,7 +276,7 @@ fn large_reply_is_truncated_in_cache() {
         CommandReply::Rejected(WriteRejection::ConditionFailed { op_index: 0, current })
     };
     let result = TxnOpResult { existed: true, ..TxnOpResult::default() };
-    let many = CommandReply::Written { revision: Revision(3), results: vec![result; 50] };
+    let many = CommandReply::Written { revision: Revision(3), results: vec![result; 50].into() };
     let small = rejection(Some(vec![7; 50]));
     let cases = [
         (rejection(Some(vec![7; 101])), rejection(None)),
@@ -273,7 +285,7 @@ fn large_reply_is_truncated_in_cache() {
     ];
     for (original, cached) in cases {
         let mut table = empty_table(limits);
-        table.cache_reply(session_tag(1, 0), &original, Revision(5));
+        table.record_reply(session_tag(1, 0), &original, Revision(5));
         assert_eq!(table.check_command(session_tag(1, 0)), Ok(SessionDecision::Duplicate(cached)));
     }
 }
@@ -283,12 +295,13 @@ fn idle_sessions_expire_oldest_first_in_batches() {
     let mut table = empty_table(SessionLimits::default());
     let count = MAX_EXPIRED_PER_ENTRY as u64 + 3;
     for client in 1..=count {
-        table.cache_reply(tag_for_first_command(client), &written_reply(client), Revision(client));
+        table.record_reply(tag_for_first_command(client), &written_reply(client), Revision(client));
     }
     let late = Revision(count + 1);
-    let rows = table.expire_idle_sessions(Timestamp(count), late);
+    let mut watermarks = SessionWatermarks::default();
+    let rows = table.expire_sessions(Timestamp(count), u64::MAX, late, &mut watermarks);
     assert_eq!(expired_clients(&rows), (1..=MAX_EXPIRED_PER_ENTRY as u64).collect::<Vec<_>>());
-    let rows = table.expire_idle_sessions(Timestamp(count), late);
+    let rows = table.expire_sessions(Timestamp(count), u64::MAX, late, &mut watermarks);
     assert_eq!(
         expired_clients(&rows),
         [count - 2, count - 1],
@@ -302,8 +315,31 @@ fn idle_sessions_expire_oldest_first_in_batches() {
     assert_eq!(
         table.check_command(expired),
         Ok(SessionDecision::Open),
-        "the table does not check for tombstones"
+        "the table does not check the watermarks"
     );
+    assert!(watermarks.check_new_session(expired, 0).is_err());
+}
+
+#[test]
+fn oldest_sessions_expire_until_table_fits() {
+    let mut table = empty_table(SessionLimits::default());
+    for client in 1..=4 {
+        table.record_reply(tag_for_first_command(client), &written_reply(1), Revision(client));
+    }
+    let half = table.estimated_bytes() / 2;
+    let watermarks = &mut SessionWatermarks::default();
+    let rows = table.expire_sessions(Timestamp(0), half, Revision(5), watermarks);
+    assert_eq!(expired_clients(&rows), [1, 2]);
+    assert!(table.expire_sessions(Timestamp(0), half, Revision(6), watermarks).is_empty());
+}
+
+#[test]
+fn start_time_of_a_session_cannot_change() {
+    let table = table_with_executed_commands(&[(1, 0)]);
+    for sequence in [1, 2] {
+        let tag = SessionTag { started_ms: 2, ..session_tag(sequence, 0) };
+        assert_eq!(table.check_command(tag), Err(SessionError::StartChanged { started_ms: 1 }));
+    }
 }
 
 fn any_session() -> impl Strategy<Value = Session> {
@@ -312,15 +348,17 @@ fn any_session() -> impl Strategy<Value = Session> {
     let id = id.prop_map(|(client, user)| SessionId { client: ClientId(client), user });
     (id, 0..1000_u64, 0..1000_u64, 0..1000_u64, replies).prop_map(
         |(id, opened, open_for, acknowledged, replies)| {
-            let cache = |(at, reply): (u64, CommandReply)| {
-                (acknowledged + at, encode_cached_reply(None, &reply))
-            };
+            let mut cached = CachedReplies::default();
+            for (at, reply) in replies {
+                cached.insert(acknowledged + at, &CachedReply { request: None, reply });
+            }
             Session {
                 id,
+                started_ms: 1,
                 opened: Revision(opened),
                 last_used: Revision(opened + open_for),
                 acknowledged,
-                replies: replies.into_iter().map(cache).collect(),
+                replies: cached,
             }
         },
     )
@@ -362,10 +400,10 @@ proptest! {
         // The corrupted row may still decode. In that case, looking up each of its cached replies
         // must not panic.
         if let Ok(Some(session)) = read {
-            for sequence in session.replies.keys() {
+            for (sequence, _) in session.replies.iter() {
                 let _ = session.check_command(SessionTag {
                     client: session.id.client,
-                    ..session_tag(*sequence, 0)
+                    ..session_tag(sequence, 0)
                 });
             }
         }
@@ -380,7 +418,7 @@ proptest! {
         let mut rows = BTreeMap::new();
         for (revision, (client, reply)) in (1..).zip(clients) {
             let tag = SessionTag { sequence: revision, ..tag_for_first_command(client) };
-            let changed = table.cache_reply(tag, &reply, Revision(revision));
+            let changed = table.record_reply(tag, &reply, Revision(revision));
             rows.extend(changed.into_iter().map(|row| (row.key.clone(), row)));
         }
         let sessions = rows.values().filter_map(|row| Session::from_row(row).unwrap());

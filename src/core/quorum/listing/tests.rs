@@ -164,7 +164,7 @@ fn any_replica_rows() -> impl Strategy<Value = BTreeMap<u8, u64>> {
 }
 
 fn single_byte_key(number: u8) -> Key {
-    Key(Bytes::copy_from_slice(&[number]))
+    Key::new(&[number])
 }
 
 /// Lists a replica's rows above `after`, at most `max_rows` of them.

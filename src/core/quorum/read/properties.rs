@@ -416,6 +416,7 @@ prop_compose! {
             seen: None,
             at_least: seen.then(|| record_at_timestamp(at_least).version),
             blocking_repair,
+            version_only: false,
             hedge_after: hedge.then(|| Duration::from_millis(10)),
             deadline: DEADLINE,
         }

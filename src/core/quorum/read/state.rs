@@ -71,7 +71,8 @@ impl ReadQuorum {
     /// the version of the newest record is known, without its value, or if the records received so
     /// far do not cover the client's causal context.
     pub(super) fn needs_full_record(&self) -> bool {
-        (self.newest.is_some() && self.newest_record().is_none()) || self.setup.seen.is_some()
+        let lacks_value = self.newest.is_some() && self.newest_record().is_none();
+        (lacks_value && !self.setup.version_only) || self.setup.seen.is_some()
     }
 
     /// Returns true if a pending request for the full value may still return the newest record.
@@ -106,8 +107,8 @@ impl ReadQuorum {
     pub(super) fn nodes_matching(
         &self,
         predicate: impl Fn(&ReadReplicaState) -> bool,
-    ) -> Vec<NodeId> {
-        self.replicas.iter().filter(|replica| predicate(replica)).map(|r| r.node).collect()
+    ) -> impl Iterator<Item = NodeId> {
+        self.replicas.iter().filter(move |replica| predicate(replica)).map(|r| r.node)
     }
 
     /// Merges the version or full record that a replica returned into the newest version and record

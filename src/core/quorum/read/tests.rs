@@ -128,6 +128,7 @@ fn start_read(setup: &str) -> ScriptedRead {
         merge: MergeStrategy::Lww,
         seen: None,
         blocking_repair: setup.contains("blocking"),
+        version_only: false,
         second_owners: script::first_number_after_keyword(setup, "first").map(|first_set_len| {
             TransferOwnerSet {
                 first_set_len: first_set_len as usize,

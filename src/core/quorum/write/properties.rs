@@ -96,6 +96,16 @@ impl WriteModel {
 
     fn check_response(&mut self, response: Result<WriteSuccess, WriteError>) {
         assert!(self.response.is_none(), "the write responded twice");
+        if let Err((_, Some(_))) = &response {
+            let transfer = self.setup.next_owners.as_ref();
+            let owners = transfer.map_or(self.setup.primaries.len(), |next| next.first_set_len);
+            let current = self.setup.primaries.iter().take(owners);
+            let may_serve = current.filter(|primary| !self.superseded.contains(&primary.node));
+            assert!(
+                2 * may_serve.count() <= owners,
+                "a retry is allowed although a majority may have served the write"
+            );
+        }
         match &response {
             Ok(success) => self.check_success(success),
             Err((RequestError::QuorumUnavailable { .. }, _)) => assert!(self.sent.is_empty()),
@@ -254,7 +264,7 @@ prop_compose! {
         let primary = |(at, reachable): (usize, &bool)| {
             PrimaryReplica { node: NodeId(at as u64 + 1), reachable: *reachable }
         };
-        let primaries: Vec<PrimaryReplica> = reachable.iter().enumerate().map(primary).collect();
+        let primaries: ReplicaList<_> = reachable.iter().enumerate().map(primary).collect();
         let next_owners = moves.map(|(current, shared, required)| {
             let first_set_len = current.min(primaries.len());
             let owners = primaries.iter().skip(first_set_len.saturating_sub(shared)).map(|p| p.node);
@@ -266,6 +276,7 @@ prop_compose! {
             fallbacks: (0..fallbacks).map(|at| NodeId(100 + at)).collect(),
             required,
             sloppy,
+            is_version_fetched: false,
             deadline: DEADLINE,
         }
     }

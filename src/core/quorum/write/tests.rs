@@ -25,7 +25,6 @@ impl ScriptedStateMachine for WriteQuorum {
             "late-ack" => {
                 self.on_ack(script::parse_node(words.next()), VersionRank::Newest, DEADLINE)
             }
-            "later" => self.on_tick(now + SUPERSEDED_GRACE_PERIOD),
             _ => panic!("unknown event: {event}"),
         }
     }
@@ -45,10 +44,10 @@ impl ScriptedStateMachine for WriteQuorum {
             ),
             WriteEffect::Respond(Err((error, None))) => script::format_error(&error),
             WriteEffect::Respond(Err((error, Some(newer)))) => {
-                let by = format!("by {}", newer.timestamp.0);
-                script::format_error(&error)
-                    .replace("timeout", "superseded")
-                    .replace("unknown", &by)
+                let RequestError::QuorumFailed { received, required, .. } = error else {
+                    panic!("unexpected error for a superseded write: {error}")
+                };
+                format!("superseded {received}/{required} by {}", newer.timestamp.0)
             }
         })
     }
@@ -76,16 +75,20 @@ fn version_at(timestamp: u64) -> Version {
 }
 
 fn start_write(setup: &str) -> WriteQuorum {
+    WriteQuorum::new(parse_write_params(setup), Moment(0))
+}
+
+fn parse_write_params(setup: &str) -> WriteParams {
     let fallbacks = script::numbers_after_keyword(setup, "fallbacks");
-    let setup = WriteParams {
+    WriteParams {
         next_owners: parse_next_owners(setup),
         primaries: script::parse_primaries(setup),
         fallbacks: fallbacks.into_iter().map(|n| NodeId(n.unsigned_abs())).collect(),
         required: script::first_number_after_keyword(setup, "w").expect("w") as u32,
         sloppy: setup.contains("sloppy"),
+        is_version_fetched: setup.contains("fetched"),
         deadline: DEADLINE,
-    };
-    WriteQuorum::new(setup, Moment(0))
+    }
 }
 
 /// Parses the partition's next owners from a script's setup line. For example, `current 3 next 2 3
@@ -162,19 +165,78 @@ fn write_at_level_all_must_be_newest_version_only_on_majority() {
 }
 
 #[test]
-fn superseded_write_does_not_wait_for_slow_replicas() {
+fn write_that_a_majority_may_have_served_is_not_retried() {
     run_write_script(
         "primaries 1 2 3 w 2 > send 1; send 2; send 3
          ack 1 below:7 > -
-         later > -
          ack 2 > -
-         later > superseded 1/2 by 7
-         deadline > hint 3; done",
+         tick > -
+         deadline > hint 3; timeout 1/2 unknown; done",
     );
     run_write_script(
         "primaries 1 2 -3 w 2 > send 1; send 2
          ack 1 > hint 3
-         ack 2 below:7 > superseded 1/2 by 7; done",
+         ack 2 below:7 > failed 1/2 unknown [2:Superseded]; done",
+    );
+    run_write_script(
+        "primaries 1 2 3 w 2 > send 1; send 2; send 3
+         ack 1 unknown > -
+         ack 2 below:7 > -
+         ack 3 > failed 1/2 unknown [1:NotServing 2:Superseded]; done",
+    );
+    run_write_script(
+        "primaries 1 2 3 4 5 w 2 current 3 next 3 4 5 cw 2 > send 1; send 2; send 3; send 4; send 5
+         ack 1 below:7 > -
+         ack 2 below:7 > -
+         ack 4 > -
+         ack 5 > failed 0/2 unknown [1:Superseded 2:Superseded]",
+    );
+}
+
+#[test]
+fn write_above_fetched_version_ignores_newer_versions() {
+    run_write_script(
+        "primaries 1 2 -3 w 2 fetched > send 1; send 2
+         ack 1 below:7 > hint 3
+         ack 2 below:7 > ok [1 2] hinted [3]; done",
+    );
+}
+
+#[test]
+fn version_is_fetched_only_if_replies_may_be_inconclusive() {
+    let cases = [
+        ("primaries 1 2 3 w 2", false),
+        ("primaries 1 2 3 w 3", false),
+        ("primaries 1 2 -3 w 2", true),
+        ("primaries 1 2 9 w 2", true),
+        ("primaries 1 2 -3 w 3", false),
+        ("primaries 1 2 -3 w 1", false),
+        ("primaries 1 -2 -3 w 1", true),
+        ("primaries 1 2 -3 fallbacks 4 w 2 sloppy", false),
+        ("primaries 1 2 3 4 w 2 current 3 next 2 3 4 cw 2", true),
+    ];
+    for (setup, expected) in cases {
+        let is_responsive = |node| node != NodeId(9);
+        assert_eq!(
+            parse_write_params(setup).needs_version_fetch(is_responsive),
+            expected,
+            "{setup}"
+        );
+    }
+}
+
+#[test]
+fn write_is_retried_once_no_majority_can_serve_it() {
+    run_write_script(
+        "primaries 1 2 -3 w 2 > send 1; send 2
+         ack 1 below:9 > hint 3
+         ack 2 below:7 > superseded 0/2 by 9; done",
+    );
+    run_write_script(
+        "primaries 1 2 3 w 1 > send 1; send 2; send 3
+         ack 1 below:7 > -
+         ack 2 below:7 > superseded 0/1 by 7
+         ack 3 > done",
     );
     run_write_script(
         "primaries 1 2 w 2 > send 1; send 2

@@ -8,6 +8,13 @@ fn confirmed_reads_at_index(tokens: &[u64], index: u64) -> Vec<ConfirmedRead> {
     tokens.iter().map(|&token| ConfirmedRead { token, index: LogIndex(index) }).collect()
 }
 
+/// Returns the reads that a quorum's response to heartbeat round `round` confirms.
+fn confirm(queue: &mut ReadQueue, round: u64) -> Vec<ConfirmedRead> {
+    let mut confirmed = Vec::new();
+    queue.confirm_reads_through_round(round, &mut confirmed);
+    confirmed
+}
+
 fn queue_with_reads(tokens: &[u64]) -> ReadQueue {
     let mut queue = ReadQueue::default();
     tokens.iter().for_each(|&token| queue.push(token));
@@ -21,17 +28,17 @@ fn waiting_reads_share_one_heartbeat_round_and_read_index() {
     let mut queue = queue_with_reads(&[1, 2]);
     assert!(queue.needs_heartbeat_round() && queue.assign_waiting_reads_to_round(7, LogIndex(40)));
     assert!(!queue.needs_heartbeat_round() && !queue.is_empty());
-    assert_eq!(queue.confirm_reads_through_round(7), confirmed_reads_at_index(&[1, 2], 40));
+    assert_eq!(confirm(&mut queue, 7), confirmed_reads_at_index(&[1, 2], 40));
     assert!(queue.is_empty());
-    assert_eq!(queue.confirm_reads_through_round(7), []);
+    assert_eq!(confirm(&mut queue, 7), []);
 }
 
 #[test]
 fn earlier_heartbeat_round_does_not_confirm_read() {
     let mut queue = queue_with_reads(&[1]);
     queue.assign_waiting_reads_to_round(7, LogIndex(40));
-    assert_eq!(queue.confirm_reads_through_round(6), []);
-    assert_eq!(queue.confirm_reads_through_round(8), confirmed_reads_at_index(&[1], 40));
+    assert_eq!(confirm(&mut queue, 6), []);
+    assert_eq!(confirm(&mut queue, 8), confirmed_reads_at_index(&[1], 40));
 }
 
 #[test]
@@ -45,12 +52,12 @@ fn reads_arriving_during_a_heartbeat_round_wait_for_the_next() {
         "a batch is already in flight"
     );
     assert_eq!(
-        queue.confirm_reads_through_round(8),
+        confirm(&mut queue, 8),
         confirmed_reads_at_index(&[1], 40),
         "reads 2 and 3 arrived after round 7 started"
     );
     assert!(queue.needs_heartbeat_round() && queue.assign_waiting_reads_to_round(9, LogIndex(42)));
-    assert_eq!(queue.confirm_reads_through_round(9), confirmed_reads_at_index(&[2, 3], 42));
+    assert_eq!(confirm(&mut queue, 9), confirmed_reads_at_index(&[2, 3], 42));
 }
 
 #[test]
@@ -60,7 +67,7 @@ fn heartbeat_round_started_before_read_does_not_confirm_it() {
         !queue.needs_heartbeat_round() && !queue.assign_waiting_reads_to_round(7, LogIndex(40))
     );
     queue.push(1);
-    assert_eq!(queue.confirm_reads_through_round(7), [], "the read arrived after round 7 started");
+    assert_eq!(confirm(&mut queue, 7), [], "the read arrived after round 7 started");
 }
 
 #[test]
@@ -70,7 +77,7 @@ fn take_all_returns_every_pending_read() {
     queue.push(3);
     assert_eq!(queue.take_all(), [1, 2, 3]);
     assert!(queue.is_empty());
-    assert_eq!((queue.confirm_reads_through_round(9), queue.take_all()), (vec![], vec![]));
+    assert_eq!((confirm(&mut queue, 9), queue.take_all()), (vec![], vec![]));
 }
 
 /// One randomly generated operation on the read queue.
@@ -117,7 +124,7 @@ proptest! {
                 }
                 ReadQueueStep::Confirm(before) => {
                     let confirmed = round.saturating_sub(before);
-                    for ConfirmedRead { token, index } in queue.confirm_reads_through_round(confirmed) {
+                    for ConfirmedRead { token, index } in confirm(&mut queue, confirmed) {
                         let arrival_round = arrivals.remove(&token).expect("each read is served once");
                         let read_round = index.0 / 10;
                         prop_assert!(arrival_round < read_round && read_round <= confirmed);

@@ -68,6 +68,18 @@ fn append_ack_waits_for_disk_write() {
 }
 
 #[test]
+fn messages_that_wait_for_a_stalled_write_are_bounded() {
+    let mut raft = follower_with_write_in_flight();
+    for round in 1..=10_000 {
+        step_with_message(&mut raft, 3, 2, heartbeat_body(round, 0));
+    }
+    let waiting = &raft.outbox.after_next_write;
+    assert_eq!(waiting.len(), 256);
+    let newest = Body::HeartbeatReply { round: 10_000, last: LogIndex(2) };
+    assert_eq!(waiting.last().map(|message| &message.body), Some(&newest));
+}
+
+#[test]
 fn replies_unrelated_to_in_flight_write_are_sent_immediately() {
     let mut raft = follower_with_write_in_flight();
     step_with_message(&mut raft, 2, 1, heartbeat_body(3, 0));
@@ -117,6 +129,19 @@ fn entries_received_during_a_disk_write_are_persisted_by_the_next() {
     assert_eq!(ready.write.unwrap().entries, [entry(3, 1)]);
     raft.advance();
     assert_eq!(message_bodies(&raft.ready().messages), [&accepted_append_reply(3)]);
+}
+
+#[test]
+fn appends_that_share_a_disk_write_are_acknowledged_once() {
+    let mut raft = follower_with_write_in_flight();
+    for index in 3..=5 {
+        let append = append_request_body(log_position(index - 1, 1), vec![entry(index, 1)], 0);
+        step_with_message(&mut raft, 2, 1, append);
+    }
+    raft.advance();
+    assert_eq!(message_bodies(&raft.ready().messages), [&accepted_append_reply(2)]);
+    raft.advance();
+    assert_eq!(message_bodies(&raft.ready().messages), [&accepted_append_reply(5)]);
 }
 
 #[test]

@@ -43,6 +43,22 @@ fn vote_is_granted_once_per_term_to_up_to_date_log() {
     }
 }
 
+#[test]
+fn first_election_is_retried_on_every_tick_for_a_limited_time() {
+    let mut raft = replica_with_membership_and_log(membership(&[1, 2, 3], &[]), &[]);
+    raft.start_first_election();
+    let limit = 2 * test_raft_options().election_ticks;
+    for tick in 0..=limit {
+        raft.tick(tick);
+        assert_eq!(run_until_idle(&mut raft).len(), 2, "a pre-vote for each peer at tick {tick}");
+    }
+    assert!(raft.next_timer_deadline() > limit + 1);
+
+    let mut raft = replica_with_membership_and_log(membership(&[1, 2, 3], &[]), &[1]);
+    raft.start_first_election();
+    assert_eq!(run_until_idle(&mut raft), [], "the group has had a leader before");
+}
+
 /// A message with an implausibly high term must be ignored, because adopting a term close to
 /// `u64::MAX` would prevent all future elections.
 #[test]

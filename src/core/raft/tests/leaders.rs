@@ -237,6 +237,21 @@ fn leader_with_quorum_does_not_step_down() {
     assert!(raft.is_leader());
 }
 
+/// Regression test: a follower whose round trip exceeded the heartbeat interval was never probed
+/// again after a lost probe, and so never caught up.
+#[test]
+fn lost_probe_is_retried_after_a_late_heartbeat_response() {
+    let (mut raft, term) = established_leader(&[1]);
+    raft.tick(raft.next_timer_deadline());
+    run_until_idle(&mut raft);
+    let mut respond_to_earlier_round = || {
+        let body = Body::HeartbeatReply { round: 1, last: LogIndex(1) };
+        summarize_appends(&deliver_and_collect_replies(&mut raft, 3, term, body))
+    };
+    assert_eq!(respond_to_earlier_round(), [(3, 1, 1)]);
+    assert_eq!(respond_to_earlier_round(), [], "one retry per heartbeat interval");
+}
+
 #[test]
 fn proposal_is_rejected_by_non_leader_or_when_too_much_is_uncommitted() {
     let mut raft = replica_with_log_terms(&[1]);

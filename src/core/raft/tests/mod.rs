@@ -7,6 +7,7 @@ mod durability;
 mod elections;
 mod group;
 mod leaders;
+mod quiet;
 mod random;
 mod reads;
 mod recovery;
@@ -32,6 +33,7 @@ fn test_raft_options() -> RaftOptions {
     RaftOptions {
         election_ticks: ELECTION_TICKS,
         heartbeat_ticks: 2,
+        lease_ticks: ELECTION_TICKS,
         max_append_bytes: 200,
         max_appends_in_flight: 4,
         max_uncommitted_bytes: 10_000,

@@ -55,23 +55,3 @@ fn old_leader_steps_down_after_forced_recovery() {
     deliver_and_collect_replies(&mut previous, 4, next.term().0, heartbeat_body(1, 0));
     assert_eq!((previous.is_leader(), previous.leader()), (false, Some(id(4))));
 }
-
-#[test]
-fn log_positions_before_and_after_forced_recovery_are_distinguished() {
-    let next = log_position(450, 2).after_forced_recovery();
-    let cases = [
-        // In these cases the log starts after the position only because it was compacted. No forced
-        // recovery happened in between.
-        (log_position(0, 0), LogIndex(90_000), false),
-        (next, LogIndex(next.index.0 + 90_000), false),
-        // In these cases the position is from before a forced recovery. That must be detected
-        // whether the old log was empty, shorter than the surviving replica's, or longer.
-        (log_position(0, 0), next.index, true),
-        (log_position(300, 2), next.index, true),
-        (log_position(90_000, 3), next.index, true),
-        (next, next.after_forced_recovery().index, true),
-    ];
-    for (position, start, expected) in cases {
-        assert_eq!(position.predates_forced_recovery_of(start), expected, "{position:?} {start}");
-    }
-}

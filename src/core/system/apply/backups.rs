@@ -31,21 +31,21 @@ impl SystemState {
                     // If a later restore has taken over this keyspace, the keyspace stays marked as
                     // being restored until that later restore completes.
                     if self.backups.is_current_restore_attempt(*id, *run) {
-                        self.backups.finish_restore(*id);
+                        self.end_restore(index, *id);
                     }
                 }
-                let is_live = |id: &&KeyspaceId| {
-                    self.keyspaces.get(*id).is_some_and(|keyspace| keyspace.is_live())
-                };
-                let live = keyspaces.iter().filter(is_live);
-                self.backups.restored.extend(live.map(|id| (*id, index)));
             }
-            BackupCommand::RecordResult { destination, scheduled_ms, error } => {
-                self.backups.record_scheduled_backup_result(
-                    destination,
-                    *scheduled_ms,
-                    error.as_ref(),
-                );
+            BackupCommand::AbortRestore { keyspaces } => {
+                for name in keyspaces {
+                    let id = self.keyspace_id_by_name(name)?;
+                    if self.backups.is_restoring(id) {
+                        self.end_restore(index, id);
+                    }
+                }
+            }
+            BackupCommand::RecordResult { destination, scheduled_ms, ended_ms, error } => {
+                let result = error.clone().map_or(Ok(*ended_ms), Err);
+                self.backups.record_scheduled_backup_result(destination, *scheduled_ms, result);
             }
             BackupCommand::BackupSchedule { destination, schedule } => {
                 self.backups.set_schedule(destination, schedule.as_ref())?;
@@ -54,10 +54,16 @@ impl SystemState {
         Ok(SystemReply::BackupsChanged {})
     }
 
+    /// Opens a keyspace to clients after its restore has completed or was aborted.
+    fn end_restore(&mut self, index: LogIndex, keyspace: KeyspaceId) {
+        self.backups.finish_restore(keyspace);
+        self.backups.restored.insert(keyspace, index);
+    }
+
     /// Returns the keyspace to restore into, and creates it if needed.
     ///
     /// Restoring into an existing keyspace normally requires `--overwrite`. Resuming an unfinished
-    /// restore from the same backup does not, because the existing keys came from that backup.
+    /// restore from the same backup does not, because no client has written since it started.
     fn prepare_restore_target(
         &mut self,
         index: LogIndex,
@@ -65,16 +71,30 @@ impl SystemState {
         target: &RestoreTarget,
         backup: &String,
     ) -> Result<KeyspaceId, SystemRejection> {
-        let RestoreTarget { name, mode, merge, replication, limits, overwrite } = target;
+        let RestoreTarget {
+            name,
+            mode,
+            merge,
+            shards,
+            replication,
+            limits,
+            overwrite,
+            reinstate_grants,
+        } = target;
         let Some(existing) = self.keyspace_named(name) else {
             let options = KeyspaceOptions {
                 mode: *mode,
                 merge: *merge,
+                shards: *shards,
                 replication: *replication,
                 limits: *limits,
             };
             self.create_keyspace(index, request_id, name, options)?;
-            return self.keyspace_id_by_name(name);
+            let id = self.keyspace_id_by_name(name)?;
+            if *reinstate_grants {
+                self.access.reinstate_keyspace_grants(name, id);
+            }
+            return Ok(id);
         };
         let id = existing.id;
         let is_compatible = existing.mode == *mode && id.merge_strategy() == *merge;

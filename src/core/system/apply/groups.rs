@@ -4,15 +4,19 @@
 //! Forced recovery is for any group that has permanently lost its majority, including the system
 //! group itself. See `raft::recovery`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crate::reaping::SyncMark;
+use crate::ring::RingMember;
 use crate::system::command::{ApplyResult, SystemReply};
-use crate::system::partition_map::partition_ids;
+use crate::system::group_moves::GroupMove;
 use crate::system::placement::{GroupPlacement, allocate_replica_id};
-use crate::system::rejection::{SystemRejection, ensure};
+use crate::system::planner::{PlanScope, plan_targets};
+use crate::system::rejection::SystemRejection;
 use crate::system::state::SystemState;
-use crate::types::{Epoch, GroupId, Incarnation, LogIndex, NodeId, PartitionId, ReplicaId};
+use crate::types::{
+    Epoch, GroupId, Incarnation, KeyspaceId, LogIndex, NodeId, PartitionId, ReplicaId,
+};
 
 /// How many replica IDs and ring epochs a forced recovery of the system group skips.
 ///
@@ -28,35 +32,26 @@ const RECOVERY_ID_GAP: u64 = 1_000_000;
 const RECOVERY_KEYSPACE_GAP: u32 = 1_000;
 
 impl SystemState {
-    /// Assigns a Raft group's replicas to `nodes`.
+    /// Assigns the replicas of Raft groups to other nodes.
     ///
-    /// This is a compare-and-set: `expected_generation` must equal the version number of the
-    /// group's current placement. If the group is already assigned to exactly `nodes`, the request
-    /// succeeds without that check, so retries are idempotent.
-    pub(super) fn assign_group_to_nodes(
+    /// Each move is a compare-and-set on the generation of the group's placement, so retries have
+    /// no effect. A move is also ignored if its keyspace was dropped, one of its nodes was removed,
+    /// or the keyspace's N has changed.
+    pub(super) fn start_group_moves(
         &mut self,
         index: LogIndex,
-        group: GroupId,
-        expected_generation: u64,
-        nodes: &BTreeSet<NodeId>,
-    ) -> ApplyResult {
-        let replica_count = self.target_replica_count();
-        let placement =
-            self.groups.get_mut(&group).ok_or(SystemRejection::UnknownGroup { group })?;
-        if placement.nodes() != *nodes {
-            let requested = expected_generation;
-            let current = placement.generation;
-            if requested != current {
-                return Err(SystemRejection::StaleGeneration { group, requested, current });
+        moves: &[GroupMove],
+    ) -> SystemReply {
+        for GroupMove { group, expected_generation, nodes } in moves {
+            if let Some(placement) = self.groups.get_mut(group)
+                && placement.generation == *expected_generation
+                && nodes.len() == placement.target_nodes().len()
+                && nodes.iter().all(|node| self.members.contains_key(node))
+            {
+                placement.move_to(nodes, index, &mut self.next_replica);
             }
-            if let Some(node) = nodes.iter().find(|node| !self.members.contains_key(node)) {
-                return Err(SystemRejection::UnknownMember { node: *node });
-            }
-            let reason = format!("group {group} must have exactly {replica_count} replicas");
-            ensure(nodes.len() == replica_count, "number of nodes", nodes.len(), reason)?;
-            placement.move_to(nodes, index, &mut self.next_replica);
         }
-        Ok(SystemReply::Placed { generation: placement.generation })
+        SystemReply::Placed { generation: index.0 }
     }
 
     /// Records that each of the given Raft groups has finished moving to its assigned nodes.
@@ -71,60 +66,73 @@ impl SystemState {
             if let Some(placement) = self.groups.get_mut(group)
                 && placement.generation == *generation
             {
-                placement.converged_generation = *generation;
+                placement.mark_converged();
             }
         }
         self.finish_ring_change(false)
     }
 
-    /// Creates a Raft group for every partition, placed on the partition's owners in the current
-    /// ring. Does nothing if the groups already exist: all strong keyspaces share them, and they
-    /// remain after those keyspaces are dropped.
-    pub(super) fn create_partition_raft_groups(&mut self, index: LogIndex, factor: u32) {
-        if self.strong_factor.is_some() {
-            return;
-        }
-        self.strong_factor = Some(factor);
-        let ring = self.build_target_ring(factor);
-        for partition in partition_ids(ring.partition_count()) {
-            let nodes = ring.owners(partition);
-            let placement = GroupPlacement::create(&nodes, index, &mut self.next_replica);
-            self.groups.insert(GroupId::from_partition(partition), placement);
+    /// Creates a Raft group for every shard of a new keyspace.
+    pub(super) fn create_groups(&mut self, index: LogIndex, keyspace: KeyspaceId) {
+        for (group, target) in plan_targets(self, PlanScope::Keyspace(keyspace)) {
+            let placement = GroupPlacement::create(&target, index, &mut self.next_replica);
+            self.groups.insert(group, placement);
         }
     }
 
-    /// Moves each replica of a removed node to the next node in the partition's preference list. If
-    /// there is no such node, the group shrinks.
+    /// Plans the placement of the groups in `scope` again. Their leaders then start the moves.
+    pub(super) fn update_group_targets(&mut self, scope: PlanScope) {
+        for (group, target) in plan_targets(self, scope) {
+            if let Some(placement) = self.groups.get_mut(&group) {
+                placement.set_target(target);
+            }
+        }
+    }
+
+    /// Replaces each replica of a removed node with one on a target node of its group. If there is
+    /// no such node, the group shrinks.
+    ///
+    /// A node that the group is still moving away from is not used. It would drop its old replica,
+    /// whose vote the group may need. The group moves there once it has converged.
     pub(super) fn reassign_replicas_of_removed_node(&mut self, index: LogIndex, node: NodeId) {
-        let Some(factor) = self.strong_factor else { return };
-        let replica_count = self.target_replica_count();
-        let ring = self.build_target_ring(factor);
-        for (group, placement) in &mut self.groups {
-            if placement.replica_on(node).is_none() {
+        let ring = self.active_layout();
+        for placement in self.groups.values_mut() {
+            let mut nodes = placement.nodes();
+            if !nodes.remove(&node) {
                 continue;
             }
-            let mut nodes = placement.nodes();
-            nodes.remove(&node);
-            for next in ring.preference_list(group.partition()) {
-                if nodes.len() < replica_count {
-                    nodes.insert(next);
+            let target = placement.target_nodes();
+            for next in target.difference(&placement.former_nodes) {
+                if nodes.len() < target.len() {
+                    nodes.insert(*next);
                 }
+            }
+            if nodes.is_empty() {
+                nodes.extend(interim_node(placement, node, &ring));
             }
             placement.move_to(&nodes, index, &mut self.next_replica);
         }
     }
 
     /// Returns a group whose only replica is on the node, if there is one.
+    ///
+    /// A group that is still moving to the node does not count if it can move elsewhere, because
+    /// its former replicas have the data. Otherwise a node that fails while it receives a group
+    /// with N = 1 could never be removed. A group that is moving away from the node, or growing
+    /// from it, does count until it has converged, because its new replicas may have no data yet.
     pub(super) fn group_with_sole_replica_on(&self, node: NodeId) -> Option<GroupId> {
-        let is_sole_holder =
-            |placement: &GroupPlacement| placement.replicas.values().all(|holder| *holder == node);
+        let ring = self.active_layout();
+        let is_other_member = |other: &NodeId| *other != node && self.members.contains_key(other);
+        let is_sole_holder = |placement: &GroupPlacement| {
+            let has_other_source = placement.former_nodes.iter().any(is_other_member);
+            if placement.former_nodes.contains(&node) && !has_other_source {
+                return true;
+            }
+            let can_move_elsewhere =
+                has_other_source && interim_node(placement, node, &ring).is_some();
+            placement.replicas.values().all(|holder| *holder == node) && !can_move_elsewhere
+        };
         self.groups.iter().find(|(_, placement)| is_sole_holder(placement)).map(|(group, _)| *group)
-    }
-
-    /// Returns how many replicas each group should have: the replication factor, or the number of
-    /// nodes on the ring if that is smaller.
-    fn target_replica_count(&self) -> usize {
-        self.partition_map.target_layout().len().min(self.strong_factor.unwrap_or(0) as usize)
     }
 
     /// Starts a forced recovery of `groups` from the data on `node`. Each group comes with the
@@ -146,7 +154,8 @@ impl SystemState {
             if requested == current {
                 placement.start_forced_recovery(node, index, &mut self.next_replica);
             } else if !placement.is_recovered_from(node) {
-                return Err(SystemRejection::StaleGeneration { group, requested, current });
+                let shard = self.group_name(group);
+                return Err(SystemRejection::StaleGeneration { shard, requested, current });
             }
         }
         Ok(SystemReply::Placed { generation: index.0 })
@@ -209,4 +218,14 @@ impl SystemState {
         self.increment_epoch();
         self.reaping.discard_all_sync_reports(self.epoch);
     }
+}
+
+/// Returns a node that can hold a group in place of `removed` until the group has converged.
+fn interim_node(
+    placement: &GroupPlacement,
+    removed: NodeId,
+    ring: &[RingMember],
+) -> Option<NodeId> {
+    let mut nodes = ring.iter().map(|member| member.node);
+    nodes.find(|node| *node != removed && !placement.former_nodes.contains(node))
 }

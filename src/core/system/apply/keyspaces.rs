@@ -6,10 +6,12 @@ use crate::access::AccessCommand;
 use crate::plant;
 use crate::system::command::{ApplyResult, SystemReply};
 use crate::system::keyspace::{
-    Keyspace, MAX_DROPPED_KEYSPACES, MAX_KEYSPACES, Mode, RESERVED_KEYSPACE_NAMES,
-    ReplicationOptions, SystemLogEntryRef, check_replication, check_replication_factor,
+    Keyspace, MAX_DROPPED_KEYSPACES, MAX_KEYSPACES, MAX_TOTAL_SHARDS, Mode,
+    RESERVED_KEYSPACE_NAMES, ReplicationOptions, SystemLogEntryRef, check_replication,
+    check_replication_factor, check_shard_count,
 };
 use crate::system::limits::LimitOptions;
+use crate::system::planner::PlanScope;
 use crate::system::rejection::{SystemRejection, check_name, ensure};
 use crate::system::replication::{PreviousReplication, Replication};
 use crate::system::state::SystemState;
@@ -23,6 +25,7 @@ const MAX_RECENT_ALTERS: usize = 16;
 pub(super) struct KeyspaceOptions {
     pub(super) mode: Mode,
     pub(super) merge: MergeStrategy,
+    pub(super) shards: Option<u32>,
     pub(super) replication: ReplicationOptions,
     pub(super) limits: LimitOptions,
 }
@@ -37,7 +40,7 @@ impl SystemState {
         name: &str,
         options: KeyspaceOptions,
     ) -> ApplyResult {
-        let KeyspaceOptions { mode, merge, replication: requested, limits } = options;
+        let KeyspaceOptions { mode, merge, shards, replication: requested, limits } = options;
         if let Some(existing) =
             self.find_keyspace_id(|keyspace| keyspace.created.is_from_request(request_id))
         {
@@ -50,18 +53,20 @@ impl SystemState {
         ensure(is_merge_allowed, "merge type", merge.name(), reason)?;
         let replication = match mode {
             Mode::Quorum => requested.for_new_keyspace(self.default_replication()),
-            Mode::Strong => self.replication_for_strong_keyspace(requested)?,
+            Mode::Strong => strong_replication(requested, self.default_replication())?,
         };
         check_replication(replication)?;
-        if mode == Mode::Strong {
-            self.create_partition_raft_groups(index, replication.factor);
-        }
+        let shards = self.shard_count_for_new_keyspace(mode, shards)?;
         let id = KeyspaceId::from_parts(self.next_keyspace.number(), merge);
         self.next_keyspace = KeyspaceId(id.number() + 1);
         let created = SystemLogEntryRef { index, request_id };
         let mut keyspace = Keyspace::new(id, name.to_owned(), mode, replication, created);
         keyspace.limits = limits.apply_to(keyspace.limits);
+        keyspace.shards = shards;
         self.keyspaces.insert(id, keyspace);
+        if mode == Mode::Strong {
+            self.create_groups(index, id);
+        }
         Ok(SystemReply::Created { keyspace: id })
     }
 
@@ -83,23 +88,25 @@ impl SystemState {
         Ok(())
     }
 
-    /// Returns the replication factor (N) and the quorums (R and W) for a new strong keyspace.
-    ///
-    /// All strong keyspaces share the same Raft groups. The first one therefore determines N, and
-    /// later ones must use the same value.
-    fn replication_for_strong_keyspace(
+    /// Validates the requested shard count and applies the default. A quorum keyspace has none.
+    fn shard_count_for_new_keyspace(
         &self,
-        requested: ReplicationOptions,
-    ) -> Result<Replication, SystemRejection> {
-        let fixed = self.strong_factor;
-        let default_factor = fixed.unwrap_or(self.default_replication().factor);
-        let factor = requested.factor.unwrap_or(default_factor);
-        check_replication_factor(factor)?;
-        if let Some(fixed) = fixed {
-            check_replication_factor_matches(factor, fixed)?;
+        mode: Mode,
+        requested: Option<u32>,
+    ) -> Result<Option<u32>, SystemRejection> {
+        if mode == Mode::Quorum {
+            let reason = "only strong keyspaces have shards; omit it, or use mode strong";
+            ensure(requested.is_none(), "shards", requested.unwrap_or(0), reason)?;
+            return Ok(None);
         }
-        requested.check_quorums_are_majorities(factor)?;
-        Ok(Replication::with_majority_quorums(factor))
+        let requested = requested.unwrap_or_else(|| self.default_shard_count());
+        check_shard_count(requested)?;
+        let count = self.groups.len();
+        if count + requested as usize > MAX_TOTAL_SHARDS {
+            let max_shards = MAX_TOTAL_SHARDS;
+            return Err(SystemRejection::TooManyShards { count, requested, max_shards });
+        }
+        Ok(Some(requested))
     }
 
     /// Changes the replication settings or rate limits of a keyspace. A retry has no effect.
@@ -118,14 +125,15 @@ impl SystemState {
         let id = self.keyspace_id_by_name(name)?;
         let settled = self.partition_map.is_settled();
         if let Some(keyspace) = self.keyspaces.get_mut(&id) {
-            let replication = requested.apply_to(keyspace.replication);
-            if keyspace.mode == Mode::Strong {
-                check_replication_factor_matches(replication.factor, keyspace.replication.factor)?;
-                requested.check_quorums_are_majorities(replication.factor)?;
-            }
+            let mode = keyspace.mode;
+            let replication = match mode {
+                Mode::Quorum => requested.apply_to(keyspace.replication),
+                Mode::Strong => strong_replication(requested, keyspace.replication)?,
+            };
             check_replication(replication)?;
             let factor_changes = replication.factor != keyspace.replication.factor;
-            if factor_changes && !settled {
+            let moves_partitions = factor_changes && mode == Mode::Quorum;
+            if moves_partitions && !settled {
                 return Err(SystemRejection::PartitionsMoving {
                     action: String::from("change the replication factor"),
                 });
@@ -133,7 +141,7 @@ impl SystemState {
             // Remember the old replication factor. Each partition keeps using the old factor until
             // the transfer to its new owners is complete. This way, the new owners never serve
             // reads before they have the data.
-            let needs_transfer = factor_changes && keyspace.mode == Mode::Quorum;
+            let needs_transfer = moves_partitions;
             plant!(AddedOwnersServeImmediately, let needs_transfer = false);
             if needs_transfer {
                 let layout = self.partition_map.mark_layouts_outdated();
@@ -145,17 +153,20 @@ impl SystemState {
             keyspace.altered_by.push(request_id);
             let excess = keyspace.altered_by.len().saturating_sub(MAX_RECENT_ALTERS);
             keyspace.altered_by.drain(..excess);
-            if factor_changes {
+            if moves_partitions {
                 self.set_target_layout_to_active_members();
                 self.prune_partition_map();
                 self.invalidate_sync_marks();
+            } else if factor_changes {
+                plant!(FactorChangeIgnored, return Ok(SystemReply::Altered { keyspace: id }));
+                self.update_group_targets(PlanScope::Keyspace(id));
             }
         }
         Ok(SystemReply::Altered { keyspace: id })
     }
 
-    /// Drops a keyspace. A retry returns the original reply, even if the name has been reused. The
-    /// partitions' Raft groups are kept, even if no strong keyspace uses them anymore.
+    /// Drops a keyspace and its Raft groups. The groups of other keyspaces do not move. A retry
+    /// returns the original reply, even if the name has been reused.
     pub(super) fn drop_keyspace(
         &mut self,
         index: LogIndex,
@@ -174,7 +185,8 @@ impl SystemState {
         if let Some(keyspace) = self.keyspaces.get_mut(&id) {
             keyspace.dropped = Some(SystemLogEntryRef { index, request_id });
         }
-        self.access.remove_keyspace_grants(id);
+        self.groups.retain(|group, _| group.keyspace != id);
+        self.access.suspend_keyspace_grants(name, id);
         self.backups.finish_restore(id);
         self.backups.restored.remove(&id);
         self.prune_dropped_keyspaces();
@@ -219,10 +231,13 @@ impl SystemState {
     }
 }
 
-fn check_replication_factor_matches(requested: u32, fixed: u32) -> Result<(), SystemRejection> {
-    if requested == fixed {
-        Ok(())
-    } else {
-        Err(SystemRejection::FactorFixed { requested, current: fixed })
-    }
+/// Returns N, R and W of a strong keyspace. An unspecified N is taken from `default`.
+fn strong_replication(
+    requested: ReplicationOptions,
+    default: Replication,
+) -> Result<Replication, SystemRejection> {
+    let factor = requested.factor.unwrap_or(default.factor);
+    check_replication_factor(factor)?;
+    requested.check_quorums_are_majorities(factor)?;
+    Ok(Replication::with_majority_quorums(factor))
 }

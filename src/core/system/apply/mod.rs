@@ -35,6 +35,7 @@ impl SystemState {
     ) -> Result<(SystemState, SystemReply), SystemRejection> {
         let mut changed = self.clone();
         let reply = changed.apply_in_place(index, request)?;
+        changed.finish_forming_if_complete();
         Ok((changed, reply))
     }
 
@@ -59,14 +60,15 @@ impl SystemState {
                 self.record_sync_marks(*node, *incarnation, partitions)
             }
             SystemCommand::Retire { node } => self.retire_member(index, *node),
-            SystemCommand::Remove { node, expected_epoch } => {
-                self.remove_member(index, *node, *expected_epoch)
+            SystemCommand::Remove { node, expected_epoch, abandon_shards } => {
+                self.remove_member(index, *node, *expected_epoch, *abandon_shards)
             }
-            SystemCommand::CreateKeyspace { name, mode, merge, replication, limits } => {
+            SystemCommand::CreateKeyspace { name, mode, merge, shards, replication, limits } => {
                 let requested = replication.unwrap_or_default();
                 let options = KeyspaceOptions {
                     mode: *mode,
                     merge: *merge,
+                    shards: *shards,
                     replication: requested,
                     limits: *limits,
                 };
@@ -79,9 +81,7 @@ impl SystemState {
             SystemCommand::ReportConverged { groups } => {
                 Ok(self.record_group_moves_finished(groups))
             }
-            SystemCommand::PlaceGroup { group, expected_generation, nodes } => {
-                self.assign_group_to_nodes(index, *group, *expected_generation, nodes)
-            }
+            SystemCommand::PlaceGroups { moves } => Ok(self.start_group_moves(index, moves)),
             SystemCommand::RecoverGroups { node, groups } => {
                 self.start_forced_group_recovery(index, *node, groups)
             }
@@ -95,7 +95,7 @@ impl SystemState {
                 // An operator requests a CA rotation when secrets may have leaked, so also revoke
                 // all join tokens in that case.
                 let rotation_requested = matches!(command, AccessCommand::SetCaState(_))
-                    && self.access.ca_state().needs_rotation(|_| true);
+                    && self.access.ca_state().is_rotation_requested();
                 self.revoke_join_tokens(rotation_requested);
                 Ok(SystemReply::AccessChanged { revision })
             }
@@ -172,10 +172,19 @@ impl SystemState {
         index: LogIndex,
         node: NodeId,
         expected_epoch: Option<Epoch>,
+        abandon_shards: bool,
     ) -> ApplyResult {
         if !self.removed.contains(&node) {
             self.check_member_can_be_removed(node, expected_epoch)?;
+            if !abandon_shards && let Some(group) = self.group_with_sole_replica_on(node) {
+                return Err(SystemRejection::SoleReplica { node, shard: self.group_name(group) });
+            }
             self.delete_member(index, node);
+            let unplaced = self.groups.iter().find(|(_, placement)| placement.replicas.is_empty());
+            if let Some((group, _)) = unplaced {
+                let shard = self.group_name(*group);
+                return Err(SystemRejection::NoNodeForShard { node, shard });
+            }
             // Revoke all join tokens, because the removed node may have seen any of them and could
             // use one to enroll again.
             self.revoke_join_tokens(true);
@@ -196,7 +205,7 @@ impl SystemState {
     }
 
     /// Checks that `node` is a member and that the epoch matches. Also rejects removing the last
-    /// member, the last node on the ring, or the only replica of a Raft group.
+    /// member or the last node on the ring.
     fn check_member_can_be_removed(
         &self,
         node: NodeId,
@@ -212,10 +221,7 @@ impl SystemState {
         if self.active_layout().iter().all(|member| member.node == node) {
             return Err(SystemRejection::RingEmpty);
         }
-        match self.group_with_sole_replica_on(node) {
-            Some(group) => Err(SystemRejection::SoleReplica { node, group }),
-            None => Ok(()),
-        }
+        Ok(())
     }
 
     /// Revokes each join token whose creator is no longer allowed to create join tokens. If `all`

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::system::command::{ApplyResult, SystemReply};
 use crate::system::partition_map::{PartitionMap, RingsByFactor};
+use crate::system::planner::PlanScope;
 use crate::system::rejection::SystemRejection;
 use crate::system::state::{RingState, SystemMember, SystemState};
 use crate::types::{Epoch, Incarnation, LogIndex, NodeId, PartitionId};
@@ -173,7 +174,9 @@ impl SystemState {
         // Until a Raft group finishes its membership change, it may still use a replica on this
         // node. This is true even if the group's new placement (the nodes that should host its
         // replicas) does not include the node.
-        match self.groups.values().filter(|placement| !placement.is_converged()).count() {
+        let moving =
+            self.groups.values().filter(|placement| placement.former_nodes.contains(&node));
+        match moving.count() {
             0 => None,
             groups => {
                 Some(format!("{groups} Raft groups are still moving and may have a replica on it"))
@@ -190,10 +193,11 @@ impl SystemState {
 
     /// Sets the target layout to the currently active members, and returns whether it changed. The
     /// target layout is the member list that defines the ring to which all partitions should move.
+    /// If its members changed, the placement of all shards is planned again.
     pub(super) fn set_target_layout_to_active_members(&mut self) -> bool {
         let layout = self.active_layout();
-        if layout == *self.partition_map.target_layout() && !self.partition_map.is_target_outdated()
-        {
+        let members_changed = layout != *self.partition_map.target_layout();
+        if !members_changed && !self.partition_map.is_target_outdated() {
             return false;
         }
         let factors = self.quorum_replication_factors();
@@ -201,6 +205,9 @@ impl SystemState {
         let rings =
             |partition_map: &PartitionMap| RingsByFactor::new(partition_map, partitions, &factors);
         self.partition_map.set_target_layout(layout, rings, partitions);
+        if members_changed {
+            self.update_group_targets(PlanScope::Cluster);
+        }
         true
     }
 

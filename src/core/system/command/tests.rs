@@ -37,7 +37,11 @@ fn sample_of_every_command() -> Vec<SystemCommand> {
             partitions: BTreeMap::from([(PartitionId(5), mark)]),
         },
         SystemCommand::Retire { node: NodeId(3) },
-        SystemCommand::Remove { node: NodeId(3), expected_epoch: Some(Epoch(4)) },
+        SystemCommand::Remove {
+            node: NodeId(3),
+            expected_epoch: Some(Epoch(4)),
+            abandon_shards: false,
+        },
         create_keyspace_command(
             "orders",
             Mode::Strong,
@@ -49,15 +53,17 @@ fn sample_of_every_command() -> Vec<SystemCommand> {
             limits,
         },
         drop_keyspace_command("orders"),
-        SystemCommand::ReportConverged { groups: BTreeMap::from([(GroupId(7), 12)]) },
-        SystemCommand::PlaceGroup {
-            group: GroupId(7),
-            expected_generation: 12,
-            nodes: node_id_set([1, 2]),
+        SystemCommand::ReportConverged { groups: BTreeMap::from([(GroupId::for_test(7), 12)]) },
+        SystemCommand::PlaceGroups {
+            moves: vec![GroupMove {
+                group: GroupId::for_test(7),
+                expected_generation: 12,
+                nodes: node_id_set([1, 2]),
+            }],
         },
         SystemCommand::RecoverGroups {
             node: NodeId(1),
-            groups: BTreeMap::from([(GroupId(7), 12)]),
+            groups: BTreeMap::from([(GroupId::for_test(7), 12)]),
         },
         SystemCommand::Activate { version: ProtocolVersion(2) },
         SystemCommand::Access(AccessCommand::EnableAuth {}),
@@ -104,9 +110,11 @@ fn restore_command_encoding_is_stable() {
         name: "orders".to_owned(),
         mode: Mode::Quorum,
         merge: MergeStrategy::Set,
+        shards: None,
         replication: replication_options(Some(3), Some(2), Some(2)),
         limits: LimitOptions::default(),
         overwrite: false,
+        reinstate_grants: false,
     };
     let backup = "b".to_owned();
     let keyspaces = vec![target];

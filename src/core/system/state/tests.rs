@@ -72,10 +72,10 @@ fn state_round_trips() {
 #[test]
 fn decoding_state_with_unknown_format_fails() {
     let text = String::from_utf8(populated_state().encode()).unwrap();
-    assert!(text.starts_with(r#"{"format":1,"#));
-    let later = text.replacen(r#"{"format":1,"#, r#"{"format":2,"more":{},"#, 1);
+    assert!(text.starts_with(r#"{"format":2,"#));
+    let later = text.replacen(r#"{"format":2,"#, r#"{"format":3,"more":{},"#, 1);
     let error = SystemState::decode(later.as_bytes()).unwrap_err().to_string();
-    assert!(error.contains("has format 2, but this binary supports format 1"), "{error}");
+    assert!(error.contains("has format 3, but this binary supports format 2"), "{error}");
     let error = SystemState::decode(b"{}").unwrap_err().to_string();
     assert!(error.contains("missing field `format`"), "{error}");
 }
@@ -103,7 +103,7 @@ fn state_encoding_is_stable() {
 fn replica_belongs_to_one_incarnation_of_its_node() {
     let mut cluster = ClusterFixture::with_nodes(3);
     cluster.apply(create_strong_keyspace_command("orders", 3)).unwrap();
-    let group = GroupId(5);
+    let group = GroupId::for_test(5);
     let node = NodeId(2);
     let first = Incarnation(7);
     let voted = cluster.state.local_replica(group, node, first).unwrap();
@@ -115,7 +115,7 @@ fn replica_belongs_to_one_incarnation_of_its_node() {
     assert_eq!(cluster.state.local_replica(group, node, first), None);
     let new_replica = |group| cluster.state.local_replica(group, node, Incarnation(8)).unwrap();
     assert!(new_replica(group) > voted && new_replica(GroupId::SYSTEM) > system);
-    assert_eq!(cluster.state.local_replica(GroupId(99), node, Incarnation(8)), None);
+    assert_eq!(cluster.state.local_replica(GroupId::for_test(99), node, Incarnation(8)), None);
     assert_eq!(cluster.state.local_replica(group, NodeId(99), first), None);
 }
 
@@ -161,4 +161,16 @@ fn unused_keyspace_id_is_not_reported_as_dropped() {
     assert!(cluster.state.is_keyspace_dropped(KeyspaceId(1)));
     assert!(!cluster.state.is_keyspace_dropped(KeyspaceId::DEFAULT));
     assert!(!cluster.state.is_keyspace_dropped(KeyspaceId(2)), "the keyspace may be created later");
+}
+
+#[test]
+fn group_names_round_trip() {
+    let state = populated_state();
+    for (group, name) in [(GroupId::SYSTEM, "system"), (GroupId::for_test(7), "orders/7")] {
+        assert_eq!(state.group_name(group), name);
+        assert_eq!(state.parse_group_name(name), Some(group));
+    }
+    for name in ["", "7", "orders", "orders/8", "orders/x", "default/0", "other/0"] {
+        assert_eq!(state.parse_group_name(name), None, "{name}");
+    }
 }

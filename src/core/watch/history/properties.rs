@@ -62,7 +62,7 @@ fn rows_changed_at_index(index: u64, keys: &[(u32, u8, bool)]) -> Vec<Row> {
         let modified = Revision(index);
         let value = is_put.then(|| Bytes::from(vec![b'v'; usize::from(key) * 10]));
         let record = StoredValue { created, modified, value, ..StoredValue::default() }.to_record();
-        Row { keyspace: KeyspaceId(keyspace), key: Key(Bytes::from(vec![b'k', key])), record }
+        Row { keyspace: KeyspaceId(keyspace), key: Key::new(&[b'k', key]), record }
     };
     by_key.into_iter().map(row).collect()
 }
@@ -138,7 +138,7 @@ fn check_against_model(
         match event {
             HistoryTestAction::Applied { group, keys } => {
                 let model = &mut models[usize::from(group)];
-                model.apply_log_entry(&mut history, GroupId(group), &keys, target);
+                model.apply_log_entry(&mut history, GroupId::for_test(group), &keys, target);
             }
             HistoryTestAction::Snapshot { group, ahead } => {
                 let model = &mut models[usize::from(group)];
@@ -146,10 +146,15 @@ fn check_against_model(
                 model.skipped_through = model.applied;
                 model.last_change = model.applied;
             }
-            HistoryTestAction::Reloaded { group } => history.remove_group(GroupId(group)),
+            HistoryTestAction::Reloaded { group } => history.remove_group(GroupId::for_test(group)),
             HistoryTestAction::Polled { max_bytes } => {
                 for (number, model) in (0..).zip(&mut models) {
-                    model.poll_and_check_page(&mut history, GroupId(number), target, max_bytes);
+                    model.poll_and_check_page(
+                        &mut history,
+                        GroupId::for_test(number),
+                        target,
+                        max_bytes,
+                    );
                 }
             }
         }
@@ -161,7 +166,7 @@ fn check_against_model(
     }
     for (number, model) in (0..).zip(&mut models) {
         for _ in 0..=model.applied {
-            model.poll_and_check_page(&mut history, GroupId(number), target, 1);
+            model.poll_and_check_page(&mut history, GroupId::for_test(number), target, 1);
         }
         assert_eq!(model.received, model.entries, "group {number}, lost: {}", model.lost);
         assert_eq!(model.position, model.applied);
@@ -179,7 +184,7 @@ proptest! {
         key in proptest::option::of(0..6_u8),
     ) {
         let selection = match key {
-            Some(key) => KeySelection::Key(Key(Bytes::from(vec![b'k', key]))),
+            Some(key) => KeySelection::Key(Key::new(&[b'k', key])),
             None => KeySelection::Prefix(Bytes::from_static(b"k")),
         };
         let target = WatchTarget { keyspace: KeyspaceId(1), selection };

@@ -5,8 +5,8 @@ use crate::group::stored::StoredValue;
 use crate::types::{Key, Record};
 use crate::watch::KeySelection;
 
-const GROUP: GroupId = GroupId(3);
-const OTHER_GROUP: GroupId = GroupId(4);
+const GROUP: GroupId = GroupId::for_test(3);
+const OTHER_GROUP: GroupId = GroupId::for_test(4);
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
 const LIMITS: HistoryLimits = HistoryLimits { max_events: 4, max_bytes: 10_000 };
 

@@ -1,6 +1,8 @@
 //! Proptest strategies and encoding tests for Raft messages.
 
 use coterie_core::consistency::Consistency;
+use coterie_core::group::digest::StateDigest;
+use coterie_core::group::verification::{DigestSample, ReplicaReport, RowCondition};
 use coterie_core::message::{
     Forward, ForwardRejection, ForwardReply, GroupMessage, GroupRequest, GroupResponse,
     SnapshotChunk, SnapshotRejection, SnapshotReply,
@@ -10,7 +12,7 @@ use coterie_core::raft::membership::Membership;
 use coterie_core::raft::message::{
     Append, AppendOutcome, AppendReply, Heartbeat, Message as RaftMessage, Vote,
 };
-use coterie_core::types::{GroupId, LogIndex, ReplicaId, Term};
+use coterie_core::types::{GroupId, KeyspaceId, LogIndex, PartitionId, ReplicaId, Term};
 
 use super::*;
 
@@ -103,12 +105,17 @@ fn raft_body_strategy() -> impl Strategy<Value = Body> {
     ]
 }
 
+/// Maps any number to a valid group ID.
+fn group_from_number(number: u16) -> GroupId {
+    GroupId::new(KeyspaceId(u32::from(number / 1024) + 1), PartitionId(number % 1024))
+}
+
 fn raft_message(group: u16, [from, to, term]: [u64; 3], body: Body) -> Message {
     let from = ReplicaId(from);
     let to = ReplicaId(to);
     let term = Term(term);
     Message::Group(GroupMessage {
-        group: GroupId(group),
+        group: group_from_number(group),
         message: RaftMessage { from, to, term, body },
     })
 }
@@ -132,7 +139,7 @@ pub(super) fn forwarded_request_strategy() -> impl Strategy<Value = Message> {
     let read = (any::<u32>(), bytes_strategy(), consistency_strategy()).prop_map(
         |(keyspace, key, consistency)| GroupRequest::Read {
             keyspace: KeyspaceId(keyspace),
-            key: Key(key),
+            key: Key::from(key),
             consistency,
         },
     );
@@ -145,6 +152,7 @@ pub(super) fn forwarded_request_strategy() -> impl Strategy<Value = Message> {
     );
     let request = prop_oneof![
         bytes_strategy().prop_map(GroupRequest::Propose),
+        Just(GroupRequest::Digests),
         read,
         list,
         watch::watch_request_strategy()
@@ -152,7 +160,7 @@ pub(super) fn forwarded_request_strategy() -> impl Strategy<Value = Message> {
     (any::<(u64, u16, u32)>(), request).prop_map(|((request, group, time_left_us), ask)| {
         Message::Forward(Forward {
             request: RequestId(request),
-            group: GroupId(group),
+            group: group_from_number(group),
             time_left: Duration::from_micros(u64::from(time_left_us)),
             operation: ask,
             relay: time_left_us % 2 == 0,
@@ -169,22 +177,40 @@ fn forward_rejection_strategy() -> impl Strategy<Value = ForwardRejection> {
         Just(ForwardRejection::Expired),
         Just(ForwardRejection::Unknown),
         Just(ForwardRejection::Storage),
+        Just(ForwardRejection::TimeUnconfirmed),
+        Just(ForwardRejection::ResponseDropped),
         Just(ForwardRejection::NotServing),
     ]
 }
 
+fn replica_report_strategy() -> impl Strategy<Value = ReplicaReport> {
+    let sample = any::<[u64; 3]>().prop_map(|[index, hash, rows]| DigestSample {
+        index: LogIndex(index),
+        digest: StateDigest { hash, rows },
+    });
+    let condition = prop::sample::select(RowCondition::ALL.to_vec());
+    (any::<u64>().prop_map(ReplicaId), condition, prop::collection::vec(sample, 0..3))
+        .prop_map(|(replica, condition, samples)| ReplicaReport { replica, condition, samples })
+}
+
 pub(super) fn forward_reply_strategy() -> impl Strategy<Value = Message> {
-    let read = (prop::option::of(record_strategy()), any::<u64>())
-        .prop_map(|(record, applied)| GroupResponse::Read { record, applied: LogIndex(applied) });
+    let read = (prop::option::of(record_strategy()), any::<(u64, u64)>()).prop_map(
+        |(record, (applied, revision))| GroupResponse::Read {
+            record,
+            applied: LogIndex(applied),
+            revision: coterie_core::types::Revision(revision),
+        },
+    );
     let outcome = prop_oneof![
         bytes_strategy().prop_map(|result| Ok(GroupResponse::Proposed(result))),
         read.prop_map(Ok),
         (
             listing::list_page_strategy(),
-            prop::collection::vec(bytes_strategy().prop_map(Key), 0..3)
+            prop::collection::vec(bytes_strategy().prop_map(Key::from), 0..3)
         )
             .prop_map(|(page, sets)| Ok(GroupResponse::Listed { page, sets })),
         watch::watch_page_strategy().prop_map(|page| Ok(GroupResponse::Watched(page))),
+        replica_report_strategy().prop_map(|report| Ok(GroupResponse::Digests(report))),
         forward_rejection_strategy().prop_map(Err),
     ];
     (any::<u64>(), outcome).prop_map(|(request, outcome)| {
@@ -195,7 +221,7 @@ pub(super) fn forward_reply_strategy() -> impl Strategy<Value = Message> {
 fn snapshot_row_strategy() -> impl Strategy<Value = Row> {
     (any::<u32>(), bytes_strategy(), record_strategy()).prop_map(|(keyspace, key, record)| Row {
         keyspace: KeyspaceId(keyspace),
-        key: Key(key),
+        key: Key::from(key),
         record,
     })
 }
@@ -218,7 +244,7 @@ pub(super) fn snapshot_chunk_strategy() -> impl Strategy<Value = Message> {
         .prop_map(
             |((group, [to, from, transfer, log_start], number, checksum), start, rows)| {
                 Message::Snapshot(SnapshotChunk {
-                    group: GroupId(group),
+                    group: group_from_number(group),
                     to: ReplicaId(to),
                     from: ReplicaId(from),
                     transfer,
@@ -243,7 +269,7 @@ pub(super) fn snapshot_reply_strategy() -> impl Strategy<Value = Message> {
     ]);
     (any::<(u16, [u64; 3], u32)>(), outcome).prop_map(
         |((group, [to, from, transfer], next), outcome)| {
-            let group = GroupId(group);
+            let group = group_from_number(group);
             let to = ReplicaId(to);
             let from = ReplicaId(from);
             Message::SnapshotReply(SnapshotReply { group, to, from, transfer, next, outcome })
@@ -253,12 +279,12 @@ pub(super) fn snapshot_reply_strategy() -> impl Strategy<Value = Message> {
 
 /// Returns the number of bytes by which each additional message enlarges an encoded frame.
 fn encoded_bytes_per_message(message: impl Fn(u16) -> Message) -> usize {
-    let length = |count| encode((0..count).map(&message)).encoded_len();
+    let length = |count| encode((0..count).map(&message)).messages.len();
     (length(228) - length(128)) / 100
 }
 
 #[test]
-fn encoded_raft_heartbeat_takes_about_ten_bytes() {
+fn encoded_raft_heartbeat_takes_sixteen_bytes() {
     let commit = LogIndex(100_000);
     let beat = Heartbeat {
         commit,
@@ -270,11 +296,11 @@ fn encoded_raft_heartbeat_takes_about_ten_bytes() {
     let reply = Body::HeartbeatReply { round: 10_000, last: commit };
     assert_eq!(
         encoded_bytes_per_message(|group| raft_message(group, [1, 2, 7], Body::Heartbeat(beat))),
-        13
+        16
     );
     assert_eq!(
         encoded_bytes_per_message(|group| raft_message(group, [2, 1, 7], reply.clone())),
-        10
+        13
     );
 }
 
@@ -289,7 +315,7 @@ fn raft_entry_encoding_overhead_is_four_bytes() {
     let length = |count: u16| {
         let entries = (0..count).map(entry).collect();
         let append = Append { previous, entries, commit: LogIndex(1), round: 1 };
-        encode(std::iter::once(raft_message(1, [1, 2, 1_000], Body::Append(append)))).encoded_len()
+        encode([raft_message(1, [1, 2, 1_000], Body::Append(append))]).messages.len()
     };
     assert_eq!(length(201) - length(200), 104);
 }
@@ -304,12 +330,12 @@ fn commands_are_copied_out_of_the_frame() {
     let previous = LogPosition::default();
     let append = Append { previous, entries, commit: LogIndex(0), round: 0 };
     let frame = encode(std::iter::once(raft_message(1, [1, 2, 1], Body::Append(append))));
-    let decoded = decode(frame).unwrap().remove(0);
+    let decoded = decode(&frame).unwrap().remove(0);
     let Message::Group(GroupMessage { message: RaftMessage { body, .. }, .. }) = decoded else {
         panic!("expected a Raft message");
     };
     let Body::Append(append) = body else { panic!("expected an append") };
     let Payload::Command(copy) = &append.entries[0].payload else { panic!("expected a command") };
     assert_eq!(copy, &command);
-    assert_ne!(copy.as_ptr(), command.as_ptr());
+    assert!(!frame.messages.as_ptr_range().contains(&copy.as_ptr()));
 }

@@ -7,7 +7,7 @@ pub(super) fn list_range_strategy() -> impl Strategy<Value = ListRange> {
     (bounds, any::<(u32, u32, bool)>()).prop_map(
         |((prefix, after), (max_rows, max_bytes, keys_only))| ListRange {
             prefix,
-            after: after.map(Key),
+            after: after.map(Key::from),
             max_rows,
             max_bytes,
             keys_only,
@@ -16,9 +16,10 @@ pub(super) fn list_range_strategy() -> impl Strategy<Value = ListRange> {
 }
 
 pub(super) fn list_page_strategy() -> impl Strategy<Value = ListPage> {
-    let rows = prop::collection::vec((bytes_strategy().prop_map(Key), record_strategy()), 0..4);
+    let rows =
+        prop::collection::vec((bytes_strategy().prop_map(Key::from), record_strategy()), 0..4);
     (rows, prop::option::of(bytes_strategy()))
-        .prop_map(|(rows, reached)| ListPage { rows, reached: reached.map(Key) })
+        .prop_map(|(rows, reached)| ListPage { rows, reached: reached.map(Key::from) })
 }
 
 pub(super) fn list_request_strategy() -> impl Strategy<Value = Message> {
@@ -45,12 +46,8 @@ pub(super) fn list_reply_strategy() -> impl Strategy<Value = Message> {
 
 #[test]
 fn error_for_malformed_list_message_includes_the_field_name() {
-    let lists = vec![wire::List { partition: 70_000, ..Default::default() }];
-    let frame = wire::Frame { lists, ..Default::default() };
-    assert_eq!(decode_error_for_frame(frame), "List.partition has unknown value 70000");
-    let frame = wire::Frame { lists: vec![wire::List::default()], ..Default::default() };
-    assert_eq!(decode_error_for_frame(frame), "List.range is missing");
-    let list_replies = vec![wire::ListReply::default()];
-    let frame = wire::Frame { list_replies, ..Default::default() };
-    assert_eq!(decode_error_for_frame(frame), "ListReply.outcome is missing");
+    let error = |rest: &[u8]| decode_error(&[&[13], &ID, &[0], rest]);
+    assert_eq!(error(&varint(70_000)), "List.partition has unknown value 70000");
+    assert_eq!(error(&[0]), "ListRange.prefix is missing");
+    assert_eq!(decode_error(&[&[14], &ID]), "ListReply.outcome is missing");
 }

@@ -10,7 +10,7 @@ pub(super) fn merkle_tree_request_strategy() -> impl Strategy<Value = Message> {
         Just(TreeQuery::Branches),
         prop::collection::vec(any::<u8>(), 0..9).prop_map(TreeQuery::Buckets),
         (prop::collection::vec(any::<u16>(), 0..9), prop::option::of(bytes_strategy()))
-            .prop_map(|(buckets, after)| TreeQuery::Rows { buckets, after: after.map(Key) }),
+            .prop_map(|(buckets, after)| TreeQuery::Rows { buckets, after: after.map(Key::from) }),
     ];
     (any::<(u64, u32, u16)>(), query).prop_map(|((request, keyspace, partition), query)| {
         Message::TreeRequest(TreeRequest {
@@ -24,8 +24,9 @@ pub(super) fn merkle_tree_request_strategy() -> impl Strategy<Value = Message> {
 }
 
 pub(super) fn merkle_tree_reply_strategy() -> impl Strategy<Value = Message> {
-    let rows = prop::collection::vec((bytes_strategy().prop_map(Key), version_strategy()), 0..5);
-    let list = (rows, prop::option::of(bytes_strategy().prop_map(Key)))
+    let rows =
+        prop::collection::vec((bytes_strategy().prop_map(Key::from), version_strategy()), 0..5);
+    let list = (rows, prop::option::of(bytes_strategy().prop_map(Key::from)))
         .prop_map(|(rows, reached)| TreeResult::Rows(VersionPage { rows, reached }));
     let hashes = prop::collection::vec(any::<u64>(), 0..40).prop_map(TreeResult::Hashes);
     let result = prop_oneof![hashes, list];
@@ -42,22 +43,12 @@ pub(super) fn merkle_tree_reply_strategy() -> impl Strategy<Value = Message> {
 
 #[test]
 fn error_for_malformed_merkle_tree_message_includes_the_field_name() {
-    let request_error = |request| {
-        decode_error_for_frame(wire::Frame { tree_requests: vec![request], ..Default::default() })
-    };
-    let reply_error = |reply| {
-        decode_error_for_frame(wire::Frame { tree_replies: vec![reply], ..Default::default() })
-    };
-    assert_eq!(request_error(wire::TreeRequest::default()), "TreeRequest.query is missing");
-    let bad_partition = wire::TreeRequest { partition: 70_000, ..Default::default() };
-    assert_eq!(request_error(bad_partition), "TreeRequest.partition has unknown value 70000");
-    let buckets = wire::TreeBuckets { branches: vec![300] };
-    let query = Some(wire::tree_request::Query::Buckets(buckets));
-    let bad_branch = wire::TreeRequest { query, ..Default::default() };
-    assert_eq!(request_error(bad_branch), "TreeBuckets.branches has unknown value 300");
-    assert_eq!(reply_error(wire::TreeReply::default()), "TreeReply.result is missing");
-    let list = wire::TreeRowList { timestamps: vec![1], ..Default::default() };
-    let result = Some(wire::tree_reply::Result::Rows(list));
-    let uneven = wire::TreeReply { result, ..Default::default() };
-    assert_eq!(reply_error(uneven), "TreeRowList.timestamps has 1 values, TreeRowList.keys has 0");
+    let request_error = |rest: &[u8]| decode_error(&[&[11], &ID, &[0], rest]);
+    assert_eq!(request_error(&[0, 1]), "TreeRequest.query is missing");
+    assert_eq!(request_error(&varint(70_000)), "TreeRequest.partition has unknown value 70000");
+    let bad_branch = [vec![0, 1, 2, 1], varint(300)].concat();
+    assert_eq!(request_error(&bad_branch), "TreeQuery.branches has unknown value 300");
+    let reply_error = |outcome: &[u8]| decode_error(&[&[12], &ID, outcome]);
+    assert_eq!(reply_error(&[0]), "TreeReply.outcome is missing");
+    assert_eq!(reply_error(&[0, 1, 1]), "VersionPage.rows is missing");
 }

@@ -13,7 +13,7 @@ use super::bytes_strategy;
 
 pub(super) fn watch_request_strategy() -> impl Strategy<Value = GroupRequest> {
     let selection = prop_oneof![
-        bytes_strategy().prop_map(|key| KeySelection::Key(Key(key))),
+        bytes_strategy().prop_map(|key| KeySelection::Key(Key::from(key))),
         bytes_strategy().prop_map(KeySelection::Prefix),
     ];
     (any::<(u32, u64, u32, u32)>(), selection).prop_map(
@@ -30,7 +30,7 @@ pub(super) fn watch_request_strategy() -> impl Strategy<Value = GroupRequest> {
 
 pub(super) fn watch_page_strategy() -> impl Strategy<Value = WatchPage> {
     let event = (bytes_strategy(), prop::option::of(bytes_strategy()))
-        .prop_map(|(key, value)| WatchEvent { key: Key(key), value });
+        .prop_map(|(key, value)| WatchEvent { key: Key::from(key), value });
     let entry = (any::<(u64, u64)>(), prop::collection::vec(event, 1..3)).prop_map(
         |((index, revision), events)| WatchEntry {
             index: LogIndex(index),

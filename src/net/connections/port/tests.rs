@@ -15,7 +15,10 @@ use tonic::Status;
 use super::*;
 use crate::bodies::{BodyLimits, LimitedBody, MessageConsumedSignal};
 use crate::budget::ByteBudget;
-use crate::connections::{MAX_IDLE_SECONDS, MAX_UNREAD_SECONDS};
+use crate::connections::{
+    MAX_IDLE_SECONDS, MAX_UNAUTHENTICATED_BYTES, MAX_UNAUTHENTICATED_CONNECTIONS,
+    MAX_UNAUTHENTICATED_SECONDS, MAX_UNREAD_SECONDS, NEW_CONNECTION_SECONDS, UnauthenticatedCharge,
+};
 use crate::tls::testing::{TestCa, plaintext_tls};
 use crate::tls::{NODE_NAME, load_client_config};
 
@@ -25,6 +28,8 @@ const BUDGET_BYTES: usize = 64 << 10;
 const LARGE_RESPONSE_BYTES: usize = 64 << 20;
 /// The URL path on which the test handler treats the request body as a stream of messages.
 const STREAMING_PATH: &str = "/messages";
+/// The URL path on which the test handler neither authenticates the connection nor ever responds.
+const PUBLIC_PATH: &str = "/public";
 
 /// A test handler that responds with the number of request body bytes received, or with the error
 /// from reading the body.
@@ -43,6 +48,12 @@ impl ConnectionHandler for BodyCountingHandler {
         mut request: Request<Incoming>,
         connection: &Arc<ConnectionState>,
     ) -> ResponseFuture {
+        if request.uri().path() == PUBLIC_PATH {
+            self.1.send_replace(PUBLIC_PATH.to_owned());
+            let reply = Box::pin(std::future::pending());
+            return ResponseFuture::unauthenticated(reply, connection, None);
+        }
+        connection.mark_authenticated();
         let consumed =
             (request.uri().path() == STREAMING_PATH).then(MessageConsumedSignal::default);
         if let Some(consumed) = &consumed {
@@ -76,7 +87,7 @@ impl ConnectionHandler for BodyCountingHandler {
             }
             Ok(Response::new(tonic::body::Body::new(axum::body::Body::from(text))))
         });
-        ResponseFuture::new(reply, connection, Some((Arc::clone(&self.0.budget), None)))
+        ResponseFuture::new(reply, connection, (Arc::clone(&self.0.budget), None))
     }
 }
 
@@ -131,6 +142,16 @@ impl TestPort {
             tokio::task::yield_now().await;
         }
         RawHttpClient { reader, writer }
+    }
+
+    /// Opens a connection that has one unauthenticated request in flight.
+    async fn start_public_request(&mut self) -> RawHttpClient {
+        let mut client = self.connect().await;
+        self.published.mark_unchanged();
+        let request = format!("GET {PUBLIC_PATH} HTTP/1.1\r\nhost: a\r\n\r\n");
+        client.writer.write_all(request.as_bytes()).await.unwrap();
+        self.published.changed().await.unwrap();
+        client
     }
 }
 
@@ -222,6 +243,64 @@ async fn eviction_prefers_unused_then_oldest_idle_connections() {
         client.start_post(1, 1).await;
         assert_eq!(client.read_response().await, "1 bytes, admitted true");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_connection_is_closed_unless_it_authenticates_in_time() {
+    let mut port = TestPort::open(10, TIMEOUT).await;
+    port.start_public_request().await.wait_until_closed().await;
+    let seconds = port.connections.seconds.load(Ordering::Relaxed);
+    assert!((MAX_UNAUTHENTICATED_SECONDS..MAX_IDLE_SECONDS).contains(&seconds), "{seconds}");
+}
+
+#[tokio::test]
+async fn busy_unauthenticated_connection_is_evicted_before_idle_authenticated_one() {
+    let mut port = TestPort::open(2, TIMEOUT).await;
+    let mut idle = port.connect().await;
+    idle.start_post(1, 1).await;
+    idle.read_response().await;
+    let mut unauthenticated = port.start_public_request().await;
+    let mut last = port.connect().await;
+    for client in [&mut last, &mut idle] {
+        client.start_post(1, 1).await;
+        assert_eq!(client.read_response().await, "1 bytes, admitted true");
+    }
+    unauthenticated.wait_until_closed().await;
+}
+
+#[test]
+fn only_new_connections_may_exceed_the_unauthenticated_limit() {
+    let port = PortConnections::new(1000, ByteBudget::unlimited());
+    let guards: Vec<_> = (0..500).map(|_| port.register()).collect();
+    guards[0].0.mark_authenticated();
+    (0..NEW_CONNECTION_SECONDS).for_each(|_| port.tick());
+    assert_eq!(port.closed_connection_count(), 0);
+    port.tick();
+    let open = guards.iter().filter(|guard| !guard.0.is_closing()).map(|guard| guard.0.number);
+    let newest = 500 - MAX_UNAUTHENTICATED_CONNECTIONS as u64..500;
+    assert_eq!(open.collect::<Vec<_>>(), [0].into_iter().chain(newest).collect::<Vec<_>>());
+}
+
+#[test]
+fn memory_is_reclaimed_from_large_then_old_unauthenticated_connections() {
+    let port = PortConnections::new(1000, ByteBudget::unlimited());
+    let connect = |bytes| {
+        let guard = port.register();
+        let charge = UnauthenticatedCharge::new(&guard.0, bytes);
+        (guard, charge)
+    };
+    let authenticated = connect(FAIR_SHARE_BYTES);
+    authenticated.0.0.mark_authenticated();
+    let old = connect(FAIR_SHARE_BYTES);
+    let large = connect(MAX_UNAUTHENTICATED_BYTES - 2 * FAIR_SHARE_BYTES);
+    assert_eq!(port.closed_connection_count(), 0);
+    let others: Vec<_> =
+        (2..MAX_UNAUTHENTICATED_CONNECTIONS).map(|_| connect(FAIR_SHARE_BYTES)).collect();
+    assert!(large.0.0.is_aborted() && port.closed_connection_count() == 1);
+    let probe = connect(1);
+    assert!(old.0.0.is_aborted() && port.closed_connection_count() == 2);
+    drop((authenticated, old, large, others, probe));
+    assert_eq!(port.unauthenticated_bytes.load(Ordering::Relaxed), 0);
 }
 
 #[tokio::test]
@@ -385,7 +464,7 @@ async fn send_and_close(bytes: &[u8], listener_tls: ListenerTls) {
     };
     tokio::join!(sending, serving);
     assert_eq!(connections.open_and_idle_counts(), (0, 0));
-    while budget.used_bytes() > 0 {
+    while budget.used_bytes() + connections.unauthenticated_bytes.load(Ordering::Relaxed) > 0 {
         tokio::task::yield_now().await;
     }
 }

@@ -214,7 +214,8 @@ async fn new_stream_from_same_peer_replaces_the_old_stream() {
     node.wait_for_event(InboxEvent::Connected(1), 2).await;
     assert!(first.message().await.unwrap().is_none(), "old stream should be closed");
     node.send_write_reply(1, 5).unwrap();
-    assert_eq!(second.message().await.unwrap().unwrap().acknowledged, [5]);
+    let frame = second.message().await.unwrap().unwrap();
+    assert_eq!(crate::codec::decode(&frame).unwrap(), [sample_write_reply(5)]);
     let events = node.stop().await;
     assert_connection_events_alternate(&events, 1);
     let replaced =
@@ -295,10 +296,7 @@ proptest! {
 async fn seed_serves_cluster_info_before_it_accepts_peer_streams() {
     let listener = bind_loopback_listener().await;
     let address = listener.local_addr().unwrap();
-    let accepting = PeerServer::new(
-        Arc::new(FixedInfoProvider(sample_cluster_info())),
-        ByteBudget::new(1 << 20),
-    );
+    let accepting = PeerServer::new(Arc::new(FixedInfoProvider(sample_cluster_info())));
     let (shutdown, server) = spawn_server(listener, Arc::clone(&accepting), plaintext_tls());
     let seed = format!("localhost:{}", address.port());
     assert_eq!(

@@ -12,7 +12,6 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::budget::ByteBudget;
 use crate::peer::introduce::ClusterInfo;
 use crate::peer::server::{ClusterInfoProvider, PeerServer, serve};
 use crate::tls::testing::plaintext_tls;
@@ -133,7 +132,7 @@ impl TestNode {
         let address = listener.local_addr().unwrap();
         let inbox = RecordingInbox::new();
         let transport = PeerTransport::new(local, &tls, inbox.clone());
-        let accepting = PeerServer::new(Arc::new(UnjoinedInfoProvider), ByteBudget::new(1 << 20));
+        let accepting = PeerServer::new(Arc::new(UnjoinedInfoProvider));
         accepting.attach_transport(Arc::clone(&transport));
         let (shutdown, server) = spawn_server(listener, accepting, tls);
         TestNode { id, address, inbox, transport, shutdown, server }

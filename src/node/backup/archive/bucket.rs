@@ -18,16 +18,14 @@ use futures_util::TryStreamExt;
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::path::Path;
-use object_store::{
-    BackoffConfig, ClientConfigKey, ClientOptions, ObjectMeta, ObjectStoreExt, RetryConfig,
-};
+use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, ObjectStoreExt, RetryConfig};
 use tokio::runtime::{self, Runtime};
 
 use self::aws::AwsSettings;
 use self::transport::{CONNECT_TIMEOUT, Connector};
 use crate::backup::archive::{
-    ArchiveError, DestinationError, ObjectStore, is_valid_object_name, not_found_error,
-    operation_error, validate_object_name,
+    ArchiveError, DestinationError, MAX_LISTED_OBJECTS, ObjectSizes, ObjectStore, check_listing,
+    is_valid_object_name, not_found_error, operation_error, too_large_error, validate_object_name,
 };
 
 /// How often a request for temporary AWS credentials is retried. The limit is low so that a node
@@ -181,33 +179,52 @@ impl ObjectStore for BucketStore {
         })
     }
 
-    fn get(&self, name: &str) -> Result<Vec<u8>, ArchiveError> {
+    fn get(&self, name: &str, max_bytes: u64) -> Result<Vec<u8>, ArchiveError> {
         validate_object_name(&self.destination, name)?;
-        self.run("read", name, async {
-            self.client.get(&self.full_path(name)?).await?.bytes().await.map(Vec::from)
-        })
+        let bytes = self.run("read", name, async {
+            let response = self.client.get(&self.full_path(name)?).await?;
+            if response.meta.size > max_bytes {
+                return Ok(None);
+            }
+            let mut bytes = Vec::with_capacity(response.meta.size as usize);
+            let mut body = response.into_stream();
+            while let Some(received) = body.try_next().await? {
+                // The server may send more than it announced.
+                if (bytes.len() + received.len()) as u64 > max_bytes {
+                    return Ok(None);
+                }
+                bytes.extend_from_slice(&received);
+            }
+            Ok(Some(bytes))
+        })?;
+        bytes.ok_or_else(|| too_large_error(&self.destination, name, max_bytes))
     }
 
-    fn list(&self, prefix: &str) -> Result<Vec<String>, ArchiveError> {
+    fn list_matching(
+        &self,
+        prefix: &str,
+        filter: fn(&str) -> bool,
+    ) -> Result<ObjectSizes, ArchiveError> {
         // `object_store` matches whole path segments, so list the enclosing directory and filter by
         // prefix locally.
         let directory = prefix.rsplit_once('/').map_or("", |(directory, _)| directory);
+        let mut objects = ObjectSizes::new();
         if !directory.is_empty() && !is_valid_object_name(directory) {
-            return Ok(Vec::new());
+            return Ok(objects);
         }
-        let objects: Vec<ObjectMeta> = self.run("list", prefix, async {
-            self.client.list(Some(&self.full_path(directory)?)).try_collect().await
+        let is_match =
+            |name: &&str| name.starts_with(prefix) && is_valid_object_name(name) && filter(name);
+        self.run("list", prefix, async {
+            let mut listing = self.client.list(Some(&self.full_path(directory)?));
+            while objects.len() <= MAX_LISTED_OBJECTS
+                && let Some(object) = listing.try_next().await?
+            {
+                let name = object.location.as_ref().strip_prefix(&self.prefix).filter(is_match);
+                objects.extend(name.map(|name| (name.to_owned(), object.size)));
+            }
+            Ok(())
         })?;
-        let mut names: Vec<String> = objects
-            .iter()
-            .filter_map(|object| object.location.as_ref().strip_prefix(&self.prefix))
-            .filter(|name| name.starts_with(prefix) && is_valid_object_name(name))
-            .map(str::to_owned)
-            .collect();
-        // Sort the names here, because some servers list directory by directory. They return `a/b`
-        // before `a-b`, which is not byte order.
-        names.sort_unstable();
-        Ok(names)
+        check_listing(&self.destination, objects)
     }
 
     fn delete(&self, name: &str) -> Result<(), ArchiveError> {

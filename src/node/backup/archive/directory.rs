@@ -3,16 +3,24 @@
 //! Each object is written to a temporary file in its final directory and then renamed atomically. A
 //! crash may leave the temporary file behind, but listings skip that file because its name starts
 //! with a dot.
+//!
+//! Only regular files are objects, and symbolic links below the root are not followed. Otherwise,
+//! anyone who can write to the destination could block a node on a FIFO, or redirect it to other
+//! directories.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use crate::backup::archive::{
-    ArchiveError, ObjectStore, is_valid_object_name, not_found_error, operation_error,
-    validate_object_name,
+    ArchiveError, MAX_LISTED_OBJECTS, ObjectSizes, ObjectStore, check_listing,
+    is_valid_object_name, not_found_error, operation_error, too_large_error, validate_object_name,
 };
+
+/// How many temporary file names a write tries. Each node that writes the same directory
+/// concurrently needs one, and so does each file that a crash left behind.
+const MAX_CREATE_ATTEMPTS: usize = 200;
 
 /// An object store that keeps each object as a file under a root directory.
 pub(super) struct DirectoryStore(pub(super) PathBuf);
@@ -24,17 +32,26 @@ impl ObjectStore for DirectoryStore {
             .map_err(|error| operation_error(&self.0.display(), "store", name, error))
     }
 
-    fn get(&self, name: &str) -> Result<Vec<u8>, ArchiveError> {
-        fs::read(self.object_path(name)?).map_err(|error| match error.kind() {
-            ErrorKind::NotFound => not_found_error(&self.0.display(), name),
-            _ => operation_error(&self.0.display(), "read", name, error),
-        })
+    fn get(&self, name: &str, max_bytes: u64) -> Result<Vec<u8>, ArchiveError> {
+        let root = self.0.display();
+        let bytes = read_regular_file(&self.object_path(name)?, max_bytes);
+        let bytes = bytes.map_err(|error| match error.kind() {
+            ErrorKind::NotFound => not_found_error(&root, name),
+            _ => operation_error(&root, "read", name, error),
+        })?;
+        bytes.ok_or_else(|| too_large_error(&root, name, max_bytes))
     }
 
-    fn list(&self, prefix: &str) -> Result<Vec<String>, ArchiveError> {
+    fn list_matching(
+        &self,
+        prefix: &str,
+        filter: fn(&str) -> bool,
+    ) -> Result<ObjectSizes, ArchiveError> {
         self.check_root_exists()?;
-        self.find_objects(prefix)
-            .map_err(|error| operation_error(&self.0.display(), "list", prefix, error))
+        let mut objects = ObjectSizes::new();
+        self.find_objects("", prefix, filter, &mut objects)
+            .map_err(|error| operation_error(&self.0.display(), "list", prefix, error))?;
+        check_listing(&self.0.display(), objects)
     }
 
     fn delete(&self, name: &str) -> Result<(), ArchiveError> {
@@ -62,15 +79,23 @@ impl DirectoryStore {
     fn object_path(&self, name: &str) -> Result<PathBuf, ArchiveError> {
         validate_object_name(&self.0.display(), name)?;
         self.check_root_exists()?;
-        Ok(self.0.join(name))
+        let path = self.0.join(name);
+        if path.ancestors().skip(1).take_while(|dir| *dir != self.0).any(Path::is_symlink) {
+            let cause = io::Error::other("its directory is a symbolic link");
+            return Err(operation_error(&self.0.display(), "access", name, cause));
+        }
+        Ok(path)
     }
 
     fn write_atomically(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         let dir = path.parent().unwrap_or(path);
         let mut temp_path = dir.join(".new");
+        let mut attempts = 0;
         let file = loop {
+            attempts += 1;
             DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
             match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path) {
+                Err(error) if attempts == MAX_CREATE_ATTEMPTS => return Err(error),
                 // Another writer, possibly on another machine, is using this temporary file name.
                 // Try a longer name.
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {
@@ -96,30 +121,59 @@ impl DirectoryStore {
         dirs.try_for_each(|dir| File::open(dir)?.sync_all())
     }
 
-    /// Returns the names of the objects with the given prefix, descending only into directories
-    /// that can contain a match.
-    fn find_objects(&self, prefix: &str) -> io::Result<Vec<String>> {
-        let mut names = Vec::new();
-        let mut dirs = vec![String::new()];
-        while let Some(dir) = dirs.pop() {
-            let entries = match fs::read_dir(self.0.join(&dir)) {
-                Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                entries => entries?,
-            };
-            for entry in entries {
-                let entry = entry?;
-                let name = format!("{dir}{}", entry.file_name().to_string_lossy());
-                let subdir = format!("{name}/");
-                match (is_valid_object_name(&name), entry.file_type()?.is_dir()) {
-                    (true, false) if name.starts_with(prefix) => names.push(name),
-                    (true, true) if subdir.starts_with(prefix) || prefix.starts_with(&subdir) => {
-                        dirs.push(subdir);
+    /// Adds the matching objects under `dir` to `objects`, and stops once there are too many.
+    ///
+    /// Descends only into directories that can contain a match. The maximum length of an object
+    /// name bounds the depth of the recursion.
+    fn find_objects(
+        &self,
+        dir: &str,
+        prefix: &str,
+        filter: fn(&str) -> bool,
+        objects: &mut ObjectSizes,
+    ) -> io::Result<()> {
+        let entries = match fs::read_dir(self.0.join(dir)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            entries => entries?,
+        };
+        for entry in entries {
+            let entry = entry?;
+            let name = format!("{dir}{}", entry.file_name().to_string_lossy());
+            let subdir = format!("{name}/");
+            match (is_valid_object_name(&name), entry.file_type()?.is_dir()) {
+                (true, false) if name.starts_with(prefix) && filter(&name) => {
+                    match entry.metadata() {
+                        // The file was deleted after the directory was read.
+                        Err(error) if error.kind() == ErrorKind::NotFound => {}
+                        metadata => drop(objects.insert(name, metadata?.len())),
                     }
-                    _ => {}
                 }
+                (true, true) if subdir.starts_with(prefix) || prefix.starts_with(&subdir) => {
+                    self.find_objects(&subdir, prefix, filter, objects)?;
+                }
+                _ => {}
+            }
+            if objects.len() > MAX_LISTED_OBJECTS {
+                break;
             }
         }
-        names.sort_unstable();
-        Ok(names)
+        Ok(())
     }
+}
+
+/// Reads a regular file. Returns `None` if it is larger than `max_bytes`.
+fn read_regular_file(path: &Path, max_bytes: u64) -> io::Result<Option<Vec<u8>>> {
+    // Without `O_NONBLOCK`, opening a FIFO would block until it has a writer.
+    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
+    let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
+    let metadata = file.metadata()?;
+    if !metadata.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    if metadata.len() > max_bytes {
+        return Ok(None);
+    }
+    let mut bytes = Vec::with_capacity(metadata.len() as usize);
+    file.take(metadata.len()).read_to_end(&mut bytes)?;
+    Ok(Some(bytes))
 }

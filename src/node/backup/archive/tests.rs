@@ -18,18 +18,21 @@ pub(super) fn assert_object_store_contract(store: &dyn ObjectStore) {
     }
     for (name, bytes) in objects {
         assert!(
-            store.get(name).expect("read the object") == bytes,
+            store.get(name, u64::MAX).expect("read the object") == bytes,
             "{name} has the wrong contents"
         );
     }
     for prefix in ["", "b", "b/", "b/r", "b/rows/default.1.0.0", "b/rows/x", "c/", "../"] {
-        let names = objects.map(|(name, _)| name);
-        let expected: Vec<&str> =
-            names.into_iter().filter(|name| name.starts_with(prefix)).collect();
+        let sizes = objects.map(|(name, bytes)| (name.to_owned(), bytes.len() as u64));
+        let expected: ObjectSizes =
+            sizes.into_iter().filter(|(name, _)| name.starts_with(prefix)).collect();
         assert_eq!(store.list(prefix).expect("listed"), expected, "{prefix:?}");
     }
+    assert_eq!(store.get("b/manifest.json", 2).expect("within the limit"), b"{}");
+    assert!(matches!(store.get("b/manifest.json", 1), Err(ArchiveError::TooLarge { .. })));
     for name in ["", "/b", "b/", "b//x", ".", "../b", "b/../x", "b/.new-0", "B", "b x", "b\\x"] {
-        let outcomes = [store.put(name, b""), store.get(name).map(drop), store.delete(name)];
+        let outcomes =
+            [store.put(name, b""), store.get(name, u64::MAX).map(drop), store.delete(name)];
         for outcome in outcomes {
             let error = outcome.expect_err("the name is invalid").to_string();
             assert!(error.contains(&format!("cannot use object name {name:?}")), "{error}");
@@ -38,10 +41,10 @@ pub(super) fn assert_object_store_contract(store: &dyn ObjectStore) {
     for (name, _) in objects {
         store.delete(name).expect("deleted");
         store.delete(name).expect("deleting a missing object succeeds");
-        let missing = store.get(name).expect_err("the object was deleted").to_string();
+        let missing = store.get(name, u64::MAX).expect_err("the object was deleted").to_string();
         assert!(missing.starts_with(&format!("{name} not found in ")), "{missing}");
     }
-    assert_eq!(store.list("").expect("listed"), Vec::<String>::new());
+    assert_eq!(store.list("").expect("listed"), ObjectSizes::new());
 }
 
 #[test]
@@ -68,8 +71,8 @@ fn directory_stores_objects_with_owner_only_permissions() {
     // writing.
     fs::write(path.join("b/rows/.new-0"), "ha").expect("written");
     store.put("b/rows/x", b"other").expect("stored");
-    assert_eq!(store.get("b/rows/x").expect("read the object"), b"other");
-    assert_eq!(store.list("b/").expect("listed"), ["b/rows/x"]);
+    assert_eq!(store.get("b/rows/x", u64::MAX).expect("read the object"), b"other");
+    assert_eq!(store.list("b/").expect("listed"), [("b/rows/x".to_owned(), 5)].into());
     assert_eq!(
         fs::read(path.join("b/rows/.new-0")).expect("the temporary file is untouched"),
         b"ha"
@@ -89,5 +92,36 @@ fn invalid_destination_is_rejected() {
             let error = open(&format!("{scheme}{path}")).err().expect("the destination is invalid");
             assert!(error.to_string().contains("invalid bucket or prefix"), "{error}");
         }
+    }
+}
+
+#[test]
+fn directory_does_not_follow_symbolic_links() {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let [root, outside] = ["backups", "outside"].map(|name| dir.path().join(name));
+    fs::create_dir(&root).expect("created");
+    fs::create_dir(&outside).expect("created");
+    fs::write(outside.join("x"), "secret").expect("written");
+    std::os::unix::fs::symlink(&outside, root.join("b")).expect("linked");
+    std::os::unix::fs::symlink(outside.join("x"), root.join("file")).expect("linked");
+    let store = open(&root.display().to_string()).expect("open the store");
+    assert!(store.get("file", u64::MAX).is_err() && store.get("b/x", u64::MAX).is_err());
+    assert!(store.put("b/x", b"").is_err() && store.delete("b/x").is_err());
+    assert_eq!(fs::read(outside.join("x")).expect("the file is untouched"), b"secret");
+}
+
+#[test]
+fn bucket_must_be_under_an_allowed_prefix() {
+    let allowed = ["s3://bucket/prod/".to_owned(), "/backups".to_owned()];
+    for (destination, expected) in [
+        ("s3://bucket/prod", true),
+        ("s3://bucket/prod/daily/", true),
+        ("s3://bucket/production", false),
+        ("s3://bucket", false),
+        ("gs://bucket/prod", false),
+        ("backups", false),
+    ] {
+        let checked = check_allowed(destination, &allowed, Path::new("/data"));
+        assert_eq!(checked.is_ok(), expected, "{destination}");
     }
 }

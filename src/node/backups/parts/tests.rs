@@ -4,11 +4,13 @@ use std::os::unix::fs::PermissionsExt;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use coterie_core::kv::{Reply, SetUpdate};
+use coterie_core::ring::Partitioning;
 use coterie_core::system::SystemCommand;
 use coterie_core::system::backups::{BackupCommand, RestoreTarget};
 use coterie_core::system::limits::LimitOptions;
 use coterie_core::system::replication::Replication;
-use coterie_core::types::MergeStrategy;
+use coterie_core::types::{Incarnation, MergeStrategy, Version};
+use coterie_core::version::dvv::Context;
 use coterie_test_support::ports::free_address;
 use tempfile::TempDir;
 
@@ -21,6 +23,9 @@ use crate::service::Node;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 const PARTITIONS: u16 = 4;
+
+/// The number of shards of each strong keyspace. It differs from the number of partitions.
+const SHARDS: u32 = 8;
 
 /// A single-node cluster with a directory for encrypted backups.
 struct BackupFixture {
@@ -63,8 +68,15 @@ impl BackupFixture {
         let limits = LimitOptions::default();
         let replication = None;
         let keyspace = name.to_owned();
-        let command =
-            SystemCommand::CreateKeyspace { name: keyspace, mode, merge, replication, limits };
+        let shards = (mode == Mode::Strong).then_some(SHARDS);
+        let command = SystemCommand::CreateKeyspace {
+            name: keyspace,
+            mode,
+            merge,
+            replication,
+            limits,
+            shards,
+        };
         let created =
             self.node.cluster().propose_and_wait_until_applied(command, None, |_, state| {
                 Some(state.keyspace_named(name)?.id)
@@ -99,7 +111,33 @@ impl BackupFixture {
 
     async fn restore_partition(&self, backup: &str, part: &BackupPart, into: KeyspaceId) -> u64 {
         let source = self.dir.path().join("backups").display().to_string();
-        self.backup_worker().restore_partition_backup(&source, backup, part, into).await.unwrap()
+        let keyspace = self.node.cluster().system_state().unwrap().keyspace(into).unwrap().clone();
+        let keyspaces = vec![RestoreTarget::new(keyspace, true)];
+        let run = 1;
+        self.propose(BackupCommand::Restore { backup: backup.to_owned(), keyspaces, run }).await;
+        let worker = self.backup_worker();
+        let latest_ms = worker.latest_correct_time_ms();
+        let restored =
+            worker.restore_partition_backup(&source, backup, part, into, run, latest_ms).await;
+        self.propose(BackupCommand::Restored { keyspaces: [into].into(), run }).await;
+        restored.unwrap().written
+    }
+
+    /// Writes a part with one row, whose key is `k`, into the backup `b`.
+    async fn write_part(&self, record: &Record) -> BackupPart {
+        let source = self.dir.path().join("backups").display().to_string();
+        let keys = self.backup_worker().read_encryption_keys().await.unwrap();
+        let repository = BackupRepository::open(&source, keys).unwrap();
+        let mut writer = ChunkWriter::default();
+        writer.add_row(&Key::from("k"), record);
+        let name = format!("rows/{}", self.backup_worker().ownership.env.random());
+        let (chunk, file) = writer.finish("b", name, &repository.keys, || 1);
+        repository.store.put(&object_name("b", &chunk.file), &file).unwrap();
+        BackupPart { rows: 1, chunks: vec![chunk], ..BackupPart::default() }
+    }
+
+    async fn propose(&self, command: BackupCommand) {
+        self.node.cluster().propose(SystemCommand::Backup(command)).await.unwrap();
     }
 }
 
@@ -153,7 +191,7 @@ async fn restore_of_strong_keyspace_keeps_set_values_and_expiry_times() {
         let put = Operation::Put { value: Bytes::from("v"), ttl: Some(ttl) };
         execute_operation(node, "kinds", key, put).await;
     }
-    let partitioning = fixture.backup_worker().ownership.topology.load().ring.partitioning();
+    let partitioning = Partitioning::new(SHARDS).unwrap();
     let target = partitioning.partition_for_tagged_key(&Key::from("{t}")).0;
     let part = fixture.back_up_partition("whole", "kinds", target, None).await;
     let copy = fixture.create_keyspace("copy", Mode::Strong, MergeStrategy::Lww).await;
@@ -180,7 +218,7 @@ async fn strong_keyspace_backup_never_contains_a_partial_transaction() {
     for number in 0..PAIRS {
         write_key_pair_atomically(node, number, Some(1)).await;
     }
-    let partitioning = fixture.backup_worker().ownership.topology.load().ring.partitioning();
+    let partitioning = Partitioning::new(SHARDS).unwrap();
     let target = partitioning.partition_for_tagged_key(&Key::from("{t}")).0;
 
     // Take a full and an incremental backup while another task keeps writing.
@@ -231,13 +269,13 @@ async fn strong_keyspace_backup_never_contains_a_partial_transaction() {
 async fn forced_recovery_makes_next_backup_non_incremental() {
     let fixture = BackupFixture::new().await;
     let node = &fixture.node;
-    fixture.create_keyspace("strong", Mode::Strong, MergeStrategy::Lww).await;
+    let id = fixture.create_keyspace("strong", Mode::Strong, MergeStrategy::Lww).await;
     execute_operation(node, "strong", "k", Operation::Put { value: Bytes::from("v"), ttl: None })
         .await;
-    let partitioning = fixture.backup_worker().ownership.topology.load().ring.partitioning();
+    let partitioning = Partitioning::new(SHARDS).unwrap();
     let partition = partitioning.partition_for_tagged_key(&Key::from("k"));
     let target = partition.0;
-    let group = GroupId::from_partition(partition);
+    let group = GroupId::new(id, partition);
     let before = fixture.back_up_partition("before", "strong", target, None).await;
 
     // Force a recovery of the Raft group from one surviving replica, as if the group had lost its
@@ -287,7 +325,7 @@ async fn restore_work_stops_when_superseded_or_finished() {
     // happens when another node resumes an interrupted restore.
     let start = async |run: u64| {
         let keyspace = node.cluster().system_state().unwrap().keyspace(into[0]).unwrap().clone();
-        let keyspaces = vec![RestoreTarget::new(keyspace, None, true)];
+        let keyspaces = vec![RestoreTarget::new(keyspace, true)];
         let backup = "a".to_owned();
         propose(BackupCommand::Restore { backup, keyspaces, run }).await;
     };
@@ -367,7 +405,7 @@ async fn quorum_rows_are_restored_with_version_and_expiry() {
         let source = fixture.dir.path().join("backups").display().to_string();
         let mismatch = fixture
             .backup_worker()
-            .restore_partition_backup(&source, "whole", &parts[0].1, counts)
+            .restore_partition_backup(&source, "whole", &parts[0].1, counts, 1, 0)
             .await;
         assert!(matches!(mismatch, Err(BackupJobError::IncompatibleRow { .. })));
     }
@@ -375,6 +413,88 @@ async fn quorum_rows_are_restored_with_version_and_expiry() {
         let count = read_value(node, "recount", &number.to_string()).await;
         assert_eq!(count, Some(Bytes::from(number.to_string())));
     }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fenced_transaction_cannot_undo_a_later_put_or_delete() {
+    let fixture = BackupFixture::new().await;
+    let node = &fixture.node;
+    let id = fixture.create_keyspace("strong", Mode::Strong, MergeStrategy::Lww).await;
+    let keyspace = node.cluster().system_state().unwrap().keyspace(id).unwrap().clone();
+    let put = || Operation::Put { value: Bytes::from("new"), ttl: None };
+    for (number, later_write) in (1..).zip([None, Some(put()), Some(Operation::Delete)]) {
+        let version = execute_operation(node, "strong", "k", put()).await.receipt.version;
+        let fence = Revision::from_version(version.unwrap()).unwrap();
+        if let Some(write) = later_write.clone() {
+            execute_operation(node, "strong", "k", write).await;
+        }
+        let client = ClientId(number);
+        let session =
+            SessionTag { client, started_ms: 1, sequence: 1, acknowledged: 0, request: None };
+        let restored_row = [(Key::from("k"), Action::Put(Bytes::from("old")))];
+        let result =
+            node.kv().call(fenced_transaction(&keyspace, &restored_row, fence, session)).await;
+        match later_write {
+            None => drop(result.unwrap()),
+            Some(_) => assert!(matches!(result, Err(RequestError::ConditionFailed { .. }))),
+        }
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rows_dated_in_the_future_are_backdated_and_keep_their_order() {
+    const DAY_MS: u64 = 86_400_000;
+    const SEVEN: &[u8] = &7_i64.to_be_bytes();
+    let fixture = BackupFixture::new().await;
+    let node = &fixture.node;
+    let worker = fixture.backup_worker();
+    let source = fixture.dir.path().join("backups").display().to_string();
+    let now_ms = worker.ownership.env.wall_ms();
+    let dot = |timestamp, writer| Version { timestamp, incarnation: Incarnation(writer) };
+    let in_days = |days: u64| Timestamp::from_wall_ms(now_ms + days * DAY_MS);
+    let put = || Operation::Put { value: Bytes::from("new"), ttl: None };
+    let add = SetUpdate { add: [Bytes::from("new")].into(), ..SetUpdate::default() };
+    let add = Operation::UpdateSet(add);
+    let increment = Operation::Increment { by: 1 };
+    // Each case has two stored values, a later write, and what is read before and after that write.
+    let cases: [(_, _, [&'static [u8]; 2], _, _); 4] = [
+        ("lww", MergeStrategy::Lww, [b"a", b"b"], put(), ["b", "new"]),
+        ("siblings", MergeStrategy::Siblings, [b"a", b"b"], put(), ["b", "new"]),
+        ("counter", MergeStrategy::Counter, [SEVEN, SEVEN], increment, ["14", "15"]),
+        ("set", MergeStrategy::Set, [b"a", b"b"], add, [r#"["a","b"]"#, r#"["a","b","new"]"#]),
+    ];
+    for (name, merge, [first, second], write, [before, after]) in cases {
+        let into = fixture.create_keyspace(name, Mode::Quorum, merge).await;
+        // The base has an obsolete value. The first write replaces it, and the second one is
+        // concurrent with the first and has a timestamp that replicas would reject.
+        let obsolete = (dot(in_days(3), 2), &b"obsolete"[..]);
+        let writes = [(dot(in_days(4), 2), first), (dot(Timestamp(u64::MAX), 1), second)];
+        let record = |writes: &[(Version, &'static [u8])]| {
+            let mut row = Siblings::default();
+            let mut last = None;
+            for (version, value) in writes {
+                let value = Some(Bytes::from(*value));
+                row = row.with_write(*version, value.clone(), &Context::default()).unwrap();
+                last = Some(Record::new(*version, value));
+            }
+            if merge.is_crdt() { row.to_record().unwrap() } else { last.unwrap() }
+        };
+        let base = (fixture.write_part(&record(&[obsolete])).await, now_ms - 2);
+        let incremental = (fixture.write_part(&record(&writes)).await, now_ms - 1);
+        // A task that was reassigned can write the rows of the base again.
+        for (part, latest_ms) in [&base, &incremental, &base] {
+            let restored = worker.restore_partition_backup(&source, "b", part, into, 1, *latest_ms);
+            assert_eq!(restored.await.unwrap(), RestoredRows { written: 1, backdated: 1 });
+        }
+        let read = execute_operation(node, name, "k", Operation::Get { one: false }).await;
+        assert_eq!(read.value.unwrap(), before);
+        assert_eq!(read.receipt.version.unwrap().timestamp.wall_ms(), now_ms - 1, "{name}");
+        execute_operation(node, name, "k", write).await;
+        assert_eq!(read_value(node, name, "k").await.unwrap(), after);
+    }
+    assert!(worker.ownership.replica.clock.highest_timestamp() < in_days(1));
     node.stop().await;
 }
 

@@ -52,7 +52,7 @@ fn audit_line_contains_only_fields_that_are_set() {
             r#""keyspace":"default","key":"a\"\n\u009bö","outcome":"unknown"}"#,
         ),
         (
-            |event| event.keys = vec![Key(b"a\xff"[..].into())],
+            |event| event.keys = vec![Key::new(b"a\xff")],
             r#""keyspace":"default","key_hex":"61ff","outcome":"unknown"}"#,
         ),
         (

@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use coterie_core::group::applied_state::AppliedState;
 use coterie_core::group::apply_batch::ApplyBatch;
 use coterie_core::message::{ForwardRejection, GroupResponse, ListPage};
-use coterie_core::raft::entry::Entry;
-use coterie_core::types::{GroupId, LogIndex, Record, Revision, Row};
+use coterie_core::types::{GroupId, LogIndex, Record, Row};
 use coterie_storage::store::Store;
 
 use crate::context::observer::AppliedEntry;
@@ -22,8 +22,8 @@ use crate::replica::value_budget::ValueBudget;
 /// Maximum number of unapplied entries whose rows are fetched together.
 const MAX_PREFETCH_ENTRIES: usize = 256;
 
-/// The index and revision of the last applied entry.
-type AppliedPosition = (LogIndex, Revision);
+/// Maximum number of unapplied entries for whose rows capacity is reserved in advance.
+const MAX_RESERVED_ENTRIES: usize = 128;
 
 impl GroupReplica {
     /// Applies committed entries in order, and adds their changes to the WAL batch.
@@ -35,7 +35,8 @@ impl GroupReplica {
         store: &Store,
         effects: &mut StepEffects,
     ) -> Result<(), GroupError> {
-        let mut changes = ApplyBatch::default();
+        let expected_entries = self.backlog.entries.len().min(MAX_RESERVED_ENTRIES);
+        let mut changes = ApplyBatch::with_capacity(expected_entries);
         let mut changes_bytes = 0;
         let mut result = Ok(());
         loop {
@@ -51,14 +52,15 @@ impl GroupReplica {
             }
             let overlay = &self.overlay;
             let fetches = &self.fetches;
-            let rows = GroupRows { store, overlay, fetches, partition: self.id.partition() };
-            match self.machine.apply(entry, &rows) {
+            let rows = GroupRows { store, overlay, fetches, group: self.id };
+            let has_requester = self.pending.has_proposal_at(entry.position());
+            match self.machine.apply(entry, &rows, has_requester || effects.observed.is_some()) {
                 Ok((reply, rows)) => {
                     if let Some(observed) = &mut effects.observed {
                         observed.push(AppliedEntry { entry: entry.clone(), reply: reply.clone() });
                     }
-                    let response =
-                        self.build_proposal_response(entry, reply, &rows, &effects.values);
+                    let reply = reply.filter(|_| has_requester);
+                    let response = self.build_proposal_response(reply, &rows, &effects.values);
                     if !rows.is_empty() {
                         effects.applied.push((self.id, entry.index, rows.clone()));
                     }
@@ -70,8 +72,9 @@ impl GroupReplica {
                         effects.apply_budget_bytes.map(|budget| budget.saturating_sub(bytes));
                     changes.add_rows(rows);
                     let position = entry.position();
-                    effects.responses.extend(self.pending.on_entry_applied(position, response));
+                    self.pending.on_entry_applied(position, response, &mut effects.responses);
                     self.backlog.pop();
+                    self.is_apply_blocked = false;
                     if self.fetches.is_last_fetch_truncated() {
                         self.fetches.clear_fetched_rows();
                     }
@@ -85,8 +88,13 @@ impl GroupReplica {
                     break;
                 }
                 Err(error) => {
-                    self.corrupt |= error.is_corruption();
-                    result = Err(error);
+                    self.machine.on_read_error(&error);
+                    // Each step retries the entry until the rebuild, so report a corrupt row once.
+                    let is_reported = self.is_apply_blocked && error.is_corruption();
+                    self.is_apply_blocked |= error.is_corruption();
+                    if !is_reported {
+                        result = Err(error);
+                    }
                     break;
                 }
             }
@@ -102,7 +110,7 @@ impl GroupReplica {
         result
     }
 
-    /// Builds the response for the client that proposed `entry`, and charges the response to the
+    /// Builds the response for the client that proposed an entry, and charges the response to the
     /// memory budget for values in responses.
     ///
     /// If the response exceeds that budget, the error depends on whether the entry changed any
@@ -110,17 +118,15 @@ impl GroupReplica {
     /// it changed rows, the client gets an unknown outcome.
     fn build_proposal_response(
         &self,
-        entry: &Entry,
         reply: Option<Bytes>,
         changed: &[Row],
         values: &ValueBudget,
     ) -> GroupResult {
-        let has_requester = self.pending.proposals.contains_key(&entry.position());
-        let reply = reply.filter(|_| has_requester).ok_or(ForwardRejection::Unknown)?;
+        let reply = reply.ok_or(ForwardRejection::Unknown)?;
         let held = match changed {
             _ if self.id == GroupId::SYSTEM => Ok(reply),
             [] => values.track_value(reply).or(Err(ForwardRejection::Overloaded)),
-            _ => values.track_write_reply(reply).or(Err(ForwardRejection::Unknown)),
+            _ => values.track_write_reply(reply).or(Err(ForwardRejection::ResponseDropped)),
         };
         held.map(GroupResponse::Proposed)
     }
@@ -157,7 +163,8 @@ impl GroupReplica {
         bytes: usize,
         effects: &mut StepEffects,
     ) {
-        let (applied, revision) = self.applied_position();
+        let applied = self.machine.applied_state().position.index;
+        let revision = self.machine.applied_state().revision;
         if applied <= self.logged {
             return;
         }
@@ -169,21 +176,18 @@ impl GroupReplica {
         effects.batch.add_applied_changes(applied_changes, effects.max_record_bytes);
     }
 
-    fn applied_position(&self) -> AppliedPosition {
-        let applied = self.machine.applied_state();
-        (applied.position.index, applied.revision)
-    }
-
     /// Serves the pending reads whose read index has been applied.
     pub(super) fn serve_reads(
         &mut self,
         store: &Store,
         effects: &mut StepEffects,
     ) -> Result<(), GroupError> {
-        let applied = self.applied_position();
+        let applied_index = self.machine.applied_state().position.index;
         let mut result = Ok(());
-        for read in self.pending.take_ready_reads(applied.0) {
-            match try_serve_read(&self.row_view(store), &read, applied, &effects.values) {
+        while let Some(read) = self.pending.pop_ready_read(applied_index) {
+            let applied = self.machine.applied_state();
+            let response = try_serve_read(&self.row_view(store), &read, applied, &effects.values);
+            match response.or_else(|error| self.serve_from_memory(&read.target, error)) {
                 Ok(response) => effects.responses.push((read.requester, Ok(response))),
                 Err(GroupError::NeedsPrefetch) => {
                     let start = self.fetches.start_fetch(self.overlay.published);
@@ -196,7 +200,7 @@ impl GroupReplica {
                     effects.responses.push((read.requester, Err(ForwardRejection::Overloaded)));
                 }
                 Err(error) => {
-                    self.corrupt |= error.is_corruption();
+                    self.machine.on_read_error(&error);
                     result = Err(error);
                     effects.responses.push((read.requester, Err(ForwardRejection::Storage)));
                 }
@@ -239,7 +243,7 @@ impl GroupReplica {
 
     /// Removes rows from the overlay (the recently applied rows) once the store has them. A row is
     /// kept if a background disk read may have missed it.
-    pub(super) fn trim_overlay(&mut self) {
+    pub(in crate::raft) fn trim_overlay(&mut self) {
         self.overlay.remove_rows_already_in_store(self.fetches.oldest_pinned_revision());
     }
 
@@ -251,43 +255,60 @@ impl GroupReplica {
         page: Result<ListPage, GroupError>,
     ) -> (Requester, GroupResult) {
         let PendingRead { keyspace, target, requester } = read;
-        let applied = self.applied_position();
-        let response = page.and_then(|mut page| match target {
+        let applied = self.machine.applied_state();
+        let response = page.and_then(|mut page| match &target {
             ReadTarget::Key(key) => {
                 let stored = page.rows.pop().map(|(_, record)| record);
                 Ok(build_point_read_response(
-                    self.overlay.get(keyspace, &key).cloned().or(stored),
+                    self.overlay.get(keyspace, key).cloned().or(stored),
                     applied,
                 ))
             }
             ReadTarget::Range(range) => {
-                Ok(self.overlay.merge_into_list_page(keyspace, &range, page, applied.1)?)
+                Ok(self.overlay.merge_into_list_page(keyspace, range, page, applied.time_ms)?)
             }
         });
+        let response = response.or_else(|error| self.serve_from_memory(&target, error));
         let response = response.map_err(|error| {
             if let GroupError::OverBudget(_) = error {
                 return ForwardRejection::Overloaded;
             }
-            self.corrupt |= error.is_corruption();
+            self.machine.on_read_error(&error);
             tracing::error!(group = %self.id, %error, "failed to read rows for a client request");
             ForwardRejection::Storage
         });
         (requester, response)
     }
+
+    /// Serves a read of the system group's state from memory if `error` reports that its stored row
+    /// is corrupt. Returns `error` for any other read.
+    ///
+    /// The system group needs no rebuild, because it applies entries and sends snapshots from
+    /// memory too. The next change to the state replaces the row.
+    fn serve_from_memory(
+        &self,
+        target: &ReadTarget,
+        error: GroupError,
+    ) -> Result<GroupResponse, GroupError> {
+        let ReadTarget::Key(key) = target else { return Err(error) };
+        if self.id != GroupId::SYSTEM || !error.is_corruption() {
+            return Err(error);
+        }
+        tracing::warn!(%error, "the stored cluster metadata is corrupt; using the copy in memory");
+        let row = self.machine.metadata_rows().into_iter().find(|row| row.key == *key);
+        Ok(build_point_read_response(Some(row.ok_or(error)?.record), self.machine.applied_state()))
+    }
 }
 
 /// Builds the response to a point read. The value is omitted if it has expired according to the
-/// group's clock, which is the wall time in the revision of the last applied entry.
-fn build_point_read_response(
-    record: Option<Record>,
-    last_applied: AppliedPosition,
-) -> GroupResponse {
-    let (applied, revision) = last_applied;
-    let record = record.map(|record| match record.is_expired(revision.wall_ms()) {
+/// group's time. A tombstone behind the watermark is omitted, whether or not it is still stored.
+fn build_point_read_response(record: Option<Record>, state: &AppliedState) -> GroupResponse {
+    let record = record.filter(|record| !state.tombstones.is_removed(record));
+    let record = record.map(|record| match record.is_expired(state.time_ms) {
         true => Record { value: None, ..record },
         false => record,
     });
-    GroupResponse::Read { record, applied }
+    GroupResponse::Read { record, applied: state.position.index, revision: state.revision }
 }
 
 /// Serves a client read without blocking. Fails with [`GroupError::NeedsPrefetch`] if the rows must
@@ -295,7 +316,7 @@ fn build_point_read_response(
 fn try_serve_read(
     rows: &GroupRows<'_>,
     read: &PendingRead,
-    applied: AppliedPosition,
+    applied: &AppliedState,
     values: &ValueBudget,
 ) -> Result<GroupResponse, GroupError> {
     match &read.target {
@@ -309,8 +330,8 @@ fn try_serve_read(
         }
         ReadTarget::Range(_) if rows.store.is_dirty() => Err(GroupError::NeedsPrefetch),
         ReadTarget::Range(range) => {
-            let page = read_page(rows.store, (read.keyspace, rows.partition), range)?;
-            Ok(rows.overlay.merge_into_list_page(read.keyspace, range, page, applied.1)?)
+            let page = read_page(rows.store, rows.group.location_of(read.keyspace), range)?;
+            Ok(rows.overlay.merge_into_list_page(read.keyspace, range, page, applied.time_ms)?)
         }
     }
 }

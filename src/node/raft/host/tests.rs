@@ -14,7 +14,7 @@ use super::*;
 use crate::raft::open::initial_state_for_new_replica;
 
 const LOCAL_REPLICA: ReplicaId = ReplicaId(1);
-const GROUPS: [GroupId; 2] = [GroupId(3), GroupId(4)];
+const GROUPS: [GroupId; 2] = [GroupId::for_test(3), GroupId::for_test(4)];
 
 /// A node that is the only voter of both test groups. Its WAL writes are immediately durable.
 struct TestNode {
@@ -28,6 +28,7 @@ impl TestNode {
         let options = RaftOptions {
             election_ticks: 4,
             heartbeat_ticks: 1,
+            lease_ticks: 4,
             max_append_bytes: 1 << 20,
             max_appends_in_flight: 4,
             max_uncommitted_bytes: 1 << 20,
@@ -48,11 +49,17 @@ impl TestNode {
         node
     }
 
+    fn step(&mut self) -> StepEffects {
+        let mut effects = StepEffects::default();
+        self.host.step_pending_groups(&self.store, &mut effects);
+        effects
+    }
+
     /// Steps the groups until they are idle. Returns those that stopped, with the reason.
     fn run_until_idle(&mut self) -> Vec<(GroupId, String)> {
         let mut stopped = Vec::new();
         while self.host.has_work() {
-            let effects = self.host.step_pending_groups(&self.store);
+            let effects = self.step();
             for (requester, response) in effects.responses {
                 if let Requester::Local(waiter) = requester {
                     waiter.send(response).unwrap();
@@ -76,10 +83,10 @@ impl TestNode {
         operations: Vec<TxnOp>,
     ) -> oneshot::Receiver<GroupResult> {
         let (sender, receiver) = oneshot::channel();
-        let operation = Operation::Write(operations);
+        let operation = Operation::Write(operations.into());
         let timestamp = Timestamp(1);
         let max_value_bytes = u32::MAX;
-        let command = Command { timestamp, max_value_bytes, session: None, operation };
+        let command = Command { timestamp, max_value_bytes, ..Command::new(operation) };
         let request = GroupRequest::Propose(command.encode());
         let requester = Requester::Local(sender);
         if let Some((Requester::Local(waiter), response)) =
@@ -144,9 +151,9 @@ fn applied_changes_are_written_with_next_entries_or_after_a_tick() {
     assert!(!node.host.has_written_all_rows(one));
 
     let _second = node.propose_empty_write(other);
-    node.host.step_pending_groups(&node.store);
+    node.step();
     let batch = node.host.take_wal_batch().expect("entries are written immediately");
-    assert!(matches!(batch.records.first(), Some(WalRecord::Rows(_))), "{batch:?}");
+    assert!(matches!(batch.finalize().first(), Some(WalRecord::Rows(_))), "{batch:?}");
     assert!(batch.writers.contains(&(other, LOCAL_REPLICA)));
     node.host.on_wal_batch_written();
     assert!(node.host.has_written_all_rows(one));
@@ -165,6 +172,28 @@ fn applied_changes_are_written_with_next_entries_or_after_a_tick() {
     );
     node.host.on_wal_batch_written();
     assert!(node.host.has_written_all_rows(other));
+}
+
+#[test]
+fn entries_proposed_in_separate_steps_share_the_next_batch() {
+    let [one, other] = GROUPS;
+    let mut node = TestNode::new();
+    let _in_flight = node.propose_empty_write(other);
+    node.step();
+    assert!(node.host.take_wal_batch().is_some());
+    let _receivers = [(); 3].map(|()| {
+        let response = node.propose_empty_write(one);
+        node.step();
+        response
+    });
+    assert!(node.host.take_wal_batch().is_none(), "only one batch is in flight");
+    node.host.on_wal_batch_written();
+
+    assert_eq!(node.host.take_wal_batch().unwrap().writers, [(one, LOCAL_REPLICA)]);
+    assert_eq!(node.step().responses.len(), 1, "only the first batch is durable");
+    node.host.on_wal_batch_written();
+    let responses = node.step().responses;
+    assert_eq!(responses.iter().filter(|(_, response)| response.is_ok()).count(), 3);
 }
 
 /// A replica that replaces another on the same node must track the rows that its predecessor
@@ -232,7 +261,7 @@ fn apply_is_throttled_and_resumes_in_fifo_order() {
     let mut node = TestNode::new();
     let put = || {
         let action = Action::Put(vec![7; 300 << 10].into());
-        vec![TxnOp { keyspace: KeyspaceId(4), key: "k".into(), action }]
+        vec![TxnOp { keyspace: KeyspaceId(1), key: "k".into(), action }]
     };
     let mut responses = vec![node.propose_write(second, put())];
     // Simulate a large flush backlog while the entry is being committed, so that the group cannot
@@ -259,7 +288,7 @@ fn apply_is_throttled_and_resumes_in_fifo_order() {
         Err(ForwardRejection::Overloaded)
     );
     assert!(node.host.has_work());
-    let applied = node.host.step_pending_groups(&node.store).applied;
+    let applied = node.step().applied;
     assert_eq!(applied.iter().map(|(id, ..)| *id).collect::<Vec<_>>(), [second]);
     assert!(!node.host.has_work(), "the other group waits for the WAL");
     node.host.take_wal_batch();

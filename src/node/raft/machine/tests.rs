@@ -40,7 +40,7 @@ fn malformed_system_command_is_applied_as_a_rejection() {
 fn invalid_command_is_rejected_before_proposal() {
     for command in MALFORMED_COMMANDS {
         assert!(validate_command(GroupId::SYSTEM, command).is_some(), "{command:?}");
-        assert!(validate_command(GroupId(1), command).is_some(), "{command:?}");
+        assert!(validate_command(GroupId::for_test(1), command).is_some(), "{command:?}");
     }
     assert_eq!(validate_command(GroupId::SYSTEM, &encoded_system_request()), None);
     let keyspace = KeyspaceId(1);
@@ -48,19 +48,20 @@ fn invalid_command_is_rejected_before_proposal() {
     let command = |operation| {
         let timestamp = Timestamp(1);
         let max_value_bytes = 9;
-        Command { timestamp, max_value_bytes, session: None, operation }.encode()
+        Command { timestamp, max_value_bytes, ..Command::new(operation) }.encode()
     };
-    let write = command(Operation::Write(vec![step]));
-    assert_eq!(validate_command(GroupId(1), &write), None);
-    let drop = command(Operation::DropKeyspace { keyspace });
-    assert!(validate_command(GroupId(1), &drop).is_some(), "only the leader may drop a keyspace");
+    let write = command(Operation::Write([step].into()));
+    assert_eq!(validate_command(GroupId::for_test(1), &write), None);
+    let expire = command(Operation::ExpireSessions { idle_since: Timestamp(1), max_bytes: 1 });
+    let rejection = validate_command(GroupId::for_test(1), &expire);
+    assert!(rejection.is_some(), "only the leader may expire sessions");
 }
 
 #[test]
 fn only_state_machine_rows_are_valid_in_snapshots() {
     let garbage = Record::new(Version::from(Revision(5)), Some(Bytes::from_static(b"no")));
     let row = |keyspace, key: Key| Row { keyspace, key, record: garbage.clone() };
-    let group = GroupId(1);
+    let group = GroupId::for_test(1);
     for row in [
         row(KeyspaceId(1), Key::from("k")),
         row(KeyspaceId::SESSIONS, Key::from("k")),
@@ -76,4 +77,7 @@ fn only_state_machine_rows_are_valid_in_snapshots() {
     let machine = GroupStateMachine::System(Box::new(machine));
     assert!(machine.metadata_rows().iter().all(|row| is_valid_snapshot_row(GroupId::SYSTEM, row)));
     assert!(is_valid_snapshot_row(group, &AppliedState::default().to_row()));
+    let value_in = |keyspace| Row { keyspace, ..AppliedState::default().to_row() };
+    assert!(is_valid_snapshot_row(group, &value_in(group.keyspace)));
+    assert!(!is_valid_snapshot_row(group, &value_in(KeyspaceId(2))), "another keyspace");
 }

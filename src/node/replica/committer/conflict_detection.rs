@@ -11,46 +11,32 @@ use std::collections::BTreeMap;
 use coterie_core::types::{Key, KeyspaceId, Version};
 use coterie_core::version::lww::find_conflicting_version;
 use coterie_storage::store::Store;
-use coterie_storage::wal::WalRecord;
 
-use crate::replica::committer::queue::RowMeta;
+use crate::replica::committer::queue::{QueueEntry, QueuedRow};
 
 /// Finds the conflicting writes in a commit. A write conflicts with an existing version of its key
-/// if the client had not seen that version. Returns that version for each such write, keyed by the
-/// write's index in the batch's `replies`.
-pub(super) fn find_conflicts(
-    store: &Store,
-    records: &[WalRecord],
-    metas: &[RowMeta],
-) -> BTreeMap<usize, Version> {
-    let mut conflicts = BTreeMap::new();
-    // The highest version of each key among the earlier rows of this commit.
-    let mut earlier_versions: BTreeMap<(KeyspaceId, &Key), Version> = BTreeMap::new();
+/// if the client had not seen that version. Records that version in the write's acknowledgment.
+pub(super) fn find_conflicts(store: &Store, batch: &mut [QueueEntry]) {
     // A row is checked only if its client supplied a previously read version, and a row is compared
     // only with earlier rows. The rows after the last checked row are therefore irrelevant, so skip
     // them.
-    let checked_len =
-        metas.iter().rposition(|entry| entry.seen.is_some()).map_or(0, |last| last + 1);
-    let rows = records.iter().filter_map(|record| match record {
-        WalRecord::Row(row) => Some(row),
-        _ => None,
-    });
-    for (meta, row) in metas[..checked_len].iter().zip(rows) {
-        let key = (row.keyspace, &row.key);
-        let version = row.record.version;
-        if let Some(seen) = meta.seen {
-            let stored = store.read((row.keyspace, meta.partition), &row.key).ok().flatten();
+    let is_checked =
+        |entry: &QueueEntry| entry.as_row().and_then(QueuedRow::version_seen_by_client).is_some();
+    let Some(last_checked) = batch.iter().rposition(is_checked) else { return };
+    // The highest version of each key among the earlier rows of this commit.
+    let mut earlier_versions: BTreeMap<(KeyspaceId, Key), Version> = BTreeMap::new();
+    for queued in batch[..=last_checked].iter_mut().filter_map(QueueEntry::as_row_mut) {
+        let key = (queued.row.keyspace, queued.row.key.clone());
+        let version = queued.row.record.version;
+        if let Some(seen) = queued.version_seen_by_client() {
+            let stored = store.read(queued.location(), &queued.row.key).ok().flatten();
             let current =
                 stored.map(|record| record.version).max(earlier_versions.get(&key).copied());
-            conflicts.extend(
-                find_conflicting_version(version, seen, current)
-                    .map(|conflict| (meta.reply, conflict)),
-            );
+            queued.ack.conflict = find_conflicting_version(version, seen, current);
         }
         let known = earlier_versions.entry(key).or_insert(version);
         *known = version.max(*known);
     }
-    conflicts
 }
 
 #[cfg(test)]
@@ -62,7 +48,6 @@ mod tests {
     use coterie_storage::memory::{MemoryDisk, MemoryEngine};
 
     use super::*;
-    use crate::replica::committer::queue::RowOrigin;
 
     const PARTITION: PartitionId = PartitionId(0);
 
@@ -83,32 +68,28 @@ mod tests {
         store
     }
 
-    /// Returns the conflicts of a commit. Each row is a key, a timestamp, and the timestamp that
-    /// its client had seen, if any.
+    /// Returns the conflicts of a commit, each with the index of its row. Each row is a key, a
+    /// timestamp, and the timestamp that its client had seen, if any.
     fn conflicts_in_commit(
         store: &Store,
         commit: &[(&str, u64, Option<u64>)],
     ) -> Vec<(usize, Version)> {
-        let records: Vec<WalRecord> = commit
-            .iter()
-            .map(|(key, timestamp, _)| WalRecord::Row(row_at_timestamp(key, *timestamp)))
-            .collect();
-        let metas = commit.iter().enumerate().map(|(index, (_, _, seen))| {
-            let partition = PARTITION;
-            let origin = RowOrigin::ClientWrite;
-            let reply = index + 10;
-            RowMeta { partition, origin, reply, seen: seen.map(version_at), update: None }
+        let entries = commit.iter().map(|(key, timestamp, seen)| {
+            let row = row_at_timestamp(key, *timestamp);
+            QueueEntry::Row(QueuedRow::for_test(PARTITION, row, seen.map(version_at)))
         });
-        let metas: Vec<RowMeta> = metas.collect();
-        find_conflicts(store, &records, &metas).into_iter().collect()
+        let mut batch: Vec<QueueEntry> = entries.collect();
+        find_conflicts(store, &mut batch);
+        let conflicts = batch.iter().map(|entry| entry.as_row()?.ack.conflict).enumerate();
+        conflicts.filter_map(|(index, conflict)| Some((index, conflict?))).collect()
     }
 
     #[test]
     fn write_conflicts_with_stored_version_that_its_client_has_not_seen() {
         let store = store_with_rows(vec![row_at_timestamp("a", 5)]);
         assert_eq!(conflicts_in_commit(&store, &[("a", 9, Some(5))]), []);
-        assert_eq!(conflicts_in_commit(&store, &[("a", 9, Some(4))]), [(10, version_at(5))]);
-        assert_eq!(conflicts_in_commit(&store, &[("a", 3, Some(2))]), [(10, version_at(5))]);
+        assert_eq!(conflicts_in_commit(&store, &[("a", 9, Some(4))]), [(0, version_at(5))]);
+        assert_eq!(conflicts_in_commit(&store, &[("a", 3, Some(2))]), [(0, version_at(5))]);
         assert_eq!(conflicts_in_commit(&store, &[("b", 9, Some(4))]), []);
         assert_eq!(
             conflicts_in_commit(&store, &[("a", 5, Some(4))]),
@@ -126,8 +107,8 @@ mod tests {
     fn within_one_commit_write_conflicts_only_with_earlier_writes() {
         let store = store_with_rows(vec![row_at_timestamp("a", 5)]);
         let both = [("a", 8, Some(5)), ("b", 1, None), ("a", 9, Some(5))];
-        assert_eq!(conflicts_in_commit(&store, &both), [(12, version_at(8))]);
+        assert_eq!(conflicts_in_commit(&store, &both), [(2, version_at(8))]);
         let without_context = [("a", 8, None), ("a", 7, Some(5))];
-        assert_eq!(conflicts_in_commit(&store, &without_context), [(11, version_at(8))]);
+        assert_eq!(conflicts_in_commit(&store, &without_context), [(1, version_at(8))]);
     }
 }

@@ -28,7 +28,9 @@ use coterie_storage::wal::WalRecord;
 
 use crate::context::clock::Clock;
 use crate::context::env::Env;
-use crate::replica::committer::queue::{ClientCrdtUpdate, RowMeta};
+use crate::replica::committer::queue::{
+    ClientCrdtUpdate, QueueEntry, QueuedRow, RowOrigin, RowStatus,
+};
 
 /// Assigns dots to the CRDT updates that this node applies. A dot is the unique ID of a write: a
 /// timestamp and the writer's incarnation.
@@ -70,68 +72,46 @@ impl DotGenerator {
     }
 }
 
-/// The key's value and version after a merge, or the reason that the write was rejected.
-pub(super) type MergeResult = Result<Record, ReplicaRejection>;
-
-/// The result of merging the rows of one commit.
-#[derive(Default)]
-pub(super) struct MergedBatch {
-    /// The records to write to the WAL.
-    pub(super) records: Vec<WalRecord>,
-    pub(super) metas: Vec<RowMeta>,
-    /// The merge result of each CRDT row, keyed by the row's index in the batch's `replies`.
-    pub(super) outcomes: BTreeMap<usize, MergeResult>,
-    /// Set when the storage engine failed.
-    pub(super) engine_error: Option<StoreError>,
-}
-
 /// The working state while the rows of one commit are merged.
 struct BatchMerger<'s> {
     store: &'s Store,
     dot_generator: &'s DotGenerator,
-    /// The latest merged record of each CRDT key that this commit writes, with the index of the
-    /// corresponding WAL record in `MergedBatch::records`.
-    rows: BTreeMap<(KeyspacePartition, Key), (Record, usize)>,
+    /// The latest row of each CRDT key that this commit changes. It holds the merged record.
+    rows: BTreeMap<(KeyspacePartition, Key), &'s mut QueuedRow>,
     /// Partitions that this commit has dropped.
     dropped: BTreeSet<KeyspacePartition>,
+    /// Set when the storage engine failed.
+    engine_error: Option<StoreError>,
 }
 
-/// Merges the CRDT rows of a commit with the stored rows and with each other. Other records pass
-/// through unchanged.
+/// Merges the CRDT rows of a commit with the stored rows and with each other. Replaces the record
+/// of each such row with the key's record after its merge, and sets the row's status.
+///
+/// Returns the error if the storage engine failed. The affected rows are rejected.
 pub(super) fn merge_batch(
     store: &Store,
     dot_generator: &DotGenerator,
-    records: Vec<WalRecord>,
-    metas: Vec<RowMeta>,
-) -> MergedBatch {
+    batch: &mut [QueueEntry],
+) -> Option<StoreError> {
     let rows = BTreeMap::new();
     let dropped = BTreeSet::new();
-    let mut merger = BatchMerger { store, dot_generator, rows, dropped };
-    let mut batch = MergedBatch::default();
-    let mut metas = metas.into_iter();
-    for record in records {
-        let row = match record {
-            WalRecord::Row(row) => row,
-            other => {
-                merger.track_partition_drop(&other);
-                batch.records.push(other);
-                continue;
+    let mut merger = BatchMerger { store, dot_generator, rows, dropped, engine_error: None };
+    for entry in batch {
+        match entry {
+            QueueEntry::Row(queued) => {
+                if queued.origin == RowOrigin::Crdt {
+                    merger.add_row(queued);
+                }
             }
-        };
-        let Some(meta) = metas.next() else { continue };
-        if row.keyspace.merge_strategy().is_crdt() {
-            let reply = meta.reply;
-            let outcome = merger.merge_row(&mut batch, meta, row);
-            batch.outcomes.insert(reply, outcome);
-        } else {
-            batch.records.push(WalRecord::Row(row));
-            batch.metas.push(meta);
+            QueueEntry::Groups(records, _) => {
+                records.iter().for_each(|record| merger.track_partition_drop(record));
+            }
         }
     }
-    batch
+    merger.engine_error
 }
 
-impl BatchMerger<'_> {
+impl<'s> BatchMerger<'s> {
     /// Tracks partition drops, so that later rows of the commit do not merge with dropped data.
     fn track_partition_drop(&mut self, record: &WalRecord) {
         if let WalRecord::DropPartition(keyspace, partition) = record {
@@ -147,12 +127,25 @@ impl BatchMerger<'_> {
         }
     }
 
+    /// Merges a row and sets its status. If the row changes its key, it is written to the WAL in
+    /// place of any earlier row of that key in this commit.
+    fn add_row(&mut self, queued: &'s mut QueuedRow) {
+        queued.status = self.merge_row(queued).unwrap_or_else(RowStatus::Rejected);
+        if queued.is_accepted()
+            && let Some(earlier) =
+                self.rows.insert((queued.location(), queued.row.key.clone()), queued)
+        {
+            earlier.status = RowStatus::Skipped;
+        }
+    }
+
     /// Merges an incoming row with the stored row, or applies a client's update to the stored row,
-    /// and returns the resulting record. The record is added to the WAL batch unless it equals the
-    /// stored record.
-    fn merge_row(&mut self, batch: &mut MergedBatch, mut meta: RowMeta, row: Row) -> MergeResult {
-        let partition_key = (row.keyspace, meta.partition);
-        let update = meta.update.take();
+    /// and puts the resulting record into `queued`. Returns [`RowStatus::Skipped`] if the result
+    /// equals the stored record.
+    fn merge_row(&mut self, queued: &mut QueuedRow) -> Result<RowStatus, ReplicaRejection> {
+        let partition_key = queued.location();
+        let update = queued.update.take();
+        let row = &mut queued.row;
         if update.is_none() && !is_valid_record(row.keyspace.merge_strategy(), &row.record) {
             return Err(ReplicaRejection::Corrupt);
         }
@@ -171,40 +164,23 @@ impl BatchMerger<'_> {
             }
             Err(StoreError::Corrupt { .. }) => return Err(ReplicaRejection::Corrupt),
             Err(error) => {
-                batch.engine_error = Some(error);
+                self.engine_error = Some(error);
                 return Err(ReplicaRejection::Storage);
             }
             Ok(stored) => stored,
         };
         let after = match update {
-            Some(update) => apply_update(self.dot_generator, stored.as_ref(), update)?,
-            None => self.merge_with_stored_record(stored.clone(), &row),
+            Some(update) => apply_update(self.dot_generator, stored.as_ref(), *update)?,
+            None => self.merge_with_stored_record(stored.clone(), row),
         };
-        if stored.as_ref() != Some(&after) {
-            if after.value_len() + row.key.0.len() > self.dot_generator.max_row_bytes {
-                return Err(ReplicaRejection::TooManySiblings);
-            }
-            self.push_row(batch, meta, Row { record: after.clone(), ..row });
+        row.record = after;
+        if stored.as_ref() == Some(&row.record) {
+            return Ok(RowStatus::Skipped);
         }
-        Ok(after)
-    }
-
-    /// Adds a row to the WAL batch, replacing any earlier row of its key in this commit.
-    fn push_row(&mut self, batch: &mut MergedBatch, meta: RowMeta, row: Row) {
-        let row_key = ((row.keyspace, meta.partition), row.key.clone());
-        let record = row.record.clone();
-        let index = match self.rows.get(&row_key) {
-            Some((_, index)) => {
-                batch.records[*index] = WalRecord::Row(row);
-                *index
-            }
-            None => {
-                batch.records.push(WalRecord::Row(row));
-                batch.metas.push(meta);
-                batch.records.len() - 1
-            }
-        };
-        self.rows.insert(row_key, (record, index));
+        if row.record.value_len() + row.key.0.len() > self.dot_generator.max_row_bytes {
+            return Err(ReplicaRejection::TooManySiblings);
+        }
+        Ok(RowStatus::Accepted)
     }
 
     /// Returns the current record of a key, including the changes of this commit.
@@ -214,7 +190,7 @@ impl BatchMerger<'_> {
         key: &Key,
     ) -> Result<Option<Record>, StoreError> {
         match self.rows.get(&(partition_key, key.clone())) {
-            Some((record, _)) => Ok(Some(record.clone())),
+            Some(queued) => Ok(Some(queued.row.record.clone())),
             None if self.dropped.contains(&partition_key) => Ok(None),
             None => self.store.read(partition_key, key),
         }

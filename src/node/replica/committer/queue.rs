@@ -1,13 +1,16 @@
-//! The commit queue and the batches built from it. An entry is a row, a CRDT update or a list of
-//! Raft records, with a destination for its outcome.
+//! The commit queue. An entry is a row, a CRDT update or a list of Raft records, with a destination
+//! for its outcome.
+//!
+//! A commit takes all waiting entries as its batch. Each step of the commit reads the entries in
+//! place and records its result in them, so a row is not moved or cloned until it is acknowledged.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use coterie_core::message::{ReplicaRejection, RequestId, VersionRank, WriteAck};
-use coterie_core::types::{Moment, NodeId, PartitionId, Record, Row, Version};
+use coterie_core::message::{ReplicaRejection, RequestId, WriteAck};
+use coterie_core::types::{KeyspacePartition, Moment, NodeId, PartitionId, Record, Row, Version};
 use coterie_core::version::dvv::{Context, Siblings};
 use coterie_core::version::merging::CrdtChange;
-use coterie_storage::wal::WalRecord;
+use coterie_storage::wal::{WalRecord, WalRecordRef};
 use tokio::sync::oneshot;
 
 use crate::peers::pending::RequestKind;
@@ -43,7 +46,7 @@ impl ReplyTo {
         RequestKind::split_request_id(*request).map(|(request_kind, _)| request_kind)
     }
 
-    pub(super) fn version_seen_by_client(&self) -> Option<Version> {
+    fn version_seen_by_client(&self) -> Option<Version> {
         let (ReplyTo::Local(_, seen) | ReplyTo::Peer(_, _, seen)) = self else { return None };
         *seen
     }
@@ -58,7 +61,7 @@ pub(crate) struct ClientCrdtUpdate {
     pub(crate) context: Option<Context>,
 }
 
-/// A row that is queued for commit.
+/// A row that is submitted for commit.
 #[derive(Debug)]
 pub(crate) struct RowSubmission {
     pub(crate) row: Row,
@@ -82,31 +85,161 @@ impl RowSubmission {
     }
 }
 
+/// A row in the commit queue or in a batch, with its outcome so far.
+#[derive(Debug)]
+pub(super) struct QueuedRow {
+    /// The row. In a CRDT keyspace, the merge replaces its record with the merged one.
+    pub(super) row: Row,
+    /// The CRDT update to apply, if any. If set, the row only identifies the key. It is boxed
+    /// because it is large and most rows have none.
+    pub(super) update: Option<Box<ClientCrdtUpdate>>,
+    pub(super) partition: PartitionId,
+    pub(super) deadline: Moment,
+    pub(super) origin: RowOrigin,
+    pub(super) status: RowStatus,
+    pub(super) ack: WriteAck,
+    pub(super) reply_to: ReplyTo,
+}
+
+/// Whether a commit stores a row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RowStatus {
+    /// The row is written to the WAL and inserted into the store.
+    Accepted,
+    /// The write succeeds without storing the row. Either the row changes nothing, or a later
+    /// record of the same commit includes it or drops its partition.
+    Skipped,
+    Rejected(ReplicaRejection),
+}
+
+/// The source of a committed row. The source determines whether the replica reports the row's rank.
+/// The rank states whether the row is the newest version of its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RowOrigin {
+    /// A client write. The replica reports whether it is the newest version of its key.
+    ClientWrite,
+    /// A read repair, which a read may be waiting for. The replica reports whether it is the newest
+    /// version of its key.
+    ReadRepair,
+    /// A row copied from another replica, for example by a hint, anti-entropy or a transfer.
+    Copy,
+    /// A row of a CRDT keyspace. It is merged with the stored row, and so has no rank.
+    Crdt,
+}
+
+impl From<RowSubmission> for QueuedRow {
+    fn from(submission: RowSubmission) -> QueuedRow {
+        let RowSubmission { row, update, partition, deadline, reply_to } = submission;
+        let origin = match reply_to.request_kind() {
+            _ if row.keyspace.merge_strategy().is_crdt() => RowOrigin::Crdt,
+            Some(RequestKind::Write) => RowOrigin::ClientWrite,
+            Some(RequestKind::Read) => RowOrigin::ReadRepair,
+            _ => RowOrigin::Copy,
+        };
+        let update = update.map(Box::new);
+        let status = RowStatus::Accepted;
+        let ack = WriteAck::default();
+        QueuedRow { row, update, partition, deadline, origin, status, ack, reply_to }
+    }
+}
+
+impl QueuedRow {
+    /// Creates a row without a deadline. `seen` is the version that its client had read.
+    #[cfg(test)]
+    pub(super) fn for_test(partition: PartitionId, row: Row, seen: Option<Version>) -> QueuedRow {
+        let reply_to = ReplyTo::Local(RequestId(0), seen);
+        let deadline = Moment(u64::MAX);
+        QueuedRow::from(RowSubmission { row, update: None, partition, deadline, reply_to })
+    }
+
+    pub(super) fn location(&self) -> KeyspacePartition {
+        (self.row.keyspace, self.partition)
+    }
+
+    pub(super) fn is_accepted(&self) -> bool {
+        self.status == RowStatus::Accepted
+    }
+
+    /// Returns the version of the key that the client had read before this write, if it supplied
+    /// one. Used to detect conflicting writes in last-write-wins keyspaces.
+    pub(super) fn version_seen_by_client(&self) -> Option<Version> {
+        self.reply_to.version_seen_by_client().filter(|_| self.origin != RowOrigin::Crdt)
+    }
+}
+
 /// An entry of the commit queue.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "most entries are rows, and a box would allocate")]
 pub(super) enum QueueEntry {
-    Row(RowSubmission),
-    /// WAL records from Raft groups, and the recipient of their outcome.
-    Groups(Vec<WalRecord>, ReplyTo),
+    Row(QueuedRow),
+    /// WAL records from Raft groups, and the recipient of their outcome. The submitter may share
+    /// the records, so that it can submit them again if the commit is rejected.
+    Groups(Arc<Vec<WalRecord>>, ReplyTo),
 }
 
 impl QueueEntry {
+    pub(super) fn as_row(&self) -> Option<&QueuedRow> {
+        match self {
+            QueueEntry::Row(queued) => Some(queued),
+            QueueEntry::Groups(..) => None,
+        }
+    }
+
+    pub(super) fn as_row_mut(&mut self) -> Option<&mut QueuedRow> {
+        match self {
+            QueueEntry::Row(queued) => Some(queued),
+            QueueEntry::Groups(..) => None,
+        }
+    }
+
+    /// Returns the entry's Raft records. A row has none.
+    pub(super) fn raft_records(&self) -> &[WalRecord] {
+        match self {
+            QueueEntry::Row(_) => &[],
+            QueueEntry::Groups(records, _) => records,
+        }
+    }
+
+    /// Returns the records that the entry adds to the WAL.
+    pub(super) fn wal_records(&self) -> impl Iterator<Item = WalRecordRef<'_>> + Clone {
+        let accepted = self.as_row().filter(|queued| queued.is_accepted());
+        let row = accepted.map(|queued| WalRecordRef::Row(&queued.row));
+        row.into_iter().chain(self.raft_records().iter().map(WalRecordRef::Record))
+    }
+
     /// Returns true if the entry is accepted on a nearly full disk. Only deletes, removals from a
     /// set and Raft records are accepted.
     pub(super) fn is_allowed_when_disk_full(&self) -> bool {
         match self {
-            QueueEntry::Row(RowSubmission { update: Some(update), .. }) => match &update.change {
+            QueueEntry::Row(QueuedRow { update: Some(update), .. }) => match &update.change {
                 CrdtChange::Delete => true,
                 CrdtChange::Elements { added, .. } => added.is_empty(),
                 CrdtChange::Put(_) | CrdtChange::Add(_) => false,
             },
-            QueueEntry::Row(RowSubmission { row, .. })
-                if row.keyspace.merge_strategy().is_crdt() =>
-            {
+            QueueEntry::Row(QueuedRow { row, origin: RowOrigin::Crdt, .. }) => {
                 Siblings::from_record(&row.record).is_ok_and(|row| row.values().next().is_none())
             }
-            QueueEntry::Row(RowSubmission { row, .. }) => row.record.value.is_none(),
+            QueueEntry::Row(QueuedRow { row, .. }) => row.record.value.is_none(),
             QueueEntry::Groups(..) => true,
+        }
+    }
+
+    /// Returns the entry's recipient and its outcome, given the result of its commit.
+    pub(super) fn into_outcome(
+        self,
+        commit: Result<(), ReplicaRejection>,
+    ) -> (ReplyTo, Result<CommittedWrite, ReplicaRejection>) {
+        match self {
+            QueueEntry::Row(QueuedRow {
+                status: RowStatus::Rejected(rejection), reply_to, ..
+            }) => (reply_to, commit.and(Err(rejection))),
+            QueueEntry::Row(QueuedRow { row, origin, ack, reply_to, .. }) => {
+                let record = (origin == RowOrigin::Crdt).then_some(row.record);
+                (reply_to, commit.map(|()| CommittedWrite { stored: ack, record }))
+            }
+            QueueEntry::Groups(_, reply_to) => {
+                (reply_to, commit.map(|()| CommittedWrite::default()))
+            }
         }
     }
 }
@@ -134,89 +267,4 @@ pub(crate) struct CommittedWrite {
     pub(crate) stored: WriteAck,
     /// For a write to a CRDT keyspace, the key's value and version after the write was merged.
     pub(crate) record: Option<Record>,
-}
-
-/// Metadata of a row in a commit. A batch has one for each of its `WalRecord::Row` records, in the
-/// same order.
-#[derive(Debug)]
-pub(super) struct RowMeta {
-    pub(super) partition: PartitionId,
-    pub(super) origin: RowOrigin,
-    /// The index of the row's entry in `CommitBatch::replies`.
-    pub(super) reply: usize,
-    /// The version of the key that the client had read before this write, if it supplied one. Used
-    /// to detect conflicting writes.
-    pub(super) seen: Option<Version>,
-    /// The CRDT update to apply, if any. If set, the row only identifies the key.
-    pub(super) update: Option<ClientCrdtUpdate>,
-}
-
-/// The source of a committed row. The source determines whether the replica reports the row's rank.
-/// The rank states whether the row is the newest version of its key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RowOrigin {
-    /// A client write. The replica reports whether it is the newest version of its key.
-    ClientWrite,
-    /// A read repair, which a read may be waiting for. The replica reports whether it is the newest
-    /// version of its key.
-    ReadRepair,
-    /// A row copied from another replica, for example by a hint, anti-entropy or a transfer.
-    Copy,
-    /// A CRDT row or a row written by a Raft group. There is no need to check whether it is the
-    /// newest version of its key.
-    Other,
-}
-
-/// The contents of one commit.
-#[derive(Default)]
-pub(super) struct CommitBatch {
-    pub(super) records: Vec<WalRecord>,
-    pub(super) metas: Vec<RowMeta>,
-    pub(super) replies: Vec<ReplyTo>,
-}
-
-/// The outcomes of the writes in one commit. Each map is keyed by the write's index in
-/// `CommitBatch::replies`.
-#[derive(Default)]
-pub(super) struct CommitOutcomes {
-    /// For each write that had a conflict, the existing version that its client had not seen.
-    pub(super) conflicts: BTreeMap<usize, Version>,
-    /// For each write that is not known to be the newest version of its key, the version that
-    /// supersedes the write, or `Unknown` if the replica cannot determine whether one exists.
-    pub(super) ranks: BTreeMap<usize, VersionRank>,
-    /// For each CRDT write, the merged record or the reason for rejecting the write.
-    pub(super) crdt_results: BTreeMap<usize, Result<Record, ReplicaRejection>>,
-}
-
-impl CommitOutcomes {
-    /// Removes and returns the outcome of the write at index `reply`.
-    pub(super) fn take_outcome(
-        &mut self,
-        reply: usize,
-    ) -> Result<CommittedWrite, ReplicaRejection> {
-        let record = self.crdt_results.remove(&reply).transpose()?;
-        let rank = self.ranks.get(&reply).copied().unwrap_or_default();
-        Ok(CommittedWrite {
-            stored: WriteAck { conflict: self.conflicts.get(&reply).copied(), rank },
-            record,
-        })
-    }
-}
-
-impl CommitBatch {
-    pub(super) fn add_row(&mut self, submission: RowSubmission) {
-        let RowSubmission { row, update, partition, reply_to, .. } = submission;
-        let is_crdt = row.keyspace.merge_strategy().is_crdt();
-        let origin = match reply_to.request_kind() {
-            _ if is_crdt => RowOrigin::Other,
-            Some(RequestKind::Write) => RowOrigin::ClientWrite,
-            Some(RequestKind::Read) => RowOrigin::ReadRepair,
-            _ => RowOrigin::Copy,
-        };
-        let reply = self.replies.len();
-        let seen = reply_to.version_seen_by_client().filter(|_| !is_crdt);
-        self.metas.push(RowMeta { partition, origin, reply, seen, update });
-        self.records.push(WalRecord::Row(row));
-        self.replies.push(reply_to);
-    }
 }

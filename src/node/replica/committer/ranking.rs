@@ -15,14 +15,14 @@
 //! that a client has seen, and never reports those versions as superseded. It remembers them for
 //! longer than a request can be in flight.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::HashMap;
 
 use coterie_core::message::VersionRank;
 use coterie_core::plant;
-use coterie_core::types::{Key, KeyspaceId, PartitionId, Row, Version};
+use coterie_core::types::Version;
 use coterie_storage::store::{Store, SupersededRow};
 
-use crate::replica::committer::queue::{RowMeta, RowOrigin};
+use crate::replica::committer::queue::{QueueEntry, QueuedRow, RowOrigin};
 
 /// How long a replica remembers a recently written version, in milliseconds. This is longer than
 /// clients wait for a write. Versions are forgotten in bulk, so a version may be kept for about
@@ -30,46 +30,20 @@ use crate::replica::committer::queue::{RowMeta, RowOrigin};
 const VERSION_RETENTION_MS: u64 = 60_000;
 
 /// The maximum number of versions in each of the two sets (current and previous) of
-/// `RecentVersions`.
+/// a `VersionWindow`.
 const MAX_RECENT_VERSIONS: usize = 100_000;
 
-/// A committed row for which the replica must determine whether it is the newest version of its
-/// key.
-#[derive(Debug)]
-pub(super) struct RankCandidate {
-    /// The row's index among the rows that this commit adds to the store.
-    index: usize,
-    origin: RowOrigin,
-    reply: usize,
-    partition_key: (KeyspaceId, PartitionId),
-    key: Key,
-    version: Version,
-}
-
-/// Selects the committed rows that need a rank check, which determines whether a row is the newest
-/// version of its key.
+/// Returns whether the replica must determine if a committed row is the newest version of its key.
 ///
-/// All client writes are selected. A row copied from another replica is selected only if it is so
-/// recent that the original write request may still arrive at this replica.
-pub(super) fn select_rank_candidates(rows: &[(RowMeta, Row)], now_ms: u64) -> Vec<RankCandidate> {
-    let numbered = rows.iter().enumerate();
-    let selected = numbered.filter(|(_, (meta, row))| match meta.origin {
-        RowOrigin::ClientWrite => true,
-        RowOrigin::ReadRepair | RowOrigin::Copy => {
-            may_write_be_in_flight(row.record.version, now_ms)
+/// That applies to all client writes and read repairs. It applies to any other row copied from
+/// another replica only if the row is so recent that the original write request may still arrive.
+fn needs_rank(queued: &QueuedRow, now_ms: u64) -> bool {
+    queued.is_accepted()
+        && match queued.origin {
+            RowOrigin::ClientWrite | RowOrigin::ReadRepair => true,
+            RowOrigin::Copy => may_write_be_in_flight(queued.row.record.version, now_ms),
+            RowOrigin::Crdt => false,
         }
-        RowOrigin::Other => false,
-    });
-    selected
-        .map(|(index, (meta, row))| RankCandidate {
-            index,
-            origin: meta.origin,
-            reply: meta.reply,
-            partition_key: (row.keyspace, meta.partition),
-            key: row.key.clone(),
-            version: row.record.version,
-        })
-        .collect()
 }
 
 /// Returns true if the write request for this version may still be in flight.
@@ -77,66 +51,98 @@ fn may_write_be_in_flight(version: Version, now_ms: u64) -> bool {
     version.timestamp.wall_ms() + VERSION_RETENTION_MS > now_ms
 }
 
-/// Determines, from the memtable alone, which candidates are the newest version of their key.
-/// `superseded` lists the rows for which a newer version exists or may exist.
+/// Sets the ranks that the memtable alone determines, and sets the others to `Unknown`. Returns
+/// whether there are any others, which need [`rank_versions_using_store`].
 ///
-/// Returns two lists: the candidates that still need a storage engine lookup, and the decided
-/// candidates, each with its result.
+/// `superseded` lists the rows for which a newer version exists or may exist, by their index among
+/// the accepted rows of `batch`, in increasing order.
 pub(super) fn rank_versions_using_memtable(
-    candidates: Vec<RankCandidate>,
+    batch: &mut [QueueEntry],
     superseded: Vec<(usize, SupersededRow)>,
-) -> (Vec<RankCandidate>, Vec<(RankCandidate, VersionRank)>) {
-    let superseded: BTreeMap<usize, SupersededRow> = superseded.into_iter().collect();
-    let mut unresolved = Vec::new();
-    let mut ranked = Vec::with_capacity(candidates.len());
-    for candidate in candidates {
-        match superseded.get(&candidate.index) {
-            None => ranked.push((candidate, VersionRank::Newest)),
-            Some(SupersededRow::By(newer)) => {
-                ranked.push((candidate, VersionRank::SupersededBy(*newer)))
+    now_ms: u64,
+) -> bool {
+    let mut superseded = superseded.into_iter().peekable();
+    let mut needs_lookup = false;
+    let rows = batch.iter_mut().filter_map(QueueEntry::as_row_mut);
+    for (index, queued) in rows.filter(|queued| queued.is_accepted()).enumerate() {
+        match superseded.next_if(|(next, _)| *next == index) {
+            None => {}
+            Some(_) if !needs_rank(queued, now_ms) => {}
+            Some((_, SupersededRow::By(newer))) => {
+                queued.ack.rank = VersionRank::SupersededBy(newer);
             }
-            Some(SupersededRow::Possibly) => {
-                plant!(EngineLookupSkipped, {
-                    ranked.push((candidate, VersionRank::Newest));
-                    continue;
-                });
-                unresolved.push(candidate);
+            Some((_, SupersededRow::Possibly)) => {
+                plant!(EngineLookupSkipped, continue);
+                queued.ack.rank = VersionRank::Unknown;
+                needs_lookup = true;
             }
         }
     }
-    (unresolved, ranked)
+    needs_lookup
 }
 
-/// Determines whether each candidate is the newest version of its key by reading the key from the
-/// store. May block on the disk.
-pub(super) fn rank_versions_using_store(
-    store: &Store,
-    unresolved: Vec<RankCandidate>,
-) -> Vec<(RankCandidate, VersionRank)> {
-    let ranked = unresolved.into_iter().map(|candidate| {
-        let (keyspace, partition) = candidate.partition_key;
-        let rank = match store.read((keyspace, partition), &candidate.key) {
-            Ok(Some(stored)) if stored.version > candidate.version => {
+/// Determines the ranks that are still `Unknown` by reading their keys from the store. May block on
+/// the disk.
+pub(super) fn rank_versions_using_store(store: &Store, batch: &mut [QueueEntry]) {
+    let rows = batch.iter_mut().filter_map(QueueEntry::as_row_mut);
+    for queued in rows.filter(|queued| queued.ack.rank == VersionRank::Unknown) {
+        queued.ack.rank = match store.read(queued.location(), &queued.row.key) {
+            Ok(Some(stored)) if stored.version > queued.row.record.version => {
                 VersionRank::SupersededBy(stored.version)
             }
             Ok(_) => VersionRank::Newest,
             // The stored version is unreadable and may be newer.
             Err(_) => VersionRank::Unknown,
         };
-        (candidate, rank)
-    });
-    ranked.collect()
+    }
 }
 
-/// Versions that were recently the newest of their key on this replica. To bound memory, they are
-/// kept in two sets. When `current` is full or too old, it replaces `previous` and a new `current`
-/// set is started.
+/// Versions that were recently the newest of their key on this replica, and so may have been read.
 #[derive(Debug, Default)]
 pub(super) struct RecentVersions {
-    current: BTreeSet<Version>,
-    previous: BTreeSet<Version>,
+    /// The versions that arrived with their write request, or in the context of a later write.
+    written: VersionWindow,
+    /// The versions that arrived as a repair or a copy, possibly ahead of their write request. They
+    /// are kept separately so that a high write rate does not evict them.
+    copied: VersionWindow,
+}
+
+/// Recent versions, each with the rank that it had on arrival. To bound memory, they are kept in
+/// two sets. When `current` is full or too old, it replaces `previous` and a new `current` set is
+/// started. The sets are never iterated, so their random order cannot affect a simulation.
+#[derive(Debug, Default)]
+struct VersionWindow {
+    current: HashMap<Version, ArrivalRank>,
+    previous: HashMap<Version, ArrivalRank>,
     /// When the `current` set was started, in Unix milliseconds.
     since_ms: u64,
+}
+
+/// The rank of a version that reads could see when it arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ArrivalRank {
+    Newest,
+    /// The replica was refilling, so it may have lacked a newer version.
+    Unknown,
+}
+
+impl VersionWindow {
+    fn get(&self, version: Version) -> Option<ArrivalRank> {
+        self.current.get(&version).or_else(|| self.previous.get(&version)).copied()
+    }
+
+    fn insert(&mut self, version: Version, rank: ArrivalRank, now_ms: u64) {
+        if self.current.len() >= MAX_RECENT_VERSIONS
+            || self.since_ms + VERSION_RETENTION_MS < now_ms
+        {
+            // Reuse the older set, with as much capacity as the latest period needed.
+            std::mem::swap(&mut self.current, &mut self.previous);
+            self.current.clear();
+            self.current.shrink_to(self.previous.len());
+            self.since_ms = now_ms;
+        }
+        self.current.insert(version, rank);
+    }
 }
 
 impl RecentVersions {
@@ -146,70 +152,53 @@ impl RecentVersions {
     /// If a client has read a version, the write that created the version has taken effect. The
     /// request for that earlier write may still arrive at this replica late. The replica must not
     /// report it as superseded, or the coordinator would retry it.
-    pub(super) fn remember_versions_seen_by_clients(
-        &mut self,
-        metas: &[RowMeta],
-        conflicts: &BTreeMap<usize, Version>,
-        now_ms: u64,
-    ) {
-        let all_seen = metas.iter().filter(|entry| !conflicts.contains_key(&entry.reply));
-        for version in all_seen
-            .filter_map(|entry| entry.seen)
-            .filter(|entry| may_write_be_in_flight(*entry, now_ms))
+    pub(super) fn remember_versions_seen_by_clients(&mut self, batch: &[QueueEntry], now_ms: u64) {
+        let rows = batch.iter().filter_map(QueueEntry::as_row);
+        for version in rows
+            .filter(|queued| queued.ack.conflict.is_none())
+            .filter_map(QueuedRow::version_seen_by_client)
+            .filter(|seen| may_write_be_in_flight(*seen, now_ms))
         {
-            self.remember(version, now_ms);
+            self.written.insert(version, ArrivalRank::Newest, now_ms);
         }
     }
 
-    /// Returns the ranks to report for the client writes and read repairs whose rank is superseded
-    /// or unknown. Each rank is keyed by its write's index in the batch's `replies`. If a row is
-    /// the newest version of its key, its rank is not returned, and its version is added to the
-    /// recent versions.
+    /// Replaces the rank of each row with the rank to report. Only client writes and read repairs
+    /// are reported as superseded or unknown. If a row is the newest version of its key, its
+    /// version is added to the recent versions.
     ///
     /// If `is_refilling` is set, the replica is still copying its rows back from other replicas
     /// after data loss. A newer version may not have been copied yet, so the replica reports
     /// `Unknown` instead of `Newest`.
     pub(super) fn resolve_version_ranks(
         &mut self,
-        ranked: Vec<(RankCandidate, VersionRank)>,
+        batch: &mut [QueueEntry],
         is_refilling: bool,
         now_ms: u64,
-    ) -> BTreeMap<usize, VersionRank> {
-        let mut ranks = BTreeMap::new();
-        for (candidate, rank) in ranked {
-            let rank = if is_refilling && rank == VersionRank::Newest {
-                VersionRank::Unknown
-            } else {
-                rank
-            };
-            match candidate.origin {
-                _ if rank == VersionRank::Newest => self.remember(candidate.version, now_ms),
-                // If the version is in the set of recent versions, it was the newest of its key
-                // earlier. Its write has taken effect and must not be retried, so do not report it
-                // as superseded.
-                RowOrigin::ClientWrite | RowOrigin::ReadRepair
-                    if !self.contains(candidate.version) =>
-                {
-                    ranks.insert(candidate.reply, rank);
-                }
-                _ => {}
+    ) {
+        let rows = batch.iter_mut().filter_map(QueueEntry::as_row_mut);
+        for queued in rows.filter(|queued| needs_rank(queued, now_ms)) {
+            let version = queued.row.record.version;
+            let rank = queued.ack.rank;
+            // A version that was the newest earlier may have been read. Its write must not be
+            // retried, so report the rank that it had then.
+            let arrival_rank = (rank == VersionRank::Newest && !is_refilling)
+                .then_some(ArrivalRank::Newest)
+                .or_else(|| self.written.get(version))
+                .or_else(|| self.copied.get(version))
+                .or((rank == VersionRank::Newest).then_some(ArrivalRank::Unknown));
+            let is_write = queued.origin == RowOrigin::ClientWrite;
+            if let Some(arrival_rank) = arrival_rank.filter(|_| rank == VersionRank::Newest) {
+                let window = if is_write { &mut self.written } else { &mut self.copied };
+                window.insert(version, arrival_rank, now_ms);
             }
+            queued.ack.rank = match arrival_rank {
+                _ if queued.origin == RowOrigin::Copy => VersionRank::Newest,
+                Some(ArrivalRank::Newest) => VersionRank::Newest,
+                Some(ArrivalRank::Unknown) => VersionRank::Unknown,
+                None => rank,
+            };
         }
-        ranks
-    }
-
-    fn contains(&self, version: Version) -> bool {
-        self.current.contains(&version) || self.previous.contains(&version)
-    }
-
-    fn remember(&mut self, version: Version, now_ms: u64) {
-        if self.current.len() >= MAX_RECENT_VERSIONS
-            || self.since_ms + VERSION_RETENTION_MS < now_ms
-        {
-            self.previous = std::mem::take(&mut self.current);
-            self.since_ms = now_ms;
-        }
-        self.current.insert(version);
     }
 }
 
@@ -217,10 +206,13 @@ impl RecentVersions {
 mod tests {
     use std::sync::Arc;
 
-    use coterie_core::types::{Incarnation, Lsn, Moment, Record, Timestamp};
+    use coterie_core::types::{
+        Incarnation, Key, KeyspaceId, Lsn, Moment, PartitionId, Record, Row, Timestamp,
+    };
     use coterie_storage::memory::{MemoryDisk, MemoryEngine};
 
     use super::*;
+    use crate::replica::committer::queue::RowStatus;
 
     const PARTITION: PartitionId = PartitionId(3);
     const NOW_MS: u64 = 1_000_000;
@@ -235,6 +227,11 @@ mod tests {
         Version { timestamp: Timestamp::from_wall_ms(NOW_MS + ms), incarnation: Incarnation(1) }
     }
 
+    fn row_at_offset_ms(key: &str, ms: u64) -> Row {
+        let record = Record::new(version_at_offset_ms(ms), None);
+        Row { keyspace: KeyspaceId::DEFAULT, key: Key::from(key), record }
+    }
+
     impl RankingTestReplica {
         /// Creates a replica whose storage engine contains a flushed row with the key `old`,
         /// timestamped `old_ms` milliseconds after `NOW_MS`.
@@ -246,7 +243,7 @@ mod tests {
                 recent_versions: RecentVersions::default(),
                 commits: 0,
             };
-            replica.commit_and_rank_row("old", old_ms, RowOrigin::Other, false);
+            replica.commit_and_rank_row("old", old_ms, RowOrigin::Crdt, false);
             assert!(replica.store.freeze_memtable());
             while !replica.store.flush_batch(10).unwrap().done {}
             replica
@@ -261,21 +258,17 @@ mod tests {
             origin: RowOrigin,
             is_refilling: bool,
         ) -> VersionRank {
-            let record = Record::new(version_at_offset_ms(ms), None);
-            let row = Row { keyspace: KeyspaceId::DEFAULT, key: Key::from(key), record };
-            let partition = PARTITION;
-            let reply = 7;
-            let seen = None;
-            let update = None;
-            let rows = vec![(RowMeta { partition, origin, reply, seen, update }, row)];
-            let selected = select_rank_candidates(&rows, NOW_MS);
+            let row = row_at_offset_ms(key, ms);
             self.commits += 1;
-            let rows = rows.into_iter().map(|(meta, row)| (meta.partition, row));
+            let rows = std::iter::once((PARTITION, &row));
             let superseded = self.store.publish_rows(Lsn(self.commits), rows, Moment(0));
-            let (unresolved, mut ranked) = rank_versions_using_memtable(selected, superseded);
-            ranked.extend(rank_versions_using_store(&self.store, unresolved));
-            let ranks = self.recent_versions.resolve_version_ranks(ranked, is_refilling, NOW_MS);
-            ranks.get(&7).copied().unwrap_or_default()
+            let queued = QueuedRow { origin, ..QueuedRow::for_test(PARTITION, row, None) };
+            let mut batch = [QueueEntry::Row(queued)];
+            if rank_versions_using_memtable(&mut batch, superseded, NOW_MS) {
+                rank_versions_using_store(&self.store, &mut batch);
+            }
+            self.recent_versions.resolve_version_ranks(&mut batch, is_refilling, NOW_MS);
+            batch[0].as_row().unwrap().ack.rank
         }
     }
 
@@ -308,6 +301,23 @@ mod tests {
     }
 
     #[test]
+    fn superseded_rows_are_numbered_among_the_accepted_rows() {
+        let write = |status| {
+            let queued = QueuedRow::for_test(PARTITION, row_at_offset_ms("k", 1), None);
+            QueueEntry::Row(QueuedRow { origin: WRITER, status, ..queued })
+        };
+        let mut batch = [RowStatus::Skipped, RowStatus::Accepted, RowStatus::Accepted].map(write);
+        let newer = version_at_offset_ms(2);
+        // Index 2 is past the accepted rows, and so belongs to a row of a Raft group.
+        let superseded = vec![(1, SupersededRow::By(newer)), (2, SupersededRow::Possibly)];
+        assert!(!rank_versions_using_memtable(&mut batch, superseded, NOW_MS));
+        assert_eq!(
+            batch.map(|entry| entry.as_row().unwrap().ack.rank),
+            [VersionRank::Newest, VersionRank::Newest, VersionRank::SupersededBy(newer)]
+        );
+    }
+
+    #[test]
     fn replica_recovering_its_data_cannot_tell_whether_write_is_newest() {
         let mut replica = RankingTestReplica::with_flushed_row(50);
         assert_eq!(replica.commit_and_rank_row("new", 60, WRITER, true), VersionRank::Unknown);
@@ -315,6 +325,26 @@ mod tests {
             replica.commit_and_rank_row("new", 55, WRITER, true),
             VersionRank::SupersededBy(version_at_offset_ms(60))
         );
+    }
+
+    #[test]
+    fn version_that_was_readable_during_refill_is_not_reported_as_superseded() {
+        let mut replica = RankingTestReplica::with_flushed_row(1);
+        replica.commit_and_rank_row("k", 20, RowOrigin::ReadRepair, true);
+        replica.commit_and_rank_row("k", 30, WRITER, true);
+        assert_eq!(replica.commit_and_rank_row("k", 20, WRITER, false), VersionRank::Unknown);
+    }
+
+    #[test]
+    fn client_writes_do_not_evict_repaired_versions() {
+        let mut replica = RankingTestReplica::with_flushed_row(1);
+        replica.commit_and_rank_row("k", 20, RowOrigin::ReadRepair, false);
+        replica.commit_and_rank_row("k", 30, WRITER, false);
+        for ms in 0..=2 * MAX_RECENT_VERSIONS as u64 {
+            let version = version_at_offset_ms(100 + ms);
+            replica.recent_versions.written.insert(version, ArrivalRank::Newest, NOW_MS);
+        }
+        assert_eq!(replica.commit_and_rank_row("k", 20, WRITER, false), VersionRank::Newest);
     }
 
     #[test]
@@ -347,19 +377,15 @@ mod tests {
     #[test]
     fn write_already_read_by_another_client_counts_as_newest() {
         let mut replica = RankingTestReplica::with_flushed_row(1);
-        let meta_with_context = |seen, reply| {
-            let partition = PARTITION;
-            let origin = WRITER;
-            let seen = Some(seen);
-            let update = None;
-            RowMeta { partition, origin, reply, seen, update }
+        let write_with_context = |seen_ms, conflict| {
+            let seen = Some(version_at_offset_ms(seen_ms));
+            let mut queued = QueuedRow::for_test(PARTITION, row_at_offset_ms("k", 30), seen);
+            queued.ack.conflict = conflict;
+            QueueEntry::Row(queued)
         };
-        let conflicts = BTreeMap::from([(2, version_at_offset_ms(25))]);
-        let all = [
-            meta_with_context(version_at_offset_ms(20), 1),
-            meta_with_context(version_at_offset_ms(15), 2),
-        ];
-        replica.recent_versions.remember_versions_seen_by_clients(&all, &conflicts, NOW_MS);
+        let batch =
+            [write_with_context(20, None), write_with_context(15, Some(version_at_offset_ms(25)))];
+        replica.recent_versions.remember_versions_seen_by_clients(&batch, NOW_MS);
         replica.commit_and_rank_row("k", 30, WRITER, false);
         assert_eq!(replica.commit_and_rank_row("k", 20, WRITER, false), VersionRank::Newest);
         assert_eq!(

@@ -23,7 +23,7 @@ use crate::replica::KeyLookup;
 use crate::replica::committer::CommittedWrite;
 use crate::replica::committer::{CommitListener, ReplyTo, RowSubmission};
 
-const GROUP: GroupId = GroupId(3);
+const GROUP: GroupId = GroupId::for_test(3);
 const REPLICA: ReplicaId = ReplicaId(30);
 const PARTITION: PartitionId = PartitionId(3);
 
@@ -424,7 +424,7 @@ async fn gap_in_raft_log_fails_the_node() {
     );
     let failure = fixture.replica.health.failure_cause().unwrap();
     assert!(
-        failure.contains("gap in the Raft log of group 3: entry 5 follows entry 0"),
+        failure.contains("gap in the Raft log of group 1/3: entry 5 follows entry 0"),
         "{failure}"
     );
 }

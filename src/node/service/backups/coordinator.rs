@@ -16,16 +16,17 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::backup::catalog::add_note;
+use crate::backup::archive::ObjectSizes;
 use crate::backup::catalog::{
-    BackupCatalog, MANIFEST_FILE, PartChain, backup_lineage, resolve_backup_name,
-    resolve_part_chains,
+    BackupCatalog, PartChain, add_note, backup_lineage, check_base, check_manifest,
+    latest_row_times, resolve_backup_name, resolve_part_chains,
 };
 use crate::backup::chunk::object_name;
-use crate::backup::manifest::{BackupKeyspace, BackupPart, Manifest};
+use crate::backup::manifest::{BackupKeyspace, BackupPart, DocumentFile, MANIFEST_FILE, Manifest};
 use crate::backup::{Backup, BackupProgress};
+use crate::backups::parts::RestoredRows;
 use crate::backups::{BackupFileJob, BackupJob, MAX_CONCURRENT_PARTS};
 use crate::dispatcher::ClusterComponents;
 use crate::service::backups::error::{BackupError, TaskError};
@@ -43,10 +44,16 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(2);
 /// Processing a large partition can take hours on a busy machine.
 const TASK_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
 
-/// The files at a backup destination, each with the members that can access the file. If the
-/// destination is shared, all members can access every file. If each member has its own local
-/// directory, a member can access only the files in that directory.
-pub(super) type FileLocations = BTreeMap<String, BTreeSet<NodeId>>;
+/// Files at a backup destination, by object name.
+pub(super) type FileLocations = BTreeMap<String, FileLocation>;
+
+/// The size of a file, and the members that can access it. Creating a backup requires that all
+/// members can. A restore does not, so that a backup can be copied to a single node.
+#[derive(Default)]
+pub(super) struct FileLocation {
+    pub(super) bytes: u64,
+    pub(super) nodes: BTreeSet<NodeId>,
+}
 
 /// The members that are eligible to run a task.
 pub(super) enum CandidateNodes {
@@ -78,8 +85,8 @@ impl BackupCoordinator<'_> {
         let catalogs: BTreeMap<NodeId, BackupCatalog> =
             self.run_file_job_on_all_members(BackupFileJob::ListBackups).await?;
         for (name, backup) in catalogs.into_values().flatten() {
-            // Members can report different states for the same backup, because a member that was
-            // down lacks the manifests written in the meantime. Prefer a readable backup over an
+            // Members can report different states for the same backup, because they list at
+            // different times and may not share the directory. Prefer a readable backup over an
             // unreadable one, and a complete one over an incomplete one.
             let rank = |it: &Backup| it.error.is_empty().then_some(it.completed_ms);
             let known = backups.get(&name).and_then(rank);
@@ -92,14 +99,35 @@ impl BackupCoordinator<'_> {
 
     /// Lists the files of a backup on all members.
     pub(super) async fn list_files(&self, backup: &str) -> Result<FileLocations, BackupError> {
-        let mut files = FileLocations::new();
         let list = BackupFileJob::List { backup: backup.to_owned() };
-        for (node, names) in self.run_file_job_on_all_members::<Vec<String>>(list).await? {
-            for name in names {
-                files.entry(name).or_default().insert(node);
+        Ok(merge_listings(self.run_file_job_on_all_members(list).await?))
+    }
+
+    /// Lists the files of a backup that is being created, and checks that every member sees each
+    /// file that `required` selects.
+    ///
+    /// If the destination is not mounted on a member, that member writes to its own disk. This is
+    /// the only symptom, because all of its writes succeed.
+    pub(super) async fn list_shared_files(
+        &self,
+        backup: &str,
+        required: impl Fn(&str) -> bool,
+    ) -> Result<FileLocations, BackupError> {
+        let list = BackupJob::Files(BackupFileJob::List { backup: backup.to_owned() });
+        let listings = self.run_task_on_all_members(&list).await?;
+        let members: BTreeSet<NodeId> = listings.keys().copied().collect();
+        let files = merge_listings(listings);
+        match files.iter().find(|(name, file)| file.nodes != members && required(name)) {
+            None => Ok(files),
+            Some((name, file)) => {
+                let lacking = members.difference(&file.nodes).map(|node| self.node_name(*node));
+                Err(BackupError::NotShared {
+                    destination: self.destination.to_owned(),
+                    file: name.clone(),
+                    nodes: lacking.collect::<Vec<_>>().join(", "),
+                })
             }
         }
-        Ok(files)
     }
 
     /// Reads a JSON document through one of the members that can access it.
@@ -112,9 +140,10 @@ impl BackupCoordinator<'_> {
             destination: self.destination.to_owned(),
             name: name.clone(),
         })?;
-        let candidates = CandidateNodes::Holders(visible_to.iter().copied().collect());
-        self.run_task_on_any_candidate(&candidates, &BackupJob::Files(BackupFileJob::Read { name }))
-            .await
+        let candidates = CandidateNodes::Holders(visible_to.nodes.iter().copied().collect());
+        let read = BackupJob::Files(BackupFileJob::Read { name });
+        let file: DocumentFile<T> = self.run_task_on_any_candidate(&candidates, &read).await?;
+        Ok(file.document)
     }
 
     /// Checks that all members have the same backup encryption keys, so that each can read what the
@@ -155,7 +184,7 @@ impl BackupCoordinator<'_> {
         Ok(())
     }
 
-    /// Stores a JSON document so that every member can access it.
+    /// Stores a JSON document through the local node.
     pub(super) async fn store_document(
         &self,
         name: String,
@@ -163,9 +192,17 @@ impl BackupCoordinator<'_> {
     ) -> Result<(), BackupError> {
         self.check_encryption_keys_match().await?;
         let document = json!(document);
-        self.run_file_job_on_all_members::<()>(BackupFileJob::Store { name, document })
-            .await
-            .map(drop)
+        self.run_local_file_job(BackupFileJob::Store { name, document }).await
+    }
+
+    /// Runs a file operation on the local node.
+    pub(super) async fn run_local_file_job(&self, job: BackupFileJob) -> Result<(), BackupError> {
+        self.run_task_on_node(self.attached.ownership.local_id, &BackupJob::Files(job)).await
+    }
+
+    /// Returns the current Unix time in milliseconds.
+    pub(super) fn now_ms(&self) -> u64 {
+        self.attached.ownership.replica.clock.corrected_wall_ms()
     }
 
     /// Loads the manifests of a backup and of the earlier backups that it builds on, newest first,
@@ -175,14 +212,28 @@ impl BackupCoordinator<'_> {
         name: &str,
     ) -> Result<(Vec<Manifest>, FileLocations), BackupError> {
         let backups = self.list_backups().await?;
-        let (name, note) = resolve_backup_name(&backups, name)?;
+        let state = self.attached.backups.fetch_system_state().await?;
+        let cluster_id = state.settings().cluster_id.to_string();
+        let (name, note) = resolve_backup_name(&backups, name, &cluster_id, self.now_ms())?;
         *self.progress.lock() =
             BackupProgress { name: name.to_owned(), note, ..Default::default() };
+        self.load_lineage(&backups, name).await
+    }
+
+    /// Like [`Self::load_manifests`], for a backup in the catalog `backups`.
+    pub(super) async fn load_lineage(
+        &self,
+        backups: &BackupCatalog,
+        name: &str,
+    ) -> Result<(Vec<Manifest>, FileLocations), BackupError> {
         let mut manifests = Vec::new();
         let mut all = FileLocations::new();
-        for name in backup_lineage(&backups, name)? {
+        for name in backup_lineage(backups, name)? {
             let files = self.list_files(&name).await?;
-            manifests.push(self.read_document(&files, object_name(&name, MANIFEST_FILE)).await?);
+            let manifest = self.read_document(&files, object_name(&name, MANIFEST_FILE)).await?;
+            check_manifest(&name, &manifest)?;
+            manifests.last().map_or(Ok(()), |dependent| check_base(dependent, &manifest))?;
+            manifests.push(manifest);
             all.extend(files);
         }
         Ok((manifests, all))
@@ -202,6 +253,8 @@ impl BackupCoordinator<'_> {
         into: Option<(&[KeyspaceId], u64)>,
     ) -> Result<(), BackupError> {
         self.note_incomplete_keyspaces(keyspaces);
+        let max_offset_ms = self.attached.backups.config.limits.max_clock_offset.as_millis() as u64;
+        let row_times = latest_row_times(manifests, self.now_ms(), max_offset_ms);
         let mut jobs = Vec::new();
         for (index, copy) in keyspaces.iter().enumerate() {
             for chain in resolve_part_chains(manifests, &copy.keyspace.name)? {
@@ -209,20 +262,33 @@ impl BackupCoordinator<'_> {
                 jobs.push(self.verify_or_restore_partition(
                     files,
                     chain,
+                    &row_times,
                     into.map(|(into, run)| (into[index], run)),
                 ));
             }
         }
-        self.run_concurrently(jobs).await.map(drop)
+        let backdated: u64 = self.run_concurrently(jobs).await?.into_iter().sum();
+        if backdated > 0 {
+            let note = format!(
+                "rows that were dated in the future and now have the time of their backup: \
+                 {backdated}"
+            );
+            add_note(&mut self.progress.lock(), &note);
+        }
+        Ok(())
     }
 
     /// Verifies or restores the data of one partition from each backup in `chain`, in order.
+    /// Returns how many rows were backdated, because they were dated after their backup's entry in
+    /// `row_times`.
     async fn verify_or_restore_partition(
         &self,
         files: &FileLocations,
         chain: PartChain<'_>,
+        row_times: &BTreeMap<&str, u64>,
         into: Option<(KeyspaceId, u64)>,
-    ) -> Result<(), BackupError> {
+    ) -> Result<u64, BackupError> {
+        let mut backdated = 0;
         for (backup, part) in chain {
             let candidates = CandidateNodes::Holders(nodes_with_part_files(
                 files,
@@ -230,16 +296,22 @@ impl BackupCoordinator<'_> {
                 backup,
                 part,
             )?);
+            let latest_ms = row_times[backup];
             let backup = backup.to_owned();
             let copy = part.clone();
             let task = match into {
-                Some((into, run)) => BackupJob::Restore { backup, part: copy, into, run },
+                Some((into, run)) => {
+                    BackupJob::Restore { backup, part: copy, into, run, latest_ms }
+                }
                 None => BackupJob::Files(BackupFileJob::VerifyPart { backup, part: copy }),
             };
-            let _done: Value = self.run_task_on_any_candidate(&candidates, &task).await?;
+            // A verification has no result.
+            let restored: Option<RestoredRows> =
+                self.run_task_on_any_candidate(&candidates, &task).await?;
+            backdated += restored.map_or(0, |rows| rows.backdated);
             self.record_part_done(part);
         }
-        Ok(())
+        Ok(backdated)
     }
 
     /// Runs jobs with a concurrency proportional to the cluster size. The results are unordered.
@@ -331,7 +403,7 @@ impl BackupCoordinator<'_> {
             return (placement.ring_for_reads(partition).primaries(partition).to_vec(), None);
         }
         let groups = &self.attached.groups;
-        let group = GroupId::from_partition(partition);
+        let group = GroupId::new(keyspace, partition);
         (groups.client.candidate_nodes(group), groups.gateway.known_leader_of(group))
     }
 
@@ -344,10 +416,31 @@ impl BackupCoordinator<'_> {
         task: BackupFileJob,
     ) -> Result<BTreeMap<NodeId, T>, BackupError> {
         let is_read = matches!(task, BackupFileJob::ListBackups | BackupFileJob::List { .. });
+        match self.collect_results(&BackupJob::Files(task)).await {
+            (found, Some(failure)) if !is_read || found.is_empty() => Err(failure),
+            (found, _) => Ok(found),
+        }
+    }
+
+    /// Runs a task on every reachable member and returns the results by member. The task must
+    /// succeed on every member that is still connected afterward.
+    pub(super) async fn run_task_on_all_members<T: DeserializeOwned>(
+        &self,
+        task: &BackupJob,
+    ) -> Result<BTreeMap<NodeId, T>, BackupError> {
+        let (found, failure) = self.collect_results(task).await;
+        failure.map_or(Ok(found), Err)
+    }
+
+    /// Runs a task on every reachable member. Returns the results by member, and the error of one
+    /// member that failed although it is still connected.
+    async fn collect_results<T: DeserializeOwned>(
+        &self,
+        task: &BackupJob,
+    ) -> (BTreeMap<NodeId, T>, Option<BackupError>) {
         let nodes = self.reachable_members();
-        let task = BackupJob::Files(task);
         let results =
-            join_all(nodes.iter().map(|node| self.run_task_on_node::<T>(*node, &task))).await;
+            join_all(nodes.iter().map(|node| self.run_task_on_node::<T>(*node, task))).await;
         let still_connected = self.reachable_members();
         let mut found = BTreeMap::new();
         let mut failure = None;
@@ -358,10 +451,7 @@ impl BackupCoordinator<'_> {
                 Err(_) => {}
             }
         }
-        match failure {
-            Some(failure) if !is_read || found.is_empty() => Err(failure),
-            _ => Ok(found),
-        }
+        (found, failure)
     }
 
     /// Runs a task on one member and waits for the result. Fails if the connection to the member is
@@ -381,10 +471,14 @@ impl BackupCoordinator<'_> {
         let read = |response: Bytes| {
             serde_json::from_slice::<Result<T, _>>(&response)?.map_err(TaskError::Failed)
         };
-        result.and_then(read).map_err(|cause| {
-            let name = attached.members.member_set().get(node).map(|member| member.name.clone());
-            BackupError::Task { node: name.unwrap_or_else(|| node.to_string()), cause }
-        })
+        result
+            .and_then(read)
+            .map_err(|cause| BackupError::Task { node: self.node_name(node), cause })
+    }
+
+    fn node_name(&self, node: NodeId) -> String {
+        let name = self.attached.members.member_set().get(node).map(|member| member.name.clone());
+        name.unwrap_or_else(|| node.to_string())
     }
 
     async fn send_task(&self, node: NodeId, body: Bytes) -> Result<Bytes, TaskError> {
@@ -403,6 +497,51 @@ impl BackupCoordinator<'_> {
     }
 }
 
+fn merge_listings(listings: BTreeMap<NodeId, ObjectSizes>) -> FileLocations {
+    let mut files = FileLocations::new();
+    for (node, sizes) in listings {
+        for (name, bytes) in sizes {
+            let file = files.entry(name).or_default();
+            file.bytes = file.bytes.max(bytes);
+            file.nodes.insert(node);
+        }
+    }
+    files
+}
+
+/// Checks that every chunk file of a part exists and has the size that the part records.
+pub(super) fn check_part_files(
+    files: &FileLocations,
+    backup: &str,
+    part: &BackupPart,
+) -> Result<(), BackupError> {
+    for chunk in &part.chunks {
+        let file = object_name(backup, &chunk.file);
+        match files.get(&file).map(|location| location.bytes) {
+            None => return Err(BackupError::DataFileMissing(file)),
+            Some(found) if found != chunk.bytes => {
+                return Err(BackupError::DataFileSize { file, found, expected: chunk.bytes });
+            }
+            Some(_) => {}
+        }
+    }
+    Ok(())
+}
+
+/// Checks the files that a restore of the first backup in `lineage` would read, without reading
+/// them. `lineage` continues with the base backups, newest first.
+pub(super) fn check_lineage_files(
+    lineage: &[Manifest],
+    files: &FileLocations,
+) -> Result<(), BackupError> {
+    for keyspace in lineage.iter().take(1).flat_map(|newest| &newest.summary.keyspaces) {
+        for (backup, part) in resolve_part_chains(lineage, keyspace)?.into_iter().flatten() {
+            check_part_files(files, backup, part)?;
+        }
+    }
+    Ok(())
+}
+
 /// Chooses among the nodes that were not tried yet: the leader if possible, otherwise the node with
 /// the fewest tasks in flight.
 fn choose_node_for_task(
@@ -419,7 +558,7 @@ fn choose_node_for_task(
 
 /// Returns the members that can access all files of a backup part. A part holds one partition of
 /// one keyspace.
-pub(super) fn nodes_with_part_files(
+fn nodes_with_part_files(
     files: &FileLocations,
     members: &BTreeSet<NodeId>,
     backup: &str,
@@ -431,7 +570,7 @@ pub(super) fn nodes_with_part_files(
         let Some(visible_to) = files.get(&file) else {
             return Err(BackupError::DataFileMissing(file));
         };
-        nodes.retain(|node| visible_to.contains(node));
+        nodes.retain(|node| visible_to.nodes.contains(node));
         if nodes.is_empty() {
             return Err(BackupError::DataFilesScattered(file));
         }
@@ -477,7 +616,8 @@ mod tests {
             chunks,
         };
         let visible = |number: u32, by: &[u64]| {
-            (format!("a/rows/orders.3.1.{number}"), by.iter().copied().map(NodeId).collect())
+            let nodes = by.iter().copied().map(NodeId).collect();
+            (format!("a/rows/orders.3.1.{number}"), FileLocation { bytes: 1, nodes })
         };
         let files =
             FileLocations::from([visible(0, &[1, 2]), visible(1, &[2, 7]), visible(2, &[7])]);

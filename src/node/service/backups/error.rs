@@ -20,6 +20,8 @@ pub(super) enum BackupError {
     NoReachableNode,
     #[error("partition {partition} of keyspace {keyspace:?}: {cause}")]
     Partition { keyspace: String, partition: u16, cause: Box<BackupError> },
+    #[error("shard {keyspace}/{shard}: {cause}")]
+    Shard { keyspace: String, shard: u16, cause: Box<BackupError> },
     #[error(
         "cannot read partition {} of keyspace {keyspace:?}: the read quorum is {required} \
          replicas, but only {up} are up",
@@ -30,6 +32,29 @@ pub(super) enum BackupError {
     PartitionsNotWritten(String),
     #[error("{destination} already contains a backup named {name:?}; choose another name")]
     NameTaken { destination: String, name: String },
+    #[error(
+        "{destination} already contains {file}, which is not part of a backup; choose another name"
+    )]
+    DirectoryInUse { destination: String, file: String },
+    #[error(
+        "{destination} is not the same storage on all nodes: {file} is missing on {nodes}; mount \
+         the same shared file system on every node, or use a bucket"
+    )]
+    NotShared { destination: String, file: String, nodes: String },
+    #[error("backup data file {file} has {found} bytes, but the manifest expects {expected}")]
+    DataFileSize { file: String, found: u64, expected: u64 },
+    #[error(
+        "base backup {base:?} cannot be restored: {cause}; delete this incomplete backup and \
+         create it again"
+    )]
+    BaseUnusable { base: String, cause: Box<BackupError> },
+    #[error(
+        "nothing was deleted: {name:?} in {destination} has no readable manifest.json or \
+         begun.json of a backup with this name; if it is a backup, remove it manually"
+    )]
+    NotABackup { destination: String, name: String },
+    #[error("nothing was restored: {0}")]
+    RestoreNotStarted(Box<BackupError>),
     #[error(
         "another cluster has already started a backup named {0:?} at this destination; choose \
          another name"
@@ -60,7 +85,8 @@ pub(super) enum BackupError {
     RoleKeyspaceMissing { role: String, keyspace: String },
     #[error(
         "restore of {keyspaces} is incomplete: {cause}; fix the cause and run the same command \
-         again to resume"
+         again to resume. Until then, clients cannot use these keyspaces; see `coterie restore \
+         --abort` for an alternative"
     )]
     RestoreIncomplete { keyspaces: String, cause: Box<BackupError> },
 }

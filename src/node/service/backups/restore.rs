@@ -1,7 +1,7 @@
 //! Restores a backup: recreates its keyspaces with their original settings, then loads the rows.
 //!
 //! While its rows are being loaded, a keyspace is marked as restoring in the system state
-//! ([`coterie_core::system::backups`]).
+//! ([`coterie_core::system::backups`]), and serves no clients.
 
 use std::sync::Arc;
 
@@ -10,21 +10,22 @@ use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::system::backups::{BackupCommand, RestoreTarget};
 use coterie_core::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
 use coterie_core::system::{SystemCommand, SystemReply, SystemState};
-use coterie_core::types::KeyspaceId;
+use coterie_core::types::{KeyspaceId, Revision};
 use parking_lot::Mutex;
 
-use crate::backup::catalog::{USERS_FILE, add_note};
+use crate::backup::catalog::add_note;
 use crate::backup::chunk::object_name;
-use crate::backup::manifest::{BackupKeyspace, Manifest};
+use crate::backup::manifest::{BackupKeyspace, Manifest, USERS_FILE};
 use crate::backup::{BackupProgress, BackupRequest};
+use crate::backups::BackupJob;
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::access::AccessService;
-use crate::service::backups::coordinator::BackupCoordinator;
+use crate::service::backups::coordinator::{BackupCoordinator, FileLocations};
 use crate::service::backups::error::BackupError;
 use crate::service::backups::error::unfinished_backup_error;
 use crate::service::backups::users::UsersSnapshot;
-use crate::service::cluster::ClusterService;
+use crate::service::cluster::{ClusterService, check_cluster_formed};
 use crate::service::listing::{ListRequest, ListingService};
 
 const NEWER_WRITES_WIN_NOTE: &str = "in quorum keyspaces, writes and deletes made after the backup take precedence over restored \
@@ -75,22 +76,10 @@ impl BackupRestorer {
                 .restore_users(users.map_err(unfinished_backup_error)?, coordinator.progress)
                 .await;
         }
+        check_cluster_formed(self.cluster.require_cluster_components()?)?;
         let copies = select_keyspaces_to_restore(backup, request)?;
-        let mut keyspaces = Vec::new();
-        let strong_factor =
-            self.cluster.require_system_state()?.strong_keyspace_replication_factor();
-        for copy in &copies {
-            let mut keyspace = copy.keyspace.clone();
-            if !request.into.is_empty() {
-                keyspace.name.clone_from(&request.into);
-            }
-            // The default keyspace always exists, so a restore cannot create it. Allow restoring
-            // into it without `--overwrite` as long as it is empty.
-            let is_default = keyspace.name == DEFAULT_KEYSPACE_NAME;
-            let overwrites =
-                request.overwrite || (is_default && self.is_default_keyspace_empty().await?);
-            keyspaces.push(RestoreTarget::new(keyspace, strong_factor, overwrites));
-        }
+        let keyspaces = self.prepare_targets(coordinator, &manifests, &files, &copies, request);
+        let keyspaces = keyspaces.await?;
         let names: Vec<String> = keyspaces.iter().map(|keyspace| keyspace.name.clone()).collect();
         let backup = format!("{} in {}", backup.summary.name, request.destination);
         // Create the keyspaces and mark them as being restored, with a random ID for this restore.
@@ -113,8 +102,17 @@ impl BackupRestorer {
         }
         // Load the backed-up rows into the target keyspaces.
         let target = (&*into, run);
-        let restoring =
-            coordinator.verify_or_restore_keyspaces(&manifests, &files, &copies, Some(target));
+        let restoring = async {
+            // A member that has not applied the mark yet still serves an existing keyspace.
+            let marked = BackupJob::AwaitRestoreMark { into: into.clone(), run };
+            coordinator.run_task_on_all_members::<()>(&marked).await?;
+            for (copy, id) in copies.iter().zip(&into) {
+                if let Some(floor) = highest_revision(&manifests[0], copy) {
+                    coordinator.attached.backups.raise_revisions(*id, floor).await?;
+                }
+            }
+            coordinator.verify_or_restore_keyspaces(&manifests, &files, &copies, Some(target)).await
+        };
         let restored =
             coordinator.attached.backups.run_unless_superseded(&into, run, restoring).await;
         restored.map_err(|error| {
@@ -133,6 +131,74 @@ impl BackupRestorer {
         };
         self.cluster
             .propose_and_wait_until_applied(SystemCommand::Backup(finish), None, unmarked)
+            .await
+    }
+
+    /// Returns the keyspaces into which `copies` are restored.
+    ///
+    /// A failed restore leaves its keyspaces unavailable. The data for keyspaces that are serving
+    /// clients is therefore verified first.
+    async fn prepare_targets(
+        &self,
+        coordinator: &BackupCoordinator<'_>,
+        manifests: &[Manifest],
+        files: &FileLocations,
+        copies: &[BackupKeyspace],
+        request: &BackupRequest,
+    ) -> Result<Vec<RestoreTarget>, RequestError> {
+        let state = coordinator.attached.backups.fetch_system_state().await;
+        let state = state.map_err(unfinished_backup_error)?;
+        let is_own_backup =
+            manifests[0].summary.cluster_id == state.settings().cluster_id.to_string();
+        let mut targets = Vec::new();
+        let mut overwritten = Vec::new();
+        for copy in copies {
+            let mut keyspace = copy.keyspace.clone();
+            if !request.into.is_empty() {
+                keyspace.name.clone_from(&request.into);
+            }
+            let existing = state.keyspace_named(&keyspace.name);
+            if keyspace.mode == Mode::Strong {
+                let current = existing.and_then(|existing| existing.shards);
+                check_shards_unchanged(&keyspace.name, current, request.shards)?;
+                keyspace.shards = current.or(request.shards).or(keyspace.shards);
+            }
+            let is_serving = existing.is_some_and(|it| !state.backups().is_restoring(it.id));
+            // The default keyspace always exists, so a restore cannot create it. Allow restoring
+            // into it without `--overwrite` as long as it is empty.
+            let is_default = keyspace.name == DEFAULT_KEYSPACE_NAME;
+            let overwrites = request.overwrite
+                || (is_default && is_serving && self.is_default_keyspace_empty().await?);
+            if is_serving && overwrites {
+                overwritten.push(copy.clone());
+            }
+            let mut target = RestoreTarget::new(keyspace, overwrites);
+            target.reinstate_grants = is_own_backup && target.name == copy.keyspace.name;
+            targets.push(target);
+        }
+        let progress = coordinator.progress.lock().clone();
+        let verified =
+            coordinator.verify_or_restore_keyspaces(manifests, files, &overwritten, None);
+        verified.await.map_err(|error| {
+            unfinished_backup_error(BackupError::RestoreNotStarted(Box::new(error)))
+        })?;
+        *coordinator.progress.lock() = progress;
+        Ok(targets)
+    }
+
+    /// Ends the unfinished restores of keyspaces, so that they serve the rows that they have.
+    pub(super) async fn abort_restore(&self, names: &[String]) -> Result<(), RequestError> {
+        if names.is_empty() {
+            let problem = "name at least one keyspace whose restore to abort";
+            return Err(RequestError::invalid_field("keyspaces", problem));
+        }
+        let abort = BackupCommand::AbortRestore { keyspaces: names.iter().cloned().collect() };
+        let unmarked = |_: &SystemReply, state: &SystemState| {
+            let mut keyspaces = names.iter().filter_map(|name| state.keyspace_named(name));
+            keyspaces.all(|keyspace| !state.backups().is_restoring(keyspace.id)).then_some(())
+        };
+        self.cluster
+            .propose_and_wait_until_applied(SystemCommand::Backup(abort), None, unmarked)
             .await
     }
 
@@ -157,20 +223,37 @@ impl BackupRestorer {
         users: UsersSnapshot,
         progress: &Mutex<BackupProgress>,
     ) -> Result<(), RequestError> {
-        let (commands, existing) = users
-            .into_restore_commands(&*self.cluster.require_system_state()?)
-            .map_err(unfinished_backup_error)?;
+        let state = self.cluster.require_system_state()?;
+        let lacking = users.roles_lacking_grants(&state);
+        let (commands, existing) =
+            users.into_restore_commands(&state).map_err(unfinished_backup_error)?;
         progress.lock().parts = commands.len() as u64;
         for command in commands {
-            self.access.apply_access_command(command).await?;
+            self.access.commit_access_command(command).await?;
             progress.lock().parts_done += 1;
         }
+        self.access.wait_for_members_to_apply_changes().await;
         if !existing.is_empty() {
-            progress.lock().note =
+            let note =
                 format!("skipped users and roles that already exist: {}", existing.join(", "));
+            add_note(&mut progress.lock(), &note);
+        }
+        if !lacking.is_empty() {
+            let note = format!(
+                "these existing roles lack grants that they have in the backup: {}",
+                lacking.join(", ")
+            );
+            add_note(&mut progress.lock(), &note);
         }
         Ok(())
     }
+}
+
+/// Returns the highest revision that any shard of a keyspace had reached in a backup, or `None` for
+/// a quorum keyspace.
+fn highest_revision(backup: &Manifest, copy: &BackupKeyspace) -> Option<Revision> {
+    let parts = backup.parts.iter().filter(|part| part.keyspace == copy.keyspace.name);
+    parts.map(|part| Revision(part.through)).max().filter(|_| copy.keyspace.mode == Mode::Strong)
 }
 
 /// Selects the keyspaces to restore from the manifest.
@@ -181,7 +264,11 @@ fn select_keyspaces_to_restore(
     let requested = &request.keyspaces;
     let Manifest { summary, keyspaces, .. } = backup;
     if let Some(name) = requested.iter().find(|name| !summary.keyspaces.contains(name)) {
-        let problem = format!("backup {} contains no keyspace named {name:?}", summary.name);
+        let problem = format!(
+            "backup {} contains no keyspace named {name:?}; list the backups with `coterie backup \
+             list`, and choose one that contains it with --name",
+            summary.name
+        );
         return Err(RequestError::invalid_field("keyspaces", problem));
     }
     let is_selected =
@@ -195,5 +282,27 @@ fn select_keyspaces_to_restore(
         );
         return Err(RequestError::invalid_field("into", problem));
     }
+    if request.shards.is_some() && selected.iter().all(|copy| copy.keyspace.mode != Mode::Strong) {
+        let problem = "only strong keyspaces have shards, and none is being restored; omit it";
+        return Err(RequestError::invalid_field("shards", problem));
+    }
     Ok(selected)
+}
+
+/// Rejects a requested shard count that differs from the `current` one of an existing keyspace.
+fn check_shards_unchanged(
+    name: &str,
+    current: Option<u32>,
+    requested: Option<u32>,
+) -> Result<(), RequestError> {
+    match current.zip(requested) {
+        Some((current, requested)) if current != requested => {
+            let problem = format!(
+                "keyspace {name:?} exists with {current} shards, which cannot be changed to \
+                 {requested}; restore under another name with --into, or drop the keyspace first"
+            );
+            Err(RequestError::invalid_field("shards", problem))
+        }
+        _ => Ok(()),
+    }
 }

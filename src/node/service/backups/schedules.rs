@@ -1,7 +1,7 @@
 //! Scheduled backups, which the leader of the system group runs.
 //!
-//! The name of a scheduled backup is derived from its scheduled time, so a new leader resumes the
-//! backup that its predecessor started.
+//! The name of a scheduled backup is derived from its scheduled time and the cluster ID, so a new
+//! leader resumes the backup that its predecessor started.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use coterie_core::types::GroupId;
 use coterie_proto::v1::Activity;
 
 use crate::backup::BackupRequest;
-use crate::backup::catalog::{SCHEDULED_PREFIX, backup_name_for_time, backups_to_prune};
+use crate::backup::catalog::{backups_to_prune, scheduled_backup_name};
 use crate::config::units::{format_duration, human_millis};
 use crate::context::tasks::StopSignal;
 use crate::replica::LocalNode;
@@ -94,8 +94,9 @@ impl BackupScheduler {
         };
         let mut all_succeeded = true;
         for (destination, schedule) in &state.backups().schedules {
+            let time = self.local.clock.confirmed_time();
             let Some(scheduled_ms) =
-                schedule.due_backup_time_ms(self.local.clock.corrected_wall_ms())
+                time.and_then(|time| schedule.due_backup_time_ms(time.reached_ms))
             else {
                 continue;
             };
@@ -121,6 +122,7 @@ impl BackupScheduler {
                 let command = BackupCommand::RecordResult {
                     destination: destination.clone(),
                     scheduled_ms,
+                    ended_ms: self.local.clock.corrected_wall_ms(),
                     error,
                 };
                 // If the result cannot be stored in the cluster metadata, the backup remains due
@@ -139,10 +141,11 @@ impl BackupScheduler {
         schedule: &BackupSchedule,
         scheduled_ms: u64,
     ) -> Result<(), RequestError> {
+        let cluster_id = self.cluster.require_system_state()?.settings().cluster_id.to_string();
         let request = BackupRequest {
             action: "create".to_owned(),
             destination: destination.to_owned(),
-            name: format!("{SCHEDULED_PREFIX}{}", backup_name_for_time(scheduled_ms)),
+            name: scheduled_backup_name(scheduled_ms, &cluster_id),
             keyspaces: schedule.keyspaces.iter().cloned().collect(),
             incremental: !schedule.is_full_backup(scheduled_ms),
             is_retry: true,
@@ -155,9 +158,9 @@ impl BackupScheduler {
             // that restore, or the only copy of the rows that are still missing.
             return Ok(());
         }
-        let cluster_id = state.settings().cluster_id.to_string();
+        let now_ms = self.local.clock.corrected_wall_ms();
         let backups = self.backups.list_backups(destination).await?;
-        for name in backups_to_prune(&backups, &cluster_id, schedule.keep as usize) {
+        for name in backups_to_prune(&backups, &cluster_id, schedule.keep as usize, now_ms) {
             self.backups.delete_backup(destination, &name).await?;
         }
         Ok(())
@@ -172,10 +175,10 @@ impl BackupScheduler {
             let interval = format_duration(Duration::from_millis(schedule.interval_ms));
             let last = match schedule
                 .last_success_ms
-                .map(|scheduled_ms| now_ms.saturating_sub(scheduled_ms))
+                .map(|completed_ms| now_ms.saturating_sub(completed_ms))
             {
                 Some(age_ms) => {
-                    format!("the last successful backup was scheduled {} ago", human_millis(age_ms))
+                    format!("the last successful backup completed {} ago", human_millis(age_ms))
                 }
                 None => "no successful backup yet".to_owned(),
             };
@@ -197,8 +200,8 @@ impl BackupScheduler {
         let restoring = state.backups().restoring.iter().filter_map(|(id, backup)| {
             let name = &state.keyspace(*id)?.name;
             Some(format!(
-                "keyspace {name} is only partially restored from {backup}; if `coterie restore` \
-                 is not running, run the same command again to resume"
+                "keyspace {name} is only partially restored from {backup} and serves no clients; \
+                 if `coterie restore` is not running, run the same command again to resume"
             ))
         });
         state.backups().schedules.iter().filter_map(failed).chain(restoring).collect()

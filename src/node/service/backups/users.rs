@@ -35,6 +35,25 @@ pub(super) fn snapshot_users_and_roles(state: &SystemState) -> UsersSnapshot {
 }
 
 impl UsersSnapshot {
+    /// Returns the names of the roles that exist in `state` but lack one of their backed-up grants.
+    /// A restore does not add such grants, because they may have been revoked deliberately.
+    pub(super) fn roles_lacking_grants(&self, state: &SystemState) -> Vec<String> {
+        let lacks_grant = |(name, current): &(&str, BTreeSet<Grant>)| {
+            let mut backed_up = self.roles.get(*name).into_iter().flatten();
+            backed_up.any(|grant| !self.remap(grant, state).is_ok_and(|it| current.contains(&it)))
+        };
+        state.access().roles().filter(lacks_grant).map(|(name, _)| name.to_owned()).collect()
+    }
+
+    /// Returns a backed-up grant with the ID that its keyspace has in `state`. If there is no such
+    /// keyspace, returns the keyspace's name as the error.
+    fn remap(&self, grant: &Grant, state: &SystemState) -> Result<Grant, &str> {
+        let Some(id) = grant.keyspace else { return Ok(grant.clone()) };
+        let name = self.keyspaces.get(&id).map_or("", String::as_str);
+        let keyspace = Some(state.keyspace_named(name).ok_or(name)?.id);
+        Ok(Grant { keyspace, ..grant.clone() })
+    }
+
     /// Returns the commands that create the backed-up users and roles. Users and roles that already
     /// exist in `state` are skipped. The second element of the result lists their names.
     pub(super) fn into_restore_commands(
@@ -45,22 +64,18 @@ impl UsersSnapshot {
         let mut existing = Vec::new();
         let create = true;
         // Create the roles first, because users refer to them.
-        for (name, grants) in self.roles {
+        for (name, grants) in &self.roles {
+            let name = name.clone();
             if state.access().roles().any(|(existing_name, _)| existing_name == name) {
                 existing.push(name);
                 continue;
             }
-            let remap = |grant: Grant| -> Result<Grant, BackupError> {
-                let Some(id) = grant.keyspace else { return Ok(grant) };
-                let keyspace_name = self.keyspaces.get(&id).map_or("", String::as_str);
-                let missing = || BackupError::RoleKeyspaceMissing {
-                    role: name.clone(),
-                    keyspace: keyspace_name.to_owned(),
-                };
-                let keyspace = Some(state.keyspace_named(keyspace_name).ok_or_else(missing)?.id);
-                Ok(Grant { keyspace, ..grant })
-            };
-            let grant = grants.into_iter().map(remap).collect::<Result<_, _>>()?;
+            let grant: Result<_, &str> =
+                grants.iter().map(|grant| self.remap(grant, state)).collect();
+            let grant = grant.map_err(|keyspace| BackupError::RoleKeyspaceMissing {
+                role: name.clone(),
+                keyspace: keyspace.to_owned(),
+            })?;
             let revoke = BTreeSet::new();
             commands.push(AccessCommand::ChangeRole { name, create, grant, revoke });
         }
@@ -93,6 +108,7 @@ mod tests {
             merge: MergeStrategy::Lww,
             replication: None,
             limits: Default::default(),
+            shards: None,
         }
     }
 

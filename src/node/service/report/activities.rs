@@ -49,7 +49,7 @@ fn wal_activity_status(service: &ReportService) -> Activity {
     let queued = service.local.committer.queued_record_count();
     let state = if service.local.health.failure_cause().is_some() {
         "failed"
-    } else if service.local.health.is_disk_full() {
+    } else if service.local.health.is_disk_full() || service.local.health.is_disk_stalled() {
         "waiting"
     } else if queued > 0 {
         "busy"

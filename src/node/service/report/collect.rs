@@ -15,13 +15,37 @@ use crate::service::report::{ReportService, members, quorums};
 /// How long to wait for a member's report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The body of a report request that also asks for the node's load history. With any other body,
-/// the history is omitted.
-pub(super) const WITH_HISTORY: &[u8] = b"history";
+/// The optional part that a node includes in its report.
+#[derive(Clone, Copy)]
+pub(super) enum ReportScope {
+    /// No optional part.
+    Summary,
+    /// The load history.
+    History,
+    /// The event log.
+    Events,
+}
+
+impl ReportScope {
+    /// Returns the body of a report request with this scope.
+    fn encode(self) -> &'static [u8] {
+        match self {
+            ReportScope::Summary => b"",
+            ReportScope::History => b"history",
+            ReportScope::Events => b"events",
+        }
+    }
+
+    /// Decodes the body of a report request. An unknown scope gets the summary.
+    pub(super) fn decode(body: &[u8]) -> ReportScope {
+        let mut scopes = [ReportScope::History, ReportScope::Events].into_iter();
+        scopes.find(|scope| scope.encode() == body).unwrap_or(ReportScope::Summary)
+    }
+}
 
 /// Returns an overview that contains the members, their reports and the partition availability.
 /// The reports have not been aggregated yet.
-pub(super) async fn collect_reports(service: &ReportService, with_history: bool) -> Overview {
+pub(super) async fn collect_reports(service: &ReportService, scope: ReportScope) -> Overview {
     let mut overview = Overview {
         cluster_id: service.cluster_id(),
         reported_by: service.config.name.clone(),
@@ -30,7 +54,7 @@ pub(super) async fn collect_reports(service: &ReportService, with_history: bool)
     if let Ok(attached) = service.cluster.require_cluster_components() {
         let members = members::describe_members(service, attached);
         let ids: Vec<NodeId> = members.keys().copied().collect();
-        let fetch = |(id, member)| fetch_report(service, attached, id, member, with_history);
+        let fetch = |(id, member)| fetch_report(service, attached, id, member, scope);
         overview.nodes = join_all(members.into_iter().map(fetch)).await;
         // Compute quorum availability from the responses that were just received, so that it agrees
         // with the node states shown in the overview.
@@ -40,19 +64,24 @@ pub(super) async fn collect_reports(service: &ReportService, with_history: bool)
         };
         let up = ids_where(|node| node.state == "up");
         let writers = ids_where(|node| {
-            let rejects_writes = |report: &NodeReport| report.disk_full || report.failed;
-            node.state == "up" && !node.report.as_ref().is_some_and(rejects_writes)
+            let cannot_write =
+                |report: &NodeReport| report.disk_full || report.disk_stalled || report.failed;
+            node.state == "up" && !node.report.as_ref().is_some_and(cannot_write)
         });
-        let (quorums, degraded) =
-            quorums::quorum_availability_among(service, attached, up, writers);
+        let available = quorums::AvailableNodes::new(service, attached, up, writers);
+        let availability = quorums::describe_availability(attached, &available);
         let topology = attached.topology.load();
         overview.epoch = topology.epoch.0;
         overview.protocol_version = topology.state.version().0;
-        overview.quorums = Some(quorums);
-        overview.degraded = degraded;
+        let state = attached.groups.gateway.durable_system_state();
+        let state = state.filter(|_| availability.quorums.is_fully_available());
+        overview.fault_tolerance = state.map(|state| available.fault_tolerance(&topology, &state));
+        overview.quorums = Some(availability.quorums);
+        overview.degraded = availability.partitions;
+        overview.degraded_shards = availability.shards;
     }
     if !overview.nodes.iter().any(|node| node.is_self) {
-        overview.nodes.push(describe_non_member(service, with_history));
+        overview.nodes.push(describe_non_member(service, scope));
     }
     overview
 }
@@ -64,12 +93,12 @@ async fn fetch_report(
     attached: &ClusterComponents,
     id: NodeId,
     member: Member,
-    with_history: bool,
+    scope: ReportScope,
 ) -> Member {
     let (state, report) = if member.is_self {
-        ("up", Some(service.node_report(with_history)))
+        ("up", Some(service.node_report(scope)))
     } else if member.connected {
-        let body = Bytes::from_static(if with_history { WITH_HISTORY } else { b"" });
+        let body = Bytes::from_static(scope.encode());
         let message = |request| Message::Report(OpaqueMessage { request, body });
         let reply = match attached.calls.send(id, TrafficClass::Client, message) {
             Ok(call) => attached.calls.wait_for_reply(call, REPORT_TIMEOUT).await,
@@ -88,7 +117,7 @@ async fn fetch_report(
 
 /// Describes this node when it is not in the member list, because it has not joined a cluster yet
 /// or has been removed.
-fn describe_non_member(service: &ReportService, with_history: bool) -> Member {
+fn describe_non_member(service: &ReportService, scope: ReportScope) -> Member {
     let metadata = service.cluster.initial_gossip_metadata();
     Member {
         node_id: metadata.node_id.to_string(),
@@ -100,7 +129,7 @@ fn describe_non_member(service: &ReportService, with_history: bool) -> Member {
         client_address: metadata.client_address.to_string(),
         zone: metadata.zone,
         protocol_version: metadata.max_protocol_version.0,
-        report: Some(service.node_report(with_history)),
+        report: Some(service.node_report(scope)),
         ..Member::default()
     }
 }

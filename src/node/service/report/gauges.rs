@@ -27,7 +27,7 @@ pub(super) fn refresh_gauges(service: &ReportService) {
     metrics.group_log_entries.set(group_logs.entry_count() as u64);
     metrics.group_log_bytes.set(group_logs.entry_bytes() as u64);
     drop(group_logs);
-    let memtable_bytes = local.store.active_memtable_bytes() + local.store.frozen_memtable_bytes();
+    let memtable_bytes = local.store.unflushed_bytes();
     metrics.memtable_bytes.set(memtable_bytes as u64);
     metrics.memory_limit_bytes.set(service.config.memory.unwrap_or(0));
     let engine = local.store.engine_stats();
@@ -52,6 +52,7 @@ pub(super) fn refresh_gauges(service: &ReportService) {
     raise_counter_to(&metrics.audit_lines_lost, lost);
     metrics.clock_error_seconds.set(local.clock.skew_ms().unsigned_abs() as f64 / 1000.0);
     metrics.disk_full.set(u64::from(local.health.is_disk_full()));
+    metrics.disk_stalled.set(u64::from(local.health.is_disk_stalled()));
     metrics.storage_failed.set(u64::from(local.health.failure_cause().is_some()));
     let version = ("version", env!("CARGO_PKG_VERSION").to_owned());
     let build = [version, ("protocol", ProtocolVersion::NEWEST.to_string())];
@@ -70,6 +71,14 @@ fn refresh_keyspace_size_gauges(service: &ReportService) {
         let labels = [("keyspace", keyspace.name)];
         keys.get_or_create(&labels).set(keyspace.keys);
         bytes.get_or_create(&labels).set(keyspace.data_bytes);
+    }
+    let tombstones = &service.local.metrics.keyspace_tombstones;
+    tombstones.clear();
+    let sizes = service.sizes.sizes_by_keyspace();
+    let state = service.cluster.system_state();
+    for keyspace in state.iter().flat_map(|state| state.keyspaces()) {
+        let count = sizes.get(&keyspace.id).map_or(0, |(_, size)| size.tombstones);
+        tombstones.get_or_create(&[("keyspace", keyspace.name.clone())]).set(count);
     }
 }
 
@@ -98,6 +107,7 @@ fn refresh_cluster_gauges(service: &ReportService, attached: &ClusterComponents)
     let quorums = quorum_availability(service, attached);
     let available = quorums.readable.min(quorums.writable);
     metrics.partitions_without_quorum.set(u64::from(quorums.partitions - available));
+    metrics.shards_without_quorum.set(u64::from(quorums.shards - quorums.available_shards));
     let moving = service
         .cluster
         .system_state()

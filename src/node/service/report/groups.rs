@@ -1,5 +1,6 @@
 //! Status lines and warnings about Raft groups and watches.
 
+use coterie_core::system::SystemState;
 use coterie_core::types::GroupId;
 use coterie_proto::v1::{Activity, RaftSummary};
 
@@ -7,8 +8,8 @@ use crate::dispatcher::ClusterComponents;
 use crate::raft::report::{GroupStats, LEADERLESS_WARNING_DELAY};
 use crate::service::report::ReportService;
 
-/// Maximum number of Raft groups that the warning about leaderless groups lists by ID. Any further
-/// groups appear only as a count.
+/// Maximum number of Raft groups that the warning about leaderless groups lists by name. Any
+/// further groups appear only as a count.
 const MAX_LISTED_GROUPS: usize = 8;
 
 pub(super) fn raft_status(
@@ -69,7 +70,10 @@ pub(super) fn watch_activity_status(service: &ReportService) -> Activity {
 }
 
 /// Returns warnings about groups that have been without a leader for too long.
-pub(super) fn leaderless_group_warnings(stats: &GroupStats) -> impl Iterator<Item = String> {
+pub(super) fn leaderless_group_warnings(
+    stats: &GroupStats,
+    state: &SystemState,
+) -> impl Iterator<Item = String> {
     let (system, others): (Vec<GroupId>, Vec<GroupId>) =
         stats.leaderless_long.iter().partition(|group| **group == GroupId::SYSTEM);
     let seconds = LEADERLESS_WARNING_DELAY.as_secs();
@@ -86,15 +90,28 @@ pub(super) fn leaderless_group_warnings(stats: &GroupStats) -> impl Iterator<Ite
              unavailable; restart or reconnect their nodes, or run `coterie raft recover` if a \
              majority is permanently lost; affected groups: {}",
             others.len(),
-            format_group_ids(&others)
+            format_group_names(&others, state)
         )
     });
     system.into_iter().chain(others)
 }
 
-fn format_group_ids(groups: &[GroupId]) -> String {
+/// Returns a warning if this node leads groups whose time is in the future.
+pub(super) fn time_ahead_warning(stats: &GroupStats, state: &SystemState) -> Option<String> {
+    (!stats.time_ahead.is_empty()).then(|| {
+        format!(
+            "the time of {} Raft groups is in the future because most clocks were ahead, so their \
+             TTLs and locks expire late; run `coterie raft reset-time` once the clocks are \
+             correct; affected groups: {}",
+            stats.time_ahead.len(),
+            format_group_names(&stats.time_ahead, state)
+        )
+    })
+}
+
+fn format_group_names(groups: &[GroupId], state: &SystemState) -> String {
     let first: Vec<String> =
-        groups.iter().take(MAX_LISTED_GROUPS).map(GroupId::to_string).collect();
+        groups.iter().take(MAX_LISTED_GROUPS).map(|group| state.group_name(*group)).collect();
     let more = groups.len() - first.len();
     let first = first.join(", ");
     if more > 0 { format!("{first} and {more} more") } else { first }
@@ -102,23 +119,24 @@ fn format_group_ids(groups: &[GroupId]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::system::keyspace::Mode;
+
     use super::*;
+    use crate::topology::tests::{create_keyspace_command, state_after_commands};
 
     #[test]
     fn leaderless_groups_are_named_in_warnings() {
+        let state = state_after_commands(vec![create_keyspace_command("a", Mode::Strong, None)]);
         let leaderless = |groups: Vec<GroupId>| {
-            leaderless_group_warnings(&GroupStats {
-                leaderless_long: groups,
-                ..GroupStats::default()
-            })
-            .collect::<Vec<_>>()
+            let stats = GroupStats { leaderless_long: groups, ..GroupStats::default() };
+            leaderless_group_warnings(&stats, &state).collect::<Vec<_>>()
         };
         assert!(leaderless(Vec::new()).is_empty());
-        let all = leaderless((0..10).map(GroupId).chain([GroupId::SYSTEM]).collect());
+        let all = leaderless((0..10).map(GroupId::for_test).chain([GroupId::SYSTEM]).collect());
         assert_eq!(all.len(), 2, "{all:?}");
         assert!(all[0].starts_with("the system group has had no leader for 10 s"), "{all:?}");
         assert!(all[1].starts_with("10 groups have had no leader for 10 s"), "{all:?}");
-        assert!(all[1].ends_with(": 0, 1, 2, 3, 4, 5, 6, 7 and 2 more"), "{all:?}");
+        assert!(all[1].ends_with("a/5, a/6, a/7 and 2 more"), "{all:?}");
     }
 
     #[test]

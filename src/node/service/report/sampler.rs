@@ -1,13 +1,18 @@
 //! Samples the node's counters and long-running tasks, so that its report can include rates and
-//! time estimates.
+//! time estimates. Also samples its view of the cluster, to detect events.
 
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
+
+use coterie_core::system::SystemState;
+use coterie_core::types::GroupId;
 
 use crate::backup::BackupProgress;
 use crate::dispatcher::ClusterComponents;
+use crate::overview::events::{ClusterView, EventDetector};
 use crate::overview::load::{CounterSample, LoadHistory, SAMPLE_INTERVAL};
 use crate::overview::tasks::{TaskSample, TaskTracker};
-use crate::service::report::ReportService;
+use crate::service::cluster::reachable_members;
+use crate::service::report::{ReportService, quorums};
 
 /// Recent samples of the node's counters, and the progress of its long-running tasks.
 #[derive(Default)]
@@ -18,12 +23,38 @@ pub(super) struct Samples {
 
 /// Takes a sample every [`SAMPLE_INTERVAL`] until the service is dropped.
 pub(super) async fn run(service: Weak<ReportService>) {
+    let mut detector = EventDetector::default();
     while let Some(service) = service.upgrade() {
         sample_counters_and_tasks(&service);
+        if let Some(view) = cluster_view(&service) {
+            let time_ms = service.local.clock.corrected_wall_ms();
+            for event in detector.observe(&view) {
+                service.events.record(time_ms, event);
+            }
+        }
         let sleep = service.local.env.sleep_until(service.local.env.now() + SAMPLE_INTERVAL);
         drop(service);
         sleep.await;
     }
+}
+
+/// Returns this node's view of the cluster, or `None` while it is not a member.
+fn cluster_view(service: &ReportService) -> Option<ClusterView> {
+    let attached = service.cluster.require_cluster_components().ok()?;
+    let local_id = attached.ownership.local_id;
+    let is_member = |state: &Arc<SystemState>| state.members().contains_key(&local_id);
+    let health = &service.local.health;
+    Some(ClusterView {
+        local_name: service.config.name.clone(),
+        state: service.cluster.system_state().filter(is_member)?,
+        reachable: reachable_members(attached),
+        system_leader: attached.groups.gateway.known_leader_of(GroupId::SYSTEM),
+        has_quorums: quorums::quorum_availability(service, attached).is_fully_available(),
+        is_drained: attached.topology.load().drained.contains(&local_id),
+        is_disk_full: health.is_disk_full(),
+        has_failed: health.failure_cause().is_some(),
+        is_clock_skewed: service.local.clock.skew_ms() != 0,
+    })
 }
 
 fn sample_counters_and_tasks(service: &ReportService) {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use coterie_core::membership::Member;
 use coterie_core::system::replication::Replication;
 use coterie_core::types::NodeId;
+use coterie_net::peer::REMOVED_NODE_REASON;
 use coterie_proto::v1::Quorums;
 
 use crate::config::units::human_size;
@@ -86,11 +87,15 @@ pub(super) fn general_warnings(
             ));
         }
         warnings.extend(stale_permissions_warning(attached).map(str::to_owned));
-        warnings.extend(groups::leaderless_group_warnings(&attached.groups.gateway.stats()));
+        warnings.extend(attached.verifier.warnings());
+        let stats = attached.groups.gateway.stats();
+        warnings.extend(groups::leaderless_group_warnings(&stats, &topology.state));
+        warnings.extend(groups::time_ahead_warning(&stats, &topology.state));
         let describe_rejection =
             |(peer, reason)| format!("cannot connect to node {peer}: {reason}");
-        warnings
-            .extend(attached.transport.connection_rejections().into_iter().map(describe_rejection));
+        let mut rejections = attached.transport.connection_rejections();
+        rejections.retain(|(_, reason)| !reason.ends_with(REMOVED_NODE_REASON));
+        warnings.extend(rejections.into_iter().map(describe_rejection));
         warnings.extend(attached.transport.settings_mismatch_warnings());
         for warning in &mut warnings {
             *warning = topology.state.replace_node_ids_with_names(warning);

@@ -73,7 +73,7 @@ impl RaftStateModel {
 
     fn random_change(&mut self, committed: &mut BTreeMap<GroupId, StoredLog>) -> GroupRecord {
         self.term += 1;
-        let group = GroupId(self.rng.random_range(0..GROUPS));
+        let group = GroupId::for_test(self.rng.random_range(0..GROUPS));
         let term = self.term;
         let Some(log) = committed.get_mut(&group) else {
             let replica = ReplicaId(term);

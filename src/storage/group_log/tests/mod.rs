@@ -17,7 +17,7 @@ use super::*;
 /// entries are split across several records.
 const MAX_RECORD_BYTES: usize = 150;
 
-const GROUP: GroupId = GroupId(7);
+const GROUP: GroupId = GroupId::for_test(7);
 const REPLICA: ReplicaId = ReplicaId(70);
 
 fn position(index: u64, term: u64) -> LogPosition {
@@ -207,7 +207,7 @@ fn raft_log_rewrite_respects_record_and_batch_size_limits() {
     logs.finish_recovery().unwrap();
     let command = Payload::Command(Bytes::from(vec![7; 1000]));
     for number in 0..4 {
-        let group = GroupId(number);
+        let group = GroupId::for_test(number);
         let replica = ReplicaId(u64::from(number));
         let initial_record = GroupRecord::for_new_replica(
             group,
@@ -226,12 +226,12 @@ fn raft_log_rewrite_respects_record_and_batch_size_limits() {
     let to_rewrite = logs.records_to_rewrite(Lsn(2), MAX_REWRITE_RECORD_BYTES);
     assert!(to_rewrite.iter().all(|record| record.encoded_len() <= MAX_REWRITE_RECORD_BYTES));
     assert!(to_rewrite.len() < 10, "{} records", to_rewrite.len());
-    assert!(to_rewrite.iter().all(|record| record.group < GroupId(2)));
+    assert!(to_rewrite.iter().all(|record| record.group < GroupId::for_test(2)));
     for (lsn, record) in (3..).zip(&to_rewrite) {
         logs.apply_record(Lsn(lsn), record).unwrap();
     }
     let to_rewrite = logs.records_to_rewrite(Lsn(2), MAX_REWRITE_RECORD_BYTES);
-    assert!(to_rewrite.iter().all(|record| record.group >= GroupId(2)));
+    assert!(to_rewrite.iter().all(|record| record.group >= GroupId::for_test(2)));
 }
 
 /// An operation in the model test. Its numeric fields are random, and are reduced to their valid
@@ -301,7 +301,9 @@ impl GroupLogsModel {
     fn apply_operation(&mut self, operation: &ModelOperation) {
         self.term += 1;
         match *operation {
-            ModelOperation::CreateOrRemove { group } => self.create_or_remove_group(GroupId(group)),
+            ModelOperation::CreateOrRemove { group } => {
+                self.create_or_remove_group(GroupId::for_test(group))
+            }
             ModelOperation::DropPrefix { through, dropped, crash_after } => {
                 self.truncate_wal_prefix(through, dropped, crash_after)
             }
@@ -309,7 +311,7 @@ impl GroupLogsModel {
             | ModelOperation::Vote { group }
             | ModelOperation::Compact { group, .. }
             | ModelOperation::Install { group, .. } => {
-                self.change_group_log(GroupId(group), operation)
+                self.change_group_log(GroupId::for_test(group), operation)
             }
         }
     }

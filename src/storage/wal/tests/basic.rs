@@ -44,7 +44,7 @@ fn commit_uses_one_frame_and_one_sync_without_growing_file() {
     wal.commit(&row_records(1..5)).unwrap();
     assert_eq!((wal.stats().commits, wal.stats().syncs), (1, 1));
     assert_eq!(files.file_contents(&segment_names(&files)[0]).len() as u64, SEGMENT_BYTES);
-    assert_eq!(wal.commit(&[]).unwrap(), Lsn(4));
+    assert_eq!(wal.commit(&row_records(0..0)).unwrap(), Lsn(4));
     assert_eq!(wal.stats().commits, 1);
 }
 
@@ -102,8 +102,9 @@ fn all_records_are_verified_but_only_unapplied_records_are_replayed() {
 #[test]
 fn raft_group_records_are_always_replayed() {
     let files = MemoryFiles::default();
-    let group_record =
-        |number| WalRecord::Group(GroupRecord::for_removed_replica(GroupId(number), ReplicaId(1)));
+    let group_record = |number| {
+        WalRecord::Group(GroupRecord::for_removed_replica(GroupId::for_test(number), ReplicaId(1)))
+    };
     let atomic_rows = WalRecord::Rows(Vec::new());
     let records = [
         row_record(1, 10),

@@ -1,5 +1,6 @@
 //! Shared helpers for the WAL tests.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;

@@ -20,7 +20,7 @@ fn start_restore_command(
     let target = |name: &&str| {
         let id = KeyspaceId::from_parts(99, merge);
         let name = (*name).to_owned();
-        RestoreTarget::new(Keyspace::new(id, name, mode, replication, created), None, overwrite)
+        RestoreTarget::new(Keyspace::new(id, name, mode, replication, created), overwrite)
     };
     let keyspaces = names.iter().map(target).collect();
     let backup = backup.to_owned();
@@ -110,4 +110,20 @@ fn dropping_keyspace_clears_its_restore_state() {
     cluster.apply(drop_keyspace_command("orders")).unwrap();
     cluster.apply(complete_restore_command(&[orders], 0)).unwrap();
     assert_eq!(*cluster.state.backups(), BackupState::default());
+}
+
+#[test]
+fn aborted_restore_cannot_be_resumed_without_overwrite() {
+    let mut cluster = ClusterFixture::with_nodes(1);
+    let start = || start_restore_command("a", &["orders"], MergeStrategy::Lww, false);
+    cluster.apply(start()).unwrap();
+    let orders = cluster.state.keyspace_named("orders").unwrap().id;
+    let keyspaces = ["orders".to_owned()].into();
+    cluster.apply(SystemCommand::Backup(BackupCommand::AbortRestore { keyspaces })).unwrap();
+    let aborted = cluster.state.backups().clone();
+    assert!(!aborted.is_restoring(orders) && aborted.restored.contains_key(&orders));
+    assert!(cluster.apply(start()).is_err());
+    // A late report of the aborted run changes nothing.
+    cluster.apply(complete_restore_command(&[orders], 0)).unwrap();
+    assert_eq!(*cluster.state.backups(), aborted);
 }

@@ -1,10 +1,13 @@
 //! Tests of creating, altering and dropping keyspaces.
 
 use crate::system::fixtures::{
-    ClusterFixture, create_keyspace_command, create_strong_keyspace_command, drop_keyspace_command,
-    replication_options,
+    ClusterFixture, create_keyspace_command, create_sharded_keyspace_command,
+    create_strong_keyspace_command, drop_keyspace_command, replication_options,
 };
-use crate::system::keyspace::{MAX_DROPPED_KEYSPACES, MAX_KEYSPACES, Mode, ReplicationOptions};
+use crate::system::keyspace::{
+    MAX_DROPPED_KEYSPACES, MAX_KEYSPACES, MAX_TOTAL_SHARDS, Mode, ReplicationOptions,
+    default_shard_count,
+};
 use crate::system::limits::{KeyspaceLimits, LimitOptions};
 use crate::system::replication::Replication;
 use crate::system::{SystemCommand, SystemReply};
@@ -60,15 +63,13 @@ fn unspecified_replication_uses_defaults() {
 }
 
 #[test]
-fn new_strong_keyspace_inherits_existing_replication_factor() {
+fn strong_keyspace_does_not_inherit_replication_factor_of_another() {
     let mut cluster = ClusterFixture::with_nodes(5);
-    cluster.apply(create_strong_keyspace_command("first", 5)).unwrap();
-    let placed = cluster.state.groups().clone();
+    cluster.apply(create_strong_keyspace_command("first", 1)).unwrap();
     cluster
         .apply(create_keyspace_command("second", Mode::Strong, UNSPECIFIED_REPLICATION))
         .unwrap();
-    assert_eq!(keyspace_replication(&cluster, "second"), replication_with_n_r_w(5, 3, 3));
-    assert_eq!(*cluster.state.groups(), placed, "all strong keyspaces share the same groups");
+    assert_eq!(keyspace_replication(&cluster, "second"), replication_with_n_r_w(3, 2, 2));
 }
 
 #[test]
@@ -113,30 +114,27 @@ fn invalid_names_and_quorums_are_rejected() {
 }
 
 #[test]
-fn all_strong_keyspaces_share_one_replication_factor() {
-    let mut cluster = ClusterFixture::with_nodes(3);
-    cluster.apply(create_strong_keyspace_command("orders", 3)).unwrap();
-    let error = cluster.expect_rejected(create_strong_keyspace_command("carts", 5));
-    assert!(error.contains("cannot use n = 5: all strong keyspaces share"), "{error}");
-    assert!(error.contains("replication factor is fixed at 3"), "{error}");
+fn invalid_shard_counts_are_rejected() {
+    let mut cluster = ClusterFixture::with_nodes(1);
+    for shards in [0, 3, 2048, u32::MAX] {
+        let error = cluster.expect_rejected(create_sharded_keyspace_command("k", shards, 3));
+        let reason = "must be a power of two between 1 and 1024";
+        assert_eq!(error, format!("invalid shards ({shards}): {reason}"));
+    }
+    let mut command = create_sharded_keyspace_command("k", 4, 3);
+    if let SystemCommand::CreateKeyspace { mode, .. } = &mut command {
+        *mode = Mode::Quorum;
+    }
+    let error = cluster.expect_rejected(command);
+    assert!(error.starts_with("invalid shards (4): only strong keyspaces have shards"), "{error}");
 }
 
 #[test]
-fn replication_factor_of_strong_keyspaces_persists_after_drop() {
-    let mut cluster = ClusterFixture::with_nodes(5);
-    assert_eq!(cluster.state.strong_keyspace_replication_factor(), None);
-    cluster.apply(create_strong_keyspace_command("orders", 5)).unwrap();
-    cluster.apply(drop_keyspace_command("orders")).unwrap();
-    assert_eq!(cluster.state.strong_keyspace_replication_factor(), Some(5));
-    let error = cluster.expect_rejected(create_strong_keyspace_command("carts", 3));
-    assert!(error.contains("cannot use n = 3") && error.contains("or use n = 5"), "{error}");
-    cluster.apply(create_keyspace_command("carts", Mode::Strong, UNSPECIFIED_REPLICATION)).unwrap();
-    assert_eq!(
-        keyspace_replication(&cluster, "carts"),
-        replication_with_n_r_w(5, 3, 3),
-        "the groups' factor is used, not the default keyspace's"
-    );
-    cluster.apply(create_strong_keyspace_command("orders", 5)).unwrap();
+fn default_shard_count_grows_with_cluster_but_not_above_partition_count() {
+    for (nodes, partitions, shards) in [(1, 256, 16), (8, 256, 16), (9, 256, 32), (3, 4, 4)] {
+        assert_eq!(default_shard_count(nodes, partitions), shards, "{nodes} nodes");
+    }
+    assert!(500 * default_shard_count(u32::MAX, 1024) as usize <= MAX_TOTAL_SHARDS);
 }
 
 #[test]
@@ -180,14 +178,18 @@ fn default_keyspace_provides_replication_defaults_and_cannot_be_dropped() {
 }
 
 #[test]
-fn strong_keyspace_replication_cannot_be_altered() {
+fn strong_keyspace_quorums_follow_its_replication_factor() {
     let mut cluster = ClusterFixture::with_nodes(3);
     cluster.apply(create_strong_keyspace_command("orders", 3)).unwrap();
-    let error = cluster.expect_rejected(alter_keyspace_command(
-        "orders",
-        replication_options(Some(5), None, None),
-    ));
-    assert!(error.contains("cannot use n = 5") && error.contains("or use n = 3"), "{error}");
+    let epoch = cluster.state.epoch();
+    assert!(!cluster.state.partition_map().is_settled(), "moving partitions must not matter");
+    for (factor, quorum) in [(5, 3), (1, 1), (3, 2)] {
+        let requested = replication_options(Some(factor), None, None);
+        cluster.apply(alter_keyspace_command("orders", requested)).unwrap();
+        let expected = replication_with_n_r_w(factor, quorum, quorum);
+        assert_eq!(keyspace_replication(&cluster, "orders"), expected);
+    }
+    assert_eq!(cluster.state.epoch(), epoch);
     let error = cluster.expect_rejected(alter_keyspace_command(
         "orders",
         replication_options(None, None, Some(1)),
@@ -319,18 +321,6 @@ fn numbers_of_live_and_dropped_keyspaces_are_limited() {
 }
 
 #[test]
-fn dropped_strong_and_unknown_keyspaces_count_as_possibly_strong() {
-    let mut cluster = ClusterFixture::with_nodes(3);
-    cluster.apply(create_strong_keyspace_command("one", 3)).unwrap();
-    cluster.apply(create_strong_keyspace_command("two", 3)).unwrap();
-    cluster.apply(create_keyspace_command("three", Mode::Quorum, UNSPECIFIED_REPLICATION)).unwrap();
-    cluster.apply(drop_keyspace_command("two")).unwrap();
-    cluster.apply(drop_keyspace_command("three")).unwrap();
-    let may_be = (0..5).filter(|number| cluster.state.may_be_strong_keyspace(KeyspaceId(*number)));
-    assert_eq!(may_be.collect::<Vec<_>>(), [1, 2, 4]);
-}
-
-#[test]
 fn rate_limits_can_be_set_changed_and_removed_in_any_keyspace_mode() {
     let limit_options = |operations_per_second, bytes_per_second| LimitOptions {
         operations_per_second,
@@ -342,8 +332,14 @@ fn rate_limits_can_be_set_changed_and_removed_in_any_keyspace_mode() {
         let limits = limit_options(Some(10), None);
         let replication = Some(UNSPECIFIED_REPLICATION);
         let merge = MergeStrategy::Lww;
-        let created =
-            SystemCommand::CreateKeyspace { name: name(), mode, merge, replication, limits };
+        let created = SystemCommand::CreateKeyspace {
+            name: name(),
+            mode,
+            merge,
+            shards: None,
+            replication,
+            limits,
+        };
         cluster.apply(created).unwrap();
         let mut alter_limits = |limits| {
             let replication = UNSPECIFIED_REPLICATION;
@@ -366,6 +362,7 @@ fn keyspace_id_encodes_merge_strategy() {
         name: name.to_owned(),
         mode,
         merge,
+        shards: None,
         replication: Some(UNSPECIFIED_REPLICATION),
         limits: LimitOptions::default(),
     };

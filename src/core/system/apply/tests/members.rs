@@ -161,24 +161,19 @@ fn unsafe_member_removals_are_rejected() {
     let unknown = cluster.expect_rejected(remove_node_command(7));
     assert_eq!(unknown, "node 0000000000000007 is not a member of this cluster");
     let expected_epoch = Some(Epoch(1));
-    let stale = cluster.expect_rejected(SystemCommand::Remove { node: NodeId(2), expected_epoch });
+    let remove = |expected_epoch| SystemCommand::Remove {
+        node: NodeId(2),
+        expected_epoch,
+        abandon_shards: false,
+    };
+    let stale = cluster.expect_rejected(remove(expected_epoch));
     assert!(stale.contains("expected epoch 1, found 2"), "{stale}");
     cluster.apply(create_strong_keyspace_command("orders", 1)).unwrap();
     let sole = cluster.expect_rejected(remove_node_command(2));
-    assert!(sole.contains("holds the only replica of group"), "{sole}");
+    assert!(sole.contains("holds the only replica of shard orders/"), "{sole}");
     cluster.apply(drop_keyspace_command("orders")).unwrap();
-    assert_eq!(
-        cluster.expect_rejected(remove_node_command(2)),
-        sole,
-        "the group may still hold sessions"
-    );
-    for (group, placement) in cluster.state.groups().clone() {
-        let expected_generation = placement.generation;
-        let nodes = node_id_set([1]);
-        cluster.apply(SystemCommand::PlaceGroup { group, expected_generation, nodes }).unwrap();
-    }
     let expected_epoch = Some(Epoch(2));
-    cluster.apply(SystemCommand::Remove { node: NodeId(2), expected_epoch }).unwrap();
+    cluster.apply(remove(expected_epoch)).unwrap();
     let last = cluster.expect_rejected(remove_node_command(1));
     assert!(last.contains("is the last member"), "{last}");
 }

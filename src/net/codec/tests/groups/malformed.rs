@@ -2,152 +2,106 @@
 
 use super::*;
 
-fn decode_error_for_entry(change: impl FnOnce(&mut wire::Entry)) -> String {
-    let payload = Some(wire::entry::Payload::Empty(wire::Nothing {}));
-    let mut entry = wire::Entry { term_ahead: 1, index_ahead: 0, payload };
-    change(&mut entry);
-    let previous = Some(wire::LogPosition::default());
-    let append = wire::Append { previous, entries: vec![entry], ..Default::default() };
-    decode_error_for_body(Some(wire::group_message::Body::Append(append)))
+const GROUP_TAG: u8 = 15;
+const FORWARD_TAG: u8 = 17;
+const FORWARD_REPLY_TAG: u8 = 18;
+const SNAPSHOT_TAG: u8 = 19;
+const SNAPSHOT_REPLY_TAG: u8 = 20;
+
+/// Returns the error for a Raft message with a valid envelope and the encoded `body`.
+fn decode_error_for_body(body: &[u8]) -> String {
+    decode_error(&[&[GROUP_TAG, 0, 1, 2, 1], body])
 }
 
-fn decode_error_for_body(body: Option<wire::group_message::Body>) -> String {
-    let message = wire::GroupMessage { body, ..Default::default() };
-    decode_error_for_frame(wire::Frame { group_messages: vec![message], ..Default::default() })
+/// Returns the error for an append of one encoded entry to an empty log.
+fn decode_error_for_entry(entry: &[u8]) -> String {
+    decode_error_for_body(&[&[0, 0, 0, 1], entry].concat())
 }
 
 #[test]
 fn raft_entry_without_index_term_or_payload_is_rejected() {
-    assert_eq!(decode_error_for_entry(|entry| entry.payload = None), "Entry.payload is missing");
-    assert_eq!(
-        decode_error_for_entry(|entry| entry.index_ahead = u64::MAX),
-        "Entry.index must not be 0"
-    );
-    assert_eq!(decode_error_for_entry(|entry| entry.term_ahead = 0), "Entry.term must not be 0");
+    assert_eq!(decode_error_for_entry(&[0, 1]), "Entry.payload is missing");
+    assert_eq!(decode_error_for_entry(&[0, 1, 3]), "Entry.payload has unknown value 3");
+    assert_eq!(decode_error_for_entry(&varint(u64::MAX)), "Entry.index must not be 0");
+    assert_eq!(decode_error_for_entry(&[0, 0]), "Entry.term must not be 0");
 }
 
 #[test]
 fn incomplete_raft_message_is_rejected() {
-    use wire::group_message::Body;
-    assert_eq!(decode_error_for_body(None), "GroupMessage.body is missing");
-    let append = Body::Append(wire::Append::default());
-    assert_eq!(decode_error_for_body(Some(append)), "Append.previous is missing");
-    let vote = Body::Vote(wire::Vote::default());
-    assert_eq!(decode_error_for_body(Some(vote)), "Vote.last is missing");
-    let no_outcome = Body::AppendReply(wire::AppendReply::default());
-    assert_eq!(decode_error_for_body(Some(no_outcome)), "AppendReply.outcome is missing");
-    let outcome = Some(wire::append_reply::Outcome::Rejected(wire::AppendRejection::default()));
-    let rejected = Body::AppendReply(wire::AppendReply { round: 1, outcome });
-    assert_eq!(decode_error_for_body(Some(rejected)), "AppendRejection.hint is missing");
-    let out_of_range = wire::GroupMessage {
-        group: 65_536,
-        body: Some(Body::TimeoutNow(wire::TimeoutNow::default())),
-        ..Default::default()
-    };
-    let frame = wire::Frame { group_messages: vec![out_of_range], ..Default::default() };
-    assert_eq!(decode_error_for_frame(frame), "GroupMessage.group has unknown value 65536");
+    assert_eq!(decode_error_for_body(&[]), "RaftMessage.body is missing");
+    assert_eq!(decode_error_for_body(&[7]), "RaftMessage.body has unknown value 7");
+    assert_eq!(decode_error_for_body(&[0]), "LogPosition.index is missing");
+    assert_eq!(decode_error_for_body(&[1, 1]), "AppendReply.outcome is missing");
+    assert_eq!(decode_error_for_body(&[2, 1, 1]), "Heartbeat.fresh_commit is missing");
+    assert_eq!(
+        decode_error(&[&[GROUP_TAG], &varint(65_535)]),
+        "GroupMessage.group has unknown value 65535"
+    );
 }
 
-fn decode_error_for_membership(change: impl FnOnce(&mut wire::Membership)) -> String {
-    let mut membership = wire::Membership {
-        voters: vec![1, 2],
-        learners: vec![3],
-        replicas: vec![1, 2, 3],
-        nodes: vec![11, 12, 13],
-        ..Default::default()
-    };
-    change(&mut membership);
-    decode_error_for_entry(|entry| {
-        entry.payload = Some(wire::entry::Payload::Membership(membership));
-    })
+/// Returns the error for a membership that names the nodes of `replicas`, and whose voters,
+/// outgoing voters and learners are `roles`.
+fn decode_error_for_membership(replicas: &[u8], roles: [&[u8]; 3]) -> String {
+    let mut entry = vec![0, 1, 2, replicas.len() as u8];
+    for replica in replicas {
+        entry.push(*replica);
+        entry.extend(ID);
+    }
+    for role in roles {
+        entry.push(role.len() as u8);
+        entry.extend(role);
+    }
+    decode_error_for_entry(&entry)
 }
 
 #[test]
 fn membership_must_map_each_replica_to_exactly_one_node() {
     assert_eq!(
-        decode_error_for_membership(|membership| membership.nodes.truncate(2)),
-        "Membership.nodes has 2 values, Membership.replicas has 3"
+        decode_error_for_membership(&[1, 1], [&[1], &[], &[]]),
+        "Membership.nodes contains a duplicate"
     );
     assert_eq!(
-        decode_error_for_membership(|membership| membership.replicas[1] = 1),
-        "Membership.replicas contains 1 twice"
+        decode_error_for_membership(&[1, 2], [&[1, 1], &[], &[]]),
+        "Membership.voters contains a duplicate"
     );
-    assert_eq!(
-        decode_error_for_membership(|membership| membership.voters[1] = 1),
-        "Membership.voters contains 1 twice"
-    );
-    for role in ["voters", "outgoing", "learners"] {
-        let text = decode_error_for_membership(|membership| match role {
-            "voters" => membership.voters.push(4),
-            "outgoing" => membership.outgoing.push(4),
-            _ => membership.learners.push(4),
-        });
-        assert_eq!(text, format!("Membership.replicas does not contain 4 from Membership.{role}"));
+    for (index, role) in ["voters", "outgoing", "learners"].into_iter().enumerate() {
+        let mut roles: [&[u8]; 3] = [&[1], &[], &[2]];
+        roles[index] = &[4];
+        assert_eq!(
+            decode_error_for_membership(&[1, 2], roles),
+            format!("Membership.nodes does not contain 4 from Membership.{role}")
+        );
     }
 }
 
 #[test]
-fn heartbeat_batch_with_field_lists_of_unequal_length_is_rejected() {
-    let beats = wire::GroupHeartbeats { group: vec![1, 2], ..Default::default() };
-    let frame = wire::Frame { group_heartbeats: Some(beats), ..Default::default() };
-    assert_eq!(
-        decode_error_for_frame(frame),
-        "GroupHeartbeats.from has 0 values, GroupHeartbeats.group has 2"
-    );
-    let replies = wire::GroupHeartbeatReplies { last: vec![1], ..Default::default() };
-    let frame = wire::Frame { group_heartbeat_replies: Some(replies), ..Default::default() };
-    assert_eq!(
-        decode_error_for_frame(frame),
-        "GroupHeartbeatReplies.last has 1 values, GroupHeartbeatReplies.group has 0"
-    );
-}
-
-#[test]
 fn forward_message_without_a_valid_request_is_rejected() {
-    let frame_with_operation = |operation| wire::Frame {
-        forwards: vec![wire::Forward { operation, ..Default::default() }],
-        ..Default::default()
-    };
-    assert_eq!(decode_error_for_frame(frame_with_operation(None)), "Forward.operation is missing");
-    let read = |consistency| {
-        let read = wire::GroupRead { consistency, ..Default::default() };
-        decode_error_for_frame(frame_with_operation(Some(wire::forward::Operation::Read(read))))
-    };
-    assert_eq!(read(0), "GroupRead.consistency is missing");
-    assert_eq!(read(9), "GroupRead.consistency has unknown value 9");
+    let error = |operation: &[u8]| decode_error(&[&[FORWARD_TAG], &ID, &[0, 1], operation]);
+    assert_eq!(error(&[]), "Forward.operation is missing");
+    assert_eq!(error(&[1, 0, 1, b'k']), "GroupRequest.consistency is missing");
+    assert_eq!(error(&[1, 0, 1, b'k', 9]), "GroupRequest.consistency has unknown value 9");
 }
 
 #[test]
 fn forward_reply_requires_a_valid_outcome() {
-    use wire::forward_reply::Outcome;
-    let error = |outcome| {
-        let reply = wire::ForwardReply { request: 1, outcome };
-        decode_error_for_frame(wire::Frame { forward_replies: vec![reply], ..Default::default() })
-    };
-    assert_eq!(error(None), "ForwardReply.outcome is missing");
-    let rejected =
-        |rejection| Outcome::Rejected(wire::ForwardRejected { reason: rejection, leader: None });
-    assert_eq!(error(Some(rejected(0))), "ForwardRejected.reason is missing");
-    assert_eq!(error(Some(rejected(9))), "ForwardRejected.reason has unknown value 9");
-    let record = Some(wire::Record::default());
-    let read = Outcome::Read(wire::GroupReadReply { record, applied: 1 });
-    assert_eq!(error(Some(read)), "Record.version is missing");
+    let error = |outcome: &[u8]| decode_error(&[&[FORWARD_REPLY_TAG], &ID, outcome]);
+    assert_eq!(error(&[]), "ForwardReply.outcome is missing");
+    assert_eq!(error(&[1, 0]), "ForwardReply.outcome has unknown value 0");
+    assert_eq!(error(&[1, 99]), "ForwardReply.outcome has unknown value 99");
+    assert_eq!(error(&[0, 1, 1]), "Version.timestamp is missing");
 }
 
 #[test]
 fn incomplete_snapshot_message_is_rejected() {
-    let error = |chunk| {
-        decode_error_for_frame(wire::Frame { snapshots: vec![chunk], ..Default::default() })
-    };
-    let last = wire::SnapshotChunk { last: true, ..Default::default() };
-    assert_eq!(error(last), "SnapshotChunk.start is missing");
-    let rows = vec![wire::SnapshotRow::default()];
-    let unversioned = wire::SnapshotChunk { rows, ..Default::default() };
-    assert_eq!(error(unversioned), "SnapshotRow.version is missing");
-    let start = Some(wire::LogStart::default());
-    let no_membership = wire::SnapshotChunk { start, ..Default::default() };
-    assert_eq!(error(no_membership), "LogStart.membership is missing");
-    let reply = wire::SnapshotReply { rejection: 6, ..Default::default() };
-    let frame = wire::Frame { snapshot_replies: vec![reply], ..Default::default() };
-    assert_eq!(decode_error_for_frame(frame), "SnapshotReply.rejection has unknown value 6");
+    let error = |rest: &[u8]| decode_error(&[&[SNAPSHOT_TAG, 0, 1, 2, 3, 0, 0], rest]);
+    let last_without_start = [0, 0, 0, 1];
+    assert_eq!(error(&last_without_start), "SnapshotChunk.start is missing");
+    let row_without_version = [0, 1, 0, 1, b'k'];
+    assert_eq!(error(&row_without_version), "Version.timestamp is missing");
+    let start_without_membership = [1, 1, 1];
+    assert_eq!(error(&start_without_membership), "Membership.nodes is missing");
+    assert_eq!(
+        decode_error(&[&[SNAPSHOT_REPLY_TAG, 0, 1, 2, 3, 0, 1, 6]]),
+        "SnapshotReply.outcome has unknown value 6"
+    );
 }

@@ -162,7 +162,7 @@ fn only_transient_errors_are_retried() {
             behaviors,
             "backups/prod/",
             fake_environment(&CREDENTIAL_VARIABLES),
-            |store| store.get("a"),
+            |store| store.get("a", u64::MAX),
         );
         let text = outcome.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         let (Ok(actual) | Err(actual)) = text.map_err(|error| error.to_string());
@@ -197,8 +197,9 @@ fn instance_role_is_used_without_an_access_key() {
         "Expiration":"2100-01-01T00:00:00Z"}"#;
     let behaviors = ["metadata-token", "role", credentials, "rows"]
         .map(|body| ServerBehavior::Respond("200 OK", body));
-    let (rows, heads) =
-        with_fake_server(&behaviors, "backups", fake_environment(&[]), |store| store.get("a"));
+    let (rows, heads) = with_fake_server(&behaviors, "backups", fake_environment(&[]), |store| {
+        store.get("a", u64::MAX)
+    });
     assert_eq!(rows.expect("read the object"), b"rows");
     assert!(heads[3].contains("Credential=temporary/"), "{heads:?}");
     assert!(heads[3].contains("x-amz-security-token: session"), "{heads:?}");
@@ -257,7 +258,7 @@ async fn store_is_usable_on_a_blocking_thread_and_can_be_dropped_in_async_code()
         let vars = [&CREDENTIAL_VARIABLES[..], &[("AWS_ENDPOINT_URL", "http://127.0.0.1:1")]];
         let store = open_for_test("backups", fake_environment(&vars.concat()), 0);
         let store = store.expect("open the store");
-        let error = store.get("a").expect_err("nothing listens on this port").to_string();
+        let error = store.get("a", u64::MAX).expect_err("nothing listens on this port").to_string();
         assert!(error.contains("http://127.0.0.1:1/backups/a"), "{error}");
         store
     };
@@ -286,7 +287,7 @@ fn list_follows_continuation_tokens() {
         fake_environment(&CREDENTIAL_VARIABLES),
         |store| store.list("b"),
     );
-    assert_eq!(names.expect("list objects"), ["b-2/x", "b/x"]);
+    assert_eq!(Vec::from_iter(names.expect("list objects").into_keys()), ["b-2/x", "b/x"]);
     assert!(heads[0].contains("&prefix=prod%2F "), "{heads:?}");
     assert!(heads[1].contains("continuation-token=1%262&"), "{heads:?}");
 }
@@ -360,7 +361,7 @@ fn server_is_verified_against_ca_bundle() {
                     ServerConnection::new(Arc::clone(&config)).expect("valid TLS configuration");
                 read_request_and_respond(StreamOwned::new(tls, stream), "200 OK", "")
             });
-            let response = store.get("a");
+            let response = store.get("a", u64::MAX);
             // Close the connection, so that the server thread finishes.
             drop(store);
             assert_eq!(response.is_ok(), is_trusted, "{response:?}");
@@ -390,7 +391,7 @@ fn real_s3_upload_survives_network_failures() {
         with_fake_server(&behaviors, path, env_var, |store| store.put("b/rows", &bytes));
     stored.expect("the fourth attempt succeeds");
     assert!(
-        store.get("b/rows").expect("read the object") == bytes,
+        store.get("b/rows", u64::MAX).expect("read the object") == bytes,
         "the object differs from what was uploaded"
     );
     store.delete("b/rows").expect("deleted");

@@ -13,7 +13,7 @@ use coterie_core::message::ListRange;
 use coterie_core::raft::RaftOptions;
 use coterie_core::raft::membership::Membership;
 use coterie_core::types::{
-    Expiry, GroupId, Key, KeyspaceId, Lsn, Moment, NodeId, ReplicaId, Timestamp,
+    Expiry, GroupId, Key, KeyspaceId, Lsn, Moment, NodeId, PartitionId, ReplicaId, Timestamp,
 };
 use coterie_net::budget::ByteBudget;
 use coterie_storage::memory::{MemoryDisk, MemoryEngine};
@@ -24,7 +24,7 @@ use super::*;
 use crate::raft::fetch::{FetchResult, MAX_FETCHED_BYTES};
 use crate::raft::open::initial_state_for_new_replica;
 
-const KEYSPACE: KeyspaceId = KeyspaceId(4);
+const KEYSPACE: KeyspaceId = GroupId::for_test(3).keyspace;
 
 /// A replica that is the only voter of its Raft group. The test controls when its background row
 /// reads (fetches) run, and when its applied changes are written to the store.
@@ -33,7 +33,7 @@ struct TestReplica {
     group: GroupReplica,
     fetches: Vec<RowFetch>,
     /// Applied changes, with their rows, that have not been written to the store yet.
-    unpublished: Vec<(AppliedChanges, Vec<Row>)>,
+    unpublished: Vec<(AppliedChanges, Vec<(PartitionId, Row)>)>,
     lsn: u64,
     values: ValueBudget,
     responses: Vec<GroupResult>,
@@ -44,13 +44,14 @@ impl TestReplica {
         let engine = MemoryEngine::open(MemoryDisk::new());
         let store = Store::new(Arc::new(engine)).unwrap();
         store.create_keyspace(KEYSPACE).unwrap();
-        let id = GroupId(3);
+        let id = GroupId::for_test(3);
         let local_id = ReplicaId(1);
         let voters = Membership::initial(BTreeMap::from([(local_id, NodeId(1))]));
         let init = initial_state_for_new_replica(id, local_id, voters, &store).unwrap();
         let options = RaftOptions {
             election_ticks: 4,
             heartbeat_ticks: 1,
+            lease_ticks: 4,
             max_append_bytes: 1 << 20,
             max_appends_in_flight: 4,
             max_uncommitted_bytes: 1 << 20,
@@ -77,13 +78,14 @@ impl TestReplica {
             self.group.handle_ready(&self.store, &mut effects).unwrap();
             self.responses.extend(effects.responses.into_iter().map(|(_, response)| response));
             self.fetches.append(&mut effects.fetches);
-            let rows = |record: WalRecord| match record {
-                WalRecord::Rows(rows) => Some(rows.into_iter().map(|(_, row)| row).collect()),
+            let rows = |record: &WalRecord| match record {
+                WalRecord::Rows(rows) => Some(rows.clone()),
                 _ => None,
             };
             let mut batch = effects.batch;
+            self.group.add_write_to_batch(&mut batch, effects.max_record_bytes);
             batch.finalize();
-            let rows = batch.records.into_iter().filter_map(rows);
+            let rows: Vec<_> = batch.all_records().filter_map(rows).collect();
             self.unpublished.extend(batch.applied_changes.into_values().zip(rows));
             match batch.writers.is_empty() {
                 true => return,
@@ -96,9 +98,7 @@ impl TestReplica {
     fn write_changes_to_store(&mut self) {
         for (changes, rows) in std::mem::take(&mut self.unpublished) {
             self.lsn += 1;
-            let partition = self.group.id.partition();
-            let rows = rows.into_iter().map(|row| (partition, row));
-            self.store.publish_rows(Lsn(self.lsn), rows, Moment(self.lsn));
+            self.store.publish_rows(Lsn(self.lsn), rows.into_iter(), Moment(self.lsn));
             self.group.on_changes_durable(&changes);
         }
     }
@@ -135,7 +135,7 @@ impl TestReplica {
     fn propose_operation(&mut self, operation: Operation) -> oneshot::Receiver<GroupResult> {
         let timestamp = Timestamp(self.lsn);
         let max_value_bytes = 1 << 20;
-        let command = Command { timestamp, max_value_bytes, session: None, operation };
+        let command = Command { timestamp, max_value_bytes, ..Command::new(operation) };
         let (sender, response) = oneshot::channel();
         assert!(self.group.propose(command.encode(), Requester::Local(sender)).is_none());
         response
@@ -297,6 +297,7 @@ fn stale_fetch_does_not_override_newer_write() {
     replica.propose_append("a", "3");
     let mut effects = StepEffects { max_record_bytes: 1 << 20, ..StepEffects::default() };
     replica.group.handle_ready(&replica.store, &mut effects).unwrap();
+    replica.group.add_write_to_batch(&mut effects.batch, effects.max_record_bytes);
     replica.group.raft.advance();
     replica.deliver_fetches(fetched);
     replica.write_changes_to_store();
@@ -347,9 +348,13 @@ fn read_is_refetched_after_snapshot() {
         assert!(replica.deliver_fetches(before).is_empty());
         let local_id = ReplicaId(1);
         let no_members = Membership::default();
-        let reopened =
-            initial_state_for_new_replica(GroupId(3), local_id, no_members, &replica.store)
-                .unwrap();
+        let reopened = initial_state_for_new_replica(
+            GroupId::for_test(3),
+            local_id,
+            no_members,
+            &replica.store,
+        )
+        .unwrap();
         replica.group.install_snapshot_state(reopened.machine);
         assert!(replica.deliver_fetches(after).is_empty());
         assert!(response.try_recv().is_err(), "the read waits for a new fetch");
@@ -364,22 +369,18 @@ fn read_is_refetched_after_snapshot() {
 /// Returns a write of a value that expires after one second.
 fn expiring_write(keyspace: KeyspaceId) -> Operation {
     let actions = [append_action("1"), Action::SetExpiry(Some(Expiry(1000)))];
-    Operation::Write(actions.map(|action| TxnOp { keyspace, key: Key::from("a"), action }).into())
+    let operations = actions.map(|action| TxnOp { keyspace, key: Key::from("a"), action });
+    Operation::Write(operations.into_iter().collect())
 }
 
 #[test]
-fn dropping_a_keyspace_does_not_block_expiry_in_others() {
+fn leader_removes_value_once_it_has_expired() {
     let mut replica = TestReplica::new();
-    let dropped = KeyspaceId(KEYSPACE.0 + 1);
     replica.propose_operation(expiring_write(KEYSPACE));
-    replica.propose_operation(expiring_write(dropped));
     replica.step_and_write_changes();
     replica.group.propose_removal_of_expired_values(999);
     replica.step_and_write_changes();
     assert!(replica.stored_value("a").is_some());
-    // Propose dropping one of the keyspaces. When the removal of expired values is proposed on the
-    // next line, the drop is already in the Raft log but has not been applied yet.
-    replica.propose_operation(Operation::DropKeyspace { keyspace: dropped });
     replica.group.propose_removal_of_expired_values(1000);
     replica.step_and_write_changes();
     assert_eq!(replica.stored_value("a"), None);
@@ -399,7 +400,8 @@ fn expiry_index_is_rebuilt_only_after_snapshot() {
     let local_id = ReplicaId(1);
     let no_members = Membership::default();
     let reopened =
-        initial_state_for_new_replica(GroupId(3), local_id, no_members, &replica.store).unwrap();
+        initial_state_for_new_replica(GroupId::for_test(3), local_id, no_members, &replica.store)
+            .unwrap();
     replica.group.install_snapshot_state(reopened.machine);
     let expiry_index = &mut replica.group.expiry_index;
     assert!(
@@ -456,7 +458,7 @@ fn command_reads_rows_beyond_fetch_limit_directly() {
 
 #[test]
 fn responses_over_memory_limit_report_whether_request_was_applied() {
-    use ForwardRejection::{Overloaded, Unknown};
+    use ForwardRejection::{Overloaded, ResponseDropped};
     let mut replica = TestReplica::new();
     replica.put_values_that_each_fill_a_fetch(&["a", "b", "c"]);
     replica.values = ValueBudget(ByteBudget::new(MAX_FETCHED_BYTES));
@@ -469,7 +471,7 @@ fn responses_over_memory_limit_report_whether_request_was_applied() {
     replica.step_and_write_changes();
     let rejections: Vec<_> =
         replica.responses.iter().map(|response| response.as_ref().err().copied()).collect();
-    assert_eq!(rejections, [None, Some(Overloaded), Some(Overloaded), None, Some(Unknown)]);
+    assert_eq!(rejections, [None, Some(Overloaded), Some(Overloaded), None, Some(ResponseDropped)]);
     assert_eq!(
         replica.stored_value("c"),
         Some(Bytes::new()),

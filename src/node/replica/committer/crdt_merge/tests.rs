@@ -6,10 +6,14 @@ use coterie_core::planted::PlantedBug;
 use coterie_core::types::{KeyspaceId, Lsn, MergeStrategy, Moment, PartitionId};
 use coterie_storage::engine::{self, Engine};
 use coterie_storage::memory::{MemoryDisk, MemoryEngine};
+use coterie_storage::wal::WalRecordRef;
 
 use super::*;
 use crate::context::env::SystemEnv;
-use crate::replica::committer::queue::RowOrigin;
+use crate::replica::committer::queue::ReplyTo;
+
+/// The key's value and version after a merge, or the reason that the write was rejected.
+type MergeResult = Result<Record, ReplicaRejection>;
 
 const MAX_ROW_BYTES: usize = 64 << 10;
 const PARTITION: PartitionId = PartitionId(3);
@@ -46,41 +50,42 @@ impl CrdtTestReplica {
     /// Commits the inputs as one batch. Returns the number of WAL records and the outcome of each
     /// row.
     fn commit(&mut self, inputs: Vec<CommitInput>) -> (usize, Vec<MergeResult>) {
-        let mut metas = Vec::new();
-        let mut records = Vec::new();
-        for (index, one) in inputs.into_iter().enumerate() {
+        let mut batch = Vec::new();
+        for one in inputs {
             let (record, update) = match one {
                 CommitInput::Update(update) => (Record::new(Version::NONE, None), Some(update)),
                 CommitInput::Row(record) => (record, None),
                 CommitInput::Drop => {
-                    records.push(WalRecord::DropPartition(test_keyspace_id(), PARTITION));
+                    let records = vec![WalRecord::DropPartition(test_keyspace_id(), PARTITION)];
+                    batch.push(QueueEntry::Groups(Arc::new(records), ReplyTo::Discard));
                     continue;
                 }
             };
-            let partition = PARTITION;
-            let origin = RowOrigin::Other;
-            let seen = None;
-            metas.push(RowMeta { partition, origin, reply: index, seen, update });
             let row = Row { keyspace: test_keyspace_id(), key: Key::from("k"), record };
-            records.push(WalRecord::Row(row));
+            let queued = QueuedRow::for_test(PARTITION, row, None);
+            batch.push(QueueEntry::Row(QueuedRow { update: update.map(Box::new), ..queued }));
         }
-        let batch = merge_batch(&self.store, &self.dot_generator, records, metas);
-        assert!(batch.engine_error.is_none());
+        assert!(merge_batch(&self.store, &self.dot_generator, &mut batch).is_none());
         self.commits += 1;
-        let written = batch.records.len();
-        for record in batch.records {
+        let mut written = 0;
+        for record in batch.iter().flat_map(QueueEntry::wal_records) {
+            written += 1;
             match record {
-                WalRecord::Row(row) => {
+                WalRecordRef::Row(row) => {
                     let rows = std::iter::once((PARTITION, row));
                     self.store.publish_rows(Lsn(self.commits), rows, Moment(0));
                 }
-                WalRecord::DropPartition(keyspace, partition) => {
-                    self.store.drop_partition((keyspace, partition), Moment(0));
+                WalRecordRef::Record(WalRecord::DropPartition(keyspace, partition)) => {
+                    self.store.drop_partition((*keyspace, *partition), Moment(0));
                 }
-                _ => {}
+                WalRecordRef::Record(_) => {}
             }
         }
-        (written, batch.outcomes.into_values().collect())
+        let outcomes = batch.into_iter().filter_map(|entry| {
+            let (_, outcome) = entry.into_outcome(Ok(()));
+            outcome.map(|committed| committed.record).transpose()
+        });
+        (written, outcomes.collect())
     }
 
     fn commit_one(&mut self, input: CommitInput) -> MergeResult {

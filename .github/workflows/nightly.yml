@@ -1,0 +1,49 @@
+# The long suites. Each job is one `cargo xtask` command, which also runs locally.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+env:
+  # Test new seeds every night, even if the code has not changed.
+  COTERIE_SIM_BASE: ${{ github.run_id }}0000
+  COTERIE_RAFT_BASE: ${{ github.run_id }}0000
+  COTERIE_SIM_SEEDS: 5000
+  COTERIE_SIM_STRONG_SEEDS: 3000
+  COTERIE_SIM_RING_SEEDS: 2000
+  COTERIE_RAFT_SEEDS: 5000
+  # The package is built on Ubuntu 24.04, whose C library is newer than that of Debian 12.
+  COTERIE_DEBIAN_SUITE: trixie
+
+jobs:
+  suite:
+    name: ${{ matrix.command }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    strategy:
+      fail-fast: false
+      matrix:
+        command:
+          - sim
+          - crash
+          - chaos
+          - ci --only cluster,integration
+          - nightly --only advisories,install
+          - nightly --only fuzz
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+      - if: contains(matrix.command, 'fuzz')
+        uses: dtolnay/rust-toolchain@nightly
+      # As root, so that no step is skipped: some install packages or mount file systems.
+      - run: sudo --preserve-env env "PATH=$PATH" cargo xtask ${{ matrix.command }} --keep-going
+      - if: failure() && contains(matrix.command, 'fuzz')
+        uses: actions/upload-artifact@v4
+        with:
+          name: fuzz-failures
+          path: tests/fuzz/artifacts

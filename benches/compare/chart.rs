@@ -1,0 +1,241 @@
+//! Draws the results of a part as an SVG chart: bars for a closed loop, and lines for an open loop.
+//!
+//! A chart has its own background, because an embedded image cannot know the theme of the page.
+
+use std::collections::BTreeSet;
+
+use crate::compare::plan::{Case, Part, Product, System, format_number};
+use crate::compare::results::{Metric, Results, Series};
+
+const WIDTH: f64 = 800.0;
+const MARGIN: f64 = 20.0;
+/// A chart is a grid of panels, with two in each row.
+const PANEL_WIDTH: f64 = (WIDTH - 2.0 * MARGIN) / 2.0;
+/// The height of the title and the subtitle.
+const HEADER_HEIGHT: f64 = 72.0;
+const ROW_HEIGHT: f64 = 22.0;
+const LINE_PANEL_HEIGHT: f64 = 250.0;
+
+const GRID_STYLE: &str = r##"stroke="#d8dee4""##;
+const BOLD: &str = r#"font-weight="bold""#;
+const CENTERED: &str = r#"text-anchor="middle""#;
+const RIGHT_ALIGNED: &str = r#"text-anchor="end""#;
+
+/// Returns the SVG document of a part that has results.
+pub(super) fn draw(results: &Results, part: Part) -> String {
+    let mut svg = Svg::default();
+    svg.text(MARGIN, 30.0, r#"font-size="16" font-weight="bold""#, part.title());
+    let cases = results.cases(part);
+    let height = if part.is_open_loop() {
+        draw_latencies(&mut svg, results, &cases)
+    } else {
+        draw_bars(&mut svg, results, &cases)
+    };
+    svg.finish(height, part.title())
+}
+
+/// Returns a color of the Okabe-Ito palette, which is distinguishable with color blindness.
+fn color(system: System) -> &'static str {
+    match system {
+        System::Quorum | System::BaselineQuorum => "#0072b2",
+        System::Strong | System::BaselineStrong => "#009e73",
+        System::Etcd => "#e69f00",
+        System::Valkey => "#cc79a7",
+    }
+}
+
+/// Draws a row of two panels for each case: throughput and CPU time. Returns the chart's height.
+fn draw_bars(svg: &mut Svg, results: &Results, cases: &[&Case]) -> f64 {
+    const LABEL_WIDTH: f64 = 125.0;
+    const COLUMN_WIDTH: f64 = (WIDTH - 2.0 * MARGIN - LABEL_WIDTH) / 2.0;
+    const MAX_BAR_WIDTH: f64 = COLUMN_WIDTH - 85.0;
+    svg.text(MARGIN, 50.0, "", "Median and range of the rounds. Each group has its own scale.");
+    let columns = [
+        (Metric::Throughput, "Operations per second (higher is better)"),
+        (Metric::Cpu, "Server CPU, µs per operation (lower is better)"),
+    ];
+    let mut bottom = HEADER_HEIGHT;
+    for (column, (metric, heading)) in (0..).zip(columns) {
+        let left = MARGIN + LABEL_WIDTH + f64::from(column) * COLUMN_WIDTH;
+        let mut y = HEADER_HEIGHT + 6.0;
+        svg.text(left, y, "", heading);
+        for case in cases {
+            let all = results.series_of(case);
+            let spreads = all.iter().filter_map(|series| series.spread(metric));
+            let max = spreads.fold(f64::MIN_POSITIVE, |max, spread| max.max(spread.max));
+            let x = |value: f64| left + value / max * MAX_BAR_WIDTH;
+            y += ROW_HEIGHT + 6.0;
+            if column == 0 {
+                svg.line((MARGIN, y - 18.0), (WIDTH - MARGIN, y - 18.0), GRID_STYLE);
+                svg.text(MARGIN, y, BOLD, &case.name);
+            }
+            for series in all {
+                y += ROW_HEIGHT;
+                if column == 0 {
+                    svg.text(MARGIN, y, "", series.system.name());
+                }
+                let Some(spread) = series.spread(metric) else {
+                    svg.text(left, y, "", "failed");
+                    continue;
+                };
+                let middle = y - 4.0;
+                let opacity = if series.system.product() == Product::Baseline { 0.4 } else { 1.0 };
+                let color = color(series.system);
+                let bar = format!(r#"stroke="{color}" stroke-width="15" opacity="{opacity}""#);
+                svg.line((left, middle), (x(spread.median), middle), &bar);
+                svg.line((x(spread.min), middle), (x(spread.max), middle), r##"stroke="#1f2328""##);
+                svg.text(x(spread.max) + 6.0, y, "", &format_number(spread.median));
+            }
+        }
+        bottom = y;
+    }
+    bottom + MARGIN
+}
+
+/// Draws a legend and a panel for each percentile. Returns the chart's height.
+fn draw_latencies(svg: &mut Svg, results: &Results, cases: &[&Case]) -> f64 {
+    let subtitle = "Median of the rounds, on logarithmic axes. Lower is better.";
+    svg.text(MARGIN, 50.0, "", subtitle);
+    let all: Vec<&Series> = cases.iter().flat_map(|case| results.series_of(case)).collect();
+    let systems: BTreeSet<System> = all.iter().map(|series| series.system).collect();
+    for (index, &system) in (0..).zip(&systems) {
+        let x = MARGIN + f64::from(index / 2) * 180.0;
+        let y = HEADER_HEIGHT + 4.0 + f64::from(index % 2) * 18.0;
+        svg.line((x, y - 4.0), (x + 28.0, y - 4.0), &line_style(system));
+        svg.text(x + 34.0, y, "", system.name());
+    }
+    let top = HEADER_HEIGHT + 36.0;
+    let metrics = [Metric::ReadP50, Metric::WriteP50, Metric::ReadP99, Metric::WriteP99];
+    for (index, metric) in (0..).zip(metrics) {
+        let left = MARGIN + f64::from(index % 2) * PANEL_WIDTH;
+        let top = top + f64::from(index / 2) * LINE_PANEL_HEIGHT;
+        draw_latency_panel(svg, (left, top), metric, &all, &systems);
+    }
+    top + 2.0 * LINE_PANEL_HEIGHT + 4.0
+}
+
+fn draw_latency_panel(
+    svg: &mut Svg,
+    (left, top): Point,
+    metric: Metric,
+    all: &[&Series],
+    systems: &BTreeSet<System>,
+) {
+    let rate = |series: &Series| f64::from(series.case.rate.unwrap_or(1));
+    let latency = |series: &Series| {
+        series.spread(metric).filter(|_| !series.is_overloaded()).map(|spread| spread.median)
+    };
+    let axis_left = left + 78.0;
+    let right = left + PANEL_WIDTH - 8.0;
+    let overload_y = top + 36.0;
+    let bottom = top + LINE_PANEL_HEIGHT - 50.0;
+    let x = LogScale::new(all.iter().map(|series| rate(series)), axis_left + 24.0, right - 30.0);
+    // Extend the vertical axis to whole powers of ten.
+    let exponents = all.iter().filter_map(|series| latency(series)).map(f64::log10);
+    let powers = exponents.flat_map(|exponent| [exponent.floor(), exponent.floor() + 1.0]);
+    let y = LogScale::new(powers.map(|exponent| 10_f64.powf(exponent)), bottom, overload_y + 22.0);
+
+    svg.text(axis_left, top + 16.0, BOLD, &format!("{} ({})", metric.name(), metric.unit()));
+    svg.text(axis_left - 6.0, overload_y + 4.0, RIGHT_ALIGNED, "overloaded");
+    svg.line(
+        (axis_left, overload_y),
+        (right, overload_y),
+        r##"stroke="#eef1f4" stroke-width="18""##,
+    );
+    for exponent in y.min.round() as i32..=y.max.round() as i32 {
+        let tick = 10_f64.powi(exponent);
+        svg.line((axis_left, y.at(tick)), (right, y.at(tick)), GRID_STYLE);
+        svg.text(axis_left - 6.0, y.at(tick) + 4.0, RIGHT_ALIGNED, &tick.to_string());
+    }
+    let rates: BTreeSet<u32> = all.iter().filter_map(|series| series.case.rate).collect();
+    for rate in rates.into_iter().map(f64::from) {
+        svg.text(x.at(rate), bottom + 17.0, CENTERED, &format_number(rate));
+    }
+    let center = f64::midpoint(axis_left, right);
+    svg.text(center, bottom + 34.0, CENTERED, "Offered operations per second");
+
+    for (index, &system) in (0..).zip(systems) {
+        let style = line_style(system);
+        let mut previous = None;
+        for series in all.iter().filter(|series| series.system == system) {
+            let point = latency(series).map(|latency| (x.at(rate(series)), y.at(latency)));
+            if let Some((from, to)) = previous.zip(point) {
+                svg.line(from, to, &style);
+            }
+            previous = point;
+            // Place the markers of overloaded systems side by side.
+            let shift = 9.0 * (f64::from(index) - (systems.len() - 1) as f64 / 2.0);
+            let overload = (x.at(rate(series)) + shift, overload_y);
+            if let Some(point) = point.or(series.is_overloaded().then_some(overload)) {
+                svg.marker(point, system);
+            }
+        }
+    }
+}
+
+fn line_style(system: System) -> String {
+    let dashes = if system.product() == Product::Baseline { "4 4" } else { "none" };
+    format!(r#"stroke="{}" stroke-width="2" stroke-dasharray="{dashes}""#, color(system))
+}
+
+/// Maps a range of values logarithmically to a range of coordinates.
+struct LogScale {
+    /// The decimal logarithms of the smallest and the largest value.
+    min: f64,
+    max: f64,
+    start: f64,
+    end: f64,
+}
+
+impl LogScale {
+    fn new(values: impl Iterator<Item = f64>, start: f64, end: f64) -> LogScale {
+        let logarithms: Vec<f64> = values.map(f64::log10).collect();
+        let min = logarithms.iter().copied().reduce(f64::min).unwrap_or_default();
+        let max = logarithms.into_iter().fold(min, f64::max);
+        LogScale { min, max: if max > min { max } else { min + 1.0 }, start, end }
+    }
+
+    fn at(&self, value: f64) -> f64 {
+        self.start + (value.log10() - self.min) / (self.max - self.min) * (self.end - self.start)
+    }
+}
+
+/// Coordinates from the top left corner.
+type Point = (f64, f64);
+
+/// The elements of an SVG document.
+#[derive(Default)]
+struct Svg(Vec<String>);
+
+impl Svg {
+    fn text(&mut self, x: f64, y: f64, style: &str, text: &str) {
+        let text = text.replace('&', "&amp;").replace('<', "&lt;");
+        self.0.push(format!(r#"<text x="{x:.1}" y="{y:.1}" {style}>{text}</text>"#));
+    }
+
+    fn line(&mut self, (x1, y1): Point, (x2, y2): Point, style: &str) {
+        self.0.push(format!(r#"<path d="M{x1:.1} {y1:.1}L{x2:.1} {y2:.1}" {style}/>"#));
+    }
+
+    /// Draws a dot in the color of a system. It is hollow for the baseline.
+    fn marker(&mut self, (x, y): Point, system: System) {
+        let color = color(system);
+        let fill = if system.product() == Product::Baseline { "#fff" } else { color };
+        let style = format!(r#"fill="{fill}" stroke="{color}" stroke-width="1.5""#);
+        self.0.push(format!(r#"<circle cx="{x:.1}" cy="{y:.1}" r="3" {style}/>"#));
+    }
+
+    fn finish(self, height: f64, title: &str) -> String {
+        let elements = self.0.join("\n");
+        format!(
+            r##"<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}"
+ viewBox="0 0 {WIDTH} {height}" font-family="Helvetica, Arial, sans-serif" font-size="12.5"
+ fill="#1f2328" role="img">
+<title>{title}</title>
+<rect width="{WIDTH}" height="{height}" rx="8" fill="#fff" {GRID_STYLE}/>
+{elements}
+</svg>
+"##
+        )
+    }
+}

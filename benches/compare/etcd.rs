@@ -1,0 +1,79 @@
+//! A minimal client for etcd's key-value service.
+//!
+//! Defines only the messages and fields that the benchmark needs, with their published field
+//! numbers (etcd v3 API, `rpc.proto` and `kv.proto`).
+
+use std::net::SocketAddr;
+
+use anyhow::Result;
+use bytes::Bytes;
+use http::uri::PathAndQuery;
+use tonic::client::Grpc;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Request, Status};
+use tonic_prost::ProstCodec;
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct RangeRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    key: Bytes,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct RangeResponse {
+    #[prost(message, repeated, tag = "2")]
+    kvs: Vec<KeyValue>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct KeyValue {
+    #[prost(bytes = "bytes", tag = "5")]
+    value: Bytes,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct PutRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    key: Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    value: Bytes,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct PutResponse {}
+
+/// A client of one member. Its clones share one HTTP/2 connection.
+#[derive(Clone)]
+pub(super) struct EtcdClient(Grpc<Channel>);
+
+impl EtcdClient {
+    /// Creates a client that connects when it is first used.
+    pub(super) fn new(member: SocketAddr) -> Result<Self> {
+        let endpoint = Endpoint::from_shared(format!("http://{member}"))?;
+        Ok(EtcdClient(Grpc::new(endpoint.tcp_nodelay(true).connect_lazy())))
+    }
+
+    pub(super) async fn put(&mut self, key: String, value: Bytes) -> Result<(), Status> {
+        let request = PutRequest { key: key.into(), value };
+        let PutResponse {} = self.call("/etcdserverpb.KV/Put", request).await?;
+        Ok(())
+    }
+
+    /// Performs a linearizable read, and returns whether the key exists.
+    pub(super) async fn get(&mut self, key: String) -> Result<bool, Status> {
+        let request = RangeRequest { key: key.into() };
+        let RangeResponse { kvs } = self.call("/etcdserverpb.KV/Range", request).await?;
+        Ok(!kvs.is_empty())
+    }
+
+    async fn call<T, U>(&mut self, path: &'static str, request: T) -> Result<U, Status>
+    where
+        T: prost::Message + 'static,
+        U: prost::Message + Default + 'static,
+    {
+        self.0.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let path = PathAndQuery::from_static(path);
+        let codec = ProstCodec::<T, U>::default();
+        Ok(self.0.unary(Request::new(request), path, codec).await?.into_inner())
+    }
+}

@@ -1,0 +1,47 @@
+//! Benchmarks that run real `coterie` processes.
+//!
+//! Run them through `cargo xtask`, which builds the server with the profile of a release and passes
+//! its path as `--binary`. See `docs/performance.md`.
+#![allow(clippy::disallowed_methods, reason = "real processes use the real clock")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its results")]
+
+mod compare;
+mod counters;
+mod process;
+mod size;
+
+use anyhow::{Result, bail};
+use clap::Parser;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// Benchmark real Coterie processes.
+#[derive(Parser)]
+enum Benchmark {
+    /// Compare Coterie with etcd and Valkey, and write the tables and charts.
+    Compare(compare::Args),
+    /// Count the work that the nodes do per operation.
+    Counters(counters::Args),
+    /// Measure how one node scales with the amount of data, on each storage engine.
+    Size(size::Args),
+}
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    let benchmark = Benchmark::parse();
+    let run = async {
+        match benchmark {
+            Benchmark::Compare(args) => compare::run(args).await,
+            Benchmark::Counters(args) => counters::run(args).await,
+            Benchmark::Size(args) => size::run(args).await,
+        }
+    };
+    // Dropping the benchmark kills its servers and deletes their data. The default action of these
+    // signals would skip that.
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        result = run => result,
+        _ = interrupt.recv() => bail!("interrupted by SIGINT"),
+        _ = terminate.recv() => bail!("interrupted by SIGTERM"),
+    }
+}

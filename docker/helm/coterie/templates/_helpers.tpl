@@ -1,0 +1,72 @@
+{{/* The name of the StatefulSet, and the prefix of all other names. */}}
+{{- define "coterie.name" -}}
+{{- $name := ternary .Release.Name (printf "%s-coterie" .Release.Name) (contains "coterie" .Release.Name) -}}
+{{- $name | trunc 46 | trimSuffix "-" -}}
+{{- end -}}
+
+{{- define "coterie.tlsSecret" -}}
+{{- .Values.tls.secretName | default (printf "%s-tls" (include "coterie.name" .)) -}}
+{{- end -}}
+
+{{/* Selects the nodes of this release, and not its Jobs. */}}
+{{- define "coterie.selector" -}}
+app.kubernetes.io/name: coterie
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+app.kubernetes.io/component: node
+{{- end -}}
+
+{{- define "coterie.labels" -}}
+app.kubernetes.io/name: coterie
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
+{{- end -}}
+
+{{/* The pod fields that nodes and Jobs share. */}}
+{{- define "coterie.pod" -}}
+automountServiceAccountToken: false
+# Service links would inject COTERIE_* variables, which could collide with settings.
+enableServiceLinks: false
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ . | quote }}
+  {{- end }}
+{{- end }}
+{{- with .Values.nodeSelector }}
+nodeSelector: {{ toJson . }}
+{{- end }}
+{{- with .Values.tolerations }}
+tolerations: {{ toJson . }}
+{{- end }}
+{{- end -}}
+
+{{/* The container fields that nodes and Jobs share. */}}
+{{- define "coterie.container" -}}
+image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: { drop: [ALL] }
+{{- end -}}
+
+{{/* The server uses these variables, and they also let the CLI authenticate as a node. */}}
+{{- define "coterie.tlsVariables" -}}
+- { name: COTERIE_TLS_CA, value: /tls/ca.crt }
+- { name: COTERIE_TLS_CERT, value: /tls/tls.crt }
+- { name: COTERIE_TLS_KEY, value: /tls/tls.key }
+{{- end -}}
+
+{{- define "coterie.tlsVolume" -}}
+- name: tls
+  # 288 is 0440.
+  secret: { secretName: {{ include "coterie.tlsSecret" . | quote }}, defaultMode: 288 }
+{{- end -}}

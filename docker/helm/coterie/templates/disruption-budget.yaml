@@ -1,0 +1,13 @@
+# Two of a key's three replicas must be up.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ include "coterie.name" . }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels:
+    {{- include "coterie.labels" . | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      {{- include "coterie.selector" . | nindent 6 }}

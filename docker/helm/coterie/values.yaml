@@ -1,0 +1,77 @@
+# The values of the Coterie chart. See docs/how-to/deploy-kubernetes.md.
+
+# The number of nodes, at least 3. Decommission a node before you lower this number.
+replicas: 3
+
+image:
+  # The image that you built from docker/Dockerfile and pushed to your registry.
+  repository: coterie
+  # Defaults to the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # Names of Secrets with registry credentials.
+  pullSecrets: []
+
+# Each node's volume. Kubernetes does not allow changing these values after the installation.
+storage:
+  size: 10Gi
+  # Defaults to the cluster's default storage class.
+  className: ""
+
+zones:
+  # Keep a pod pending rather than put it in a zone or on a machine that has more pods than another.
+  # Enable this in production. It is off so that the chart also works on a single machine.
+  required: false
+
+tls:
+  # The Secret with the node certificate, in the keys ca.crt, tls.crt and tls.key. Defaults to
+  # <name>-tls. Create it with docker/helm/secret.sh, or set certManager.issuerRef.
+  secretName: ""
+  certManager:
+    # The cert-manager issuer that creates and renews the Secret, such as
+    # {name: coterie-ca, kind: Issuer}. It must be a private CA that only this cluster uses.
+    issuerRef: {}
+    # More host names that clients use, such as the name of a load balancer.
+    extraDnsNames: []
+
+resources:
+  requests: { cpu: 500m, memory: 1Gi }
+  limits: { memory: 2Gi }
+
+# Node settings by their flag names, such as {engine: lsm, memory: 1GiB}. See
+# docs/reference/settings.md.
+settings: {}
+
+backups:
+  # A ReadWriteMany PersistentVolumeClaim. It is mounted at /backups in every pod.
+  claimName: ""
+  # A Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID.
+  credentialsSecret: ""
+  # A Secret whose key `key` holds the 64 hexadecimal digits that encrypt backups.
+  encryptionKeySecret: ""
+  schedule:
+    # Schedule backups to this destination, such as /backups or s3://bucket/prefix. Clearing the
+    # value does not remove the schedule; use `coterie backup schedule --drop`.
+    destination: ""
+    every: 1d
+    keep: 7
+
+prometheus:
+  # Create a PodMonitor for the Prometheus Operator.
+  enabled: false
+  # A Secret whose key `token` holds the token of a user with the observer role.
+  tokenSecret: ""
+  interval: 15s
+  # Labels by which your Prometheus selects PodMonitors.
+  labels: {}
+
+service:
+  type: ClusterIP
+  annotations: {}
+
+# An existing service account, for example one with a cloud role that can write backups.
+serviceAccountName: ""
+clusterDomain: cluster.local
+podAnnotations: {}
+nodeSelector: {}
+tolerations: []

@@ -1,0 +1,311 @@
+//! The `Kv` calls that become one request to the node: those for a single key, and transactions.
+//!
+//! Each of them can arrive as a unary RPC or on a `Kv/Pipeline` stream. [`KeyCall`] defines how a
+//! call is parsed and how its response is built, so that both ways behave the same.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_core::group::command::Action;
+use coterie_core::group::reply::TxnOpResult;
+use coterie_core::kv::{Operation, Reply, Request, RequestError, RequestOptions};
+use coterie_core::types::{Key, NodeId};
+use coterie_node::config::Limits;
+use coterie_node::frontend::admission::check_item_count;
+use coterie_node::service::Node;
+use coterie_proto::v1;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
+use tonic::{Response, Status};
+
+use crate::batch;
+use crate::codec::{self, RequestOrigin, Result, ToProto, invalid};
+use crate::error::{error_to_status, key_not_found_status};
+
+/// A request message of the `Kv` service that becomes one request to the node.
+pub(crate) trait KeyCall {
+    /// The response message.
+    type Response;
+
+    /// Validates the message and converts it.
+    fn parse(self, origin: RequestOrigin, limits: &Limits) -> Result<ParsedCall>;
+
+    /// Builds the response from the key of the call and the node's reply.
+    fn respond(key: String, reply: Reply) -> Result<Self::Response, Status>;
+}
+
+/// A valid call.
+pub(crate) struct ParsedCall {
+    /// The key as the client sent it, which the response repeats. Empty for a transaction.
+    key: String,
+    request: Request,
+}
+
+/// The response to a call that succeeded.
+pub(crate) struct CallReply<T> {
+    pub(crate) message: T,
+    /// The client address of the leader of the key's shard. Strong keyspaces only.
+    pub(crate) leader: Option<SocketAddr>,
+}
+
+impl ParsedCall {
+    fn new(key: String, operation: Operation, options: RequestOptions) -> Result<ParsedCall> {
+        let request = Request { key: codec::parse_key(&key)?, operation, options };
+        Ok(ParsedCall { key, request })
+    }
+
+    /// Creates a transaction with a single operation.
+    fn for_action(key: String, action: Action, options: RequestOptions) -> Result<ParsedCall> {
+        let operation = Operation::Transact(vec![(codec::parse_key(&key)?, action)]);
+        ParsedCall::new(key, operation, options)
+    }
+
+    /// Executes the call and builds its response with `respond`. An error status names the leader
+    /// in its metadata, if there is one.
+    pub(crate) async fn execute<T>(
+        self,
+        node: &Node,
+        respond: fn(String, Reply) -> Result<T, Status>,
+    ) -> Result<CallReply<T>, Status> {
+        let key = self.request.key.clone();
+        let keyspace = self.request.options.keyspace.clone();
+        let (response, leader) = match node.kv().call(self.request).await {
+            Ok(reply) => {
+                let leader = leader_address(node, reply.receipt.leader);
+                (respond(self.key, reply), leader)
+            }
+            Err(error) => {
+                let leader = leader_for_error(node, keyspace.as_deref(), &key, &error);
+                (Err(error_to_status(error)), leader)
+            }
+        };
+        response.map(|message| CallReply { message, leader }).map_err(|mut status| {
+            insert_leader_address(status.metadata_mut(), leader);
+            status
+        })
+    }
+}
+
+/// Serves a call that arrived as a unary RPC.
+pub(crate) async fn serve_unary<C: KeyCall>(
+    node: &Node,
+    call: C,
+    origin: RequestOrigin,
+) -> Result<Response<C::Response>, Status> {
+    let call = call.parse(origin, node.limits()).map_err(error_to_status)?;
+    let CallReply { message, leader } = call.execute(node, C::respond).await?;
+    let mut response = Response::new(message);
+    insert_leader_address(response.metadata_mut(), leader);
+    Ok(response)
+}
+
+/// Returns the client address of `leader`, or `None` if there is no leader or it is not a cluster
+/// member. Clients use the address to send their next request directly to the leader.
+pub(crate) fn leader_address(node: &Node, leader: Option<NodeId>) -> Option<SocketAddr> {
+    // Fast path: most requests go to quorum keyspaces, which have no leader.
+    let leader = leader?;
+    Some(node.cluster().system_state()?.members().get(&leader)?.member.client_address)
+}
+
+/// Returns the client address of the leader of `key`'s shard, to attach to an error response.
+///
+/// A successful reply names the leader, but an error does not, so the leader is looked up here.
+/// Returns `None` unless `error` is one that only strong keyspaces produce.
+pub(crate) fn leader_for_error(
+    node: &Node,
+    keyspace: Option<&str>,
+    key: &Key,
+    error: &RequestError,
+) -> Option<SocketAddr> {
+    match error {
+        RequestError::ConditionFailed { .. }
+        | RequestError::WrongValue { .. }
+        | RequestError::Session(_)
+        | RequestError::NoLeader { .. }
+        | RequestError::OutcomeUnknown { .. } => {
+            leader_address(node, node.cluster().leader_for_key(keyspace?, key))
+        }
+        // All other errors can also occur in quorum keyspaces, which have no leader to report.
+        _ => None,
+    }
+}
+
+/// Adds the leader's address, if known, to the response metadata.
+fn insert_leader_address(metadata: &mut MetadataMap, address: Option<SocketAddr>) {
+    let value = address.and_then(|addr| AsciiMetadataValue::try_from(addr.to_string()).ok());
+    if let Some(value) = value {
+        metadata.insert(coterie_proto::LEADER_HEADER, value);
+    }
+}
+
+/// Builds a put operation. The node validates the TTL.
+pub(crate) fn put_operation(
+    data: Option<impl Into<Bytes>>,
+    ttl_ms: Option<u64>,
+) -> Result<Operation> {
+    Ok(Operation::Put { value: codec::parse_value(data)?, ttl: ttl_ms.map(Duration::from_millis) })
+}
+
+impl KeyCall for v1::PutRequest {
+    type Response = v1::PutResponse;
+
+    fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
+        let guarantee = codec::quorum_guarantee(self.level, self.w, self.sloppy)?
+            .combine(codec::write_guarantee(self.session, self.condition)?)?;
+        let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
+        ParsedCall::new(self.key, put_operation(self.data, self.ttl_ms)?, options)
+    }
+
+    fn respond(key: String, reply: Reply) -> Result<Self::Response, Status> {
+        Ok(v1::PutResponse { key, receipt: Some(reply.receipt.to_proto()) })
+    }
+}
+
+impl KeyCall for v1::GetRequest {
+    type Response = v1::GetResponse;
+
+    fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
+        let guarantee = codec::quorum_guarantee(self.level, self.r, None)?
+            .combine(codec::read_guarantee(self.consistency, self.max_staleness_ms)?)?;
+        let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
+        ParsedCall::new(self.key, Operation::Get { one: self.one }, options)
+    }
+
+    fn respond(key: String, reply: Reply) -> Result<Self::Response, Status> {
+        let elements = reply.elements();
+        let Reply { value, siblings, receipt, .. } = reply;
+        let Some(value) = value else { return Err(key_not_found_status(&key, &receipt)) };
+        let data = Some(value.into());
+        let siblings = siblings.into_iter().map(Into::into).collect();
+        Ok(v1::GetResponse { key, data, receipt: Some(receipt.to_proto()), siblings, elements })
+    }
+}
+
+impl KeyCall for v1::ExistsRequest {
+    type Response = v1::ExistsResponse;
+
+    fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
+        let guarantee = codec::quorum_guarantee(self.level, self.r, None)?
+            .combine(codec::read_guarantee(self.consistency, self.max_staleness_ms)?)?;
+        let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
+        ParsedCall::new(self.key, Operation::Exists, options)
+    }
+
+    fn respond(key: String, reply: Reply) -> Result<Self::Response, Status> {
+        let exists = reply.value.is_some();
+        Ok(v1::ExistsResponse { key, exists, receipt: Some(reply.receipt.to_proto()) })
+    }
+}
+
+impl KeyCall for v1::DeleteRequest {
+    type Response = v1::DeleteResponse;
+
+    fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
+        let guarantee = codec::quorum_guarantee(self.level, self.w, self.sloppy)?
+            .combine(codec::write_guarantee(self.session, self.condition)?)?;
+        let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
+        ParsedCall::new(self.key, Operation::Delete, options)
+    }
+
+    fn respond(key: String, reply: Reply) -> Result<Self::Response, Status> {
+        Ok(v1::DeleteResponse { key, receipt: Some(reply.receipt.to_proto()) })
+    }
+}
+
+impl KeyCall for v1::IncrementRequest {
+    type Response = v1::IncrementResponse;
+
+    fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
+        let guarantee = codec::quorum_guarantee(self.level, self.w, self.sloppy)?
+            .combine(codec::write_guarantee(self.session, self.condition)?)?;
+        let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
+        ParsedCall::new(self.key, Operation::Increment { by: self.by.unwrap_or(1) }, options)
+    }
+
+    fn respond(key: String, reply: Reply) -> Result<Self::Response, Status> {
+        let total = reply.count;
+        Ok(v1::IncrementResponse { key, total, receipt: Some(reply.receipt.to_proto()) })
+    }
+}
+
+impl KeyCall for v1::UpdateSetRequest {
+    type Response = v1::UpdateSetResponse;
+
+    fn parse(self, origin: RequestOrigin, limits: &Limits) -> Result<ParsedCall> {
+        let guarantee = codec::quorum_guarantee(self.level, self.w, self.sloppy)?
+            .combine(codec::write_guarantee(self.session, self.condition)?)?;
+        let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
+        ParsedCall::new(self.key, batch::build_set_update(self.add, self.remove, limits)?, options)
+    }
+
+    fn respond(key: String, reply: Reply) -> Result<Self::Response, Status> {
+        let size = reply.count.unsigned_abs();
+        Ok(v1::UpdateSetResponse { key, size, receipt: Some(reply.receipt.to_proto()) })
+    }
+}
+
+impl KeyCall for v1::AppendRequest {
+    type Response = v1::AppendResponse;
+
+    fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
+        let guarantee = codec::write_guarantee(self.session, self.condition)?;
+        let options = codec::request_options(self.keyspace, guarantee, "", origin)?;
+        ParsedCall::for_action(self.key, Action::Append(codec::parse_value(self.data)?), options)
+    }
+
+    fn respond(key: String, reply: Reply) -> Result<Self::Response, Status> {
+        let value_bytes = reply.final_value_bytes();
+        Ok(v1::AppendResponse { key, value_bytes, receipt: Some(reply.receipt.to_proto()) })
+    }
+}
+
+impl KeyCall for v1::CompareAndSetRequest {
+    type Response = v1::CompareAndSetResponse;
+
+    fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
+        let guarantee = codec::write_guarantee(self.session, None)?;
+        let options = codec::request_options(self.keyspace, guarantee, "", origin)?;
+        let missing =
+            || invalid("expect", "a condition is required; use Put or Delete to write without one");
+        let expect = codec::parse_condition(self.expect.ok_or_else(missing)?)?;
+        let new_value = self.data.map(Into::into);
+        ParsedCall::for_action(self.key, Action::CompareAndSet { expect, new_value }, options)
+    }
+
+    fn respond(key: String, reply: Reply) -> Result<Self::Response, Status> {
+        Ok(v1::CompareAndSetResponse { key, receipt: Some(reply.receipt.to_proto()) })
+    }
+}
+
+impl KeyCall for v1::GetAndSetRequest {
+    type Response = v1::GetAndSetResponse;
+
+    fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
+        let guarantee = codec::write_guarantee(self.session, self.condition)?;
+        let options = codec::request_options(self.keyspace, guarantee, "", origin)?;
+        ParsedCall::for_action(self.key, Action::GetAndSet(codec::parse_value(self.data)?), options)
+    }
+
+    fn respond(key: String, mut reply: Reply) -> Result<Self::Response, Status> {
+        let TxnOpResult { existed, previous, .. } = reply.results.pop().unwrap_or_default();
+        let data = previous.map(Into::into);
+        Ok(v1::GetAndSetResponse { key, existed, data, receipt: Some(reply.receipt.to_proto()) })
+    }
+}
+
+impl KeyCall for v1::TransactRequest {
+    type Response = v1::TransactResponse;
+
+    fn parse(self, origin: RequestOrigin, limits: &Limits) -> Result<ParsedCall> {
+        check_item_count("operations", self.operations.len(), limits)?;
+        let guarantee = codec::write_guarantee(self.session, None)?;
+        let options = codec::request_options(self.keyspace, guarantee, "", origin)?;
+        let request = codec::parse_transaction(self.operations, options)?;
+        Ok(ParsedCall { key: String::new(), request })
+    }
+
+    fn respond(_key: String, reply: Reply) -> Result<Self::Response, Status> {
+        let results = reply.results.into_iter().map(ToProto::to_proto).collect();
+        Ok(v1::TransactResponse { results, receipt: Some(reply.receipt.to_proto()) })
+    }
+}

@@ -1,0 +1,186 @@
+// Shows one key: its value as text, JSON or hex, its metadata, and the copy on each replica.
+
+import { getJson, request, toApiError } from "./api.js";
+import { badge, errorMessage, factList, h, placeholder, setContent, table } from "./dom.js";
+import { capitalize, escapeHidden, formatDuration, formatKey, formatSize, formatTime, plural } from "./format.js";
+
+// Limits on what is drawn, so that a large or deeply nested value cannot freeze the page.
+const MAX_TEXT_BYTES = 64 * 1024;
+const MAX_HEX_BYTES = 16 * 1024;
+const MAX_JSON_INDENT = 32;
+const MAX_ELEMENTS = 1000;
+const MAX_SIBLINGS = 20;
+
+const HEX_ROW_BYTES = 16;
+const JSON_TOKEN = /"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:"]+/g;
+
+const decodeText = (bytes, options) => new TextDecoder("utf-8", { ignoreBOM: true, ...options }).decode(bytes);
+
+// Returns the bytes of a value in a JSON response, which has either `value` or `value_hex`.
+function toBytes({ value, value_hex }) {
+  if (value_hex === undefined) return new TextEncoder().encode(value);
+  return Uint8Array.from(value_hex.match(/../g) ?? [], (digits) => parseInt(digits, 16));
+}
+
+// Reads a key. Returns its receipt, and either the `elements` of a set or `values`, which holds the
+// bytes of each sibling. A key without a value has no `values`.
+async function readKey(keyspace, key) {
+  // A browser resolves these names as relative paths, even if they are percent-encoded.
+  if (key === "." || key === "..") throw new Error("A browser cannot request this key. Use `coterie get`.");
+  const path = `/v1/${encodeURIComponent(keyspace)}/${encodeURIComponent(key)}`;
+  let response = await request(path);
+  if (response.status === 406) {
+    // The value is not UTF-8, so JSON cannot carry it.
+    response = await request(path, {}, { accept: "application/octet-stream" });
+    if (response.ok) {
+      const receipt = JSON.parse(response.headers.get("coterie-receipt"));
+      return { receipt, values: [new Uint8Array(await response.arrayBuffer())] };
+    }
+  }
+  if (response.status === 404 && (await response.clone().json()).code === "not_found") return { receipt: {}, values: [] };
+  // Siblings are returned with the status 300.
+  if (!response.ok && response.status !== 300) throw await toApiError(response);
+  const body = await response.json();
+  if (body.elements) return { receipt: body, elements: body.elements };
+  return { receipt: body, values: (body.values ?? [body]).map(toBytes) };
+}
+
+// Indents and highlights valid JSON. It works on the original tokens, because parsing would round
+// large numbers and drop duplicate keys.
+function renderJson(bytes) {
+  const tokens = decodeText(bytes).match(JSON_TOKEN);
+  let depth = 0;
+  const newline = (change) => `\n${"  ".repeat(Math.min((depth += change), MAX_JSON_INDENT))}`;
+  return tokens.map((token, index) => {
+    if (token === "{" || token === "[") return token + newline(1);
+    if (token === "}" || token === "]") return newline(-1) + token;
+    if (token === ",") return token + newline(0);
+    if (token === ":") return ": ";
+    const kind = tokens[index + 1] === ":" ? "name" : token.startsWith('"') ? "string" : "literal";
+    return h("span", { class: `json-${kind}` }, escapeHidden(token));
+  });
+}
+
+function renderHex(bytes) {
+  const rows = [];
+  for (let offset = 0; offset < bytes.length; offset += HEX_ROW_BYTES) {
+    const row = [...bytes.subarray(offset, offset + HEX_ROW_BYTES)];
+    const digits = row.map((byte) => byte.toString(16).padStart(2, "0")).join(" ");
+    const characters = row.map((byte) => (byte >= 0x20 && byte < 0x7f ? String.fromCharCode(byte) : ".")).join("");
+    rows.push(
+      h("span", { class: "note" }, offset.toString(16).padStart(4, "0")),
+      `  ${digits.padEnd(3 * HEX_ROW_BYTES)} `,
+      h("span", { class: "json-string" }, characters),
+      "\n");
+  }
+  return rows;
+}
+
+const FORMATS = {
+  Text: { maxBytes: MAX_TEXT_BYTES, render: (bytes) => escapeHidden(decodeText(bytes)) },
+  JSON: { maxBytes: MAX_TEXT_BYTES, render: renderJson },
+  Hex: { maxBytes: MAX_HEX_BYTES, render: renderHex },
+};
+
+// Returns the formats that can show `bytes`, the most suitable one first.
+function suitableFormats(bytes) {
+  let text;
+  try {
+    text = decodeText(bytes, { fatal: true });
+  } catch {
+    return ["Hex", "Text"];
+  }
+  if (bytes.length > FORMATS.JSON.maxBytes) return ["Text", "Hex"];
+  try {
+    return typeof JSON.parse(text) === "object" ? ["JSON", "Text", "Hex"] : ["Text", "JSON", "Hex"];
+  } catch {
+    return ["Text", "Hex"];
+  }
+}
+
+function download(bytes) {
+  // The generic media type keeps the browser from rendering the value as a page of this origin.
+  const url = URL.createObjectURL(new Blob([bytes], { type: "application/octet-stream" }));
+  h("a", { href: url, download: "value.bin" }).click();
+  URL.revokeObjectURL(url);
+}
+
+function valueViewer(bytes, label) {
+  const formats = suitableFormats(bytes);
+  const output = h("div");
+  const buttons = Object.keys(FORMATS).map((name) =>
+    h("button", { "data-format": name, disabled: !formats.includes(name), onclick: () => show(name) }, name));
+
+  function show(name) {
+    const { maxBytes, render } = FORMATS[name];
+    for (const button of buttons) button.setAttribute("aria-pressed", button.dataset.format === name);
+    setContent(output,
+      h("pre", { class: name.toLowerCase(), tabindex: 0 }, render(bytes.subarray(0, maxBytes))),
+      bytes.length > maxBytes && h("p", { class: "note" }, `Showing the first ${formatSize(maxBytes)}. Download the value to see all of it.`));
+  }
+
+  show(formats[0]);
+  const toolbar = h("div", { class: "toolbar" },
+    h("div", { class: "segmented", role: "group", "aria-label": "Format" }, buttons),
+    h("span", { class: "note grow" }, label, formatSize(bytes.length)),
+    h("button", { onclick: () => download(bytes) }, "Download"));
+  return h("div", { class: "viewer" }, toolbar, output);
+}
+
+function valueSection({ values, elements }) {
+  if (elements) {
+    const shown = elements.length > MAX_ELEMENTS ? `, showing the first ${MAX_ELEMENTS}` : "";
+    return [
+      h("p", { class: "note" }, `A set of ${plural(elements.length, "element")}${shown}`),
+      h("pre", { tabindex: 0 }, elements.slice(0, MAX_ELEMENTS).map(formatKey).join("\n")),
+    ];
+  }
+  if (!values.length) return placeholder("This key has no value.");
+  const label = (index) => (values.length > 1 ? `Sibling ${index + 1} of ${values.length} · ` : "");
+  return values.slice(0, MAX_SIBLINGS).map((bytes, index) => valueViewer(bytes, label(index)));
+}
+
+function metadata(receipt, inspection) {
+  const newest = inspection?.replicas.find((replica) => replica.newest);
+  // Prefer the replica's measurement, which does not depend on the browser's clock.
+  const ttlMs = newest?.expires_in_ms ?? Math.max(0, receipt.expires_at_ms - Date.now());
+  const expiry = receipt.expires_at_ms ? `${formatDuration(ttlMs)} (${formatTime(receipt.expires_at_ms)})` : "none";
+  return factList({
+    Version: receipt.version && h("code", {}, receipt.version),
+    TTL: receipt.version && expiry,
+    [inspection?.mode === "strong" ? "Shard" : "Partition"]: inspection?.partition,
+  });
+}
+
+function replicaSection({ agree, summary, replicas }) {
+  const state = (replica) => [
+    badge(replica.newest ? "ok" : "warning", replica.state === "value" ? (replica.newest ? "current" : "stale") : replica.state),
+    replica.note && h("p", { class: "note" }, replica.note),
+  ];
+  return [
+    h("p", { id: "agreement", class: agree ? "note" : "banner warning" }, capitalize(summary)),
+    table(replicas, {
+      Node: ({ name }) => name,
+      Role: ({ role }) => role,
+      State: state,
+      Version: ({ version }) => version && h("code", { class: "long" }, version),
+      ">Size": ({ size_bytes }) => (size_bytes === null ? null : formatSize(size_bytes)),
+      ">Written": ({ age_ms }) => (age_ms === null ? null : `${formatDuration(age_ms)} ago`),
+    }),
+  ];
+}
+
+// Loads a key and returns the elements that describe it. If the read fails for lack of a quorum, the
+// replicas are still shown.
+export async function loadKeyDetails(keyspace, key) {
+  // Inspect before reading, because a read repairs stale replicas and would hide the difference.
+  const [inspection] = await Promise.allSettled([getJson("/inspect", { keyspace, key })]);
+  if ([401, 403].includes(inspection.reason?.status)) return errorMessage(inspection.reason);
+  const [read] = await Promise.allSettled([readKey(keyspace, key)]);
+  return [
+    metadata(read.value?.receipt ?? {}, inspection.value),
+    h("div", { id: "value" }, read.value ? valueSection(read.value) : errorMessage(read.reason)),
+    h("h3", {}, "Replicas"),
+    h("div", { id: "replicas" }, inspection.value ? replicaSection(inspection.value) : errorMessage(inspection.reason)),
+  ];
+}

@@ -1,0 +1,179 @@
+//! Decodes the input of `coterie import`: JSON Lines, as written by `coterie export`.
+
+use std::io::{self, BufRead, Read};
+
+use anyhow::{anyhow, bail};
+use bytes::Bytes;
+use coterie_core::types::from_hex;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+/// Maximum length of a line. It bounds the memory that a file without line breaks can use, and is
+/// far above the encoded size of a value that nodes accept by default.
+const MAX_LINE_BYTES: u64 = 256 << 20;
+
+/// One line of `coterie export` output. Unknown fields are rejected, so that a misspelled field
+/// name such as `Value` is reported instead of being ignored.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ExportedRow {
+    key: String,
+    value: Option<String>,
+    /// The hex-encoded value, if it is not valid UTF-8.
+    value_hex: Option<String>,
+    expires_at_ms: Option<u64>,
+    /// Whether the value is a set. Only strong keyspaces need this flag, because they can contain
+    /// both sets and plain values.
+    #[serde(default)]
+    is_set: bool,
+    /// The `version` and `siblings` fields of an export are only informational. Import accepts and
+    /// ignores them.
+    #[serde(rename = "version")]
+    _version: Option<IgnoredAny>,
+    #[serde(rename = "siblings")]
+    _siblings: Option<IgnoredAny>,
+}
+
+/// A key to import.
+#[derive(Debug)]
+pub(super) struct Row {
+    /// The line of the input that contains the row, starting at 1.
+    pub(super) line: u64,
+    pub(super) key: String,
+    pub(super) value: Bytes,
+    pub(super) expires_at_ms: Option<u64>,
+    /// Whether `value` is a JSON array that lists the elements of a set.
+    pub(super) is_set: bool,
+}
+
+impl Row {
+    /// Returns the value as the elements of a set, or `None` if it is not an array of strings.
+    pub(super) fn set_elements(&self) -> Option<Vec<String>> {
+        serde_json::from_slice(&self.value).ok()
+    }
+}
+
+/// The reason why a line cannot be decoded.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DecodeError {
+    #[error("cannot read stdin: {0}")]
+    Read(#[from] io::Error),
+    #[error("the line is longer than {0} bytes; the input must have one JSON object per line")]
+    TooLong(u64),
+    #[error("{0}")]
+    Invalid(anyhow::Error),
+}
+
+/// Reads the rows of an input one by one. Blank lines are skipped.
+pub(super) struct RowDecoder<R> {
+    input: R,
+    /// The number of the line that was read last.
+    line: u64,
+    /// Lines before this one are skipped without being parsed.
+    first_line: u64,
+    max_line_bytes: u64,
+}
+
+impl<R: BufRead> RowDecoder<R> {
+    /// Creates a decoder that starts at line `first_line` of `input`.
+    pub(super) fn new(input: R, first_line: u64) -> Self {
+        RowDecoder { input, line: 0, first_line, max_line_bytes: MAX_LINE_BYTES }
+    }
+
+    /// Returns the number of the line that was read last. After an error, that is the bad line.
+    pub(super) fn line(&self) -> u64 {
+        self.line
+    }
+
+    /// Returns the next row, or `None` at the end of the input.
+    pub(super) fn next_row(&mut self) -> Result<Option<Row>, DecodeError> {
+        let mut text = Vec::new();
+        while self.line < self.first_line || text.trim_ascii().is_empty() {
+            text.clear();
+            self.line += 1;
+            let mut limited = self.input.by_ref().take(self.max_line_bytes + 1);
+            if limited.read_until(b'\n', &mut text)? == 0 {
+                return Ok(None);
+            }
+            if text.len() as u64 > self.max_line_bytes {
+                return Err(DecodeError::TooLong(self.max_line_bytes));
+            }
+        }
+        let (row, value) = parse_line(text.trim_ascii_end()).map_err(DecodeError::Invalid)?;
+        let ExportedRow { key, expires_at_ms, is_set, .. } = row;
+        Ok(Some(Row { line: self.line, key, value, expires_at_ms, is_set }))
+    }
+}
+
+/// Parses a line and decodes its value.
+fn parse_line(text: &[u8]) -> anyhow::Result<(ExportedRow, Bytes)> {
+    // `serde_json` parses one input line at a time, so its errors always refer to "line 1". Remove
+    // that text, because the caller adds the real line number.
+    let describe =
+        |error: serde_json::Error| anyhow!(error.to_string().replace(" at line 1 ", " at "));
+    let mut row: ExportedRow = serde_json::from_slice(text).map_err(describe)?;
+    let value: Bytes = match (row.value.take(), &row.value_hex) {
+        (Some(text), None) => text.into(),
+        (None, Some(digits)) => from_hex(digits)
+            .ok_or_else(|| anyhow!("value_hex of {:?} is not hexadecimal", row.key))?
+            .into(),
+        (None, None) => bail!("missing field `value` or `value_hex`"),
+        (Some(_), Some(_)) => {
+            bail!("the row has both `value` and `value_hex`; keep only one of them");
+        }
+    };
+    Ok((row, value))
+}
+
+/// Decodes `data` as `coterie import` does, and discards the rows. Continues after a bad line.
+pub fn decode_import_file(data: &[u8]) {
+    let mut decoder = RowDecoder::new(data, 1);
+    while let Some(row) = decoder.next_row().transpose() {
+        let _elements = row.map(|row| row.set_elements());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn import_line_requires_exactly_one_value() {
+        for (line, expected) in [
+            (r#"{"key":"k","value":""}"#, Ok("")),
+            (r#"{"key":"k","value_hex":"76"}"#, Ok("v")),
+            (r#"{"key":"k","value":"v","version":"1-2","siblings":2,"expires_at_ms":3}"#, Ok("v")),
+            (r#"{"key":"k","version":"1-2"}"#, Err("missing field `value` or `value_hex`")),
+            (r#"{"key":"k","value":null}"#, Err("missing field `value`")),
+            (r#"{"key":"k","Value":"v"}"#, Err("unknown field `Value`")),
+            (r#"{"value":"v"}"#, Err("missing field `key` at column")),
+            (r#"{"key":"k","value":"v","value_hex":"76"}"#, Err("both")),
+            (r#"{"key":"k","value_hex":"7"}"#, Err("not hexadecimal")),
+        ] {
+            match (parse_line(line.as_bytes()), expected) {
+                (Ok((_, value)), Ok(expected)) => assert_eq!(value, expected, "{line}"),
+                (Err(error), Err(expected)) => {
+                    assert!(error.to_string().contains(expected), "{line}: {error}")
+                }
+                (read, _) => panic!("{line}: {read:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn skipped_and_blank_lines_are_counted() {
+        let input = b"skipped\n\r\n{\"key\":\"k\",\"value\":\"v\"}\r\n\xff\n";
+        let mut decoder = RowDecoder::new(&input[..], 2);
+        assert_eq!(decoder.next_row().unwrap().map(|row| row.line), Some(3));
+        assert!(matches!(decoder.next_row(), Err(DecodeError::Invalid(_))));
+        assert_eq!(decoder.line(), 4);
+        assert!(decoder.next_row().unwrap().is_none());
+    }
+
+    #[test]
+    fn endless_line_is_rejected() {
+        let input = io::BufReader::new(io::repeat(b'x'));
+        let mut decoder = RowDecoder { max_line_bytes: 100, ..RowDecoder::new(input, 1) };
+        assert!(matches!(decoder.next_row(), Err(DecodeError::TooLong(100))));
+    }
+}

@@ -1,0 +1,26 @@
+//! The entry point of the `raft_entry` fuzz target.
+
+use bytes::Bytes;
+
+use crate::group::command::Command;
+use crate::group::reply::CommandReply;
+use crate::system::command::SystemRequest;
+use crate::system::state::SystemState;
+use crate::version::dvv::Context;
+
+/// Decodes `data` as each of the formats that peer frames carry as opaque bytes.
+///
+/// # Panics
+///
+/// Panics if a decoded command or reply does not survive a round trip.
+pub fn raft_entry(data: &[u8]) {
+    if let Ok(command) = Command::decode(data) {
+        assert_eq!(Command::decode(&command.encode()).ok(), Some(command));
+    }
+    if let Ok(reply) = CommandReply::decode(data) {
+        assert_eq!(CommandReply::decode(&reply.encode()).ok(), Some(reply));
+    }
+    let _ = SystemRequest::decode(data);
+    let _ = SystemState::decode(data);
+    let _ = Context::decode(Bytes::copy_from_slice(data));
+}

@@ -1,0 +1,99 @@
+//! A socket whose input is charged to the budget for unauthenticated clients.
+//!
+//! HTTP/2 buffers request bodies and streams before any handler sees them. Counting the bytes at
+//! the socket covers that memory for every protocol and route.
+
+use std::io::{self, IoSlice};
+use std::mem;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::connections::ConnectionState;
+use crate::tls::MaybeTlsStream;
+
+/// Maximum size of one read from an unauthenticated client. A typical first request fits.
+const MAX_UNAUTHENTICATED_READ_BYTES: usize = 4 << 10;
+
+/// The byte stream of an accepted connection. Once the connection is authenticated, reads and
+/// writes are passed through unchanged.
+pub struct MeteredStream {
+    stream: MaybeTlsStream,
+    connection: Arc<ConnectionState>,
+    /// Whether the next read must yield first.
+    must_yield: bool,
+}
+
+impl MeteredStream {
+    pub(super) fn new(stream: MaybeTlsStream, connection: &Arc<ConnectionState>) -> MeteredStream {
+        MeteredStream { stream, connection: Arc::clone(connection), must_yield: false }
+    }
+}
+
+impl AsyncRead for MeteredStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.connection.is_aborted() {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+        if self.connection.is_authenticated() {
+            return Pin::new(&mut self.stream).poll_read(context, buffer);
+        }
+        // The HTTP/2 server reads all available input before it dispatches any request. Yield
+        // between reads, so that a client is authenticated by the headers of its first request
+        // before the body of that request is charged.
+        if mem::take(&mut self.must_yield) {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let capacity = buffer.remaining().min(MAX_UNAUTHENTICATED_READ_BYTES);
+        let mut limited = ReadBuf::new(buffer.initialize_unfilled_to(capacity));
+        ready!(Pin::new(&mut self.stream).poll_read(context, &mut limited))?;
+        let bytes = limited.filled().len();
+        buffer.advance(bytes);
+        self.must_yield = true;
+        self.connection.charge_buffers(bytes);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for MeteredStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(Pin::new(&mut self.stream).poll_flush(context))?;
+        // All requests have finished and all output is written, so at most one incomplete frame or
+        // request head is still buffered. The connection limit bounds that memory.
+        if !self.connection.is_authenticated() && self.connection.is_idle() {
+            self.connection.release_buffers();
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}

@@ -1,0 +1,25 @@
+//! The entry point of the `backup` fuzz target.
+
+use crate::backup::chunk::decompress_rows;
+use crate::backup::encryption::BackupKeys;
+use crate::backup::manifest::{BackupPart, Manifest, decode_document};
+
+const FILE_NAME: &str = "backup/file";
+
+/// Decodes `data` as each kind of file in a backup.
+///
+/// Anyone who can write to a destination can also compute checksums, so those are bypassed.
+pub fn backup(data: &[u8]) {
+    let keys = BackupKeys::default();
+    if let Ok(manifest) = decode_document::<Manifest>(FILE_NAME, data.to_vec(), &keys) {
+        manifest.is_consistent();
+    }
+    if let Ok(part) = decode_document::<BackupPart>(FILE_NAME, data.to_vec(), &keys) {
+        part.stored_bytes();
+    }
+    decompress_rows(data);
+    // A fuzzer rarely produces valid compressed data, so also try `data` as a chunk's contents.
+    if let Ok(compressed) = zstd::bulk::compress(data, 1) {
+        decompress_rows(&[&(data.len() as u32).to_le_bytes()[..], &compressed].concat());
+    }
+}

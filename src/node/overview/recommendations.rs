@@ -1,0 +1,93 @@
+//! Recommends changes to a cluster that works but could work better.
+//!
+//! Unlike a finding, a recommendation does not affect the cluster's health, so it does not hold up
+//! a rolling restart that waits for `OK`.
+
+use coterie_proto::v1::{EngineReport, Finding, Member};
+use coterie_storage::EngineKind;
+
+use crate::config::units::human_size;
+
+/// sled is too slow once its rows exceed this multiple of its cache, because most reads and writes
+/// then load a page from disk.
+const MAX_DATA_TO_CACHE_RATIO: u64 = 8;
+
+/// sled's files are mostly garbage above this multiple of its rows. Up to three times is normal.
+const MAX_FILES_TO_DATA_RATIO: u64 = 4;
+
+/// Rows or garbage below this size do not justify a migration, whatever the ratio.
+const MIN_SIGNIFICANT_BYTES: u64 = 128 << 20;
+
+const MIGRATION_REMEDY: &str = "Stop the node and run `coterie engine migrate --to lsm`, one node \
+                                at a time.";
+
+/// Returns at most one recommendation for each member.
+pub(super) fn recommend(nodes: &[Member]) -> Vec<Finding> {
+    let for_node = |node: &Member| {
+        let engine = node.report.as_ref()?.engine.as_ref()?;
+        let (kind, text) = find_reason_to_leave_sled(&node.name, engine)?;
+        let nodes = vec![node.name.clone()];
+        Some(Finding { kind: kind.to_owned(), nodes, text, remedy: MIGRATION_REMEDY.to_owned() })
+    };
+    nodes.iter().filter_map(for_node).collect()
+}
+
+/// Returns the kind and the text of a recommendation to migrate the node named `node`.
+fn find_reason_to_leave_sled(node: &str, engine: &EngineReport) -> Option<(&'static str, String)> {
+    let stored_bytes = engine.stored_bytes.filter(|_| engine.name == EngineKind::Sled.name())?;
+    let stored = human_size(stored_bytes);
+    let max_stored_bytes = engine.cache_bytes.saturating_mul(MAX_DATA_TO_CACHE_RATIO);
+    if stored_bytes > max_stored_bytes.max(MIN_SIGNIFICANT_BYTES) {
+        let cache = human_size(engine.cache_bytes);
+        let text = format!(
+            "{node} stores {stored} in sled, far more than its cache of {cache}; the LSM engine is \
+             faster at this size"
+        );
+        return Some(("sled_exceeds_cache", text));
+    }
+    let normal_file_bytes = stored_bytes.saturating_mul(MAX_FILES_TO_DATA_RATIO);
+    if engine.file_bytes.saturating_sub(normal_file_bytes) > MIN_SIGNIFICANT_BYTES {
+        let files = human_size(engine.file_bytes);
+        let text = format!(
+            "the sled files of {node} take {files} for {stored} of rows and never shrink; the LSM \
+             engine returns unused space"
+        );
+        return Some(("sled_garbage", text));
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::overview::testing::{aggregate_overview, healthy_cluster_overview, report_mut};
+
+    #[test]
+    fn migration_is_recommended_for_large_or_wasteful_sled_nodes() {
+        // The engine, the MiB of rows, files and cache, and the expected recommendations.
+        let cases: [(&str, [u64; 3], &[&str]); 7] = [
+            ("sled", [500, 1500, 64], &[]),
+            ("sled", [600, 1500, 64], &["sled_exceeds_cache"]),
+            ("sled", [100, 300, 1], &[]),
+            ("sled", [100, 600, 64], &["sled_garbage"]),
+            ("sled", [0, 64, 64], &[]),
+            ("sled", [600, 9000, 64], &["sled_exceeds_cache"]),
+            ("lsm", [600, 9000, 64], &[]),
+        ];
+        for (name, sizes, expected) in cases {
+            let [stored_bytes, file_bytes, cache_bytes] = sizes.map(|mib| mib << 20);
+            let mut overview = healthy_cluster_overview(3);
+            report_mut(&mut overview.nodes[1]).engine = Some(EngineReport {
+                name: name.to_owned(),
+                stored_bytes: Some(stored_bytes),
+                file_bytes,
+                cache_bytes,
+            });
+            let overview = aggregate_overview(overview);
+            let kinds: Vec<&str> = overview.recommendations.iter().map(|it| &*it.kind).collect();
+            assert_eq!(kinds, expected, "{name} {sizes:?}");
+            assert!(overview.recommendations.iter().all(|it| it.nodes == ["n2"]));
+            assert_eq!(overview.health, "ok");
+        }
+    }
+}

@@ -1,0 +1,532 @@
+//! Verifies this node's replicas of strong keyspaces, and repairs those that are corrupt.
+//!
+//! [`coterie_core::group::verification`] defines the two checks. One task runs them for all
+//! replicas of the node:
+//!
+//! * A replica is scanned after it starts or installs a snapshot, and then once per scrub interval.
+//! * It is compared with the other voters once per anti-entropy interval, unless it has applied no
+//!   entry since they last agreed.
+//! * An on-demand repair does both immediately.
+//! * A replica that has found an unreadable row during a request is corrupt without a scan.
+//! * A leader is also scanned after a corrupt replica has requested a snapshot from it.
+//!
+//! Every node judges and rebuilds only its own replicas, so there is no coordinator.
+
+mod findings;
+mod runs;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_core::group::verification::{
+    ReplicaReport, RowCondition, Verdict, is_shrink_safe, judge_replica, should_defer_rebuild,
+};
+use coterie_core::message::{GroupRequest, GroupResponse};
+use coterie_core::system::SystemState;
+use coterie_core::types::{GroupId, LogIndex, Moment, ReplicaId};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+
+use self::findings::{Findings, describe_mismatch};
+pub use self::runs::ShardRepairProgress;
+use self::runs::{RepairRequest, RepairRuns, VerifyError};
+use crate::context::pacing::PacedRateLimiter;
+use crate::overview::events::EventLog;
+use crate::raft::client::{GroupClient, GroupRoute};
+use crate::raft::gateway::DriverEvent;
+use crate::raft::verify_events::{ReplicaSummary, ReplicaView, VerifyEvent};
+use crate::replica::LocalNode;
+
+/// How often the task looks for due checks. It is also the longest time for which the task works
+/// before it looks for more urgent ones.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The delay before another attempt to verify or repair a replica.
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
+
+/// The delay before another attempt to repair a replica that needs an operator.
+const PERMANENT_ERROR_BACKOFF: Duration = Duration::from_secs(10);
+
+/// The minimum time between two rebuilds of a replica, in case a rebuild does not repair it.
+const MIN_REBUILD_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How long a rebuild waits for the rebuilds of other replicas, in case those never finish.
+const MAX_REBUILD_DELAY: Duration = Duration::from_secs(60 * 60);
+
+/// The minimum time between a scan and the next one that a snapshot request causes.
+const MIN_RESCAN_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How long a corrupt leader must be unable to commit before a loss can be accepted without the
+/// voters that are down.
+const MIN_BLOCKED_TIME: Duration = Duration::from_secs(20);
+
+/// How long to wait for the digests of another replica.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Smaller pages are not charged to the rate limit, so that scanning empty shards does not start
+/// the sampling of scheduler lag.
+const MIN_CHARGED_BYTES: u64 = 4 << 10;
+
+/// The reason to check a replica, from the most to the least urgent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Reason {
+    /// The replica has failed verification.
+    Finding,
+    /// An operator has requested a repair.
+    Repair,
+    /// The replica has not been scanned since it started or installed a snapshot.
+    FirstScan,
+    /// The replica has been the source of a rebuild, which fails if the source has lost rows.
+    Rescan,
+    /// The replica leads a group that is waiting to remove voters.
+    Shrink,
+    Comparison,
+    Scrub,
+}
+
+/// The verifier's record of one local replica.
+#[derive(Debug, Default)]
+struct Schedule {
+    replica: Option<ReplicaId>,
+    /// Whether a repair or a snapshot request has made a complete scan necessary.
+    needs_scan: bool,
+    /// Whether the scan must start again from the first row.
+    needs_restart: bool,
+    scanned_at: Moment,
+    compared_at: Moment,
+    /// The last log index at which all voters had the same digest.
+    agreed_index: Option<LogIndex>,
+    retry_at: Moment,
+    /// The start of a rebuild that has not been followed by a successful verification.
+    rebuild_started_at: Option<Moment>,
+    /// Since when the rebuild has been waiting for that of another replica.
+    deferred_since: Option<Moment>,
+    /// Since when the replica has been a corrupt leader that cannot commit entries.
+    blocked_since: Option<Moment>,
+    /// The value of [`ReplicaSummary::snapshot_requests`] at the start of the last rescan.
+    snapshot_requests: u64,
+}
+
+/// One check that is due.
+struct Check {
+    reason: Reason,
+    summary: ReplicaSummary,
+    repair: Option<RepairRequest>,
+}
+
+/// Schedules the scans and comparisons of this node's replicas, and acts on their results.
+pub(crate) struct ReplicaVerifier {
+    local: Arc<LocalNode>,
+    client: Arc<GroupClient>,
+    rate: PacedRateLimiter,
+    findings: Findings,
+    runs: Mutex<RepairRuns>,
+    wakeup: Notify,
+}
+
+impl ReplicaVerifier {
+    pub(crate) fn new(
+        local: &Arc<LocalNode>,
+        client: &Arc<GroupClient>,
+        node_name: String,
+        events: Arc<EventLog>,
+    ) -> ReplicaVerifier {
+        let bytes_per_second = &local.live.anti_entropy_read_bytes_per_second;
+        ReplicaVerifier {
+            local: Arc::clone(local),
+            client: Arc::clone(client),
+            rate: PacedRateLimiter::new(&local.admission.pacing, bytes_per_second),
+            findings: Findings::new(Arc::clone(local), client.local_id, node_name, events),
+            runs: Mutex::default(),
+            wakeup: Notify::new(),
+        }
+    }
+
+    /// Starts the repair `run` on `shards`, which maps each group to its name.
+    pub(crate) fn start_repair(
+        &self,
+        run: u64,
+        shards: BTreeMap<GroupId, String>,
+        accept_loss: bool,
+    ) {
+        self.runs.lock().start(run, shards, accept_loss);
+        self.wakeup.notify_one();
+    }
+
+    /// Returns the progress of a repair, or `None` if the run is no longer tracked.
+    pub(crate) fn repair_progress(&self, run: u64) -> Option<ShardRepairProgress> {
+        self.runs.lock().progress(run)
+    }
+
+    /// Returns warnings about the replicas that have failed verification and are not repaired yet.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        self.findings.warnings()
+    }
+
+    /// Runs each check when it becomes due.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let env = &self.local.env;
+        let mut schedules = BTreeMap::new();
+        loop {
+            let started = env.now();
+            let mut pause = POLL_INTERVAL;
+            if let Some(state) = self.client.gateway.durable_system_state() {
+                let deadline = started + POLL_INTERVAL;
+                for check in self.due_checks(&state, &mut schedules).await {
+                    if check.reason <= Reason::Repair {
+                        pause = RETRY_BACKOFF;
+                    }
+                    let Some(schedule) = schedules.get_mut(&check.summary.group) else { continue };
+                    if env.now() < deadline && env.now() >= schedule.retry_at {
+                        self.run_check(&state, &check, schedule, deadline).await;
+                    }
+                }
+            }
+            tokio::select! { biased;
+                () = self.wakeup.notified() => {}
+                () = env.sleep_until(started + pause) => {}
+            }
+        }
+    }
+
+    /// Updates `schedules` to match the local replicas, and returns the due checks in order of
+    /// urgency.
+    async fn due_checks(
+        &self,
+        state: &SystemState,
+        schedules: &mut BTreeMap<GroupId, Schedule>,
+    ) -> Vec<Check> {
+        let mut summaries = self.client.gateway.replica_summaries().await;
+        // The rows of a dropped keyspace may already be gone.
+        summaries.retain(|summary| state.groups().contains_key(&summary.group));
+        summaries.sort_unstable_by_key(|summary| summary.group);
+        let is_local = |group| summaries.binary_search_by_key(&group, |it| it.group).is_ok();
+        schedules.retain(|group, _| is_local(*group));
+        self.findings.retain(is_local);
+        let repairs = self.runs.lock().take_requests();
+        for group in repairs.keys().filter(|group| !is_local(**group)) {
+            self.runs.lock().on_attempt(*group, Err(VerifyError::Unavailable));
+        }
+        let now = self.local.env.now();
+        let mut checks = Vec::new();
+        for summary in summaries {
+            let replica = Some(summary.replica);
+            let new =
+                || Schedule { replica, scanned_at: now, compared_at: now, ..Schedule::default() };
+            let schedule = schedules.entry(summary.group).or_insert_with(new);
+            if schedule.replica != replica {
+                *schedule = new();
+            }
+            let repair = repairs.get(&summary.group).copied();
+            if repair.is_some_and(|repair| repair.is_new) {
+                schedule.needs_scan = true;
+                schedule.needs_restart = true;
+                schedule.retry_at = now;
+            }
+            if summary.condition == RowCondition::Intact
+                && summary.snapshot_requests != schedule.snapshot_requests
+                && !schedule.needs_scan
+                && now.since(schedule.scanned_at) >= MIN_RESCAN_INTERVAL
+            {
+                schedule.snapshot_requests = summary.snapshot_requests;
+                schedule.needs_scan = true;
+                schedule.needs_restart = true;
+            }
+            let reason = self.reason_to_check(&summary, schedule, repair.is_some());
+            checks.extend(reason.map(|reason| Check { reason, summary, repair }));
+        }
+        // Among equally urgent checks, those that have just been attempted come last.
+        checks.sort_by_key(|check| (check.reason, schedules[&check.summary.group].retry_at));
+        checks
+    }
+
+    fn reason_to_check(
+        &self,
+        summary: &ReplicaSummary,
+        schedule: &Schedule,
+        is_in_repair: bool,
+    ) -> Option<Reason> {
+        let now = self.local.env.now();
+        let has_elapsed =
+            |interval: Duration, since: Moment| !interval.is_zero() && now.since(since) >= interval;
+        let live = &self.local.live;
+        let is_comparison_due = schedule.agreed_index != Some(summary.applied)
+            && has_elapsed(live.anti_entropy_interval.get(), schedule.compared_at);
+        match summary.condition {
+            RowCondition::Corrupt => Some(Reason::Finding),
+            _ if self.findings.contains(summary.group) => Some(Reason::Finding),
+            _ if is_in_repair => Some(Reason::Repair),
+            RowCondition::Unverified => Some(Reason::FirstScan),
+            RowCondition::Intact if schedule.needs_scan => Some(Reason::Rescan),
+            _ if summary.unapproved_shrink.is_some() => Some(Reason::Shrink),
+            RowCondition::Installing => None,
+            RowCondition::Intact if is_comparison_due => Some(Reason::Comparison),
+            RowCondition::Intact => {
+                has_elapsed(live.scrub_interval.get(), schedule.scanned_at).then_some(Reason::Scrub)
+            }
+        }
+    }
+
+    /// Runs a check and records its result. A scan that is incomplete at `deadline` continues in a
+    /// later call.
+    async fn run_check(
+        &self,
+        state: &SystemState,
+        check: &Check,
+        schedule: &mut Schedule,
+        deadline: Moment,
+    ) {
+        let ReplicaSummary { group, condition, .. } = check.summary;
+        let needs_scan = schedule.needs_scan
+            || condition == RowCondition::Unverified
+            || check.reason == Reason::Scrub;
+        let scanned = match condition {
+            RowCondition::Installing => Err(VerifyError::InProgress),
+            _ if needs_scan => self.scan(check, schedule, deadline).await,
+            _ => Ok(true),
+        };
+        let result = match scanned {
+            Ok(false) => return,
+            Ok(true) => self.judge(state, check, schedule).await,
+            Err(error) => Err(error),
+        };
+        if let Some(generation) = check.summary.unapproved_shrink {
+            self.approve_shrink_if_safe(state, group, generation).await;
+        }
+        self.runs.lock().on_attempt(group, result);
+        if let Err(error) = result {
+            self.findings.set_obstacle(group, error);
+            let needs_operator = error.is_permanent() && check.repair.is_none();
+            let backoff = if needs_operator { PERMANENT_ERROR_BACKOFF } else { RETRY_BACKOFF / 2 };
+            schedule.retry_at = self.local.env.now() + backoff;
+        }
+    }
+
+    /// Lets the local leader remove voters, unless they may have the last intact copies.
+    async fn approve_shrink_if_safe(&self, state: &SystemState, group: GroupId, generation: u64) {
+        let placement = state.groups().get(&group).filter(|it| it.generation == generation);
+        let Some(placement) = placement else { return };
+        let Ok(view) = self.request(group, VerifyEvent::Inspect).await else { return };
+        let mut reports = self.collect_reports(group, &view).await;
+        reports.push(view.report);
+        if is_shrink_safe(&reports, &placement.replicas.keys().copied().collect()) {
+            let event = VerifyEvent::ApproveShrink(generation);
+            self.client.gateway.push_event(DriverEvent::Verify(group, event));
+        }
+    }
+
+    /// Continues the scan of a replica until `deadline`, and returns whether it is complete.
+    async fn scan(
+        &self,
+        check: &Check,
+        schedule: &mut Schedule,
+        deadline: Moment,
+    ) -> Result<bool, VerifyError> {
+        let env = &self.local.env;
+        let is_paced = check.reason > Reason::Repair;
+        while env.now() < deadline {
+            if is_paced {
+                tokio::select! { biased;
+                    () = self.rate.wait_until_ready() => {}
+                    () = env.sleep_until(deadline) => break,
+                }
+            }
+            let restart = schedule.needs_restart;
+            let request = |reply| VerifyEvent::ScanPage { restart, reply };
+            let progress = self.request(check.summary.group, request).await?;
+            schedule.needs_restart = false;
+            if is_paced && progress.bytes_read >= MIN_CHARGED_BYTES {
+                self.rate.charge(progress.bytes_read);
+            }
+            if progress.is_complete {
+                self.local.metrics.group_scans.inc();
+                schedule.needs_scan = false;
+                schedule.scanned_at = env.now();
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Compares a scanned replica with the others, and takes the next step to repair it if needed.
+    /// Succeeds if the replica is intact and all voters agree with it.
+    async fn judge(
+        &self,
+        state: &SystemState,
+        check: &Check,
+        schedule: &mut Schedule,
+    ) -> Result<(), VerifyError> {
+        let group = check.summary.group;
+        let view = self.request(group, VerifyEvent::Inspect).await?;
+        if view.report.condition == RowCondition::Corrupt {
+            self.findings.open(group, state.group_name(group), &describe_mismatch(view.mismatch));
+        } else if check.reason > Reason::Repair && check.reason != Reason::Comparison {
+            // Comparisons have their own schedule.
+            return Ok(());
+        }
+        let mut peers = self.collect_reports(group, &view).await;
+        let now = self.local.env.now();
+        schedule.compared_at = now;
+        self.local.metrics.group_comparisons.inc();
+        let all_settled = check_voters_settled(&view, &peers);
+        let is_leader = view.leader == Some(view.report.replica);
+        let is_corrupt_leader = is_leader && view.report.condition == RowCondition::Corrupt;
+        let is_blocked = is_corrupt_leader && quorum_needs_snapshot(&view, &peers);
+        let blocked_for = track_duration(&mut schedule.blocked_since, is_blocked, now);
+        if is_corrupt_leader {
+            // A voter gets no snapshot from this leader, so one that needs it can never take over.
+            peers.retain(|peer| !view.needs_snapshot(peer));
+        }
+        let verdict = judge_replica(&view.report, &peers, &view.membership);
+        // A leader does not wait, because its next step only transfers the leadership.
+        let is_deferred = matches!(verdict, Verdict::Rebuild { .. })
+            && !is_leader
+            && should_defer_rebuild(view.report.replica, &peers);
+        let deferred_for = track_duration(&mut schedule.deferred_since, is_deferred, now);
+        if matches!(verdict, Verdict::Rebuild { .. } | Verdict::NoMajority) {
+            self.findings.open(group, state.group_name(group), "differs from the other replicas");
+        }
+        // A loss is accepted only if no replica that might still have the rows is unaccounted for,
+        // or if the group is blocked. A blocked group cannot even remove the voters that are down.
+        let accept_loss = check.repair.is_some_and(|repair| repair.accept_loss);
+        match verdict {
+            Verdict::Healthy { index, is_unanimous } => {
+                let was_rebuilt = schedule.rebuild_started_at.take().is_some();
+                if was_rebuilt {
+                    self.local.metrics.group_rebuilds.inc();
+                    self.runs.lock().add_to_list(group, |progress| &mut progress.rebuilt);
+                }
+                self.findings.close(group, if was_rebuilt { "was rebuilt" } else { "is healthy" });
+                if !is_unanimous {
+                    return all_settled.and(Err(VerifyError::Disagreement));
+                }
+                schedule.agreed_index = Some(index);
+                Ok(())
+            }
+            Verdict::Undecided => all_settled.and(Err(VerifyError::Disagreement)),
+            Verdict::Rebuild { .. } if is_deferred && deferred_for < MAX_REBUILD_DELAY => {
+                Err(VerifyError::InProgress)
+            }
+            Verdict::Rebuild { sources } => Err(self.rebuild(group, sources, schedule).await),
+            Verdict::NoIntactReplica
+                if blocked_for >= MIN_BLOCKED_TIME
+                    && all_settled == Err(VerifyError::Unreachable) =>
+            {
+                Err(if accept_loss { self.accept_loss(group).await } else { VerifyError::Blocked })
+            }
+            Verdict::NoIntactReplica if accept_loss && is_leader => {
+                all_settled?;
+                Err(self.accept_loss(group).await)
+            }
+            Verdict::NoIntactReplica => all_settled.and(Err(VerifyError::NoIntactReplica)),
+            Verdict::NoMajority if accept_loss && !is_leader => {
+                all_settled?;
+                let intact = peers.iter().filter(|peer| peer.condition == RowCondition::Intact);
+                Err(self.rebuild(group, intact.map(|peer| peer.replica).collect(), schedule).await)
+            }
+            Verdict::NoMajority => all_settled.and(Err(VerifyError::NoMajority)),
+        }
+    }
+
+    /// Returns the reports of the other voters that respond in time.
+    async fn collect_reports(&self, group: GroupId, view: &ReplicaView) -> Vec<ReplicaReport> {
+        let deadline = self.local.env.now() + REPORT_TIMEOUT;
+        let reports = other_voters(view).map(|replica| async move {
+            let node = view.membership.node_hosting(replica);
+            let node = node.filter(|node| self.client.is_reachable(*node))?;
+            let route = GroupRoute { node, relay: false };
+            match self.client.send_once(route, group, GroupRequest::Digests, deadline).await {
+                Ok(GroupResponse::Digests(report)) if report.replica == replica => Some(report),
+                _ => None,
+            }
+        });
+        join_all(reports).await.into_iter().flatten().collect()
+    }
+
+    /// Takes the next step to rebuild a replica, and returns why it is not verified yet.
+    async fn rebuild(
+        &self,
+        group: GroupId,
+        sources: BTreeSet<ReplicaId>,
+        schedule: &mut Schedule,
+    ) -> VerifyError {
+        let now = self.local.env.now();
+        if schedule.rebuild_started_at.is_some_and(|at| now.since(at) < MIN_REBUILD_INTERVAL) {
+            return VerifyError::Disagreement;
+        }
+        match self.request(group, |reply| VerifyEvent::Rebuild(sources, reply)).await {
+            Ok(true) => {
+                schedule.rebuild_started_at = Some(now);
+                VerifyError::InProgress
+            }
+            Ok(false) => VerifyError::NoIntactLeader,
+            Err(error) => error,
+        }
+    }
+
+    /// Makes the group continue with the local leader's rows, and returns why the replica is not
+    /// verified yet.
+    async fn accept_loss(&self, group: GroupId) -> VerifyError {
+        match self.request(group, VerifyEvent::AcceptLoss).await {
+            Ok(true) => {
+                self.runs.lock().add_to_list(group, |progress| &mut progress.accepted);
+                self.findings.close(group, "continues without its lost rows, as an operator chose");
+                VerifyError::InProgress
+            }
+            Ok(false) => VerifyError::Unreadable,
+            Err(error) => error,
+        }
+    }
+
+    /// Sends a request to the driver of a local replica, and waits for the reply.
+    async fn request<T>(
+        &self,
+        group: GroupId,
+        event: impl FnOnce(oneshot::Sender<T>) -> VerifyEvent,
+    ) -> Result<T, VerifyError> {
+        let (sender, receiver) = oneshot::channel();
+        self.client.gateway.push_event(DriverEvent::Verify(group, event(sender)));
+        receiver.await.or(Err(VerifyError::Unavailable))
+    }
+}
+
+fn other_voters(view: &ReplicaView) -> impl Iterator<Item = ReplicaId> + '_ {
+    let voters = view.membership.voters.union(&view.membership.outgoing);
+    voters.copied().filter(|replica| *replica != view.report.replica)
+}
+
+/// Returns for how long a condition has held. `since` stores when it was first observed.
+fn track_duration(since: &mut Option<Moment>, holds: bool, now: Moment) -> Duration {
+    *since = holds.then_some(since.unwrap_or(now));
+    since.map_or(Duration::ZERO, |since| now.since(since))
+}
+
+/// Returns whether the voters that responded form a quorum only with those that need a snapshot.
+fn quorum_needs_snapshot(view: &ReplicaView, peers: &[ReplicaReport]) -> bool {
+    let is_current = |voter: ReplicaId| {
+        voter == view.report.replica
+            || peers.iter().any(|peer| peer.replica == voter && !view.needs_snapshot(peer))
+    };
+    peers.iter().any(|peer| view.needs_snapshot(peer)) && !view.membership.has_quorum(is_current)
+}
+
+/// Checks that every other voter has responded, and that none is about to have a scan result.
+///
+/// A replica that waits for a snapshot gets one only from a leader that is not corrupt. From the
+/// view of a corrupt replica, it therefore counts as settled.
+fn check_voters_settled(view: &ReplicaView, peers: &[ReplicaReport]) -> Result<(), VerifyError> {
+    let is_in_progress = |report: &ReplicaReport| match report.condition {
+        RowCondition::Unverified => true,
+        RowCondition::Installing => view.report.condition != RowCondition::Corrupt,
+        RowCondition::Intact | RowCondition::Corrupt => false,
+    };
+    if peers.len() < other_voters(view).count() {
+        Err(VerifyError::Unreachable)
+    } else if peers.iter().chain([&view.report]).any(is_in_progress) {
+        Err(VerifyError::InProgress)
+    } else {
+        Ok(())
+    }
+}

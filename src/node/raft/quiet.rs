@@ -1,0 +1,122 @@
+//! Drives [`NodeLiveness`], which lets idle Raft groups suspend their timers.
+//!
+//! All drivers of a node share one `NodeLiveness`, because two nodes may divide their groups among
+//! different numbers of drivers. Each driver publishes the reports of its own replicas. The first
+//! driver exchanges the node heartbeats, and notifies the other drivers of the affected groups.
+//!
+//! The system group is never quiet, because nodes rely on its heartbeats to know that their
+//! cluster metadata is current.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+
+use coterie_core::message::{Message, TrafficClass};
+use coterie_core::raft::liveness::{NodeHeartbeat, NodeLiveness};
+use coterie_core::types::{GroupId, NodeId};
+
+use crate::raft::driver::RaftDriver;
+use crate::raft::gateway::{DriverEvent, driver_index_of};
+use crate::raft::group::GroupReplica;
+
+/// A node stops its heartbeats if one of its drivers has not run for this many ticks, so that other
+/// nodes take over that driver's groups. An idle driver runs every 10 ticks.
+const MAX_DRIVER_DELAY_TICKS: u64 = 30;
+
+impl RaftDriver {
+    /// Sends the node heartbeats that are due, and detects silent nodes.
+    pub(super) fn tick_liveness(&mut self) {
+        let now = self.host.now;
+        self.gateway.inbox(self.index).last_tick.store(now, Ordering::Relaxed);
+        if !self.owns_group(GroupId::SYSTEM) || now < self.liveness_deadline {
+            return;
+        }
+        let heartbeats = self.update_liveness(|liveness| liveness.tick(now));
+        let is_running = |driver| {
+            let last_tick = self.gateway.inbox(driver).last_tick.load(Ordering::Relaxed);
+            now < last_tick + MAX_DRIVER_DELAY_TICKS
+        };
+        if (0..self.gateway.driver_count()).all(is_running) {
+            for (node, heartbeat) in heartbeats {
+                self.send(node, TrafficClass::Client, Message::NodeHeartbeat(Box::new(heartbeat)));
+            }
+        }
+    }
+
+    /// Returns the next tick at which this driver has work to do for idle groups.
+    pub(super) fn next_liveness_tick(&self) -> u64 {
+        match self.host.quiet.affected.is_empty() {
+            false => self.host.now + 1,
+            true if self.owns_group(GroupId::SYSTEM) => self.liveness_deadline,
+            true => u64::MAX,
+        }
+    }
+
+    pub(super) fn on_node_heartbeat(&mut self, from: NodeId, heartbeat: NodeHeartbeat) {
+        // A heartbeat that was still in flight when the connection closed proves nothing.
+        if self.deps.transport.is_connected(from) {
+            let now = self.host.now;
+            self.update_liveness(|liveness| liveness.on_heartbeat(from, heartbeat, now));
+        }
+    }
+
+    /// Handles a closed connection, which may mean that the peer's process has exited.
+    pub(super) fn on_disconnected(&mut self, node: NodeId) {
+        self.disconnected.insert(node);
+        self.host.on_disconnected(node);
+        if self.owns_group(GroupId::SYSTEM) {
+            self.update_liveness(|liveness| liveness.on_disconnected(node));
+        }
+    }
+
+    /// Repeats the hint to a follower that has just processed a message from `node`, if the
+    /// connection has closed since the message was sent. The message would otherwise cancel the
+    /// follower's early election.
+    pub(super) fn repeat_disconnect_hint(&mut self, id: GroupId, node: NodeId) {
+        if !self.disconnected.contains(&node) {
+            return;
+        }
+        if self.deps.transport.is_connected(node) {
+            self.disconnected.remove(&node);
+        } else if let Some(group) = self.host.group_mut(id)
+            && group.leader_node() == Some(node)
+        {
+            group.raft.on_leader_disconnected(id);
+        }
+    }
+
+    pub(super) fn on_groups_affected(&mut self, groups: Vec<GroupId>) {
+        self.host.quiet.affected.extend(groups);
+        self.host.schedule_affected_groups();
+    }
+
+    /// Modifies the node's [`NodeLiveness`], and passes the affected groups to their drivers.
+    fn update_liveness<T>(&mut self, update: impl FnOnce(&mut NodeLiveness) -> T) -> T {
+        let mut liveness = self.host.quiet.liveness.lock();
+        let result = update(&mut liveness);
+        let affected = liveness.take_affected_groups();
+        // Another driver may add the first peer at any time, so check again before long.
+        self.liveness_deadline =
+            liveness.next_deadline().min(self.host.now + self.host.options.heartbeat_ticks);
+        drop(liveness);
+        let mut by_driver: BTreeMap<usize, Vec<GroupId>> = BTreeMap::new();
+        for group in affected {
+            let driver = driver_index_of(group, self.gateway.driver_count());
+            by_driver.entry(driver).or_default().push(group);
+        }
+        for groups in by_driver.into_values() {
+            self.gateway.push_event(DriverEvent::GroupsAffected(groups));
+        }
+        result
+    }
+}
+
+impl GroupReplica {
+    /// Returns whether the replica has work that is retried whenever the group is stepped, such as
+    /// applying an entry after a storage error.
+    pub(super) fn has_unfinished_work(&self) -> bool {
+        self.machine.applied_state().position.index < self.raft.commit_index()
+            || self.pending_request_count() > 0
+            || self.installing
+            || self.finishing_snapshot
+    }
+}

@@ -1,0 +1,22 @@
+//! Builds and runs the benchmarks of the package `coterie-bench`.
+
+use std::env;
+use std::path::PathBuf;
+
+use crate::commands::{command, program};
+use crate::error::Result;
+
+/// The subcommands of `coterie-bench`.
+pub(crate) const BENCHMARKS: [&str; 3] = ["compare", "counters", "size"];
+
+/// Builds the server as for a release, and runs a benchmark against it. `arguments` start with the
+/// name of the benchmark.
+pub(crate) fn run(arguments: &[String]) -> Result {
+    // `cargo bench` and `--workspace` are not used, because they could enable test features.
+    command("cargo build --locked --profile dist --package coterie --package coterie-bench")
+        .run()?;
+    let target = env::var_os("CARGO_TARGET_DIR").map_or(PathBuf::from("target"), PathBuf::from);
+    let binary = |name: &str| target.join("dist").join(name).display().to_string();
+    let server = ["--binary".to_owned(), binary("coterie")];
+    program(&binary("coterie-bench")).args(arguments).args(&server).run()
+}

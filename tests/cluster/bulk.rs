@@ -1,0 +1,131 @@
+//! Bulk commands under back-pressure and rate limits, and what they report when they stop early.
+
+use std::io::Write;
+use std::ops::Range;
+use std::process::Stdio;
+
+use coterie_test_support::binary::coterie_command;
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_to_completion, signals, wait_until,
+};
+use serde_json::{Value, json};
+
+fn run(node: &NodeProcess, line: &str, input: &str) -> (i32, String, String) {
+    let mut command = coterie_command();
+    command.args(["--node", &node.spec.client_address.to_string()]).args(line.split(' '));
+    run_to_completion(&mut command, input.as_bytes())
+}
+
+#[track_caller]
+fn run_ok(node: &NodeProcess, line: &str, input: &str) -> String {
+    let (code, out, err) = run(node, line, input);
+    assert_eq!(code, 0, "{line}: {err}");
+    out
+}
+
+/// Returns one line for each of the keys `k<number>`.
+fn rows(numbers: Range<usize>, value: &str) -> String {
+    let row = |number| format!("{}\n", json!({ "key": format!("k{number}"), "value": value }));
+    numbers.map(row).collect()
+}
+
+fn count_keys(node: &NodeProcess, keyspace: &str) -> usize {
+    run_ok(node, &format!("scan -k {keyspace} --keys-only"), "").lines().count()
+}
+
+/// Returns the word that follows `flag` in an error message.
+#[track_caller]
+fn value_after<'a>(message: &'a str, flag: &str) -> &'a str {
+    let (_, rest) = message.split_once(flag).unwrap_or_else(|| panic!("no {flag} in {message}"));
+    rest.split_whitespace().next().expect("a value")
+}
+
+#[test]
+fn bulk_commands_back_off_under_a_rate_limit() {
+    let cluster = Cluster::start_with(1, &["--partitions=8"]);
+    let node = &cluster.nodes[0];
+    run_ok(node, "keyspace create limited --limit-operations 200", "");
+    assert_eq!(run_ok(node, "import -k limited", &rows(0..500, "v")), "imported 500 keys\n");
+
+    // Retried increments must be counted exactly once.
+    run_ok(node, "keyspace create hits --merge counter --limit-operations 100", "");
+    run_ok(node, "import -k hits", &rows(0..100, "7"));
+    let counters = run_ok(node, "scan -k hits", "");
+    assert_eq!(counters.lines().filter(|line| line.ends_with("\t7")).count(), 100, "{counters}");
+
+    run_ok(node, "keyspace create preloaded --limit-operations 200", "");
+    run_ok(node, "bench -k preloaded --preload --keys 400 --operations 0 --warmup 0s", "");
+    assert_eq!(count_keys(node, "preloaded"), 400);
+
+    // The first page of the export overdraws the limit, so the second one is rejected at first.
+    run_ok(node, "keyspace alter limited --limit-operations 0", "");
+    run_ok(node, "import -k limited", &rows(500..1100, "v"));
+    run_ok(node, "keyspace alter limited --limit-bytes 24KiB", "");
+    assert_eq!(run_ok(node, "export -k limited", "").lines().count(), 1100);
+
+    run_ok(node, "keyspace alter limited --limit-bytes 1", "");
+    let (code, first_page, err) = run(node, "export -k limited --retry-for 0s", "");
+    assert_eq!(code, 4, "{err}");
+    run_ok(node, "keyspace alter limited --limit-bytes 0", "");
+    let resume = format!("export -k limited --cursor {}", value_after(&err, "--cursor"));
+    assert_eq!((first_page + &run_ok(node, &resume, "")).lines().count(), 1100);
+}
+
+#[test]
+fn import_backs_off_when_the_node_is_overloaded() {
+    let cluster = Cluster::start_with(1, &["--partitions=8", "--max-requests-in-flight=2"]);
+    let node = &cluster.nodes[0];
+    assert_eq!(run_ok(node, "import", &rows(0..150, &"v".repeat(20_000))), "imported 150 keys\n");
+    assert_eq!(count_keys(node, "default"), 150);
+}
+
+#[test]
+fn stopped_import_reports_what_it_changed_and_can_be_resumed() {
+    let cluster = Cluster::start_with(1, &["--partitions=8"]);
+    let node = &cluster.nodes[0];
+    // The first write overdraws the limit for much longer than the test runs.
+    run_ok(node, "keyspace create limited --limit-bytes 1", "");
+    let input = rows(0..20, &"v".repeat(1000));
+    let (code, _, err) = run(node, "import -k limited --retry-for 0s", &input);
+    assert!(code == 5 && err.contains("imported 1 key before stopping"), "{code} {err}");
+    assert!(!err.contains("nothing was changed"), "{err}");
+    let (code, _, unchanged) = run(node, "import -k limited --retry-for 0s", &input);
+    assert!(code == 4 && unchanged.contains("nothing was changed"), "{code} {unchanged}");
+    run_ok(node, "keyspace alter limited --limit-bytes 0", "");
+    let line = value_after(&err, "--from-line");
+    run_ok(node, &format!("import -k limited --from-line {line}"), &input);
+    assert_eq!(count_keys(node, "limited"), 20);
+
+    // The CLI detects the first bad row, and the node rejects the second.
+    let long_key = json!({ "key": "k".repeat(10_000), "value": "v" });
+    let input = format!("{}{{\n{long_key}\n{}", rows(0..140, "v"), rows(140..150, "v"));
+    let (code, _, err) = run(node, "import", &input);
+    assert!(code == 2 && err.contains("line 141: ") && err.contains("140 keys"), "{code} {err}");
+    let (code, _, err) = run(node, "import --from-line 142", &input);
+    assert!(code == 2 && err.contains("line 142: "), "{code} {err}");
+    assert_eq!(run_ok(node, "import --from-line 143", &input), "imported 10 keys\n");
+    assert_eq!(count_keys(node, "default"), 150);
+
+    let repeated: String = (0..20).map(|value| rows(0..1, &value.to_string())).collect();
+    run_ok(node, "import", &repeated);
+    assert_eq!(run_ok(node, "get k0", ""), "19", "the last line for a key must win");
+
+    check_interrupted_import(node);
+}
+
+/// Interrupts an import that is waiting for more input.
+fn check_interrupted_import(node: &NodeProcess) {
+    let mut command = coterie_command();
+    command.args(["--node", &node.spec.client_address.to_string(), "import"]);
+    let mut child = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("runs");
+    let mut input = child.stdin.take().expect("piped");
+    input.write_all(rows(0..200, "new").as_bytes()).expect("written");
+    wait_until("the import has started", WAIT_TIMEOUT, || {
+        let stored: Value = node.get("/kv/k0").json();
+        if stored["value"] == "new" { Ok(()) } else { Err(stored) }
+    });
+    signals::send_signal(child.id(), "INT");
+    let output = child.wait_with_output().expect("exits");
+    let err = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(5) && err.contains("resume with --from-line"), "{err}");
+}

@@ -1,0 +1,130 @@
+//! Recovery from wall clocks that were far ahead.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
+};
+
+use crate::backups::run_expecting_success;
+use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
+
+/// Prepares a single node whose clock is 400 days ahead while the returned file exists.
+fn prepare_node_with_faulty_clock() -> (Cluster, PathBuf) {
+    let mut cluster = Cluster::prepare(1, &["--partitions=4"]);
+    let library = cluster.root.path().join("sick.so");
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/overview/sick.c");
+    let mut compiler = Command::new("cc");
+    compiler.args(["-shared", "-fPIC", source, "-o"]).arg(&library);
+    assert!(compiler.status().expect("a C compiler named cc").success());
+    let fault = cluster.root.path().join("clock-is-ahead");
+    let environment = [
+        ("LD_PRELOAD", library.display().to_string()),
+        ("SICK_LATE_S", (-400 * 86_400).to_string()),
+        ("SICK_LATE_WHILE", fault.display().to_string()),
+    ];
+    let environment = environment.map(|(name, value)| (name.to_owned(), value));
+    cluster.nodes[0].spec.environment.extend(environment);
+    (cluster, fault)
+}
+
+/// Retries a command until it succeeds, and returns its output.
+fn wait_for_success(what: &str, run: impl Fn() -> (i32, String, String)) -> String {
+    wait_for(what, WAIT_TIMEOUT, || match run() {
+        (0, out, _) => Ok(out),
+        failure => Err(failure),
+    })
+}
+
+#[test]
+fn secure_node_recovers_from_one_start_400_days_ahead() {
+    let (cluster, fault) = prepare_node_with_faulty_clock();
+    let mut cluster = start_prepared_cluster_securely(cluster);
+    let node = &mut cluster.nodes[0];
+    let certificate_path = node.spec.data_dir.join("keys/node.pem");
+    let read_certificate = || fs::read(&certificate_path).expect("a certificate");
+    let run = |node: &NodeProcess, command: &[&str]| {
+        wait_for_success("the node serves", || run_with_node_certificate(node, node, command))
+    };
+    // The clock is first corrected while the node is down, and then while it runs.
+    for restarts in [true, false] {
+        node.kill();
+        let before = read_certificate();
+        let ready_lines = node.read_log().matches(" is ready").count();
+        fs::write(&fault, "").expect("written");
+        node.start();
+        wait_until("the node starts with a certificate from the future", WAIT_TIMEOUT, || {
+            let log = node.read_log();
+            let has_started = log.matches(" is ready").count() > ready_lines;
+            if has_started && read_certificate() != before { Ok(()) } else { Err(log) }
+        });
+        if restarts {
+            node.kill();
+        }
+        fs::remove_file(&fault).expect("removed");
+        if restarts {
+            node.start();
+        }
+        let value = restarts.to_string();
+        run(node, &["put", "k", &value, "--ttl", "1h"]);
+        assert_eq!(run(node, &["get", "k"]).trim(), value);
+    }
+}
+
+#[test]
+fn backup_with_a_row_from_the_future_can_be_restored() {
+    let (mut cluster, fault) = prepare_node_with_faulty_clock();
+    cluster.nodes[0].start();
+    cluster.wait_until_formed();
+    let node = &cluster.nodes[0];
+    fs::write(&fault, "").expect("written");
+    wait_for_success("the write succeeds", || run_coterie_cli(node, &["put", "k", "future"]));
+    fs::remove_file(&fault).expect("removed");
+
+    let destination = cluster.root.path().join("backups");
+    fs::create_dir(&destination).expect("a directory");
+    let path = destination.display().to_string();
+    run_expecting_success(node, &format!("backup create {path}"));
+    run_expecting_success(node, &format!("backup verify {path}"));
+    run_expecting_success(node, &format!("backup verify {path} --offline"));
+    let (code, out, error) = run_coterie_cli(node, &["restore", &path, "--into", "copy"]);
+    let output = out + &error;
+    assert!(code == 0 && output.contains("now have the time of their backup: 1"), "{output}");
+    assert_eq!(run_expecting_success(node, "get k -k copy"), "future");
+}
+
+#[test]
+fn status_reports_future_group_time_until_it_is_reset() {
+    let (mut cluster, fault) = prepare_node_with_faulty_clock();
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_ready();
+    let node = &cluster.nodes[0];
+    let run = |command: &[&str]| wait_for_success("it runs", || run_coterie_cli(node, command));
+    let put = |value: &str| {
+        let reply = wait_for("the write succeeds", WAIT_TIMEOUT, || {
+            let reply = node.put("/v1/locks/k?ttl=1h", value);
+            if reply.status == 200 { Ok(reply.json()) } else { Err(reply.text()) }
+        });
+        let version = reply["version"].as_str().expect("a version").to_owned();
+        (version, reply["expires_at_ms"].as_u64().expect("an expiry time"))
+    };
+    let wait_for_warning = |expected: bool| {
+        wait_until("status reflects the group's time", WAIT_TIMEOUT, || {
+            let (_, out, _) = run_coterie_cli(node, &["status"]);
+            if out.contains("reset-time") == expected { Ok(()) } else { Err(out) }
+        });
+    };
+    run(&["keyspace", "create", "locks", "--mode", "strong"]);
+    fs::write(&fault, "").expect("written");
+    let (future_version, future_expiry_ms) = put("future");
+    fs::remove_file(&fault).expect("removed");
+    wait_for_warning(true);
+    run(&["raft", "reset-time"]);
+    wait_for_warning(false);
+    let (version, expiry_ms) = put("present");
+    assert!(version > future_version, "{version} is not above {future_version}");
+    assert!(expiry_ms + 399 * 86_400_000 < future_expiry_ms, "{expiry_ms}");
+    assert_eq!(run(&["get", "k", "-k", "locks"]).trim(), "present");
+}

@@ -1,0 +1,172 @@
+//! The CLI as an operator uses it: flags, saved logins, the terminal and messages.
+
+use std::fs::File;
+use std::io::Read;
+use std::os::fd::{FromRawFd, OwnedFd};
+use std::os::unix::process::CommandExt;
+use std::{env, io, ptr};
+
+use coterie_test_support::binary::{coterie_command, isolated_command};
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, run_to_completion, wait_for,
+    wait_until,
+};
+use serde_json::Value;
+
+use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
+
+fn run(node: &NodeProcess, line: &str) -> (i32, String, String) {
+    run_coterie_cli(node, &line.split(' ').collect::<Vec<_>>())
+}
+
+#[test]
+fn short_output_flag_selects_the_format() {
+    let cluster = Cluster::start_with(1, &["--partitions=8"]);
+    let node = &cluster.nodes[0];
+    assert_eq!(run(node, "put k v").0, 0);
+    let mut get = coterie_command();
+    get.args(["get", "k", "-o", "json", "--node", &node.spec.client_address.to_string()]);
+    let (_, out, err) = run_to_completion(get.current_dir(cluster.root.path()), b"");
+    assert!(!cluster.root.path().join("json").exists());
+    assert_eq!(serde_json::from_str::<Value>(&out).expect(&err)["value"], "v");
+}
+
+#[test]
+fn create_if_not_exists_accepts_only_a_matching_keyspace() {
+    let cluster = Cluster::start_with(1, &["--partitions=8"]);
+    let node = &cluster.nodes[0];
+    for verb in ["created hits", "kept existing hits"] {
+        let (code, out, err) = run(node, "keyspace create hits --merge counter --if-not-exists");
+        assert!(code == 0 && out.starts_with(verb), "{code} {out} {err}");
+    }
+    let (code, _, err) = run(node, "keyspace create hits --if-not-exists");
+    assert!(code == 1 && err.contains("--merge counter"), "{code} {err}");
+    assert_ne!(run(node, "keyspace create hits --merge counter").0, 0);
+}
+
+#[test]
+fn bench_at_a_fixed_rate_does_not_preload() {
+    let cluster = Cluster::start_with(1, &["--partitions=8"]);
+    let node = &cluster.nodes[0];
+    let bench = "bench -k default --keys 500 --rate 100 --operations 10 --warmup 0s";
+    assert_eq!(run(node, bench).0, 0);
+    let keys = run(node, "scan --keys-only").1.lines().count();
+    assert!(keys <= 10, "{keys} keys were written");
+}
+
+#[test]
+#[allow(unsafe_code, reason = "std cannot create a pseudo-terminal")]
+fn q_quits_top() {
+    let cluster = Cluster::start_with(1, &["--partitions=8"]);
+    let mut fds = [0; 2];
+    // SAFETY: `openpty` writes two descriptors, which nothing else owns.
+    let (mut keyboard, terminal) = unsafe {
+        let [first, second] = &mut fds;
+        assert_eq!(libc::openpty(first, second, ptr::null_mut(), ptr::null(), ptr::null()), 0);
+        // Unlike the originals, clones are not inherited by child processes. If the test fails,
+        // closing the keyboard therefore hangs up the terminal and stops `top`.
+        let clone = |fd| OwnedFd::from_raw_fd(fd).try_clone().expect("a descriptor");
+        (File::from(clone(*first)), clone(*second))
+    };
+    let mut top = coterie_command();
+    top.args(["top", "--node", &cluster.nodes[0].spec.client_address.to_string()]);
+    top.stdin(terminal.try_clone().expect("a descriptor")).stdout(terminal);
+    // SAFETY: the closure makes two system calls, which make stdin the controlling terminal.
+    unsafe {
+        top.pre_exec(|| match libc::setsid() >= 0 && libc::ioctl(0, libc::TIOCSCTTY, 0) == 0 {
+            true => Ok(()),
+            false => Err(io::Error::last_os_error()),
+        });
+    }
+    let mut child = top.spawn().expect("the coterie binary runs");
+    drop(top);
+    keyboard.read_exact(&mut [0]).expect("the first screen");
+    io::Write::write_all(&mut keyboard, b"q").expect("a key press");
+    let status = wait_for("top exits", WAIT_TIMEOUT, || {
+        child.try_wait().expect("a child process").ok_or("still running")
+    });
+    assert!(status.success(), "{status}");
+}
+
+#[test]
+fn saved_login_fails_over_and_does_not_break_a_later_cluster() {
+    let mut cluster = start_prepared_cluster_securely(Cluster::prepare(2, &["--partitions=8"]));
+    let first = &cluster.nodes[0];
+    let root = cluster.root.path().to_owned();
+    let address = first.spec.client_address;
+    let run = |line: &str| {
+        let mut command = coterie_command();
+        command.env("XDG_CONFIG_HOME", root.join("home")).env("COTERIE_NODE", address.to_string());
+        run_to_completion(command.args(line.split(' ')), b"")
+    };
+    let wait_for_result = |line: &str, exit: i32, text: &str| {
+        wait_until(line, WAIT_TIMEOUT, || match run(line) {
+            (code, out, err) if code == exit && format!("{out}{err}").contains(text) => Ok(()),
+            other => Err(other),
+        });
+    };
+    let login = run_with_node_certificate(first, first, &["token", "create", "admin", "--login"]).1;
+    let login = login.lines().find_map(|line| line.trim().strip_prefix("coterie ")).expect(&login);
+    assert_eq!(run(login).0, 0);
+    let second = cluster.nodes[1].spec.client_address;
+    wait_for_result(&format!("whoami --node {second}"), 0, "admin");
+
+    cluster.nodes[0].kill();
+    wait_for_result("whoami", 0, "admin");
+    assert_eq!(run(&format!("whoami --node {address}")).0, 4, "--node must be exact");
+
+    // Other clusters reuse the address. No command for them may reach the login's cluster.
+    let start_on_same_address = |name: &str, arguments: &[&str]| {
+        let mut spec = NodeSpec::new(&root, name, &[]);
+        spec.client_address = address;
+        spec.arguments = arguments.iter().map(|&argument| argument.to_owned()).collect();
+        let mut node = NodeProcess::new(spec);
+        node.start();
+        node
+    };
+    let secure = start_on_same_address("secure", &["--partitions=8", "--secure"]);
+    wait_for_result("whoami", 4, "coterie logout");
+    drop(secure);
+    let mut plaintext = start_on_same_address("plaintext", &["--partitions=8"]);
+    plaintext.wait_ready();
+    wait_for_result("put k v", 0, "coterie logout");
+    plaintext.get("/kv/k").expect_status(200);
+    assert_eq!(run(&format!("logout {address}")).0, 0);
+    assert_eq!(run("get k"), (0, "v".to_owned(), String::new()));
+}
+
+#[test]
+fn clean_leave_prints_no_warning() {
+    let arguments = ["--partitions=8", "--replication-factor=1"];
+    let cluster = start_prepared_cluster_securely(Cluster::prepare(2, &arguments));
+    let first = &cluster.nodes[0];
+    let left = run_with_node_certificate(first, first, &["cluster", "leave", "n2", "--wait"]);
+    assert!(left.0 == 0 && left.2.is_empty(), "{left:?}");
+    // The node that left may reconnect before it learns of its removal.
+    wait_until("n2 learns that it has left", WAIT_TIMEOUT, || {
+        let log = cluster.nodes[1].read_log();
+        if log.contains("has left the cluster") { Ok(()) } else { Err(log) }
+    });
+    let status = run_with_node_certificate(first, first, &["status"]).1;
+    assert!(!status.contains("rejected"), "{status}");
+}
+
+/// Runs [`child_starts_with_default_signals_and_settings`] as `nohup` in a configured shell would.
+#[test]
+fn tests_do_not_depend_on_how_they_were_launched() {
+    let mut shell = isolated_command("sh");
+    shell.args(["-c", "trap '' HUP INT QUIT; exec \"$@\"", "sh"]);
+    shell.arg(env::current_exe().expect("the test binary"));
+    shell.args(["--exact", "command_line::child_starts_with_default_signals_and_settings"]);
+    let (code, out, err) = run_to_completion(shell.env("COTERIE_NODE", "example.com:1"), b"");
+    assert!(code == 0 && out.contains("1 passed"), "{out} {err}");
+}
+
+#[test]
+fn child_starts_with_default_signals_and_settings() {
+    for signal in ["HUP", "INT"] {
+        let script = format!("echo \"$COTERIE_NODE\"; kill -{signal} $$; echo survived");
+        let output = isolated_command("sh").args(["-c", &script]).output().expect("a shell");
+        assert_eq!(output.stdout, b"\n", "{signal}: {output:?}");
+    }
+}

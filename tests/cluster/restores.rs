@@ -1,0 +1,181 @@
+//! Restores as clients see them: availability of the keyspace, watches and grants.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use coterie_proto::v1;
+use coterie_proto::v1::watch_response::Kind;
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for,
+};
+use serde_json::{Value, json};
+
+use crate::backups::{chunk_files, run_expecting_failure, run_expecting_success};
+
+const KEYS: usize = 20;
+
+/// Creates the strong keyspace `orders`, sets its keys to `old`, and backs up the cluster. Returns
+/// the destination.
+fn back_up_orders(cluster: &Cluster) -> String {
+    let node = &cluster.nodes[0];
+    run_expecting_success(node, "keyspace create orders --mode strong");
+    for number in 0..KEYS {
+        wait_for("a key is written", WAIT_TIMEOUT, || {
+            let reply = node.put(&format!("/v1/orders/k{number}"), "old");
+            if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
+        });
+    }
+    let destination = cluster.root.path().join("backups");
+    fs::create_dir(&destination).expect("a directory");
+    let path = destination.display().to_string();
+    run_expecting_success(node, &format!("backup create {path}"));
+    path
+}
+
+/// Moves one chunk file out of the destination. Returns its current and its original path.
+fn hide_chunk(destination: &str) -> (PathBuf, PathBuf) {
+    let chunk = chunk_files(Path::new(destination)).remove(0);
+    let hidden = Path::new(destination).with_file_name("hidden");
+    fs::rename(&chunk, &hidden).expect("moved");
+    (hidden, chunk)
+}
+
+#[test]
+fn keyspace_serves_no_client_until_its_restore_is_complete() {
+    let cluster = Cluster::start_with(3, &["--partitions=4"]);
+    let node = &cluster.nodes[0];
+    let path = back_up_orders(&cluster);
+    run_expecting_success(node, "keyspace drop orders --yes");
+    let (hidden, chunk) = hide_chunk(&path);
+    let restore = format!("restore {path} -k orders");
+    run_expecting_failure(node, &restore, "run the same command again to resume");
+    for node in &cluster.nodes {
+        let replies = [
+            node.put("/v1/orders/k0", "new"),
+            node.get("/v1/orders/k0"),
+            node.delete("/v1/orders/k0"),
+            node.get("/v1/orders?prefix=k"),
+        ];
+        for reply in replies {
+            let error = reply.expect_status(503).json();
+            assert_eq!(error["code"], "keyspace_restoring", "{error}");
+        }
+    }
+
+    fs::rename(hidden, chunk).expect("moved");
+    run_expecting_success(node, &restore);
+    for (number, node) in (0..KEYS).zip(cluster.nodes.iter().cycle()) {
+        assert_eq!(run_expecting_success(node, &format!("get k{number} -k orders")), "old");
+    }
+    run_expecting_success(node, "put k0 new -k orders");
+    run_expecting_failure(node, &restore, "the keyspace already exists");
+    assert_eq!(run_expecting_success(node, "get k0 -k orders"), "new");
+}
+
+#[test]
+fn unusable_backup_does_not_leave_a_keyspace_unavailable() {
+    let cluster = Cluster::start_with(1, &["--partitions=4"]);
+    let node = &cluster.nodes[0];
+    let path = back_up_orders(&cluster);
+    let (hidden, chunk) = hide_chunk(&path);
+
+    // A keyspace that is in use is not touched unless the whole backup is readable.
+    run_expecting_success(node, "put k0 new -k orders");
+    let overwrite = format!("restore {path} -k orders --overwrite");
+    run_expecting_failure(node, &overwrite, "nothing was restored");
+    assert_eq!(run_expecting_success(node, "get k0 -k orders"), "new");
+
+    // After an abort, the keyspace serves clients, so the restore can no longer be resumed.
+    let restore = format!("restore {path} -k orders --into copy");
+    run_expecting_failure(node, &restore, "is incomplete");
+    run_expecting_success(node, "restore --abort -k copy");
+    run_expecting_success(node, "put k0 new -k copy");
+    fs::rename(hidden, chunk).expect("moved");
+    run_expecting_failure(node, &restore, "the keyspace already exists");
+    assert_eq!(run_expecting_success(node, "get k0 -k copy"), "new");
+}
+
+/// Watches `orders` from `token`, and calls `action` once the watch exists. Returns the first
+/// message that reports changes or a loss.
+fn watch_orders(node: &NodeProcess, token: &str, action: impl FnOnce()) -> v1::WatchResponse {
+    let grpc = node.grpc_clients();
+    let request =
+        v1::WatchRequest { keyspace: "orders".to_owned(), selection: None, from: token.to_owned() };
+    let mut stream = wait_for("the watch starts", WAIT_TIMEOUT, || {
+        grpc.block_on(grpc.kv().watch(request.clone()))
+    })
+    .into_inner();
+    action();
+    loop {
+        let message = grpc.block_on(stream.message()).expect("no error").expect("a message");
+        if matches!(message.kind, Some(Kind::Changes(_) | Kind::Lost(_))) {
+            return message;
+        }
+    }
+}
+
+#[test]
+fn watch_is_lost_in_another_cluster_and_after_a_restore() {
+    let cluster = Cluster::start_with(1, &["--partitions=1"]);
+    let node = &cluster.nodes[0];
+    let path = back_up_orders(&cluster);
+    let write = |node| drop(run_expecting_success(node, "put k0 new -k orders"));
+    let is_lost = |message: &v1::WatchResponse| matches!(message.kind, Some(Kind::Lost(_)));
+    let token = watch_orders(node, "", || write(node)).token;
+
+    // Write until the other cluster's log has passed the token's position.
+    let other = Cluster::start_with(1, &["--partitions=1"]);
+    let restored = &other.nodes[0];
+    run_expecting_success(restored, &format!("restore {path}"));
+    for _ in 0..2 * KEYS {
+        restored.put("/v1/orders/k0", "new");
+    }
+    let lost = watch_orders(restored, &token, || write(restored));
+    assert!(is_lost(&lost), "{lost:?}");
+    assert!(is_lost(&watch_orders(restored, &lost.token, || write(restored))));
+    let new_token = watch_orders(restored, "", || write(restored)).token;
+    assert!(!is_lost(&watch_orders(restored, &new_token, || write(restored))));
+
+    // A restore ends an open watch and invalidates earlier tokens, with or without a drop.
+    let restore = format!("restore {path} -k orders --overwrite");
+    assert!(is_lost(&watch_orders(node, &token, || drop(run_expecting_success(node, &restore)))));
+    assert!(is_lost(&watch_orders(node, &token, || write(node))));
+    run_expecting_success(node, "keyspace drop orders --yes");
+    run_expecting_success(node, &restore);
+    assert!(is_lost(&watch_orders(node, &token, || write(node))));
+}
+
+#[test]
+fn grants_survive_drop_and_restore() {
+    let cluster = Cluster::start_with(1, &["--partitions=1"]);
+    let node = &cluster.nodes[0];
+    let path = back_up_orders(&cluster);
+    for role in ["support", "former"] {
+        run_expecting_success(node, &format!("role create {role}"));
+        run_expecting_success(node, &format!("role grant {role} read -k orders --prefix k"));
+    }
+    run_expecting_success(node, &format!("backup create {path} --name with-roles"));
+    run_expecting_success(node, "role revoke former read -k orders --prefix k");
+    let grants = |role: &str| {
+        let shown = run_expecting_success(node, &format!("role show {role} --output json"));
+        serde_json::from_str::<Value>(&shown).expect("JSON")["grants"].take()
+    };
+    let granted = json!([{ "keyspace": "orders", "prefix": "k", "permission": "read" }]);
+    let restore = format!("restore {path} --name with-roles -k orders");
+    // The second round restores a backup of the first keyspace after its copy was dropped.
+    for _ in 0..2 {
+        run_expecting_success(node, "keyspace drop orders --yes");
+        assert_eq!(grants("support"), json!([]));
+        run_expecting_success(node, &restore);
+        assert_eq!(grants("support"), granted);
+        assert_eq!(grants("former"), json!([]), "a revoked grant stays revoked");
+    }
+    let (code, _, notes) =
+        run_coterie_cli(node, &["restore", &path, "--name", "with-roles", "--users"]);
+    assert!(code == 0 && notes.ends_with("that they have in the backup: former\n"), "{notes}");
+
+    // A new keyspace with the same name does not inherit the grants.
+    run_expecting_success(node, "keyspace drop orders --yes");
+    run_expecting_success(node, "keyspace create orders");
+    assert_eq!(grants("support"), json!([]));
+}
