@@ -98,7 +98,6 @@ mod tests {
 
     use super::*;
     use crate::arguments::split_command;
-    use crate::plan::combine_replies;
     use crate::table::{CommandHandler, find_and_check_arity};
 
     const NOW_MS: u64 = 1_000_000;
@@ -138,7 +137,7 @@ mod tests {
         };
         let mut replies: Vec<_> =
             job.plans.iter().map(|plan| dry_run.run_plan(plan, &mut writes)).collect();
-        (combine_replies(job.combine, &mut replies), writes.len())
+        (job.combine_replies(&mut replies), writes.len())
     }
 
     #[test]

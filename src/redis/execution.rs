@@ -41,7 +41,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 
 use crate::dry_run::DryRun;
-use crate::plan::{CommandPlan, KeyOperations, PlanOrReply, combine_replies};
+use crate::plan::{CommandPlan, KeyOperations, PlanOrReply};
 use crate::reply::RespValue;
 
 /// Maximum number of requests that one connection has in flight.
@@ -378,7 +378,14 @@ impl<'n> CommandExecutor<'n> {
         // Read commands need the key's value. So do DEL, SADD and SREM, because they reply with the
         // number of keys or elements that they changed.
         let needs_read = matches!(action, Action::Read | Action::Delete | Action::UpdateSet(_));
-        let found = if needs_read { self.read_stored_value(key.clone()).await? } else { None };
+        let found = if needs_read { self.read_stored_value(key.clone()).await } else { Ok(None) };
+        let found = match (found, action) {
+            // DEL only has to know that the key exists, so an empty value stands for the siblings.
+            (Err(RequestError::SeveralSiblings { .. }), Action::Delete) => {
+                Some(StoredValue { value: Some(Bytes::new()), ..StoredValue::default() })
+            }
+            (found, _) => found?,
+        };
         let mut result = machine::build_op_result(&Action::Read, found.clone(), found.as_ref());
         if let Some(operation) = operation {
             let reply = self.call_node(key.clone(), operation).await?;
@@ -647,7 +654,7 @@ fn collect_replies(jobs: &[PlanOrReply], plans: Vec<ScheduledPlan<'_>>) -> Vec<R
         Ok(command) => {
             let own = &mut replies[start..][..command.plans.len()];
             start += own.len();
-            combine_replies(command.combine, own)
+            command.combine_replies(own)
         }
         Err(reply) => reply.clone(),
     };

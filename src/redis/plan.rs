@@ -9,7 +9,7 @@ use coterie_core::types::{Expiry, Key};
 use smallvec::{SmallVec, smallvec};
 
 use crate::arguments::Argument;
-use crate::reply::RespValue;
+use crate::reply::{RespValue, UNKNOWN_OUTCOME};
 
 /// A list of operations, each a key and the action to apply to it. Most commands have only one.
 pub(crate) type KeyOperations = SmallVec<[(Key, Action); 1]>;
@@ -128,10 +128,60 @@ impl From<CommandPlan> for PlannedCommand {
     }
 }
 
-/// Combines the replies of a command's plans. Returns the first error if any plan failed.
-pub(crate) fn combine_replies(combine: CombineRepliesFn, replies: &mut [RespValue]) -> RespValue {
-    match replies.iter().position(|reply| matches!(reply, RespValue::Error(_))) {
-        Some(index) => take(&mut replies[index]),
-        None => combine(replies),
+impl PlannedCommand {
+    /// Combines the replies of the command's plans into the command's reply.
+    ///
+    /// The plans of a multi-key write can fail independently. The error of one plan may state that
+    /// nothing was written, so it is returned as it is only if that holds for the other plans too.
+    pub(crate) fn combine_replies(&self, replies: &mut [RespValue]) -> RespValue {
+        let errors = || replies.iter().filter_map(RespValue::error_text);
+        let Some(first_error) = errors().next() else { return (self.combine)(replies) };
+        let error = errors().find(|text| text.ends_with(UNKNOWN_OUTCOME)).unwrap_or(first_error);
+        let applied = replies.len() - errors().count();
+        if applied == 0 || self.plans.iter().all(CommandPlan::is_read_only) {
+            return RespValue::error(error);
+        }
+        RespValue::error(format!(
+            "ERR the command was applied to {applied} of its {} keys; another key failed with: \
+             {error}",
+            replies.len()
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::arguments::split_command;
+    use crate::commands::count_keys;
+
+    const NO_EFFECT: &str = "CLUSTERDOWN no leader";
+
+    fn combine(command: &str, mut replies: [RespValue; 2]) -> String {
+        let command = count_keys(&split_command(command), 0).expect("a valid command");
+        command.combine_replies(&mut replies).error_text().expect("an error").to_owned()
+    }
+
+    #[test]
+    fn partly_applied_write_is_not_reported_as_having_no_effect() {
+        assert_eq!(
+            combine("DEL a b", [RespValue::error(NO_EFFECT), RespValue::Integer(1)]),
+            "ERR the command was applied to 1 of its 2 keys; another key failed with: CLUSTERDOWN \
+             no leader"
+        );
+    }
+
+    #[test]
+    fn unknown_outcome_takes_precedence_over_other_errors() {
+        let unknown = format!("ERR timed out; {UNKNOWN_OUTCOME}");
+        let replies = [RespValue::error(NO_EFFECT), RespValue::error(&unknown)];
+        assert_eq!(combine("DEL a b", replies), unknown);
+    }
+
+    #[test]
+    fn command_without_effect_keeps_its_error() {
+        let failed = || RespValue::error(NO_EFFECT);
+        assert_eq!(combine("DEL a b", [failed(), failed()]), NO_EFFECT);
+        assert_eq!(combine("EXISTS a b", [RespValue::Integer(1), failed()]), NO_EFFECT);
     }
 }

@@ -35,6 +35,10 @@ pub(crate) enum RespValue {
 
 pub(crate) const OK: RespValue = RespValue::Simple("OK");
 
+/// The end of the error message for a write that may have been applied.
+pub(crate) const UNKNOWN_OUTCOME: &str =
+    "the outcome is unknown and the command may still take effect";
+
 /// Maps Coterie error codes to Redis error prefixes. Errors with any other code use the prefix
 /// `ERR`.
 const ERROR_PREFIXES: [(&str, &str); 8] = [
@@ -52,6 +56,14 @@ const ERROR_PREFIXES: [(&str, &str); 8] = [
 impl RespValue {
     pub(crate) fn error(text: impl Into<String>) -> RespValue {
         RespValue::Error(text.into())
+    }
+
+    /// Returns the message if this is an error.
+    pub(crate) fn error_text(&self) -> Option<&str> {
+        match self {
+            RespValue::Error(text) => Some(text),
+            _ => None,
+        }
     }
 
     /// Creates a RESP bulk string.
@@ -151,6 +163,12 @@ impl From<RequestError> for RespValue {
                      its keys; retry it",
                 );
             }
+            RequestError::SeveralSiblings { siblings } => {
+                return RespValue::error(format!(
+                    "ERR key has {siblings} siblings, which the Redis protocol cannot return; read \
+                     them through gRPC, HTTP or `coterie get`, or delete the key"
+                ));
+            }
             RequestError::NotAvailable {
                 feature:
                     KeyspaceFeature::StrongOnly(_)
@@ -168,9 +186,7 @@ impl From<RequestError> for RespValue {
         if error.outcome() == Outcome::Unknown {
             // The command may have taken effect, so use the generic `ERR` prefix. A prefix such as
             // `TRYAGAIN` would make the client retry automatically.
-            return RespValue::error(format!(
-                "ERR {error}; the outcome is unknown and the command may still take effect"
-            ));
+            return RespValue::error(format!("ERR {error}; {UNKNOWN_OUTCOME}"));
         }
         let prefix = ERROR_PREFIXES.iter().find(|(code, _)| *code == error.code());
         RespValue::error(format!("{} {error}", prefix.map_or("ERR", |(_, prefix)| prefix)))

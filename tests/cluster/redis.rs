@@ -10,7 +10,9 @@ mod order;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use coterie_test_support::harness::{Cluster, HTTP_TIMEOUT, WAIT_TIMEOUT, wait_until};
+use coterie_test_support::harness::{
+    Cluster, HTTP_TIMEOUT, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
@@ -107,6 +109,30 @@ fn redis_api_preserves_reply_order_and_honors_ttls() {
     check_malformed_requests(nodes[0]);
     check_cross_shard_transaction_is_rejected(nodes[0]);
     check_ttls(nodes[0], nodes[1]);
+}
+
+#[test]
+fn partly_applied_mset_reports_the_applied_keys() {
+    let cluster = Cluster::start_with(1, &["--replication-factor=1", "--max-value-size=1KiB"]);
+    let mut connection = RespConnection::open(cluster.nodes[0].spec.client_address);
+    let reply = connection.call(format!("MSET small 1 large {}", "x".repeat(2048)));
+    assert!(format!("{reply:?}").contains("applied to 1 of its 2 keys"), "{reply:?}");
+    assert_eq!(connection.call("GET small"), "1");
+}
+
+#[test]
+fn del_removes_a_key_with_siblings() {
+    let cluster = Cluster::start_with(1, &["--replication-factor=1"]);
+    let create = ["keyspace", "create", "carts", "--merge", "siblings"];
+    assert_eq!(run_coterie_cli(&cluster.nodes[0], &create).0, 0);
+    let mut connection = RespConnection::open(cluster.nodes[0].spec.client_address);
+    for command in ["SELECT carts", "SET cart a", "SET cart b"] {
+        assert_eq!(connection.call(command), "+OK");
+    }
+    let reply = connection.call("GET cart");
+    assert!(format!("{reply:?}").contains("2 siblings"), "{reply:?}");
+    assert_eq!(connection.call("DEL cart"), ":1");
+    assert_eq!(connection.call("GET cart"), "$-1");
 }
 
 /// Pipelines 1,000 commands and checks the order of the replies.
