@@ -113,8 +113,9 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "COUNT", conflicts_with_all = ["users", "abort"])]
     shards: Option<u32>,
     /// Restore into existing keyspaces, which serve no clients until the restore is complete. In a
-    /// quorum keyspace, writes and deletes that are newer than the backup take precedence; use
-    /// --into to recover the older values.
+    /// strong keyspace, the values and the deletes in the backup replace newer writes. In a quorum
+    /// keyspace, writes and deletes that are newer than the backup take precedence; use --into to
+    /// recover the older values.
     #[arg(long)]
     overwrite: bool,
     /// Restore users and roles (without tokens) instead of keyspaces. Existing users and roles are
