@@ -97,7 +97,8 @@ pub(super) fn readme_section(results: &Results) -> String {
         let lost = ratios.iter().filter(|ratio| Metric::Throughput.is_worse(ratio.median)).count();
         if !ratios.is_empty() {
             let name = rival.name();
-            text += &format!(" {name} is faster in {lost} of {} comparisons.", ratios.len());
+            let all = ratios.len();
+            text += &format!(" {name} has the higher throughput in {lost} of {all} comparisons.");
         }
     }
     page.paragraph(&text);
