@@ -112,7 +112,8 @@ pub(crate) fn expire(arguments: &[Argument], now_ms: u64) -> PlanOrReply {
     // Treat a negative Unix time as 0. Like any other time in the past, it deletes the key.
     let expires_ms = u64::try_from(expires_ms).unwrap_or(0);
     // The Raft group decides whether a Unix time has passed, because this node's clock may be wrong.
-    let earliest_ms = if command.ends_with("AT") { 0 } else { now_ms };
+    let is_relative = !command.ends_with("AT");
+    let earliest_ms = if is_relative { now_ms } else { 0 };
     let action = if expires_ms > earliest_ms {
         expiry_action(&command, expires_ms, now_ms)
     } else {
@@ -125,11 +126,15 @@ pub(crate) fn expire(arguments: &[Argument], now_ms: u64) -> PlanOrReply {
     // NX, XX, GT and LT depend on the current expiry, so read the key first. A key without an
     // expiry counts as having an infinite TTL. If the condition does not hold, the closure returns
     // `Err` with the reply to send instead of writing.
+    //
+    // A TTL is compared with the remaining TTL. Its expiry time is not known yet, because the TTL
+    // starts when the command is executed and not when it is planned.
+    let requested = expires_ms.saturating_sub(earliest_ms);
     let then = move |current: &TxnOpResult| {
         let condition_holds = match current.expires_at {
             None => !xx && !gt,
-            Some(Expiry(current_value)) => {
-                !nx && (!gt || expires_ms > current_value) && (!lt || expires_ms < current_value)
+            Some(Expiry(current)) => {
+                !nx && (!gt || requested > current) && (!lt || requested < current)
             }
         };
         match current.existed && condition_holds {
@@ -137,7 +142,8 @@ pub(crate) fn expire(arguments: &[Argument], now_ms: u64) -> PlanOrReply {
             false => Err(RespValue::Integer(0)),
         }
     };
-    Ok(CommandPlan::read_then_continue(name, then).into())
+    let plan = CommandPlan::read_then_continue(name, then);
+    Ok(CommandPlan { is_expiry_relative: is_relative, ..plan }.into())
 }
 
 /// Plans the commands `TTL`, `PTTL`, `EXPIRETIME` and `PEXPIRETIME`, which read a key's expiry.

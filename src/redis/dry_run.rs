@@ -141,6 +141,21 @@ mod tests {
     }
 
     #[test]
+    fn ttl_comparison_does_not_depend_on_when_the_command_was_planned() {
+        // `run_command` plans at `NOW_MS`.
+        let mut dry_run = DryRun { now_ms: NOW_MS + 3, ..dry_run_with_sample_keys() };
+        for (text, is_set) in [
+            ("PEXPIRE five 5000", 1),
+            ("PEXPIRE five 5000 LT", 0),
+            ("PEXPIRE five 5000 GT", 0),
+            ("PEXPIRE five 5001 GT", 1),
+            ("PEXPIRE five 5000 LT", 1),
+        ] {
+            assert_eq!(run_command(&mut dry_run, text).0, RespValue::Integer(is_set), "{text}");
+        }
+    }
+
+    #[test]
     fn each_command_sees_earlier_writes() {
         let text = |word: &'static str| RespValue::bulk(word);
         let number = RespValue::Integer;
