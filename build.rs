@@ -14,7 +14,7 @@ const PUBLIC: [&str; 2] = ["coterie/v1/kv.proto", "coterie/v1/admin.proto"];
 
 /// The fields whose JSON form differs from the default. Each entry has the name of the constant that
 /// exports the list from `coterie_proto::json`, a serde attribute, and the fields.
-const JSON_ATTRIBUTES: [(&str, &str, &[&str]); 3] = [
+const JSON_ATTRIBUTES: [(&str, &str, &[&str]); 4] = [
     (
         "SKIPPED",
         "#[serde(skip)]",
@@ -26,9 +26,20 @@ const JSON_ATTRIBUTES: [(&str, &str, &[&str]); 3] = [
         &["NodeReport.cluster_id", "RaftSummary.system_leader", "Receipt.version"],
     ),
     (
+        "KEY_HEX",
+        r#"#[serde(rename = "key_hex", serialize_with = "crate::as_hex")]"#,
+        &["HotKey.key_bytes", "InspectResponse.key_bytes", "OwnersResponse.key_bytes"],
+    ),
+    (
         "OMITTED_IF_EMPTY",
         r#"#[serde(skip_serializing_if = "crate::is_empty")]"#,
         &[
+            "HotKey.key",
+            "HotKey.key_bytes",
+            "InspectResponse.key",
+            "InspectResponse.key_bytes",
+            "OwnersResponse.key",
+            "OwnersResponse.key_bytes",
             "Member.report",
             "NodeReport.history",
             "Receipt.consistency",

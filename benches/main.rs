@@ -9,6 +9,7 @@ mod compare;
 mod counters;
 mod process;
 mod size;
+mod transactions;
 
 use anyhow::{Result, bail};
 use clap::Parser;
@@ -23,6 +24,8 @@ enum Benchmark {
     Counters(counters::Args),
     /// Measure how one node scales with the amount of data, on each storage engine.
     Size(size::Args),
+    /// Measure contended updates of one key, and the latency of a transaction on two shards.
+    Transactions(transactions::Args),
 }
 
 #[tokio::main]
@@ -33,6 +36,7 @@ async fn main() -> Result<()> {
             Benchmark::Compare(args) => compare::run(args).await,
             Benchmark::Counters(args) => counters::run(args).await,
             Benchmark::Size(args) => size::run(args).await,
+            Benchmark::Transactions(args) => transactions::run(args).await,
         }
     };
     // Dropping the benchmark kills its servers and deletes their data. The default action of these

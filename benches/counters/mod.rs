@@ -5,7 +5,7 @@
 //! cluster. See `docs/internals/counters.md`.
 
 mod load;
-mod nodes;
+pub(crate) mod nodes;
 mod report;
 mod tools;
 

@@ -16,7 +16,7 @@ const NODES: usize = 3;
 const MAX_START_RETRIES: u32 = 3;
 
 /// A local cluster with the keyspaces `default` and `strong`. Dropping it kills the nodes.
-pub(super) struct Nodes {
+pub(crate) struct Nodes {
     nodes: Vec<(SocketAddr, ServerProcess)>,
     /// The directory for the data of the nodes and the files of the tool.
     pub(super) directory: PathBuf,
@@ -25,7 +25,7 @@ pub(super) struct Nodes {
 impl Nodes {
     /// Starts the nodes and waits until they are ready. `command` returns a command that runs the
     /// binary, without arguments.
-    pub(super) async fn start(command: impl Fn() -> Command, directory: &Path) -> Result<Nodes> {
+    pub(crate) async fn start(command: impl Fn() -> Command, directory: &Path) -> Result<Nodes> {
         let mut nodes = Vec::new();
         let mut seed = None;
         for index in 0..NODES {
@@ -58,7 +58,7 @@ impl Nodes {
         Ok(nodes)
     }
 
-    pub(super) fn addresses(&self) -> Vec<SocketAddr> {
+    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         self.nodes.iter().map(|(address, _)| *address).collect()
     }
 

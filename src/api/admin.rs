@@ -15,6 +15,7 @@ use std::time::Duration;
 use coterie_core::access::{AccessCommand, Permission, RequiredAccess};
 use coterie_core::kv::Guarantee;
 use coterie_core::system::backups::BackupSchedule;
+use coterie_core::system::feed::FeedOptions;
 use coterie_core::system::keyspace::{Keyspace, Mode, ReplicationOptions};
 use coterie_core::system::limits::LimitOptions;
 use coterie_core::system::replication::Replication;
@@ -67,7 +68,8 @@ grpc_service! { Admin for AdminService as (node, origin):
 
     async fn owners(request: v1::OwnersRequest) -> v1::OwnersResponse {
         let options = codec::request_options(request.keyspace, Guarantee::Default, "", origin)?;
-        Response::new(node.inspection().owners_in_keyspace(&codec::parse_key(&request.key)?, options).await?.to_proto())
+        let key = codec::parse_key_fields(&request.key, &request.key_bytes)?;
+        Response::new(node.inspection().owners_in_keyspace(&key, options).await?.to_proto())
     }
 
     async fn inspect(request: v1::InspectRequest) -> v1::InspectResponse {
@@ -142,8 +144,9 @@ grpc_service! { Admin for AdminService as (node, origin):
             Some(to_replication_options(request.replication_factor, request.read_quorum, request.write_quorum));
         let name = request.name;
         let shards = request.shards;
+        let feed = FeedOptions { retention_ms: request.feed_retention_ms, max_bytes: request.feed_max_bytes };
         let command =
-            SystemCommand::CreateKeyspace { name, mode, merge, replication, limits, shards };
+            SystemCommand::CreateKeyspace { name, mode, merge, replication, limits, shards, feed };
         let applied = |reply: &_, state: &_| keyspace_from_reply(reply, state).map(ToProto::to_proto);
         let keyspace = Some(node.cluster().propose_and_wait_until_applied(command, origin.timeout, applied).await?);
         v1::KeyspaceResponse { keyspace }
@@ -153,15 +156,18 @@ grpc_service! { Admin for AdminService as (node, origin):
         let replication =
             to_replication_options(request.replication_factor, request.read_quorum, request.write_quorum);
         let limits = to_limit_options(request.limit_operations_per_second, request.limit_bytes_per_second);
-        if replication == ReplicationOptions::default() && limits == LimitOptions::default() {
-            let problem = "nothing to change; set the replication factor, a quorum or a rate limit";
+        let feed = FeedOptions { retention_ms: request.feed_retention_ms, max_bytes: request.feed_max_bytes };
+        if replication == ReplicationOptions::default() && limits == LimitOptions::default() && feed.is_empty() {
+            let problem = "nothing to change; set the replication factor, a quorum, a rate limit \
+                           or the change feed's retention";
             return Err(codec::invalid("replication_factor", problem).into());
         }
         check_keyspace_admin(node, &request.name, &origin)?;
-        let command = SystemCommand::AlterKeyspace { name: request.name, replication, limits };
+        let command = SystemCommand::AlterKeyspace { name: request.name, replication, limits, feed };
         let is_altered = |keyspace: &&Keyspace| {
             replication_matches_request(keyspace.replication, replication)
                 && limits.apply_to(keyspace.limits) == keyspace.limits
+                && feed.apply_to(keyspace.feed) == keyspace.feed
         };
         let applied = |reply: &_, state: &_| keyspace_from_reply(reply, state).filter(is_altered).map(ToProto::to_proto);
         let keyspace = Some(node.cluster().propose_and_wait_until_applied(command, origin.timeout, applied).await?);
@@ -469,6 +475,8 @@ impl ToProto<v1::Keyspace> for &Keyspace {
             limit_bytes_per_second: self.limits.bytes_per_second,
             merge: self.id.merge_strategy().name().to_owned(),
             shards: self.shards,
+            feed_retention_ms: self.feed.retention.map(|retention| retention.max_age_ms),
+            feed_max_bytes: self.feed.retention.map(|retention| retention.max_bytes),
         }
     }
 }
@@ -526,12 +534,15 @@ fn group_to_proto(name: String, status: GroupStatus) -> v1::Group {
         first_index: status.log.0.to_proto(),
         last_index: status.log.1.to_proto(),
         replicas: status.replicas.iter().map(replica).collect(),
+        prepared_by_home: status.prepared_by_home.iter().map(|(shard, count)| (shard.0.into(), *count)).collect(),
+        committed_by_participant: status.committed_by_participant.iter().map(|(shard, count)| (shard.0.into(), *count)).collect(),
     )
 }
 
 #[cfg(test)]
 mod tests {
     use coterie_core::raft::Role;
+    use coterie_core::system::feed::FeedSettings;
     use coterie_core::system::keyspace::SystemLogEntryRef;
     use coterie_core::system::limits::KeyspaceLimits;
     use coterie_core::types::{KeyspaceId, LogIndex, Term};
@@ -552,6 +563,7 @@ mod tests {
             dropped: None,
             altered_by: Vec::new(),
             limits: KeyspaceLimits { operations_per_second: Some(9), bytes_per_second: Some(10) },
+            feed: FeedSettings::default(),
         })
             .to_proto();
         let expected = v1::Keyspace {
@@ -566,6 +578,8 @@ mod tests {
             limit_bytes_per_second: Some(10),
             merge: "siblings".to_owned(),
             shards: None,
+            feed_retention_ms: None,
+            feed_max_bytes: None,
         };
         assert_eq!(proto, expected);
     }
@@ -624,6 +638,8 @@ mod tests {
             matched: [(ReplicaId(8), LogIndex(9))].into(),
             waiting: 11,
             installing: true,
+            prepared_by_home: Default::default(),
+            committed_by_participant: Default::default(),
         }
     }
 
@@ -650,6 +666,7 @@ mod tests {
             last_term: 10,
             has_majority: true,
             membership_committed: true,
+            ..v1::Group::default()
         };
         assert_eq!(group_to_proto("orders/1".to_owned(), sample_group_status()), expected);
     }

@@ -2,6 +2,7 @@
 //!
 //! The node executes the batches. See [`coterie_node::frontend::batch`].
 
+use bytes::Bytes;
 use coterie_core::kv::{Operation, Reply};
 use coterie_core::types::Key;
 use coterie_node::config::Limits;
@@ -9,7 +10,7 @@ use coterie_node::frontend::admission::check_item_count;
 use coterie_node::frontend::batch::{
     BatchEncoder, BatchItem, BatchItemError, MAX_BATCH_BYTES, SizeLimitScope, max_item_bytes,
 };
-use coterie_proto::v1;
+use coterie_proto::{KeyFields, v1};
 use prost::Message;
 
 use crate::codec::{self, Result, ToProto, invalid};
@@ -39,11 +40,30 @@ pub(crate) fn build_set_update(
 }
 
 /// Builds an item of a gRPC batch. An invalid key fails only that item.
-pub(crate) fn parse_item(key: String, operation: Operation) -> BatchItem {
-    match codec::parse_key(&key) {
+pub(crate) fn parse_item(key: &str, key_bytes: &[u8], operation: Operation) -> BatchItem {
+    match codec::parse_key_fields(key, key_bytes) {
         Ok(key) => BatchItem { key, operation, rejection: None },
         Err(error) => BatchItem { key: Key::default(), operation, rejection: Some(error) },
     }
+}
+
+/// Builds the items of a `BatchGet` request, whose keys are in either `keys` or `keys_bytes`.
+pub(crate) fn parse_get_items(
+    keys: &[String],
+    keys_bytes: &[Bytes],
+    limits: &Limits,
+) -> Result<Vec<BatchItem>> {
+    if !keys.is_empty() && !keys_bytes.is_empty() {
+        return Err(invalid(
+            "keys_bytes",
+            "cannot be combined with keys; put all keys in one of them",
+        ));
+    }
+    check_item_count("keys", keys.len(), limits)?;
+    check_item_count("keys_bytes", keys_bytes.len(), limits)?;
+    let get = || Operation::Get { one: false };
+    let text = keys.iter().map(|key| parse_item(key, &[], get()));
+    Ok(text.chain(keys_bytes.iter().map(|key| parse_item("", key, get()))).collect())
 }
 
 /// Converts the error of a batch item to its protobuf form.
@@ -68,8 +88,10 @@ impl BatchEncoder for BatchGetEncoder {
     const SIZE_LIMIT_SCOPE: SizeLimitScope = SizeLimitScope::EncodedResults;
 
     fn encode_reply(key: &Key, _: &Operation, reply: Reply) -> v1::BatchGetResult {
+        let KeyFields { key, key_bytes } = KeyFields::new(key.as_bytes());
         v1::BatchGetResult {
-            key: key.to_string(),
+            key,
+            key_bytes,
             found: reply.value.is_some(),
             data: reply.value.map(Into::into),
             siblings: reply.siblings.into_iter().map(Into::into).collect(),
@@ -79,8 +101,9 @@ impl BatchEncoder for BatchGetEncoder {
     }
 
     fn encode_error(key: &Key, error: &BatchItemError) -> v1::BatchGetResult {
+        let KeyFields { key, key_bytes } = KeyFields::new(key.as_bytes());
         let error = Some(item_error_to_proto(error));
-        v1::BatchGetResult { key: key.to_string(), error, ..v1::BatchGetResult::default() }
+        v1::BatchGetResult { key, key_bytes, error, ..v1::BatchGetResult::default() }
     }
 
     fn encoded_len(result: &v1::BatchGetResult) -> usize {
@@ -97,13 +120,15 @@ impl BatchEncoder for BatchPutEncoder {
     const SIZE_LIMIT_SCOPE: SizeLimitScope = SizeLimitScope::EncodedResults;
 
     fn encode_reply(key: &Key, _: &Operation, reply: Reply) -> v1::BatchPutResult {
+        let KeyFields { key, key_bytes } = KeyFields::new(key.as_bytes());
         let receipt = Some(reply.receipt.to_proto());
-        v1::BatchPutResult { key: key.to_string(), receipt, error: None }
+        v1::BatchPutResult { key, key_bytes, receipt, error: None }
     }
 
     fn encode_error(key: &Key, error: &BatchItemError) -> v1::BatchPutResult {
+        let KeyFields { key, key_bytes } = KeyFields::new(key.as_bytes());
         let error = Some(item_error_to_proto(error));
-        v1::BatchPutResult { key: key.to_string(), receipt: None, error }
+        v1::BatchPutResult { key, key_bytes, receipt: None, error }
     }
 
     fn encoded_len(result: &v1::BatchPutResult) -> usize {
@@ -113,7 +138,6 @@ impl BatchEncoder for BatchPutEncoder {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
     use coterie_core::kv::RequestError;
 
     use super::*;

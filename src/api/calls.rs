@@ -14,7 +14,7 @@ use coterie_core::types::{Key, NodeId};
 use coterie_node::config::Limits;
 use coterie_node::frontend::admission::check_item_count;
 use coterie_node::service::Node;
-use coterie_proto::v1;
+use coterie_proto::{KeyFields, select_key, v1};
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Response, Status};
 
@@ -31,13 +31,13 @@ pub(crate) trait KeyCall {
     fn parse(self, origin: RequestOrigin, limits: &Limits) -> Result<ParsedCall>;
 
     /// Builds the response from the key of the call and the node's reply.
-    fn respond(key: String, reply: Reply) -> Result<Self::Response, Status>;
+    fn respond(key: KeyFields, reply: Reply) -> Result<Self::Response, Status>;
 }
 
 /// A valid call.
 pub(crate) struct ParsedCall {
-    /// The key as the client sent it, which the response repeats. Empty for a transaction.
-    key: String,
+    /// The key, which the response repeats. Empty for a transaction.
+    key: KeyFields,
     request: Request,
 }
 
@@ -49,15 +49,32 @@ pub(crate) struct CallReply<T> {
 }
 
 impl ParsedCall {
-    fn new(key: String, operation: Operation, options: RequestOptions) -> Result<ParsedCall> {
-        let request = Request { key: codec::parse_key(&key)?, operation, options };
+    fn new(
+        key: String,
+        key_bytes: &[u8],
+        operation: Operation,
+        options: RequestOptions,
+    ) -> Result<ParsedCall> {
+        let request =
+            Request { key: codec::parse_key_fields(&key, key_bytes)?, operation, options };
+        // Reuse the request's string for the response, which saves an allocation.
+        let key = match key_bytes {
+            [] => KeyFields { key, key_bytes: Bytes::new() },
+            _ => KeyFields::new(key_bytes),
+        };
         Ok(ParsedCall { key, request })
     }
 
     /// Creates a transaction with a single operation.
-    fn for_action(key: String, action: Action, options: RequestOptions) -> Result<ParsedCall> {
-        let operation = Operation::Transact(vec![(codec::parse_key(&key)?, action)]);
-        ParsedCall::new(key, operation, options)
+    fn for_action(
+        key: String,
+        key_bytes: &[u8],
+        action: Action,
+        options: RequestOptions,
+    ) -> Result<ParsedCall> {
+        let operation =
+            Operation::Transact(vec![(codec::parse_key_fields(&key, key_bytes)?, action)]);
+        ParsedCall::new(key, key_bytes, operation, options)
     }
 
     /// Executes the call and builds its response with `respond`. An error status names the leader
@@ -65,7 +82,7 @@ impl ParsedCall {
     pub(crate) async fn execute<T>(
         self,
         node: &Node,
-        respond: fn(String, Reply) -> Result<T, Status>,
+        respond: fn(KeyFields, Reply) -> Result<T, Status>,
     ) -> Result<CallReply<T>, Status> {
         let key = self.request.key.clone();
         let keyspace = self.request.options.keyspace.clone();
@@ -153,11 +170,14 @@ impl KeyCall for v1::PutRequest {
         let guarantee = codec::quorum_guarantee(self.level, self.w, self.sloppy)?
             .combine(codec::write_guarantee(self.session, self.condition)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
-        ParsedCall::new(self.key, put_operation(self.data, self.ttl_ms)?, options)
+        ParsedCall::new(self.key, &self.key_bytes, put_operation(self.data, self.ttl_ms)?, options)
     }
 
-    fn respond(key: String, reply: Reply) -> Result<Self::Response, Status> {
-        Ok(v1::PutResponse { key, receipt: Some(reply.receipt.to_proto()) })
+    fn respond(
+        KeyFields { key, key_bytes }: KeyFields,
+        reply: Reply,
+    ) -> Result<Self::Response, Status> {
+        Ok(v1::PutResponse { key, key_bytes, receipt: Some(reply.receipt.to_proto()) })
     }
 }
 
@@ -168,16 +188,28 @@ impl KeyCall for v1::GetRequest {
         let guarantee = codec::quorum_guarantee(self.level, self.r, None)?
             .combine(codec::read_guarantee(self.consistency, self.max_staleness_ms)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
-        ParsedCall::new(self.key, Operation::Get { one: self.one }, options)
+        ParsedCall::new(self.key, &self.key_bytes, Operation::Get { one: self.one }, options)
     }
 
-    fn respond(key: String, reply: Reply) -> Result<Self::Response, Status> {
+    fn respond(
+        KeyFields { key, key_bytes }: KeyFields,
+        reply: Reply,
+    ) -> Result<Self::Response, Status> {
         let elements = reply.elements();
         let Reply { value, siblings, receipt, .. } = reply;
-        let Some(value) = value else { return Err(key_not_found_status(&key, &receipt)) };
+        let Some(value) = value else {
+            return Err(key_not_found_status(&Key::new(select_key(&key, &key_bytes)), &receipt));
+        };
         let data = Some(value.into());
         let siblings = siblings.into_iter().map(Into::into).collect();
-        Ok(v1::GetResponse { key, data, receipt: Some(receipt.to_proto()), siblings, elements })
+        Ok(v1::GetResponse {
+            key,
+            key_bytes,
+            data,
+            receipt: Some(receipt.to_proto()),
+            siblings,
+            elements,
+        })
     }
 }
 
@@ -188,12 +220,15 @@ impl KeyCall for v1::ExistsRequest {
         let guarantee = codec::quorum_guarantee(self.level, self.r, None)?
             .combine(codec::read_guarantee(self.consistency, self.max_staleness_ms)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
-        ParsedCall::new(self.key, Operation::Exists, options)
+        ParsedCall::new(self.key, &self.key_bytes, Operation::Exists, options)
     }
 
-    fn respond(key: String, reply: Reply) -> Result<Self::Response, Status> {
+    fn respond(
+        KeyFields { key, key_bytes }: KeyFields,
+        reply: Reply,
+    ) -> Result<Self::Response, Status> {
         let exists = reply.value.is_some();
-        Ok(v1::ExistsResponse { key, exists, receipt: Some(reply.receipt.to_proto()) })
+        Ok(v1::ExistsResponse { key, key_bytes, exists, receipt: Some(reply.receipt.to_proto()) })
     }
 }
 
@@ -204,11 +239,14 @@ impl KeyCall for v1::DeleteRequest {
         let guarantee = codec::quorum_guarantee(self.level, self.w, self.sloppy)?
             .combine(codec::write_guarantee(self.session, self.condition)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
-        ParsedCall::new(self.key, Operation::Delete, options)
+        ParsedCall::new(self.key, &self.key_bytes, Operation::Delete, options)
     }
 
-    fn respond(key: String, reply: Reply) -> Result<Self::Response, Status> {
-        Ok(v1::DeleteResponse { key, receipt: Some(reply.receipt.to_proto()) })
+    fn respond(
+        KeyFields { key, key_bytes }: KeyFields,
+        reply: Reply,
+    ) -> Result<Self::Response, Status> {
+        Ok(v1::DeleteResponse { key, key_bytes, receipt: Some(reply.receipt.to_proto()) })
     }
 }
 
@@ -219,12 +257,17 @@ impl KeyCall for v1::IncrementRequest {
         let guarantee = codec::quorum_guarantee(self.level, self.w, self.sloppy)?
             .combine(codec::write_guarantee(self.session, self.condition)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
-        ParsedCall::new(self.key, Operation::Increment { by: self.by.unwrap_or(1) }, options)
+        let bounds = codec::parse_bounds(self.min, self.max)?;
+        let operation = Operation::Increment { by: self.by.unwrap_or(1), bounds };
+        ParsedCall::new(self.key, &self.key_bytes, operation, options)
     }
 
-    fn respond(key: String, reply: Reply) -> Result<Self::Response, Status> {
+    fn respond(
+        KeyFields { key, key_bytes }: KeyFields,
+        reply: Reply,
+    ) -> Result<Self::Response, Status> {
         let total = reply.count;
-        Ok(v1::IncrementResponse { key, total, receipt: Some(reply.receipt.to_proto()) })
+        Ok(v1::IncrementResponse { key, key_bytes, total, receipt: Some(reply.receipt.to_proto()) })
     }
 }
 
@@ -235,12 +278,20 @@ impl KeyCall for v1::UpdateSetRequest {
         let guarantee = codec::quorum_guarantee(self.level, self.w, self.sloppy)?
             .combine(codec::write_guarantee(self.session, self.condition)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
-        ParsedCall::new(self.key, batch::build_set_update(self.add, self.remove, limits)?, options)
+        ParsedCall::new(
+            self.key,
+            &self.key_bytes,
+            batch::build_set_update(self.add, self.remove, limits)?,
+            options,
+        )
     }
 
-    fn respond(key: String, reply: Reply) -> Result<Self::Response, Status> {
+    fn respond(
+        KeyFields { key, key_bytes }: KeyFields,
+        reply: Reply,
+    ) -> Result<Self::Response, Status> {
         let size = reply.count.unsigned_abs();
-        Ok(v1::UpdateSetResponse { key, size, receipt: Some(reply.receipt.to_proto()) })
+        Ok(v1::UpdateSetResponse { key, key_bytes, size, receipt: Some(reply.receipt.to_proto()) })
     }
 }
 
@@ -250,12 +301,25 @@ impl KeyCall for v1::AppendRequest {
     fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
         let guarantee = codec::write_guarantee(self.session, self.condition)?;
         let options = codec::request_options(self.keyspace, guarantee, "", origin)?;
-        ParsedCall::for_action(self.key, Action::Append(codec::parse_value(self.data)?), options)
+        ParsedCall::for_action(
+            self.key,
+            &self.key_bytes,
+            Action::Append(codec::parse_value(self.data)?),
+            options,
+        )
     }
 
-    fn respond(key: String, reply: Reply) -> Result<Self::Response, Status> {
+    fn respond(
+        KeyFields { key, key_bytes }: KeyFields,
+        reply: Reply,
+    ) -> Result<Self::Response, Status> {
         let value_bytes = reply.final_value_bytes();
-        Ok(v1::AppendResponse { key, value_bytes, receipt: Some(reply.receipt.to_proto()) })
+        Ok(v1::AppendResponse {
+            key,
+            key_bytes,
+            value_bytes,
+            receipt: Some(reply.receipt.to_proto()),
+        })
     }
 }
 
@@ -269,11 +333,19 @@ impl KeyCall for v1::CompareAndSetRequest {
             || invalid("expect", "a condition is required; use Put or Delete to write without one");
         let expect = codec::parse_condition(self.expect.ok_or_else(missing)?)?;
         let new_value = self.data.map(Into::into);
-        ParsedCall::for_action(self.key, Action::CompareAndSet { expect, new_value }, options)
+        ParsedCall::for_action(
+            self.key,
+            &self.key_bytes,
+            Action::CompareAndSet { expect, new_value },
+            options,
+        )
     }
 
-    fn respond(key: String, reply: Reply) -> Result<Self::Response, Status> {
-        Ok(v1::CompareAndSetResponse { key, receipt: Some(reply.receipt.to_proto()) })
+    fn respond(
+        KeyFields { key, key_bytes }: KeyFields,
+        reply: Reply,
+    ) -> Result<Self::Response, Status> {
+        Ok(v1::CompareAndSetResponse { key, key_bytes, receipt: Some(reply.receipt.to_proto()) })
     }
 }
 
@@ -283,13 +355,27 @@ impl KeyCall for v1::GetAndSetRequest {
     fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
         let guarantee = codec::write_guarantee(self.session, self.condition)?;
         let options = codec::request_options(self.keyspace, guarantee, "", origin)?;
-        ParsedCall::for_action(self.key, Action::GetAndSet(codec::parse_value(self.data)?), options)
+        ParsedCall::for_action(
+            self.key,
+            &self.key_bytes,
+            Action::GetAndSet(codec::parse_value(self.data)?),
+            options,
+        )
     }
 
-    fn respond(key: String, mut reply: Reply) -> Result<Self::Response, Status> {
+    fn respond(
+        KeyFields { key, key_bytes }: KeyFields,
+        mut reply: Reply,
+    ) -> Result<Self::Response, Status> {
         let TxnOpResult { existed, previous, .. } = reply.results.pop().unwrap_or_default();
         let data = previous.map(Into::into);
-        Ok(v1::GetAndSetResponse { key, existed, data, receipt: Some(reply.receipt.to_proto()) })
+        Ok(v1::GetAndSetResponse {
+            key,
+            key_bytes,
+            existed,
+            data,
+            receipt: Some(reply.receipt.to_proto()),
+        })
     }
 }
 
@@ -301,10 +387,10 @@ impl KeyCall for v1::TransactRequest {
         let guarantee = codec::write_guarantee(self.session, None)?;
         let options = codec::request_options(self.keyspace, guarantee, "", origin)?;
         let request = codec::parse_transaction(self.operations, options)?;
-        Ok(ParsedCall { key: String::new(), request })
+        Ok(ParsedCall { key: KeyFields::default(), request })
     }
 
-    fn respond(_key: String, reply: Reply) -> Result<Self::Response, Status> {
+    fn respond(_key: KeyFields, reply: Reply) -> Result<Self::Response, Status> {
         let results = reply.results.into_iter().map(ToProto::to_proto).collect();
         Ok(v1::TransactResponse { results, receipt: Some(reply.receipt.to_proto()) })
     }

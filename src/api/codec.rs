@@ -13,6 +13,7 @@ use bytes::Bytes;
 use coterie_core::access::Caller;
 use coterie_core::consistency::Consistency;
 use coterie_core::group::command::{Action, Precondition, SessionTag, SetUpdate};
+use coterie_core::group::integer::{Comparison, IntegerBounds};
 use coterie_core::group::reply::TxnOpResult;
 use coterie_core::group::stored::StoredValue;
 use coterie_core::kv::{
@@ -131,6 +132,28 @@ pub(crate) fn parse_key(text: &str) -> Result<Key> {
         return Err(invalid("key", "must not be empty"));
     }
     Ok(Key::from(text))
+}
+
+/// Returns the key of a request, which is in either its `key` or its `key_bytes` field.
+pub(crate) fn parse_key_fields(key: &str, key_bytes: &[u8]) -> Result<Key> {
+    match (key.is_empty(), key_bytes.is_empty()) {
+        (_, true) => parse_key(key),
+        (true, false) => Ok(Key::new(key_bytes)),
+        (false, false) => {
+            Err(invalid("key_bytes", "cannot be combined with key; set only one of them"))
+        }
+    }
+}
+
+/// Validates the bounds of an increment.
+pub(crate) fn parse_bounds(min: Option<i64>, max: Option<i64>) -> Result<IntegerBounds> {
+    match (min, max) {
+        (Some(min), Some(max)) if min > max => {
+            let problem = format!("{min} is greater than max ({max}); lower min or raise max");
+            Err(invalid("min", problem))
+        }
+        _ => Ok(IntegerBounds { min, max }),
+    }
 }
 
 /// Returns the value in a request's `data` field, which is required.
@@ -287,11 +310,22 @@ pub(crate) fn parse_condition(condition: v1::Condition) -> Result<Precondition> 
         }
         Some(ProtoExpect::Value(text)) => Ok(Precondition::Value(Bytes::from(text))),
         Some(ProtoExpect::ValueBytes(bytes)) => Ok(Precondition::Value(bytes)),
+        Some(ProtoExpect::LessThan(number)) => {
+            Ok(Precondition::Compare(Comparison::LessThan, number))
+        }
+        Some(ProtoExpect::AtMost(number)) => Ok(Precondition::Compare(Comparison::AtMost, number)),
+        Some(ProtoExpect::GreaterThan(number)) => {
+            Ok(Precondition::Compare(Comparison::GreaterThan, number))
+        }
+        Some(ProtoExpect::AtLeast(number)) => {
+            Ok(Precondition::Compare(Comparison::AtLeast, number))
+        }
         Some(ProtoExpect::Absent(false) | ProtoExpect::Present(false)) => {
             Err(invalid("condition", "absent and present cannot be false; set one of them to true"))
         }
         None => {
-            let hint = "set one of absent, present, version, value or value_bytes";
+            let hint = "set one of absent, present, version, value, value_bytes, less_than, \
+                        at_most, greater_than or at_least";
             Err(invalid("condition", format!("must not be empty; {hint}")))
         }
     }
@@ -325,7 +359,16 @@ pub(crate) fn parse_transaction(
 
 /// Parses one operation of a transaction into its key and action.
 fn parse_operation(operation: v1::Operation) -> Result<(Key, Action)> {
-    let key = parse_key(&operation.key)?;
+    let key = parse_key_fields(&operation.key, &operation.key_bytes)?;
+    let bounds = parse_bounds(operation.min, operation.max)?;
+    if bounds != IntegerBounds::NONE && !matches!(operation.action, Some(ProtoAction::Add(_))) {
+        let problem = format!(
+            "the operation on key {} has min or max, which only apply to add; remove them, or use \
+             a check with at_least or at_most",
+            key.quoted()
+        );
+        return Err(invalid("operations", problem));
+    }
     // In protobuf, an action without an argument (such as delete) is a boolean field. Setting it to
     // `false` has no meaning, so such an operation is rejected.
     let require_true = |flag: bool, name: &str, action| {
@@ -345,7 +388,7 @@ fn parse_operation(operation: v1::Operation) -> Result<(Key, Action)> {
             require_true(flag, "get_and_delete", Action::GetAndDelete)?
         }
         Some(ProtoAction::Replace(value)) => Action::Replace(value),
-        Some(ProtoAction::Add(by)) => Action::Add(by),
+        Some(ProtoAction::Add(by)) => Action::increment(by, bounds),
         Some(ProtoAction::ChangeSet(v1::SetChange { add, remove })) => {
             Action::UpdateSet(build_set_update(add, remove))
         }

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use coterie_core::kv::{Receipt, RequestError};
+use coterie_core::types::Key;
 use coterie_proto::CODE_TRAILER;
 use coterie_proto::ErrorDetails;
 use coterie_proto::NOT_FOUND;
@@ -110,7 +111,7 @@ pub(crate) fn retry_delay_ms(delay: Duration) -> u64 {
 
 /// Returns the `NOT_FOUND` status for a key that has no value. If `receipt` has a causal context,
 /// such as the version of a tombstone, the context is attached as a trailer.
-pub(crate) fn key_not_found_status(key: &str, receipt: &Receipt) -> Status {
+pub(crate) fn key_not_found_status(key: &Key, receipt: &Receipt) -> Status {
     let mut trailers = MetadataMap::new();
     trailers.insert(CODE_TRAILER, AsciiMetadataValue::from_static(NOT_FOUND));
     let context = receipt.causal_token().and_then(|seen| AsciiMetadataValue::try_from(seen).ok());
@@ -120,8 +121,8 @@ pub(crate) fn key_not_found_status(key: &str, receipt: &Receipt) -> Status {
     Status::with_metadata(Code::NotFound, not_found_message(key), trailers)
 }
 
-pub(crate) fn not_found_message(key: &str) -> String {
-    format!("key {key:?} not found")
+pub(crate) fn not_found_message(key: &Key) -> String {
+    format!("key {} not found", key.quoted())
 }
 
 /// Converts an error to the per-item error of a batch response.
@@ -243,6 +244,7 @@ mod tests {
         vec![
             (condition_failed_error(), Code::FailedPrecondition, 412, "condition_failed"),
             (wrong_value, Code::FailedPrecondition, 409, "wrong_value"),
+            (RequestError::Conflict, Code::Aborted, 409, "transaction_conflict"),
             session(unknown, "session_unknown"),
             session(acknowledged, "session_acknowledged"),
             session(exceeded, "session_window_exceeded"),
@@ -408,16 +410,16 @@ mod tests {
 
     #[test]
     fn not_found_status_includes_key_and_context() {
-        let status = key_not_found_status("a/b", &Receipt::default());
+        let status = key_not_found_status(&Key::from("a/b"), &Receipt::default());
         assert_eq!(status.code(), Code::NotFound);
         assert_eq!(status.message(), "key \"a/b\" not found");
         assert!(status.metadata().get(CONTEXT_TRAILER).is_none());
         let receipt = Receipt { version: Some(Revision(7).into()), ..Receipt::default() };
-        let deleted = key_not_found_status("a/b", &receipt);
+        let deleted = key_not_found_status(&Key::from("a/b"), &receipt);
         let context = deleted.metadata().get(CONTEXT_TRAILER).expect("a context");
         assert_eq!(context, "0000000000000007-0000000000000000");
         let receipt = Receipt { siblings: Some(0), context: Some("seen".to_owned()), ..receipt };
-        let deleted = key_not_found_status("a/b", &receipt);
+        let deleted = key_not_found_status(&Key::from("a/b"), &receipt);
         assert_eq!(deleted.metadata().get(CONTEXT_TRAILER).expect("a context"), "seen");
     }
 }

@@ -4,7 +4,7 @@ use coterie_core::inspection::KeyCopyView;
 use coterie_core::kv::Guarantee;
 use coterie_node::service::Node;
 use coterie_node::service::inspection::PreferenceListEntryView;
-use coterie_proto::v1;
+use coterie_proto::{KeyFields, v1};
 
 use crate::codec::{self, RequestOrigin, Result, ToProto, same_fields};
 
@@ -16,16 +16,18 @@ pub(crate) async fn inspect(
 ) -> Result<v1::InspectResponse> {
     let options = codec::request_options(request.keyspace, Guarantee::Default, "", origin)?;
     let keyspace = options.keyspace_name().to_owned();
-    let key = codec::parse_key(&request.key)?;
+    let key = codec::parse_key_fields(&request.key, &request.key_bytes)?;
     let inspection = node.inspection().inspect_key(&key, options).await?;
     let replicas: Vec<_> = inspection
         .replicas
         .into_iter()
         .map(|(owner, copy)| replica_to_proto(owner, copy))
         .collect();
+    let KeyFields { key, key_bytes } = KeyFields::new(key.as_bytes());
     Ok(v1::InspectResponse {
         keyspace,
-        key: key.to_proto(),
+        key,
+        key_bytes,
         mode: inspection.mode.name().to_owned(),
         partition: inspection.partition.to_proto(),
         agree: !replicas.is_empty() && replicas.iter().all(|replica| replica.newest),

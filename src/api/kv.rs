@@ -13,13 +13,15 @@ use coterie_core::watch::{KeySelection, WatchEvent};
 use coterie_node::frontend::admission::check_item_count;
 use coterie_node::frontend::batch::{BatchItem, execute_batch};
 use coterie_node::service::Node;
-use coterie_node::service::listing::{KeyPage, ListRequest, ListedRow};
+use coterie_node::service::listing::{KeyBounds, KeyPage, ListRequest, ListedRow};
+use coterie_node::service::range_delete::{DeleteRangeRequest, DeletedBatch};
 use coterie_node::service::watch::{
-    LogEntryChanges, LostWatchPosition, Watch, WatchMessage, WatchRequest, WatchUpdate,
+    LogEntryChanges, LostWatchPosition, SnapshotRow, Watch, WatchMessage, WatchRequest, WatchUpdate,
 };
-use coterie_proto::v1;
 use coterie_proto::v1::kv_server::Kv;
+use coterie_proto::v1::watch_request::Selection;
 use coterie_proto::v1::watch_response::Kind as WatchResponseKind;
+use coterie_proto::{KeyFields, v1};
 use futures_util::stream::{self, Stream, StreamExt, try_unfold};
 use tonic::Status;
 use tonic::codegen::BoxStream;
@@ -79,10 +81,9 @@ grpc_service! { Kv for KvService as (node, origin):
     }
 
     async fn batch_get(request: v1::BatchGetRequest) -> v1::BatchGetResponse {
-        let v1::BatchGetRequest { keys, level, r, keyspace } = request;
-        check_item_count("keys", keys.len(), node.limits())?;
+        let v1::BatchGetRequest { keys, keys_bytes, level, r, keyspace } = request;
+        let items = batch::parse_get_items(&keys, &keys_bytes, node.limits())?;
         let options = codec::request_options(keyspace, codec::quorum_guarantee(level, r, None)?, "", origin)?;
-        let items = keys.into_iter().map(|key| batch::parse_item(key, Operation::Get { one: false })).collect();
         v1::BatchGetResponse { results: execute_batch::<BatchGetEncoder>(node, items, &options).await? }
     }
 
@@ -118,17 +119,19 @@ grpc_service! { Kv for KvService as (node, origin):
         Box::pin(try_unfold(Some(request), next)) as BoxStream<v1::ListResponse>
     }
 
+    async fn delete_range(message: v1::DeleteRangeRequest) -> v1::DeleteRangeResponse {
+        let (request, options) = parse_delete_range_request(message, origin)?;
+        let DeletedBatch { deleted, cursor } = node.range_deletes().delete_range(request, options).await?;
+        v1::DeleteRangeResponse { deleted, cursor: cursor.unwrap_or_default() }
+    }
+
     async fn watch(request: v1::WatchRequest) -> BoxStream<v1::WatchResponse> {
-        let v1::WatchRequest { keyspace, selection, from } = request;
+        let v1::WatchRequest { keyspace, selection, from, snapshot } = request;
         // The client's deadline applies only to setting up the watch.
         let options = codec::request_options(keyspace, Guarantee::Default, "", origin)?;
-        let selection = match selection {
-            Some(v1::watch_request::Selection::Key(key)) => KeySelection::Key(codec::parse_key(&key)?),
-            Some(v1::watch_request::Selection::Prefix(prefix)) => KeySelection::Prefix(prefix.into()),
-            None => KeySelection::Prefix(Bytes::new()),
-        };
+        let selection = parse_watch_selection(selection)?;
         let from = (!from.is_empty()).then_some(from);
-        let watch = node.watches().watch(WatchRequest { selection, from }, options).await?;
+        let watch = node.watches().watch(WatchRequest { selection, from, snapshot }, options).await?;
         let kind = Some(WatchResponseKind::Created(v1::WatchCreated {}));
         let created = v1::WatchResponse { kind, token: watch.resume_token() };
         Box::pin(watch_stream(watch, created)) as BoxStream<v1::WatchResponse>
@@ -136,13 +139,15 @@ grpc_service! { Kv for KvService as (node, origin):
 }
 
 /// Parses one item of a `BatchPut` request. A missing value fails only that item.
-fn parse_put_item(v1::BatchPutItem { key, data, ttl_ms }: v1::BatchPutItem) -> BatchItem {
+fn parse_put_item(
+    v1::BatchPutItem { key, key_bytes, data, ttl_ms }: v1::BatchPutItem,
+) -> BatchItem {
     match put_operation(data, ttl_ms) {
-        Ok(operation) => batch::parse_item(key, operation),
+        Ok(operation) => batch::parse_item(&key, &key_bytes, operation),
         Err(error) => {
             // This operation is never executed. It only determines the required permissions.
             let operation = Operation::Put { value: Bytes::new(), ttl: None };
-            BatchItem { key: Key::from(key), operation, rejection: Some(error) }
+            BatchItem { rejection: Some(error), ..batch::parse_item(&key, &key_bytes, operation) }
         }
     }
 }
@@ -154,13 +159,44 @@ fn parse_list_request(
     let guarantee = codec::quorum_guarantee(message.level, message.r, None)?
         .combine(codec::read_guarantee(message.consistency, message.max_staleness_ms)?)?;
     let options = codec::request_options(message.keyspace, guarantee, "", origin)?;
+    let bounds = KeyBounds {
+        prefix: parse_bound("prefix", message.prefix, message.prefix_bytes)?,
+        start: parse_bound("start", message.start, message.start_bytes)?,
+        end: parse_bound("end", message.end, message.end_bytes)?,
+    };
     let request = ListRequest {
-        prefix: Bytes::from(message.prefix),
+        bounds,
+        reverse: message.reverse,
         limit: (message.limit > 0).then_some(message.limit),
         cursor: (!message.cursor.is_empty()).then_some(message.cursor),
         keys_only: message.keys_only,
+        count_only: message.count_only,
     };
     Ok((request, options))
+}
+
+fn parse_delete_range_request(
+    message: v1::DeleteRangeRequest,
+    origin: RequestOrigin,
+) -> Result<(DeleteRangeRequest, RequestOptions)> {
+    let guarantee = codec::quorum_guarantee(message.level, 0, None)?;
+    let options = codec::request_options(message.keyspace, guarantee, "", origin)?;
+    let bounds = KeyBounds {
+        prefix: parse_bound("prefix", message.prefix, message.prefix_bytes)?,
+        start: parse_bound("start", message.start, message.start_bytes)?,
+        end: parse_bound("end", message.end, message.end_bytes)?,
+    };
+    let cursor = (!message.cursor.is_empty()).then_some(message.cursor);
+    Ok((DeleteRangeRequest { bounds, all: message.all, atomic: message.atomic, cursor }, options))
+}
+
+/// Returns a bound of a range, which is in either the field `name` or its `_bytes` form.
+fn parse_bound(name: &'static str, text: String, bytes: Bytes) -> Result<Bytes> {
+    if !text.is_empty() && !bytes.is_empty() {
+        let problem = format!("cannot be combined with {name}_bytes; set only one of them");
+        return Err(codec::invalid(name, problem));
+    }
+    Ok(if bytes.is_empty() { text.into() } else { bytes })
 }
 
 /// Fetches the next page of a scan. Also returns the request for the following page. That request
@@ -171,10 +207,11 @@ async fn next_page(
     options: RequestOptions,
 ) -> Result<(v1::ListResponse, Option<ListRequest>)> {
     node.draining().check_not_drained()?;
-    let limit = Some(request.limit.unwrap_or(MAX_LIST_ROWS).min(MAX_LIST_ROWS));
+    let page_rows = request.limit.unwrap_or(MAX_LIST_ROWS).min(MAX_LIST_ROWS);
+    let limit = if request.count_only { request.limit } else { Some(page_rows) };
     let listing =
         node.listing().list_keys(ListRequest { limit, ..request.clone() }, options).await?;
-    let rows = u32::try_from(listing.rows.len()).unwrap_or(u32::MAX);
+    let rows = u32::try_from(listing.count).unwrap_or(u32::MAX);
     let limit = request.limit.map(|limit| limit.saturating_sub(rows));
     let cursor = listing.cursor.clone().filter(|_| limit != Some(0));
     let remaining = cursor.map(|cursor| ListRequest { limit, cursor: Some(cursor), ..request });
@@ -184,11 +221,22 @@ async fn next_page(
 /// Converts one page of a key listing to its protobuf response.
 fn page_to_proto(listing: KeyPage) -> v1::ListResponse {
     let row = |row: ListedRow| {
-        same_fields!(v1::ListedRow, row => key version siblings is_set,
+        let KeyFields { key, key_bytes } = KeyFields::new(row.key.as_bytes());
+        same_fields!(v1::ListedRow, row => version siblings is_set, key: key, key_bytes: key_bytes,
             data: row.value.map(Into::into), expires_at_ms: row.expires_at.to_proto())
     };
     let rows = listing.rows.into_iter().map(row).collect();
-    v1::ListResponse { rows, cursor: listing.cursor.unwrap_or_default() }
+    v1::ListResponse { rows, count: listing.count, cursor: listing.cursor.unwrap_or_default() }
+}
+
+fn parse_watch_selection(selection: Option<Selection>) -> Result<KeySelection> {
+    Ok(match selection {
+        Some(Selection::Key(key)) => KeySelection::Key(codec::parse_key(&key)?),
+        Some(Selection::KeyBytes(key)) => KeySelection::Key(codec::parse_key_fields("", &key)?),
+        Some(Selection::Prefix(prefix)) => KeySelection::Prefix(prefix.into()),
+        Some(Selection::PrefixBytes(prefix)) => KeySelection::Prefix(prefix),
+        None => KeySelection::Prefix(Bytes::new()),
+    })
 }
 
 /// Returns the response stream of a watch. The first message is `created`, which carries the resume
@@ -208,13 +256,10 @@ fn watch_stream(
 fn watch_response(message: WatchMessage) -> Result<v1::WatchResponse, Status> {
     let WatchMessage { update: kind, token } = message;
     let kind = match kind {
-        WatchUpdate::Changes(changes) => {
-            let events = flatten_changes(changes).map(|(key, value, version)| v1::WatchEvent {
-                key,
-                data: value.map(Into::into),
-                version,
-            });
-            WatchResponseKind::Changes(v1::WatchChanges { events: events.collect() })
+        WatchUpdate::Changes(changes) => changes_to_proto(FlatEvent::from_changes(changes)),
+        WatchUpdate::Snapshot(rows) => changes_to_proto(FlatEvent::from_snapshot(rows)),
+        WatchUpdate::SnapshotComplete => {
+            WatchResponseKind::SnapshotComplete(v1::WatchSnapshotComplete {})
         }
         WatchUpdate::Progress => WatchResponseKind::Progress(v1::WatchProgress {}),
         WatchUpdate::Lost(loss) => {
@@ -231,14 +276,53 @@ fn watch_response(message: WatchMessage) -> Result<v1::WatchResponse, Status> {
     Ok(v1::WatchResponse { kind: Some(kind), token })
 }
 
-/// Flattens changes into `(key, new value, version)` tuples. The value is `None` for a deletion.
-pub(crate) fn flatten_changes(
-    changes: Vec<LogEntryChanges>,
-) -> impl Iterator<Item = (String, Option<Bytes>, String)> {
-    changes.into_iter().flat_map(|LogEntryChanges { entry, .. }| {
-        let version = Version::from(entry.revision).to_string();
-        let event =
-            move |change: WatchEvent| (change.key.to_string(), change.value, version.clone());
-        entry.events.into_iter().map(event)
+fn changes_to_proto(events: Vec<FlatEvent>) -> WatchResponseKind {
+    let to_proto = |event: FlatEvent| {
+        let KeyFields { key, key_bytes } = KeyFields::new(event.key.as_bytes());
+        v1::WatchEvent {
+            key,
+            key_bytes,
+            data: event.value.map(Into::into),
+            version: event.version.to_string(),
+            expired: event.is_expired,
+            snapshot: event.is_snapshot,
+        }
+    };
+    WatchResponseKind::Changes(v1::WatchChanges {
+        events: events.into_iter().map(to_proto).collect(),
     })
+}
+
+/// A change or a value of a snapshot, in the form that gRPC and HTTP report for both.
+pub(crate) struct FlatEvent {
+    pub(crate) key: Key,
+    /// The new value, or `None` for a deletion or an expiry.
+    pub(crate) value: Option<Bytes>,
+    pub(crate) version: Version,
+    pub(crate) is_expired: bool,
+    pub(crate) is_snapshot: bool,
+}
+
+impl FlatEvent {
+    pub(crate) fn from_changes(changes: Vec<LogEntryChanges>) -> Vec<FlatEvent> {
+        let events =
+            changes.into_iter().flat_map(|LogEntryChanges { entry, .. }| {
+                let version = Version::from(entry.revision);
+                entry.events.into_iter().map(move |WatchEvent { key, value, is_expired }| {
+                    FlatEvent { key, value, version, is_expired, is_snapshot: false }
+                })
+            });
+        events.collect()
+    }
+
+    pub(crate) fn from_snapshot(rows: Vec<SnapshotRow>) -> Vec<FlatEvent> {
+        let events = rows.into_iter().map(|SnapshotRow { key, value, version }| FlatEvent {
+            key,
+            value: Some(value),
+            version,
+            is_expired: false,
+            is_snapshot: true,
+        });
+        events.collect()
+    }
 }

@@ -36,13 +36,13 @@ pub(crate) const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// Size of the prefix of a gRPC message: a compression flag and a 32-bit length.
 pub(crate) const PREFIX_BYTES: usize = 5;
 /// Estimated memory of a message in a repeated field, including unused capacity of the vector.
-const MESSAGE_ELEMENT_BYTES: usize = 256;
+const MESSAGE_ELEMENT_BYTES: usize = 288;
 /// Estimated memory of a string or bytes element, excluding its contents.
 const STRING_ELEMENT_BYTES: usize = 64;
 /// Memory of the widest number. Each byte of a packed field can encode one.
 const NUMBER_ELEMENT_BYTES: usize = 8;
 /// Maximum memory of all elements of one message, unless `--max-batch-keys` requires more. This is
-/// 32,768 messages or 131,072 strings.
+/// 29,127 messages or 131,072 strings.
 const MAX_ELEMENT_BYTES: usize = 8 << 20;
 
 /// The fields of a message type that are repeated or contain a repeated field, by field number.

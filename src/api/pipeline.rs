@@ -41,6 +41,7 @@ use coterie_proto::OUTCOME_TRAILER;
 use coterie_proto::v1;
 use coterie_proto::v1::any_request::Request as CallRequest;
 use coterie_proto::v1::any_response::Response as CallResponse;
+use coterie_proto::{KeyFields, select_key};
 use hyper::body::Frame;
 use prost::Message;
 use tokio::sync::{mpsc, watch};
@@ -74,7 +75,7 @@ const CALL_OVERHEAD_BYTES: usize = 1 << 10;
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Builds the response to a call from its key and the node's reply.
-type RespondFn = fn(String, Reply) -> Result<CallResponse, Status>;
+type RespondFn = fn(KeyFields, Reply) -> Result<CallResponse, Status>;
 
 /// A key in a keyspace. Calls that share one run in order.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -475,19 +476,22 @@ fn parse_call(
 
 /// Returns the keys that a request accesses.
 fn qualified_keys(request: &CallRequest) -> Vec<QualifiedKey> {
-    fn qualify<'a>(keyspace: &str, keys: impl Iterator<Item = &'a str>) -> Vec<QualifiedKey> {
+    fn qualify<'a>(keyspace: &str, keys: impl Iterator<Item = &'a [u8]>) -> Vec<QualifiedKey> {
         let keyspace = if keyspace.is_empty() { DEFAULT_KEYSPACE_NAME } else { keyspace };
         let keyspace = SmallBytes::new(keyspace.as_bytes());
-        let keys = keys.map(|key| SmallBytes::new(key.as_bytes()));
+        let keys = keys.map(SmallBytes::new);
         keys.map(|key| QualifiedKey { keyspace: keyspace.clone(), key }).collect()
     }
     macro_rules! single_key_calls {
         ($($kind:ident)*) => {
             match request {
                 CallRequest::Transact(txn) => {
-                    qualify(&txn.keyspace, txn.operations.iter().map(|operation| &*operation.key))
+                    let keys = txn.operations.iter().map(|op| select_key(&op.key, &op.key_bytes));
+                    qualify(&txn.keyspace, keys)
                 }
-                $(CallRequest::$kind(call) => qualify(&call.keyspace, iter::once(&*call.key)),)*
+                $(CallRequest::$kind(call) => {
+                    qualify(&call.keyspace, iter::once(select_key(&call.key, &call.key_bytes)))
+                })*
             }
         };
     }

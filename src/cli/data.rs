@@ -8,13 +8,16 @@ use bytes::Bytes;
 use coterie_client::{
     ClientError, Condition, Consistency, GetAndSetResult, Level, Receipt, Value as Found,
 };
+use coterie_core::types::Key;
 use coterie_proto::v1;
 use serde_json::json;
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
+use crate::cli::key_arg::KeyArg;
 use crate::cli::output::{
-    self, OutputFormat, format_receipt, key_response_json, print_receipt, value_json_field,
+    self, OutputFormat, format_receipt, key_json_field, key_response_json, print_receipt,
+    value_json_field,
 };
 use crate::cli::positive_duration;
 
@@ -89,8 +92,8 @@ pub(crate) struct PutArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct KeyArgs {
-    /// The key (UTF-8).
-    key: String,
+    #[command(flatten)]
+    key: KeyArg,
     #[command(flatten)]
     keyspace: KeyspaceArg,
 }
@@ -199,8 +202,8 @@ pub(crate) struct KeyValueArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct CasArgs {
-    /// The key (UTF-8).
-    key: String,
+    #[command(flatten)]
+    key: KeyArg,
     #[command(flatten)]
     condition: ConditionArgs,
     /// The new value, or `-` to read it from stdin. Put `--` before a value that starts with `-`
@@ -226,16 +229,33 @@ struct ConditionArgs {
     /// Require that the key has this version, as returned by an earlier read or write.
     #[arg(long, value_name = "VERSION")]
     expect_version: Option<String>,
+    /// Require that the value is an integer below this number. A missing key counts as 0.
+    #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
+    expect_less_than: Option<i64>,
+    /// Require that the value is an integer of at most this number. A missing key counts as 0.
+    #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
+    expect_at_most: Option<i64>,
+    /// Require that the value is an integer above this number. A missing key counts as 0.
+    #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
+    expect_greater_than: Option<i64>,
+    /// Require that the value is an integer of at least this number. A missing key counts as 0.
+    #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
+    expect_at_least: Option<i64>,
 }
 
 impl ConditionArgs {
     /// Converts the `--expect-*` flags to a compare-and-set condition. Clap requires exactly one of
-    /// the three flags, so if neither a value nor a version is given, the flag must be
-    /// `--expect-absent`.
+    /// them, so if none has an argument, the flag must be `--expect-absent`.
     fn into_condition(self) -> Condition {
-        let value = self.expect_value.map(|value| Condition::Value(Bytes::from(value)));
-        let version = self.expect_version.map(Condition::Version);
-        value.or(version).unwrap_or(Condition::Absent)
+        let conditions = [
+            self.expect_value.map(|value| Condition::Value(Bytes::from(value))),
+            self.expect_version.map(Condition::Version),
+            self.expect_less_than.map(Condition::LessThan),
+            self.expect_at_most.map(Condition::AtMost),
+            self.expect_greater_than.map(Condition::GreaterThan),
+            self.expect_at_least.map(Condition::AtLeast),
+        ];
+        conditions.into_iter().flatten().next().unwrap_or(Condition::Absent)
     }
 }
 
@@ -246,6 +266,12 @@ pub(crate) struct IncrementArgs {
     /// The amount to add. Can be negative.
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     by: i64,
+    /// Change nothing and fail if the result would be lower. Requires a strong keyspace.
+    #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
+    min: Option<i64>,
+    /// Change nothing and fail if the result would be higher. Requires a strong keyspace.
+    #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
+    max: Option<i64>,
     #[command(flatten)]
     write: WriteArgs,
 }
@@ -267,13 +293,14 @@ pub(crate) struct UpdateSetArgs {
 
 async fn put(cluster: &ClusterEndpoints, args: PutArgs, out: OutputFormat) -> Result<()> {
     let KeyValueArgs { target, value } = args.entry;
+    let key = target.key.decode()?;
     let WriteArgs { level, w, sloppy, context } = args.write;
     let value = read_value_from_arg_or_stdin(value.as_deref())?;
-    let put = cluster.client()?.keyspace(target.keyspace.name).put(&target.key, value);
+    let put = cluster.client()?.keyspace(target.keyspace.name).put(&key, value);
     let receipt = put.level(level).w(w).sloppy(sloppy).context(context).ttl(args.ttl).await;
     let receipt =
         replace_node_ids_with_names(cluster, out, receipt.map_err(write_error_to_failure)?).await;
-    print_receipt(out, "written", &target.key, &receipt)
+    print_receipt(out, "written", &key, &receipt)
 }
 
 async fn delete(
@@ -283,32 +310,34 @@ async fn delete(
     out: OutputFormat,
 ) -> Result<()> {
     let WriteArgs { level, w, sloppy, context } = write;
-    let delete = cluster.client()?.keyspace(target.keyspace.name).delete(&target.key);
+    let key = target.key.decode()?;
+    let delete = cluster.client()?.keyspace(target.keyspace.name).delete(&key);
     let receipt = delete.level(level).w(w).sloppy(sloppy).context(context).await;
     let receipt =
         replace_node_ids_with_names(cluster, out, receipt.map_err(write_error_to_failure)?).await;
-    print_receipt(out, "deleted", &target.key, &receipt)
+    print_receipt(out, "deleted", &key, &receipt)
 }
 
 async fn get(cluster: &ClusterEndpoints, args: GetArgs, out: OutputFormat) -> Result<()> {
-    let get = cluster.client()?.keyspace(&args.target.keyspace.name).get(&args.target.key);
+    let key = args.target.key.decode()?;
+    let get = cluster.client()?.keyspace(&args.target.keyspace.name).get(&key);
     let read = &args.read;
     let get = get.level(read.level).r(read.r).context(&read.context);
     let get = get.consistency(read.consistency()).fail_on_siblings(args.one);
     match get.await.map_err(|error| Failure::from_client_error(error, RequestKind::Read))? {
-        Some(found) if found.siblings.len() > 1 => print_siblings(&args, out, &found),
+        Some(found) if found.siblings.len() > 1 => print_siblings(&args, &key, out, &found),
         Some(mut found) => {
             if args.out.is_some() {
                 found.receipt = replace_node_ids_with_names(cluster, out, found.receipt).await;
             }
-            print_value(&args, out, &found)
+            print_value(&args, &key, out, &found)
         }
-        None => Err(key_not_found_failure(&args.target.key)),
+        None => Err(key_not_found_failure(&key)),
     }
 }
 
-fn key_not_found_failure(key: &str) -> Failure {
-    Failure::new(CliExitCode::NotFound, format!("key {key:?} not found"))
+fn key_not_found_failure(key: &Key) -> Failure {
+    Failure::new(CliExitCode::NotFound, format!("key {} not found", key.quoted()))
 }
 
 async fn run_exists_command(
@@ -317,27 +346,28 @@ async fn run_exists_command(
     read: ReadArgs,
     out: OutputFormat,
 ) -> Result<()> {
-    let KeyArgs { key, keyspace } = target;
-    let request = cluster.client()?.keyspace(keyspace.name).exists(&key);
+    let key = target.key.decode()?;
+    let request = cluster.client()?.keyspace(target.keyspace.name).exists(&key);
     let request = request.level(read.level).r(read.r).context(&read.context);
     let exists = request.consistency(read.consistency()).await;
     match exists.map_err(|error| Failure::from_client_error(error, RequestKind::Read))? {
         true => {
-            out.print_result(|| json!({ "key": key, "exists": true }), || format!("{key} exists"))
+            let (name, text) = key_json_field(key.as_bytes());
+            out.print_result(|| json!({ name: text, "exists": true }), || format!("{key} exists"))
         }
         false => Err(key_not_found_failure(&key)),
     }
 }
 
 async fn append(cluster: &ClusterEndpoints, args: KeyValueArgs, out: OutputFormat) -> Result<()> {
+    let key = args.target.key.decode()?;
     let value = read_value_from_arg_or_stdin(args.value.as_deref())?;
-    let request =
-        cluster.client()?.keyspace(args.target.keyspace.name).append(&args.target.key, value);
+    let request = cluster.client()?.keyspace(args.target.keyspace.name).append(&key, value);
     let appended = request.await.map_err(write_error_to_failure)?;
     let summary =
         format!("appended, new size {}", output::format_count(appended.value_bytes, "byte"));
     let receipt = replace_node_ids_with_names(cluster, out, appended.receipt).await;
-    print_receipt(out, &summary, &args.target.key, &receipt)
+    print_receipt(out, &summary, &key, &receipt)
 }
 
 async fn get_and_set(
@@ -345,17 +375,13 @@ async fn get_and_set(
     args: KeyValueArgs,
     out: OutputFormat,
 ) -> Result<()> {
+    let key = args.target.key.decode()?;
     let value = read_value_from_arg_or_stdin(args.value.as_deref())?;
-    let request =
-        cluster.client()?.keyspace(args.target.keyspace.name).get_and_set(&args.target.key, value);
+    let request = cluster.client()?.keyspace(args.target.keyspace.name).get_and_set(&key, value);
     let GetAndSetResult { existed, previous, receipt, .. } =
         request.await.map_err(write_error_to_failure)?;
     if out == OutputFormat::Json {
-        let mut body = key_response_json(
-            &args.target.key,
-            previous.as_deref().map(value_json_field),
-            &receipt,
-        );
+        let mut body = key_response_json(&key, previous.as_deref().map(value_json_field), &receipt);
         body["existed"] = existed.into();
         return output::print_json(&body);
     }
@@ -377,23 +403,23 @@ async fn run_compare_and_set(
     args: CasArgs,
     out: OutputFormat,
 ) -> Result<()> {
+    let key = args.key.decode()?;
     let keyspace = cluster.client()?.keyspace(args.keyspace.name);
-    let request = keyspace.compare_and_set(&args.key, args.condition.into_condition());
+    let request = keyspace.compare_and_set(&key, args.condition.into_condition());
     let (change, summary) = match (args.delete, &args.new) {
         (false, Some(new)) => (request.put(read_value_from_arg_or_stdin(Some(new))?), "written"),
         _ => (request.delete(), "deleted"),
     };
-    let receipt =
-        change.await.map_err(|error| write_error_to_failure(add_current_value_to_error(error)))?;
-    print_receipt(
-        out,
-        summary,
-        &args.key,
-        &replace_node_ids_with_names(cluster, out, receipt).await,
-    )
+    let receipt = change.await.map_err(conditional_write_failure)?;
+    print_receipt(out, summary, &key, &replace_node_ids_with_names(cluster, out, receipt).await)
 }
 
-/// If `error` reports a failed compare-and-set condition, appends the key's current value to its
+/// Converts the error of a write that has a condition or bounds.
+pub(crate) fn conditional_write_failure(error: ClientError) -> Failure {
+    write_error_to_failure(add_current_value_to_error(error))
+}
+
+/// If `error` reports a failed condition, appends the key's current value to its
 /// message.
 fn add_current_value_to_error(mut error: ClientError) -> ClientError {
     if let ClientError::ConditionFailed { current: Some(current), message, .. } = &mut error
@@ -421,19 +447,15 @@ async fn increment(
     out: OutputFormat,
 ) -> Result<()> {
     let WriteArgs { level, w, sloppy, context } = args.write;
-    let request =
-        cluster.client()?.keyspace(args.target.keyspace.name).increment(&args.target.key, args.by);
-    let mut result = request
-        .level(level)
-        .w(w)
-        .sloppy(sloppy)
-        .context(context)
-        .await
-        .map_err(write_error_to_failure)?;
+    let key = args.target.key.decode()?;
+    let request = cluster.client()?.keyspace(args.target.keyspace.name).increment(&key, args.by);
+    let request = request.level(level).w(w).sloppy(sloppy).context(context);
+    let mut result =
+        request.min(args.min).max(args.max).await.map_err(conditional_write_failure)?;
     result.receipt = replace_node_ids_with_names(cluster, out, result.receipt).await;
     let value = Some(("value", result.total.to_string()));
     out.print_result(
-        || key_response_json(&args.target.key, value, &result.receipt),
+        || key_response_json(&key, value, &result.receipt),
         || format_receipt(&format!("incremented, new value {}", result.total), &result.receipt),
     )
 }
@@ -444,7 +466,8 @@ async fn update_set(
     out: OutputFormat,
 ) -> Result<()> {
     let WriteArgs { level, w, sloppy, context } = args.write;
-    let update = cluster.client()?.keyspace(args.target.keyspace.name).update_set(&args.target.key);
+    let key = args.target.key.decode()?;
+    let update = cluster.client()?.keyspace(args.target.keyspace.name).update_set(&key);
     let update = update.insert(args.add).remove(args.remove);
     let mut result = update
         .level(level)
@@ -455,7 +478,7 @@ async fn update_set(
         .map_err(write_error_to_failure)?;
     result.receipt = replace_node_ids_with_names(cluster, out, result.receipt).await;
     let json = || {
-        let mut body = key_response_json(&args.target.key, None, &result.receipt);
+        let mut body = key_response_json(&key, None, &result.receipt);
         body["size"] = result.size.into();
         body
     };
@@ -468,7 +491,7 @@ async fn update_set(
 ///
 /// Looking up the names requires a status request. If that request fails, the IDs are kept, because
 /// the user's operation has already succeeded.
-async fn replace_node_ids_with_names(
+pub(crate) async fn replace_node_ids_with_names(
     cluster: &ClusterEndpoints,
     out: OutputFormat,
     mut receipt: Receipt,
@@ -496,17 +519,18 @@ fn write_error_to_failure(error: ClientError) -> Failure {
 /// Writes the result of a read to the output file, or prints it as JSON or as raw bytes.
 fn print_value(
     args: &GetArgs,
+    key: &Key,
     out: OutputFormat,
     Found { bytes: value, elements, receipt, .. }: &Found,
 ) -> Result<()> {
     if let Some(file) = &args.out {
         let written = std::fs::write(file, value);
         written.map_err(Failure::with_action_context(format_args!("write {}", file.display())))?;
-        return print_receipt(out, "read", &args.target.key, receipt);
+        return print_receipt(out, "read", key, receipt);
     }
     if out == OutputFormat::Json {
         let text = elements.is_empty().then(|| value_json_field(value));
-        let mut body = key_response_json(&args.target.key, text, receipt);
+        let mut body = key_response_json(key, text, receipt);
         if !elements.is_empty() {
             body["elements"] = json!(elements);
         }
@@ -523,13 +547,13 @@ fn print_bytes(value: &[u8], raw: bool) -> Result<()> {
 
 /// Prints each sibling (one of a key's concurrently written values) on its own line, and explains
 /// on stderr how to resolve the conflict.
-fn print_siblings(args: &GetArgs, out: OutputFormat, found: &Found) -> Result<()> {
+fn print_siblings(args: &GetArgs, key: &Key, out: OutputFormat, found: &Found) -> Result<()> {
     if args.out.is_some() {
         let count = found.siblings.len();
         let message = format!(
-            "key {:?} has {count} siblings, but --out can write only one value; omit --out to \
+            "key {} has {count} siblings, but --out can write only one value; omit --out to \
              see all of them",
-            args.target.key
+            key.quoted()
         );
         return Err(Failure::from_message(message));
     }
@@ -539,7 +563,7 @@ fn print_siblings(args: &GetArgs, out: OutputFormat, found: &Found) -> Result<()
             let (name, text) = value_json_field(bytes);
             json!({ name: text })
         };
-        let mut body = key_response_json(&args.target.key, None, &found.receipt);
+        let mut body = key_response_json(key, None, &found.receipt);
         body["values"] = found.siblings.iter().map(value).collect();
         return output::print_json(&body);
     }

@@ -197,7 +197,7 @@ impl Importer {
             match result {
                 Ok(()) => {
                     self.backoff.reset();
-                    self.progress.record_key(row.key.len() + row.value.len());
+                    self.progress.record_key(row.key.as_bytes().len() + row.value.len());
                 }
                 Err(error) => {
                     self.has_unknown_writes |= error.outcome() == Outcome::Unknown;
@@ -245,7 +245,7 @@ async fn import_row(keyspace: &Keyspace, merge: &str, row: &Row) -> Result<(), C
     let invalid = |expected: &str| {
         ClientError::invalid_argument(
             "value",
-            format!("the imported value of {key:?} is not {expected}"),
+            format!("the imported value of {} is not {expected}", key.quoted()),
         )
     };
     let elements = || -> Result<Vec<String>, ClientError> {

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use coterie_core::types::Key;
 use coterie_node::config::units::{human_duration, human_size};
-use coterie_proto::v1;
+use coterie_proto::{select_key, v1};
 use serde_json::json;
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::Result;
+use crate::cli::key_arg::KeyArg;
 use crate::cli::output::{OutputFormat, columns};
 
 /// Maximum width, in characters, of the summary line at the top of the `coterie inspect` output. A
@@ -16,8 +18,8 @@ const MAX_SUMMARY_WIDTH: usize = 100;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct InspectArgs {
-    /// The key.
-    key: String,
+    #[command(flatten)]
+    key: KeyArg,
     /// Use this keyspace instead of the default keyspace.
     #[arg(short, long, value_name = "NAME")]
     keyspace: Option<String>,
@@ -29,14 +31,16 @@ pub(crate) async fn run(
     args: InspectArgs,
     out: OutputFormat,
 ) -> Result<()> {
-    let key = args.key;
+    let key_bytes = args.key.decode()?.to_bytes();
     let keyspace = args.keyspace.unwrap_or_default();
-    let response = cluster.call(v1::InspectRequest { key, keyspace }).await?;
+    let response =
+        cluster.call(v1::InspectRequest { key_bytes, keyspace, ..Default::default() }).await?;
     out.print_result(|| json!(response), || format_inspect_response(&response))
 }
 
 fn format_inspect_response(response: &v1::InspectResponse) -> String {
     let v1::InspectResponse { keyspace, key, mode, partition, summary, replicas, .. } = response;
+    let key = Key::new(select_key(key, &response.key_bytes)).quoted();
     let time = |ms| human_duration(Duration::from_millis(ms));
     let cell = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     let table = columns!(replicas, replica => "NODE" name, "ROLE" role, "STATE" state,
@@ -54,6 +58,6 @@ fn format_inspect_response(response: &v1::InspectResponse) -> String {
     let separator = if summary.len() > MAX_SUMMARY_WIDTH { ";\n" } else { "; " };
     let summary = summary.replace("; ", separator);
     let unit = if mode == "strong" { "shard" } else { "partition" };
-    let location = format!("key {key:?} in keyspace {keyspace} ({mode}), {unit} {partition}");
+    let location = format!("key {key} in keyspace {keyspace} ({mode}), {unit} {partition}");
     format!("{summary}\n{location}\n\n{table}\n{notes}")
 }

@@ -3,7 +3,7 @@
 use std::io::IsTerminal;
 use std::time::Duration;
 
-use coterie_node::config::units::{format_size, parse_size};
+use coterie_node::config::units::{format_duration, format_size, parse_duration, parse_size};
 use coterie_proto::v1;
 use serde_json::json;
 
@@ -29,7 +29,7 @@ pub(crate) enum KeyspaceCommand {
         #[arg(long, value_enum, default_value_t)]
         merge: MergeArg,
         /// Divide a strong keyspace into this many Raft groups, a power of two up to 1024. With 1,
-        /// a transaction can use any keys. Cannot be changed later [default: 16, or more on a large
+        /// all writes have one order. Cannot be changed later [default: 16, or more on a large
         /// cluster].
         #[arg(long, value_name = "COUNT")]
         shards: Option<u32>,
@@ -44,7 +44,7 @@ pub(crate) enum KeyspaceCommand {
     List,
     /// Show a keyspace's settings and consistency guarantee.
     Describe(NameArg),
-    /// Change a keyspace's N or rate limits, or R and W of a quorum keyspace.
+    /// Change a keyspace's N, rate limits or change feed, or R and W of a quorum keyspace.
     Alter {
         /// The keyspace name.
         name: String,
@@ -109,6 +109,20 @@ pub(crate) struct KeyspaceSettingArgs {
     /// Limit key and value bytes per second on each node, such as 10MiB. 0 means unlimited.
     #[arg(long = "limit-bytes", value_name = "SIZE", value_parser = parse_size)]
     bytes: Option<u64>,
+    /// Keep the changes of a strong keyspace on disk for this long, such as 24h, so that watches
+    /// can resume after restarts. 0s disables the change feed.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    feed_retention: Option<Duration>,
+    /// Limit the size of the change feed, such as 1GiB. Either flag enables the feed, with a
+    /// default of 24h or 1GiB for the other.
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    feed_max_size: Option<u64>,
+}
+
+impl KeyspaceSettingArgs {
+    fn feed_retention_ms(&self) -> Option<u64> {
+        self.feed_retention.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
+    }
 }
 
 /// Runs a `coterie keyspace` subcommand.
@@ -127,6 +141,8 @@ pub(crate) async fn run(
                 write_quorum: settings.w.unwrap_or(0),
                 limit_operations_per_second: settings.operations,
                 limit_bytes_per_second: settings.bytes,
+                feed_retention_ms: settings.feed_retention_ms(),
+                feed_max_bytes: settings.feed_max_size,
                 merge: value_name(&merge),
                 shards,
             };
@@ -155,6 +171,8 @@ pub(crate) async fn run(
                 write_quorum: settings.w.unwrap_or(0),
                 limit_operations_per_second: settings.operations,
                 limit_bytes_per_second: settings.bytes,
+                feed_retention_ms: settings.feed_retention_ms(),
+                feed_max_bytes: settings.feed_max_size,
             };
             let response = cluster.call(request).await?;
             if settings.n.is_some() && out == OutputFormat::Table {
@@ -300,15 +318,15 @@ pub(crate) fn format_shards(shards: Option<u32>) -> String {
 }
 
 /// Formats the NOTES column of `coterie keyspace list`. It shows `weak` if R + W <= N, the merge
-/// strategy if that is not the default, and any rate limits.
+/// strategy if that is not the default, and any rate limits and change feed.
 fn notes(keyspace: &v1::Keyspace) -> String {
     let weak = keyspace.weak.then(|| String::from("weak"));
-    weak.into_iter().chain(merge_and_limit_notes(keyspace)).collect::<Vec<_>>().join(", ")
+    weak.into_iter().chain(setting_notes(keyspace)).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns display notes for the keyspace's merge strategy (omitted if it is the default) and for
-/// its rate limits, if it has any.
-fn merge_and_limit_notes(keyspace: &v1::Keyspace) -> impl Iterator<Item = String> {
+/// its rate limits and change feed, if it has them.
+fn setting_notes(keyspace: &v1::Keyspace) -> impl Iterator<Item = String> {
     let merge =
         Some(keyspace.merge.clone()).filter(|strategy| !["", "lww"].contains(&strategy.as_str()));
     let operations = keyspace.limit_operations_per_second.map(|limit| format!("{limit} ops/s"));
@@ -316,14 +334,18 @@ fn merge_and_limit_notes(keyspace: &v1::Keyspace) -> impl Iterator<Item = String
     let limits: Vec<String> = operations.into_iter().chain(bytes).collect();
     let limits =
         (!limits.is_empty()).then(|| format!("limited to {} per node", limits.join(" and ")));
-    merge.into_iter().chain(limits)
+    let feed = keyspace.feed_retention_ms.zip(keyspace.feed_max_bytes).map(|(age_ms, bytes)| {
+        let age = format_duration(Duration::from_millis(age_ms));
+        format!("change feed of {age} or {}", format_size(bytes))
+    });
+    merge.into_iter().chain(limits).chain(feed)
 }
 
 fn format_keyspace_summary(keyspace: &v1::Keyspace) -> String {
     let v1::Keyspace { name, mode, replication_factor, read_quorum, write_quorum, .. } = keyspace;
     let text = format!("{name}: {mode}, N={replication_factor} R={read_quorum} W={write_quorum}");
     let shards = keyspace.shards.map(|shards| output::format_count(shards as usize, "shard"));
-    let parts = [text].into_iter().chain(shards).chain(merge_and_limit_notes(keyspace));
+    let parts = [text].into_iter().chain(shards).chain(setting_notes(keyspace));
     parts.collect::<Vec<_>>().join(", ")
 }
 
@@ -414,6 +436,8 @@ mod tests {
             "weak": true,
             "limit_operations_per_second": null,
             "limit_bytes_per_second": null,
+            "feed_retention_ms": null,
+            "feed_max_bytes": null,
         });
         assert_eq!(json!(sample_keyspace("k", "quorum", true)), expected);
     }

@@ -12,6 +12,7 @@ mod config_file;
 mod connection;
 mod credentials;
 mod data;
+mod delete_range;
 mod dev;
 mod engine;
 mod events;
@@ -20,6 +21,7 @@ mod groups;
 mod help;
 mod import;
 mod inspect;
+mod key_arg;
 mod keyboard;
 mod keyspace;
 mod lock;
@@ -29,6 +31,7 @@ mod man;
 mod membership;
 mod operator;
 mod output;
+mod range_args;
 #[cfg(test)]
 mod reference;
 mod repair;
@@ -38,6 +41,7 @@ mod serve;
 mod settings;
 mod signal;
 mod status;
+mod transact;
 mod watch;
 
 use std::ffi::{OsStr, OsString};
@@ -142,8 +146,12 @@ enum Command {
     Dev(dev::DevArgs),
     #[command(flatten)]
     Data(data::DataCommand),
-    /// List the keys of a keyspace, ordered by partition and then by key.
+    /// Apply several operations atomically. Requires a strong keyspace.
+    Transact(transact::TransactArgs),
+    /// List or count a range of keys, in key order.
     Scan(scan::ScanArgs),
+    /// Delete a range of keys.
+    DeleteRange(delete_range::DeleteRangeArgs),
     /// Stream the changes to a strong keyspace, one per line.
     Watch(watch::WatchArgs),
     /// Run a command while holding a lock in a strong keyspace, and exit with its exit code.
@@ -167,6 +175,9 @@ enum Command {
     Ring {
         /// Show the preference list of this key.
         key: Option<String>,
+        /// Decode the key from hexadecimal, such as ff00.
+        #[arg(long, requires = "key")]
+        hex_key: bool,
         /// Use this keyspace instead of the default keyspace.
         #[arg(short, long, value_name = "NAME", requires = "key")]
         keyspace: Option<String>,
@@ -466,10 +477,13 @@ fn run_client_command(client: &ClientArgs, command: Command) -> Result<()> {
     build_current_thread_runtime()?.block_on(async {
         let result = match command {
             Command::Data(command) => data::run(&cluster, command, out).await,
+            Command::Transact(args) => transact::run(&cluster, args, out).await,
             Command::Scan(args) => scan::run_scan(&cluster, args, out).await,
+            Command::DeleteRange(args) => delete_range::run(&cluster, args, out).await,
             Command::Watch(args) => watch::run_watch(&cluster, args, out).await,
             Command::Lock(args) => lock::run(&cluster, args).await,
-            Command::Ring { key, keyspace } => {
+            Command::Ring { key, hex_key, keyspace } => {
+                let key = key.map(|key| key_arg::decode_key(&key, hex_key)).transpose()?;
                 operator::show_ring(&cluster, key, keyspace, out).await
             }
             Command::Events(args) => events::run(&cluster, args, out).await,

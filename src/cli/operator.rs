@@ -1,7 +1,8 @@
 //! Operator commands that each query or act on one node: `ring`, `cluster members`, `cluster
 //! finalize`, `node drain` and `node resume`.
 
-use coterie_proto::v1;
+use coterie_core::types::Key;
+use coterie_proto::{select_key, v1};
 use serde_json::json;
 
 use crate::cli::connection::ClusterEndpoints;
@@ -95,7 +96,7 @@ pub(crate) fn has_name_or_id(member: &v1::Member, node: &str) -> bool {
 /// Shows partition ownership, or the preference list of `key`.
 pub(crate) async fn show_ring(
     cluster: &ClusterEndpoints,
-    key: Option<String>,
+    key: Option<Key>,
     keyspace: Option<String>,
     out: OutputFormat,
 ) -> Result<()> {
@@ -104,7 +105,9 @@ pub(crate) async fn show_ring(
         return out.print_result(|| json!(ring), || format_ring(&ring));
     };
     let keyspace = keyspace.unwrap_or_default();
-    let owners = cluster.call(v1::OwnersRequest { key, keyspace }).await?;
+    let owners = cluster
+        .call(v1::OwnersRequest { key_bytes: key.to_bytes(), keyspace, ..Default::default() })
+        .await?;
     out.print_result(|| json!(owners), || format_key_owners(&owners))
 }
 
@@ -184,7 +187,8 @@ fn format_ring(ring: &v1::RingResponse) -> String {
 
 /// Formats the output of `coterie ring KEY`.
 fn format_key_owners(owners: &v1::OwnersResponse) -> String {
-    let v1::OwnersResponse { key, token, partition, group, owners } = owners;
+    let v1::OwnersResponse { key, key_bytes, token, partition, group, owners } = owners;
+    let key = Key::new(select_key(key, key_bytes)).quoted();
     let location = match group {
         Some(group) => format!("shard {group}"),
         None => format!("partition {partition}"),
@@ -192,7 +196,7 @@ fn format_key_owners(owners: &v1::OwnersResponse) -> String {
     let mut rank = 0_u32;
     let owners = columns!(owners, owner => ">#" ({ rank += 1; rank }), "ROLE" role, "NAME" name,
         "ID" node_id, "STATE" state, "CLIENT ADDRESS" client_address);
-    format!("key {key:?}: token {token:016x}, {location}\n\n{owners}")
+    format!("key {key}: token {token:016x}, {location}\n\n{owners}")
 }
 
 /// Draws one bar of the `coterie ring` chart, scaled so that `max_partitions` fills [`BAR_WIDTH`]
@@ -284,8 +288,8 @@ mod tests {
             key: "k".into(),
             token: 255,
             partition: 7,
-            group: None,
             owners: vec![owner("a", "primary"), owner("b", "fallback")],
+            ..Default::default()
         });
         assert!(text.starts_with("key \"k\": token 00000000000000ff, partition 7\n"), "{text}");
         assert!(text.contains("1  primary   a") && text.contains("2  fallback  b"), "{text}");

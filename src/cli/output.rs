@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use comfy_table::{CellAlignment, Table, presets};
 use coterie_client::Receipt;
-use coterie_core::types::hex;
+use coterie_core::types::{Key, hex};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
@@ -151,12 +151,20 @@ pub(crate) fn value_json_field(value: &[u8]) -> (&'static str, String) {
     }
 }
 
+/// Like [`value_json_field`], for a key. The field is `key` or `key_hex`.
+pub(crate) fn key_json_field(key: &[u8]) -> (&'static str, String) {
+    match std::str::from_utf8(key) {
+        Ok(text) => ("key", text.to_owned()),
+        Err(_) => ("key_hex", hex(key)),
+    }
+}
+
 /// Prints the receipt for a request on `key`. A receipt is the node's report of how it served the
 /// request.
 pub(crate) fn print_receipt(
     out: OutputFormat,
     summary: &str,
-    key: &str,
+    key: &Key,
     receipt: &Receipt,
 ) -> Result<()> {
     out.print_result(|| key_response_json(key, None, receipt), || format_receipt(summary, receipt))
@@ -166,12 +174,13 @@ pub(crate) fn print_receipt(
 ///
 /// `value` is the name and contents of the JSON field that holds the key's value, if there is one.
 pub(crate) fn key_response_json(
-    key: &str,
+    key: &Key,
     value: Option<(&str, String)>,
     receipt: &Receipt,
 ) -> Value {
     let mut body = json!(receipt);
-    body["key"] = key.into();
+    let (name, text) = key_json_field(key.as_bytes());
+    body[name] = text.into();
     if let Some((name, text)) = value {
         body[name] = text.into();
     }
@@ -291,8 +300,14 @@ mod tests {
         let expiring = Receipt { expires_at_ms: Some(1_767_225_630_000), ..sample_receipt() };
         let text = format_receipt("written", &expiring);
         assert!(text.ends_with("for c, expires at 1767225630000 (Unix time in ms)"), "{text}");
-        assert_eq!(key_response_json("k", None, &expiring)["expires_at_ms"], 1_767_225_630_000_u64);
-        assert_eq!(key_response_json("k", None, &sample_receipt()).get("expires_at_ms"), None);
+        assert_eq!(
+            key_response_json(&Key::from("k"), None, &expiring)["expires_at_ms"],
+            1_767_225_630_000_u64
+        );
+        assert_eq!(
+            key_response_json(&Key::from("k"), None, &sample_receipt()).get("expires_at_ms"),
+            None
+        );
     }
 
     #[test]
@@ -302,8 +317,11 @@ mod tests {
         let text = format_receipt("written", &conflicting);
         assert!(text.contains(", replaced concurrent version 01-01, was replaced by"), "{text}");
         assert!(text.ends_with("was replaced by concurrent version 01-03"), "{text}");
-        assert_eq!(key_response_json("k", None, &conflicting)["unseen"], json!(["01-01", "01-03"]));
-        assert_eq!(key_response_json("k", None, &sample_receipt()).get("unseen"), None);
+        assert_eq!(
+            key_response_json(&Key::from("k"), None, &conflicting)["unseen"],
+            json!(["01-01", "01-03"])
+        );
+        assert_eq!(key_response_json(&Key::from("k"), None, &sample_receipt()).get("unseen"), None);
     }
 
     #[test]
@@ -313,20 +331,21 @@ mod tests {
         let strong = Receipt { version: "01-02".into(), consistency, leader, ..sample_receipt() };
         let text = format_receipt("written", &strong);
         assert_eq!(text, "written: version 01-02, linearizable, leader a");
-        let body = key_response_json("k", None, &strong);
+        let body = key_response_json(&Key::from("k"), None, &strong);
         assert_eq!((&body["consistency"], &body["leader"]), (&json!("linearizable"), &json!("a")));
-        assert_eq!(key_response_json("k", None, &sample_receipt()).get("leader"), None);
+        assert_eq!(key_response_json(&Key::from("k"), None, &sample_receipt()).get("leader"), None);
     }
 
     #[test]
     fn json_output_matches_http_api_response() {
-        let body = key_response_json("k", Some(value_json_field(b"v")), &sample_receipt());
+        let body =
+            key_response_json(&Key::from("k"), Some(value_json_field(b"v")), &sample_receipt());
         assert_eq!(body["key"], "k");
         assert_eq!(body["value"], "v");
         assert_eq!(body["version"], "01-02");
         assert_eq!(body["hinted"], json!(["c"]));
         assert_eq!(body["under_replicated"], false);
-        let empty = key_response_json("k", None, &Receipt::default());
+        let empty = key_response_json(&Key::from("k"), None, &Receipt::default());
         assert_eq!((&empty["version"], empty.get("value")), (&Value::Null, None));
     }
 

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::cli::output::value_json_field;
+use crate::cli::output::{key_json_field, value_json_field};
 
 /// Escapes backslashes and control characters, so that the text stays on one line and cannot
 /// control the terminal.
@@ -16,8 +16,11 @@ fn escape_control_chars(text: &str) -> String {
 }
 
 /// Formats a key, followed by a tab and its value if there is one.
-pub(super) fn format_row(key: &str, value: Option<&[u8]>) -> String {
-    let key = escape_control_chars(key);
+pub(super) fn format_row(key: &[u8], value: Option<&[u8]>) -> String {
+    let key = match key_json_field(key) {
+        ("key", text) => escape_control_chars(&text),
+        (_, digits) => format!("0x{digits}"),
+    };
     match value.map(value_json_field) {
         None => key,
         Some(("value", text)) => format!("{key}\t{}", escape_control_chars(&text)),
@@ -26,8 +29,9 @@ pub(super) fn format_row(key: &str, value: Option<&[u8]>) -> String {
 }
 
 /// Builds a JSON object with a key, its version and, if present, its value.
-pub(super) fn key_value_json(key: &str, version: &str, value: Option<&[u8]>) -> Value {
-    let mut body = json!({ "key": key, "version": version });
+pub(super) fn key_value_json(key: &[u8], version: &str, value: Option<&[u8]>) -> Value {
+    let (key_field, key) = key_json_field(key);
+    let mut body = json!({ key_field: key, "version": version });
     if let Some((name, text)) = value.map(value_json_field) {
         body[name] = text.into();
     }
@@ -40,7 +44,8 @@ mod tests {
 
     #[test]
     fn row_is_escaped_to_one_line() {
-        let text = |value| format_row("a\tb", value);
+        let text = |value| format_row(b"a\tb", value);
+        assert_eq!(format_row(b"\xff", None), "0xff");
         assert_eq!(text(None), "a\\tb");
         assert_eq!(text(Some(b"x\ny\\")), "a\\tb\tx\\ny\\\\");
         assert_eq!(text(Some(&[0xff, 1])), "a\\tb\t0xff01");

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use coterie_client::{Level, Row};
 use coterie_node::config::units::parse_duration;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::cli::bulk::{DEFAULT_RETRY_TIME, Progress, StallBackoff, is_back_pressure};
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::data::KeyspaceArg;
 use crate::cli::failure::{Failure, RequestKind, Result};
 use crate::cli::output::{self, OutputFormat};
+use crate::cli::range_args::{RangeArgs, RangeBounds};
 use crate::cli::row_format::{format_row, key_value_json};
 
 /// Maximum number of keys to fetch in one request.
@@ -29,6 +30,12 @@ pub(crate) struct ScanArgs {
     /// Print keys without their values.
     #[arg(long)]
     keys_only: bool,
+    /// List the keys in descending order. --start is still the lower bound.
+    #[arg(short, long)]
+    reverse: bool,
+    /// Print only the number of keys.
+    #[arg(long, conflicts_with = "keys_only")]
+    count: bool,
     /// Print one JSON object per line. Same as --output json.
     #[arg(long)]
     json: bool,
@@ -41,9 +48,8 @@ pub(crate) struct ScanArgs {
 pub(crate) struct ExportArgs {
     #[command(flatten)]
     keyspace: KeyspaceArg,
-    /// Include only keys with this prefix.
-    #[arg(short, long, default_value = "", hide_default_value = true)]
-    prefix: String,
+    #[command(flatten)]
+    range: RangeArgs,
     /// Resume from the cursor printed by an interrupted scan or export.
     #[arg(long, value_name = "CURSOR")]
     cursor: Option<String>,
@@ -55,7 +61,15 @@ pub(crate) struct ExportArgs {
 
 /// Runs `coterie export`, which prints the matching keys and their values as JSON Lines.
 pub(crate) async fn run_export(cluster: &ClusterEndpoints, filter: ExportArgs) -> Result<()> {
-    let args = ScanArgs { filter, limit: None, keys_only: false, json: true, level: None };
+    let args = ScanArgs {
+        filter,
+        limit: None,
+        keys_only: false,
+        reverse: false,
+        count: false,
+        json: true,
+        level: None,
+    };
     // Progress would be mixed with the rows if they were printed to the terminal too.
     let progress = (!stdout().is_terminal()).then(|| Progress::new("exported"));
     print_rows(cluster, args, OutputFormat::Json, progress).await
@@ -83,11 +97,18 @@ async fn print_rows(
     let mut backoff = StallBackoff::new(args.filter.retry_for);
     let mut conflicts = 0;
     let keyspace = cluster.client()?.keyspace(args.filter.keyspace.name);
+    let RangeBounds { prefix, start, end } = args.filter.range.decode()?;
+    let list = keyspace.list().reverse(args.reverse).keys_only(args.keys_only).level(args.level);
+    let list = list.prefix(prefix.as_bytes()).start(start.as_bytes()).end(end.as_bytes());
+    if args.count {
+        let count = list.cursor(cursor).limit(u32::try_from(remaining).unwrap_or(0)).count().await;
+        let count = count.map_err(|error| Failure::from_client_error(error, RequestKind::Read))?;
+        let count = count.min(remaining);
+        return out.print_result(|| json!({ "count": count }), || count.to_string());
+    }
     loop {
         let limit = u32::try_from(remaining).unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
-        let list =
-            keyspace.list().prefix(args.filter.prefix.as_str()).limit(limit).level(args.level);
-        let page = match list.keys_only(args.keys_only).cursor(cursor.clone()).await {
+        let page = match list.clone().limit(limit).cursor(cursor.clone()).await {
             Ok(page) => page,
             Err(error) if is_back_pressure(&error) && backoff.wait().await => {
                 progress.iter_mut().for_each(|progress| progress.show(Some(&error)));
@@ -107,13 +128,16 @@ async fn print_rows(
         conflicts += page.rows.iter().filter(|row| row.siblings > 1).count();
         let line = |row: &Row| match out {
             OutputFormat::Json => format!("{}\n", row_to_json(row)),
-            OutputFormat::Table => format!("{}\n", format_row(&row.key, row.value.as_deref())),
+            OutputFormat::Table => {
+                format!("{}\n", format_row(&row.key_bytes, row.value.as_deref()))
+            }
         };
         let lines: String = page.rows.iter().map(line).collect();
         let pipe_open = output::try_write_stdout(lines.as_bytes())?;
         if let Some(progress) = &mut progress {
             for row in &page.rows {
-                progress.record_key(row.key.len() + row.value.as_deref().map_or(0, <[u8]>::len));
+                progress
+                    .record_key(row.key_bytes.len() + row.value.as_deref().map_or(0, <[u8]>::len));
             }
             progress.show(None);
         }
@@ -133,7 +157,7 @@ async fn print_rows(
 
 /// Converts a listed row to a JSON object with the same fields as the HTTP API uses.
 fn row_to_json(row: &Row) -> Value {
-    let mut body = key_value_json(&row.key, &row.version, row.value.as_deref());
+    let mut body = key_value_json(&row.key_bytes, &row.version, row.value.as_deref());
     if row.siblings > 1 {
         body["siblings"] = row.siblings.into();
     }
@@ -150,13 +174,12 @@ fn row_to_json(row: &Row) -> Value {
 mod tests {
     use bytes::Bytes;
     use clap::Parser;
-    use serde_json::json;
 
     use super::*;
 
     fn sample_row(value: Option<&'static [u8]>) -> Row {
         let mut row = Row::default();
-        row.key = "a\tb".to_owned();
+        row.key_bytes = Bytes::from_static(b"a\tb");
         row.value = value.map(Bytes::from_static);
         row.version = "01-02".to_owned();
         row.siblings = 1;

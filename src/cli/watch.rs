@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{Failure, RequestKind, Result};
+use crate::cli::key_arg::decode_key;
 use crate::cli::output::{self, OutputFormat};
 use crate::cli::row_format::{format_row, key_value_json};
 use crate::cli::signal::StopSignals;
@@ -20,9 +21,15 @@ pub(crate) struct WatchArgs {
     /// Watch only keys with this prefix.
     #[arg(short, long)]
     prefix: Option<String>,
+    /// Decode the key or --prefix from hexadecimal, such as ff00.
+    #[arg(long)]
+    hex_key: bool,
     /// Resume from the token printed by an earlier watch.
     #[arg(long, value_name = "TOKEN")]
     from: Option<String>,
+    /// Print the current values first, and then their changes. Ignored with --from.
+    #[arg(long)]
+    snapshot: bool,
     /// Print one JSON object per line. Same as --output json.
     #[arg(long)]
     json: bool,
@@ -38,9 +45,12 @@ pub(crate) async fn run_watch(
     let mut signals = StopSignals::new()?;
     let mut watch = cluster.client()?.keyspace(args.keyspace).watch().resume_from(args.from);
     if let Some(key) = args.key {
-        watch = watch.key(key);
+        watch = watch.key(decode_key(&key, args.hex_key)?.as_bytes());
     } else if let Some(prefix) = args.prefix {
-        watch = watch.prefix(prefix);
+        watch = watch.prefix(decode_key(&prefix, args.hex_key)?.as_bytes());
+    }
+    if args.snapshot {
+        watch = watch.snapshot();
     }
     let started = tokio::select! { biased;
         _ = signals.recv() => return Ok(()),
@@ -86,15 +96,16 @@ fn print_resume_hint(stream: &WatchStream) {
 }
 
 /// Formats one line per event. JSON output ends with a progress line that contains the resume
-/// token.
+/// token, or with a `snapshot_complete` line that does.
 fn format_change_batch(changes: &ChangeBatch, out: OutputFormat) -> String {
-    let ChangeBatch { events, token, .. } = changes;
+    let ChangeBatch { events, token, completes_snapshot, .. } = changes;
     match out {
         OutputFormat::Table => {
             events.iter().map(|event| format!("{}\n", format_watch_event(event))).collect()
         }
         OutputFormat::Json => {
-            let progress = json!({ "event": "progress", "token": token });
+            let kind = if *completes_snapshot { "snapshot_complete" } else { "progress" };
+            let progress = json!({ "event": kind, "token": token });
             let lines = events.iter().map(watch_event_to_json).chain([progress]);
             lines.map(|line| format!("{line}\n")).collect()
         }
@@ -106,13 +117,19 @@ fn event_kind(event: &WatchEvent) -> &'static str {
 }
 
 fn format_watch_event(event: &WatchEvent) -> String {
-    format!("{}\t{}", event_kind(event), format_row(&event.key, event.value.as_deref()))
+    let kind = if event.is_expired { "expire" } else { event_kind(event) };
+    format!("{kind}\t{}", format_row(&event.key_bytes, event.value.as_deref()))
 }
 
 /// Converts a watch event to a JSON object with the same fields as the HTTP API uses.
 fn watch_event_to_json(event: &WatchEvent) -> Value {
-    let mut body = key_value_json(&event.key, &event.version, event.value.as_deref());
+    let mut body = key_value_json(&event.key_bytes, &event.version, event.value.as_deref());
     body["event"] = event_kind(event).into();
+    for (name, is_set) in [("expired", event.is_expired), ("snapshot", event.is_snapshot)] {
+        if is_set {
+            body[name] = true.into();
+        }
+    }
     body
 }
 
@@ -124,7 +141,7 @@ mod tests {
 
     fn sample_event(value: Option<&'static [u8]>) -> WatchEvent {
         let mut event = WatchEvent::default();
-        event.key = "a\tb".to_owned();
+        event.key_bytes = Bytes::from_static(b"a\tb");
         event.value = value.map(Bytes::from_static);
         event.version = "01-02".to_owned();
         event
@@ -142,6 +159,10 @@ mod tests {
         assert_eq!(format_watch_event(&sample_event(Some(b"v\nw"))), "put\ta\\tb\tv\\nw");
         assert_eq!(format_watch_event(&sample_event(Some(b"\xff"))), "put\ta\\tb\t0xff");
         assert_eq!(format_watch_event(&sample_event(None)), "delete\ta\\tb");
+        let mut expired = sample_event(None);
+        expired.is_expired = true;
+        assert_eq!(format_watch_event(&expired), "expire\ta\\tb");
+        assert_eq!(watch_event_to_json(&expired)["expired"], true);
     }
 
     #[test]

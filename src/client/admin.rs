@@ -1,6 +1,7 @@
 //! The client for the admin API.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_proto::v1;
@@ -155,7 +156,7 @@ impl Admin {
     }
 
     /// Creates a strong keyspace with a given number of shards, which must be a power of two up to
-    /// 1024. With one shard, a transaction can use any keys.
+    /// 1024. With one shard, all writes have one order.
     ///
     /// # Errors
     /// As for [`Admin::create_keyspace`], and if the number of shards is invalid.
@@ -178,6 +179,41 @@ impl Admin {
             ..Default::default()
         };
         self.send_create_request(request).await
+    }
+
+    /// Enables the change feed of a strong keyspace, or changes its limits. The feed keeps changes
+    /// on disk, so that a watch can resume after any restart. It deletes a change that is older
+    /// than `retention`, or that no longer fits in `max_bytes`. A `retention` of zero disables it.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`](crate::ClientError) if there is no such strong keyspace,
+    /// `max_bytes` is 0, the user lacks the permission, or the change cannot be confirmed in time.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use coterie_client::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// client.admin().set_feed("orders", Duration::from_secs(24 * 3600), 1 << 30).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn set_feed(
+        &self,
+        name: &str,
+        retention: Duration,
+        max_bytes: u64,
+    ) -> Result<v1::Keyspace> {
+        // Round up, so that a short retention does not disable the feed.
+        let retention_ms = retention.as_nanos().div_ceil(1_000_000);
+        let request = v1::AlterKeyspaceRequest {
+            name: name.to_owned(),
+            feed_retention_ms: Some(u64::try_from(retention_ms).unwrap_or(u64::MAX)),
+            feed_max_bytes: Some(max_bytes),
+            ..Default::default()
+        };
+        Ok(self.send(request).await?.keyspace.unwrap_or_default())
     }
 
     async fn send_create_request(

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use coterie_primitives::DEFAULT_KEYSPACE_NAME;
 use coterie_primitives::error_code::UNKNOWN_KEYSPACE;
-use coterie_primitives::placement::{PartitionCount, tagged_token_of};
+use coterie_primitives::placement::{PartitionCount, token_of};
 use coterie_proto::v1;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
@@ -410,8 +410,8 @@ pub(crate) struct KeyspaceInfo {
 
 impl KeyspaceInfo {
     /// Returns the shard of a key, or `None` in a quorum keyspace.
-    pub(crate) fn shard_of(&self, key: &str) -> Option<ShardId> {
-        let number = self.shards?.partition_for_token(tagged_token_of(key.as_bytes()));
+    pub(crate) fn shard_of(&self, key: &[u8]) -> Option<ShardId> {
+        let number = self.shards?.partition_for_token(token_of(key));
         Some(ShardId { keyspace: self.id, number })
     }
 }

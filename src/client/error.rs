@@ -55,7 +55,7 @@ pub enum ClientError {
     },
     /// A watch cannot resume, because the changes after its resume token are no longer retained,
     /// or because the token is from another cluster or from before a restore of the keyspace.
-    /// List the keys and start a new watch without a resume token.
+    /// Start a new watch with [`Watch::snapshot`](crate::Watch::snapshot) and no resume token.
     #[error("{message}")]
     WatchLost {
         /// A description of the missing changes.

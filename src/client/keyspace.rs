@@ -16,6 +16,8 @@ use crate::transport::Call;
 ///
 /// Cloning is cheap, and a handle can be used from many tasks concurrently.
 ///
+/// A key is any non-empty byte string, such as a `&str`, a `String` or a `Vec<u8>`.
+///
 /// Most methods return a request builder. Set its options, then `.await` it or call `send()`. If a
 /// write fails, [`ClientError::outcome`] reports whether it may have taken effect.
 #[derive(Clone, Debug)]
@@ -39,6 +41,13 @@ pub(crate) struct PendingCall<R> {
 }
 
 impl Keyspace {
+    /// Returns whether two keys of a strong keyspace are in the same shard.
+    pub(crate) async fn are_in_same_shard(&self, first: &str, second: &str) -> Result<bool> {
+        let deadline = self.core.deadline_from_timeout(None);
+        let info = self.core.lookup_keyspace(&self.name, deadline).await?;
+        Ok(info.shard_of(first.as_bytes()) == info.shard_of(second.as_bytes()))
+    }
+
     pub(crate) fn new(core: Arc<ClientCore>, name: String) -> Keyspace {
         Keyspace { core, name: name.into() }
     }
@@ -137,10 +146,31 @@ pub(crate) fn consistency_to_proto(consistency: Option<Consistency>) -> (v1::Con
 /// Generates a builder method that several request types share.
 macro_rules! call_option {
     (key) => {
-        fn for_key(keyspace: &Keyspace, key: impl Into<String>) -> Self {
+        fn for_key(keyspace: &Keyspace, key: impl AsRef<[u8]>) -> Self {
             let mut builder = Self::new(keyspace);
-            builder.call.request.key = key.into();
+            let fields = coterie_proto::KeyFields::new(key.as_ref());
+            builder.call.request.key = fields.key;
+            builder.call.request.key_bytes = fields.key_bytes;
             builder
+        }
+    };
+    (range) => {
+        /// Selects only the keys that start with `prefix`.
+        pub fn prefix(mut self, prefix: impl AsRef<[u8]>) -> Self {
+            self.call.request.prefix_bytes = bytes::Bytes::copy_from_slice(prefix.as_ref());
+            self
+        }
+
+        /// Selects only the keys from `start` on, including `start`.
+        pub fn start(mut self, start: impl AsRef<[u8]>) -> Self {
+            self.call.request.start_bytes = bytes::Bytes::copy_from_slice(start.as_ref());
+            self
+        }
+
+        /// Selects only the keys below `end`. An empty `end` sets no bound.
+        pub fn end(mut self, end: impl AsRef<[u8]>) -> Self {
+            self.call.request.end_bytes = bytes::Bytes::copy_from_slice(end.as_ref());
+            self
         }
     };
     (level) => {
@@ -259,8 +289,8 @@ macro_rules! builders {
 
             /// Sets the timeout of the call, including all retries and backoff.
             ///
-            /// For a list, it applies to each page. For a watch, it applies to establishing the
-            /// watch and to each reconnection.
+            /// For a list, it applies to each page, and for a range delete to each batch. For a
+            /// watch, it applies to establishing the watch and to each reconnection.
             pub fn timeout(mut self, timeout: std::time::Duration) -> Self {
                 self.call.timeout = Some(timeout);
                 self

@@ -101,7 +101,7 @@ impl Lease {
     ///
     /// # Errors
     /// Returns [`ClientError::ConditionFailed`] if the lease has expired, in which case nothing was
-    /// written.
+    /// written. Returns [`ClientError::Invalid`] if `key` is not in the lease's shard.
     ///
     /// If the put fails with an unknown outcome, call this method again. The value may have been
     /// written without being added to the lease's renewals, and would then expire before the lease
@@ -117,7 +117,14 @@ impl Lease {
     /// # }
     /// ```
     pub async fn put(&self, key: impl Into<String>, value: impl Into<Bytes>) -> Result<Receipt> {
-        self.state.run_lease_transaction(&LeaseWrite::Put(key.into(), value.into())).await
+        let key = key.into();
+        let LeaseState { keyspace, marker, .. } = &*self.state;
+        // A transaction across shards has no single version for the next renewal to check.
+        if !keyspace.are_in_same_shard(&key, marker).await? {
+            let problem = format!("{key:?} must have the same hash tag as the lease {marker:?}");
+            return Err(ClientError::invalid_argument("key", problem));
+        }
+        self.state.run_lease_transaction(&LeaseWrite::Put(key, value.into())).await
     }
 
     /// Returns whether the lease is still valid, according to the local clock and the last renewal.

@@ -30,7 +30,7 @@ impl Keyspace {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn get(&self, key: impl Into<String>) -> Get {
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Get {
         Get::for_key(self, key)
     }
 
@@ -51,12 +51,15 @@ impl Keyspace {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn exists(&self, key: impl Into<String>) -> Exists {
+    pub fn exists(&self, key: impl AsRef<[u8]>) -> Exists {
         Exists::for_key(self, key)
     }
 
-    /// Lists keys and their values. Await the builder for one page, or use [`List::pages`] to
-    /// iterate over all pages.
+    /// Lists keys and their values in key order. Await the builder for one page, use [`List::pages`]
+    /// to iterate over all pages, or use [`List::count`] to count the keys.
+    ///
+    /// A range whose keys all have the same hash tag is read from one partition or shard. Any other
+    /// range is merged from all of them, which costs more.
     ///
     /// # Errors
     /// Fails with a [`ClientError`] if the keyspace does not exist, or if too few replicas respond
@@ -67,8 +70,8 @@ impl Keyspace {
     /// ```no_run
     /// # use coterie_client::Keyspace;
     /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
-    /// let page = keyspace.list().prefix("sessions/").limit(10).await?;
-    /// for row in page.rows {
+    /// let newest = keyspace.list().prefix("orders/{ada}/").reverse(true).limit(10).await?;
+    /// for row in newest.rows {
     ///     println!("{}", row.key);
     /// }
     /// # Ok(())
@@ -91,7 +94,7 @@ builders! {
     /// A request to check whether a key has a value, returned by [`Keyspace::exists`].
     Exists(ExistsRequest key level r read_context consistency) => bool = |response| response.exists;
     /// A request to list keys, returned by [`Keyspace::list`].
-    List(ListRequest level r consistency) => Page;
+    List(ListRequest range level r consistency) => Page;
 }
 
 impl Get {
@@ -150,8 +153,7 @@ fn value_from_proto(response: v1::GetResponse) -> Value {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Page {
-    /// The rows, ordered by partition and then by key. A page may be short or empty even if more
-    /// pages follow.
+    /// The rows, in key order or in reverse. A page may be short or empty even if more pages follow.
     pub rows: Vec<Row>,
     /// The cursor for the next page, or `None` on the last page.
     pub cursor: Option<String>,
@@ -161,8 +163,10 @@ pub struct Page {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Row {
-    /// The key.
+    /// The key as text. Bytes that are not valid UTF-8 are replaced with U+FFFD.
     pub key: String,
+    /// The exact key.
+    pub key_bytes: Bytes,
     /// The value, or `None` if [`List::keys_only`] was set.
     pub value: Option<Bytes>,
     /// The version of the value.
@@ -177,9 +181,10 @@ pub struct Row {
 }
 
 impl List {
-    /// Lists only keys that start with `prefix`.
-    pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
-        self.call.request.prefix = prefix.into();
+    /// Sets whether to list the keys in descending order. [`start`](Self::start) is still the lower
+    /// bound.
+    pub fn reverse(mut self, reverse: bool) -> Self {
+        self.call.request.reverse = reverse;
         self
     }
 
@@ -209,6 +214,26 @@ impl List {
         let response = self.call.send_to_any_node().await?;
         let cursor = Some(response.cursor).filter(|cursor| !cursor.is_empty());
         Ok(Page { rows: response.rows.into_iter().map(row_from_proto).collect(), cursor })
+    }
+
+    /// Counts the keys, with as many requests as that takes. If a [`limit`](Self::limit) is set,
+    /// counting stops there. That limit may exceed 1000.
+    ///
+    /// # Errors
+    /// See [`Keyspace::list`].
+    pub async fn count(mut self) -> Result<u64, ClientError> {
+        self.call.request.count_only = true;
+        let limit = u64::from(self.call.request.limit);
+        let mut count = 0;
+        loop {
+            let response = self.call.clone().send_to_any_node().await?;
+            count += response.count;
+            if response.cursor.is_empty() || (limit > 0 && count >= limit) {
+                return Ok(count);
+            }
+            self.call.request.limit = limit.saturating_sub(count) as u32;
+            self.call.request.cursor = response.cursor;
+        }
     }
 
     /// Returns an iterator over all remaining pages. Each page may come from a different node, and
@@ -254,8 +279,10 @@ impl Pages {
 }
 
 fn row_from_proto(proto: v1::ListedRow) -> Row {
-    let v1::ListedRow { key, data, version, expires_at_ms, siblings, is_set } = proto;
+    let v1::ListedRow { key, key_bytes, data, version, expires_at_ms, siblings, is_set } = proto;
+    let key_bytes = if key_bytes.is_empty() { Bytes::from(key) } else { key_bytes };
+    let key = String::from_utf8_lossy(&key_bytes).into_owned();
     let value = data.map(Into::into);
     let siblings = siblings.unwrap_or(1);
-    Row { key, value, version, expires_at_ms, siblings, is_set }
+    Row { key, key_bytes, value, version, expires_at_ms, siblings, is_set }
 }

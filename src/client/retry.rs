@@ -13,7 +13,7 @@ use std::time::Duration;
 use coterie_primitives::backoff::BackoffPolicy;
 use coterie_primitives::error_code::{
     CONDITION_FAILED, OVERLOADED, SESSION_ACKNOWLEDGED, SESSION_REUSED, SESSION_UNKNOWN,
-    SESSION_WINDOW_EXCEEDED, UNKNOWN_KEYSPACE,
+    SESSION_WINDOW_EXCEEDED, TRANSACTION_CONFLICT, UNKNOWN_KEYSPACE,
 };
 use tonic::Code;
 
@@ -218,6 +218,7 @@ impl RetryState {
             SESSION_ACKNOWLEDGED | SESSION_REUSED | SESSION_WINDOW_EXCEEDED => {
                 return FailureKind::SessionInvalid;
             }
+            TRANSACTION_CONFLICT => return FailureKind::Transient,
             UNKNOWN_KEYSPACE if self.keyspace_exists => return FailureKind::Transient,
             _ => {}
         }

@@ -290,8 +290,8 @@ pub trait Call: Send + Sync + 'static {
     /// Returns the key that determines the shard to which the request is routed. For a
     /// transaction, this is the key of the first operation.
     #[doc(hidden)]
-    fn key(&self) -> &str {
-        ""
+    fn key(&self) -> &[u8] {
+        &[]
     }
 
     /// Attaches a session ID and sequence number, which let a strong keyspace deduplicate retries
@@ -339,13 +339,14 @@ macro_rules! part {
         const IS_STREAMING: bool = true;
     };
     (key) => {
-        fn key(&self) -> &str {
-            &self.key
+        fn key(&self) -> &[u8] {
+            coterie_proto::select_key(&self.key, &self.key_bytes)
         }
     };
     (operations) => {
-        fn key(&self) -> &str {
-            self.operations.first().map_or("", |operation| &operation.key)
+        fn key(&self) -> &[u8] {
+            let Some(first) = self.operations.first() else { return &[] };
+            coterie_proto::select_key(&first.key, &first.key_bytes)
         }
     };
     (session) => {

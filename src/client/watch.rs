@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_proto::v1;
 use coterie_proto::v1::watch_request::Selection;
 use coterie_proto::v1::watch_response::Kind;
+use coterie_proto::{text_or_bytes, v1};
 
 use crate::error::ClientError;
 use crate::keyspace::{Keyspace, builders};
@@ -69,30 +69,62 @@ pub struct ChangeBatch {
     pub events: Vec<WatchEvent>,
     /// A token for [`Watch::resume_from`], to resume after this batch.
     pub token: String,
+    /// Whether this batch completes the [snapshot](Watch::snapshot): the events so far add up to
+    /// the complete, current data.
+    pub completes_snapshot: bool,
 }
 
 /// A change to one key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WatchEvent {
-    /// The key.
+    /// The key as text. Bytes that are not valid UTF-8 are replaced with U+FFFD.
     pub key: String,
-    /// The new value, or `None` if the key was deleted.
+    /// The exact bytes of the key.
+    pub key_bytes: Bytes,
+    /// The new value, or `None` if the key was deleted or has expired.
     pub value: Option<Bytes>,
     /// The version of the change.
     pub version: String,
+    /// Whether the key was removed because its TTL expired.
+    pub is_expired: bool,
+    /// Whether the event is part of the initial [snapshot](Watch::snapshot).
+    pub is_snapshot: bool,
 }
 
 impl Watch {
     /// Watches only `key`.
-    pub fn key(mut self, key: impl Into<String>) -> Self {
-        self.call.request.selection = Some(Selection::Key(key.into()));
+    pub fn key(mut self, key: impl AsRef<[u8]>) -> Self {
+        let key = text_or_bytes(Bytes::copy_from_slice(key.as_ref()));
+        self.call.request.selection = Some(key.map_or_else(Selection::KeyBytes, Selection::Key));
         self
     }
 
     /// Watches only keys that start with `prefix`.
-    pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
-        self.call.request.selection = Some(Selection::Prefix(prefix.into()));
+    pub fn prefix(mut self, prefix: impl AsRef<[u8]>) -> Self {
+        let prefix = text_or_bytes(Bytes::copy_from_slice(prefix.as_ref()));
+        self.call.request.selection =
+            Some(prefix.map_or_else(Selection::PrefixBytes, Selection::Prefix));
+        self
+    }
+
+    /// Delivers the current values of the keys first, and then their changes without a gap. Has no
+    /// effect together with a resume token, which records how much of the snapshot is left.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace, saved: Option<String>) -> Result<(), Box<dyn std::error::Error>> {
+    /// // Starts with the existing orders on the first run, and resumes on later runs.
+    /// let mut watch = keyspace.watch().prefix("order:").snapshot().resume_from(saved).await?;
+    /// let batch = watch.next().await?;
+    /// println!("{} events; save {}", batch.events.len(), batch.token);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn snapshot(mut self) -> Self {
+        self.call.request.snapshot = true;
         self
     }
 
@@ -128,7 +160,7 @@ impl WatchStream {
     ///
     /// # Errors
     /// Returns [`ClientError::WatchLost`] if the changes after the current position are no longer
-    /// retained. List the keys and start a new watch in that case.
+    /// retained. Start a new watch with [`Watch::snapshot`] in that case.
     ///
     /// Other errors mean that no node could serve the watch in time. After such an error, call this
     /// method again to retry.
@@ -170,11 +202,12 @@ impl WatchStream {
     /// token.
     fn handle_response(&mut self, response: v1::WatchResponse) -> Result<ChangeBatch, ClientError> {
         let v1::WatchResponse { kind, token } = response;
+        let completes_snapshot = matches!(kind, Some(Kind::SnapshotComplete(_)));
         let events = match kind {
             Some(Kind::Lost(v1::WatchLost { reason, .. })) => {
                 self.stream = None;
                 let message = format!(
-                    "the watch cannot resume: {reason}; list the keys and start a new watch \
+                    "the watch cannot resume: {reason}; start a new watch with a snapshot and \
                      without a resume token"
                 );
                 return Err(ClientError::WatchLost { message });
@@ -182,13 +215,24 @@ impl WatchStream {
             Some(Kind::Changes(changes)) => {
                 changes.events.into_iter().map(event_from_proto).collect()
             }
-            Some(Kind::Created(_) | Kind::Progress(_)) | None => Vec::new(),
+            Some(Kind::Created(_) | Kind::Progress(_) | Kind::SnapshotComplete(_)) | None => {
+                Vec::new()
+            }
         };
         self.watch.call.request.from.clone_from(&token);
-        Ok(ChangeBatch { events, token })
+        Ok(ChangeBatch { events, token, completes_snapshot })
     }
 }
 
-fn event_from_proto(v1::WatchEvent { key, data, version }: v1::WatchEvent) -> WatchEvent {
-    WatchEvent { key, value: data.map(Into::into), version }
+fn event_from_proto(event: v1::WatchEvent) -> WatchEvent {
+    let v1::WatchEvent { key, key_bytes, data, version, expired, snapshot } = event;
+    let key_bytes = if key_bytes.is_empty() { Bytes::from(key) } else { key_bytes };
+    WatchEvent {
+        key: String::from_utf8_lossy(&key_bytes).into_owned(),
+        key_bytes,
+        value: data.map(Into::into),
+        version,
+        is_expired: expired,
+        is_snapshot: snapshot,
+    }
 }

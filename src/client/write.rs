@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_proto::v1;
 use coterie_proto::v1::condition::Expect;
 use coterie_proto::v1::operation::Action;
 use coterie_proto::v1::{OperationResult, Receipt};
+use coterie_proto::{KeyFields, v1};
 
 use crate::error::ClientError;
 use crate::keyspace::{Keyspace, builders};
@@ -33,7 +33,7 @@ impl Keyspace {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn put(&self, key: impl Into<String>, value: impl Into<Bytes>) -> Put {
+    pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Put {
         let mut put = Put::for_key(self, key);
         put.call.request.data = Some(v1::put_request::Data::ValueBytes(value.into()));
         put
@@ -54,7 +54,7 @@ impl Keyspace {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn delete(&self, key: impl Into<String>) -> Delete {
+    pub fn delete(&self, key: impl AsRef<[u8]>) -> Delete {
         Delete::for_key(self, key)
     }
 
@@ -75,7 +75,7 @@ impl Keyspace {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn append(&self, key: impl Into<String>, value: impl Into<Bytes>) -> Append {
+    pub fn append(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Append {
         let mut append = Append::for_key(self, key);
         append.call.request.data = Some(v1::append_request::Data::ValueBytes(value.into()));
         append
@@ -98,7 +98,7 @@ impl Keyspace {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn increment(&self, key: impl Into<String>, by: i64) -> Increment {
+    pub fn increment(&self, key: impl AsRef<[u8]>, by: i64) -> Increment {
         let mut increment = Increment::for_key(self, key);
         increment.call.request.by = Some(by);
         increment
@@ -123,7 +123,7 @@ impl Keyspace {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn update_set(&self, key: impl Into<String>) -> UpdateSet {
+    pub fn update_set(&self, key: impl AsRef<[u8]>) -> UpdateSet {
         UpdateSet::for_key(self, key)
     }
 
@@ -152,7 +152,7 @@ impl Keyspace {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn compare_and_set(&self, key: impl Into<String>, expect: Condition) -> CompareAndSet {
+    pub fn compare_and_set(&self, key: impl AsRef<[u8]>, expect: Condition) -> CompareAndSet {
         let mut write = ConditionalWrite::for_key(self, key);
         write.call.request.expect = Some(expect.into());
         CompareAndSet { write }
@@ -175,7 +175,7 @@ impl Keyspace {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn get_and_set(&self, key: impl Into<String>, value: impl Into<Bytes>) -> GetAndSet {
+    pub fn get_and_set(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> GetAndSet {
         let mut write = GetAndSet::for_key(self, key);
         write.call.request.data = Some(v1::get_and_set_request::Data::ValueBytes(value.into()));
         write
@@ -183,8 +183,8 @@ impl Keyspace {
 
     /// Starts a transaction, whose operations are applied atomically. Strong keyspaces only.
     ///
-    /// All keys must be in the same shard, so give them the same hash tag, as in
-    /// `cart:{42}:items` and `cart:{42}:total`.
+    /// A transaction across shards may have up to 100 keys, and is retried if it conflicts with
+    /// another. Put its most contended key first, because the shard of that key takes no locks.
     ///
     /// # Errors
     /// See [`Transaction::send`].
@@ -277,6 +277,15 @@ pub enum Condition {
     Version(String),
     /// The key has exactly this value.
     Value(Bytes),
+    /// The key's value is an integer below this number. In all comparisons, a missing key counts as
+    /// 0, and a value that is not an integer fails with the code `wrong_value`.
+    LessThan(i64),
+    /// The key's value is an integer below or equal to this number.
+    AtMost(i64),
+    /// The key's value is an integer above this number.
+    GreaterThan(i64),
+    /// The key's value is an integer above or equal to this number.
+    AtLeast(i64),
 }
 
 impl From<Condition> for v1::Condition {
@@ -286,6 +295,10 @@ impl From<Condition> for v1::Condition {
             Condition::Present => Expect::Present(true),
             Condition::Version(version) => Expect::Version(version),
             Condition::Value(value) => Expect::ValueBytes(value),
+            Condition::LessThan(number) => Expect::LessThan(number),
+            Condition::AtMost(number) => Expect::AtMost(number),
+            Condition::GreaterThan(number) => Expect::GreaterThan(number),
+            Condition::AtLeast(number) => Expect::AtLeast(number),
         };
         v1::Condition { expect: Some(expect) }
     }
@@ -305,6 +318,38 @@ impl Put {
     /// can also set a TTL. Strong keyspaces only.
     pub(crate) fn only_if(mut self, expect: Condition) -> Self {
         self.call.request.condition = Some(expect.into());
+        self
+    }
+}
+
+impl Increment {
+    /// Sets the lowest allowed total. Strong keyspaces only.
+    ///
+    /// If the total would be lower, nothing changes and the request fails with
+    /// [`ClientError::ConditionFailed`], which includes the current value. The shard evaluates the
+    /// bound when it applies the increment, so concurrent increments need no retries.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::{ClientError, Keyspace};
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// match keyspace.increment("stock:tea", -1).min(0).await {
+    ///     Ok(result) => println!("{} left", result.total),
+    ///     Err(ClientError::ConditionFailed { .. }) => println!("sold out"),
+    ///     Err(error) => return Err(error.into()),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn min(mut self, min: impl Into<Option<i64>>) -> Self {
+        self.call.request.min = min.into();
+        self
+    }
+
+    /// Sets the highest allowed total. See [`min`](Self::min).
+    pub fn max(mut self, max: impl Into<Option<i64>>) -> Self {
+        self.call.request.max = max.into();
         self
     }
 }
@@ -425,54 +470,77 @@ impl CompareAndSet {
     }
 }
 
+fn new_operation(key: &[u8], action: Action) -> v1::Operation {
+    let KeyFields { key, key_bytes } = KeyFields::new(key);
+    v1::Operation { key, key_bytes, action: Some(action), min: None, max: None }
+}
+
 impl Transaction {
     /// Sets the value of a key.
-    pub fn put(self, key: impl Into<String>, value: impl Into<Bytes>) -> Self {
+    pub fn put(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
         self.push_operation(key, Action::Put(value.into()))
     }
 
     /// Appends to the value of a key.
-    pub fn append(self, key: impl Into<String>, value: impl Into<Bytes>) -> Self {
+    pub fn append(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
         self.push_operation(key, Action::Append(value.into()))
     }
 
     /// Deletes a key.
-    pub fn delete(self, key: impl Into<String>) -> Self {
+    pub fn delete(self, key: impl AsRef<[u8]>) -> Self {
         self.push_operation(key, Action::Delete(true))
     }
 
     /// Adds a check that aborts the transaction unless `condition` holds for `key`. The check sees
     /// the effects of the preceding operations.
-    pub fn check(self, key: impl Into<String>, condition: Condition) -> Self {
+    pub fn check(self, key: impl AsRef<[u8]>, condition: Condition) -> Self {
         self.push_operation(key, Action::Check(condition.into()))
     }
 
     /// Adds an operation that reads a key. The value is returned in that operation's entry of
     /// [`TransactionResult::results`].
-    pub fn read(self, key: impl Into<String>) -> Self {
+    pub fn read(self, key: impl AsRef<[u8]>) -> Self {
         self.push_operation(key, Action::Read(true))
     }
 
     /// Adds an operation that deletes a key. The deleted value is returned in that operation's
     /// entry of [`TransactionResult::results`].
-    pub fn get_and_delete(self, key: impl Into<String>) -> Self {
+    pub fn get_and_delete(self, key: impl AsRef<[u8]>) -> Self {
         self.push_operation(key, Action::GetAndDelete(true))
     }
 
     /// Sets the value of a key and keeps its expiry time.
-    pub fn replace(self, key: impl Into<String>, value: impl Into<Bytes>) -> Self {
+    pub fn replace(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
         self.push_operation(key, Action::Replace(value.into()))
     }
 
     /// Adds `by` to an integer value. A missing value counts as 0.
-    pub fn increment(self, key: impl Into<String>, by: i64) -> Self {
+    pub fn increment(self, key: impl AsRef<[u8]>, by: i64) -> Self {
         self.push_operation(key, Action::Add(by))
+    }
+
+    /// Like [`increment`](Self::increment), but aborts the transaction with
+    /// [`ClientError::ConditionFailed`] if the result would be below `min` or above `max`.
+    pub fn bounded_increment(
+        mut self,
+        key: impl AsRef<[u8]>,
+        by: i64,
+        min: impl Into<Option<i64>>,
+        max: impl Into<Option<i64>>,
+    ) -> Self {
+        let add = new_operation(key.as_ref(), Action::Add(by));
+        self.call.request.operations.push(v1::Operation {
+            min: min.into(),
+            max: max.into(),
+            ..add
+        });
+        self
     }
 
     /// Adds elements to a set.
     pub fn insert<E: Into<String>>(
         self,
-        key: impl Into<String>,
+        key: impl AsRef<[u8]>,
         elements: impl IntoIterator<Item = E>,
     ) -> Self {
         let add = elements.into_iter().map(Into::into).collect();
@@ -482,7 +550,7 @@ impl Transaction {
     /// Removes elements from a set.
     pub fn remove<E: Into<String>>(
         self,
-        key: impl Into<String>,
+        key: impl AsRef<[u8]>,
         elements: impl IntoIterator<Item = E>,
     ) -> Self {
         let remove = elements.into_iter().map(Into::into).collect();
@@ -493,7 +561,7 @@ impl Transaction {
     /// longer expires.
     pub fn expires_at_ms(
         self,
-        key: impl Into<String>,
+        key: impl AsRef<[u8]>,
         expires_at_ms: impl Into<Option<u64>>,
     ) -> Self {
         self.push_operation(key, Action::ExpiresAtMs(expires_at_ms.into().unwrap_or_default()))
@@ -501,12 +569,12 @@ impl Transaction {
 
     /// Sets the TTL of a key, with millisecond precision. Unlike [`Transaction::expires_at_ms`], it
     /// does not depend on this machine's clock.
-    pub fn ttl(self, key: impl Into<String>, ttl: std::time::Duration) -> Self {
+    pub fn ttl(self, key: impl AsRef<[u8]>, ttl: std::time::Duration) -> Self {
         self.push_operation(key, Action::TtlMs(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)))
     }
 
-    fn push_operation(mut self, key: impl Into<String>, action: Action) -> Self {
-        self.call.request.operations.push(v1::Operation { key: key.into(), action: Some(action) });
+    fn push_operation(mut self, key: impl AsRef<[u8]>, action: Action) -> Self {
+        self.call.request.operations.push(new_operation(key.as_ref(), action));
         self
     }
 

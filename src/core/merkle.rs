@@ -1,9 +1,9 @@
 //! A Merkle tree over the rows of one partition of one keyspace: root → branches → buckets.
 //!
-//! A row's token is the hash of its key. The low bits of the token select the row's bucket, and the
-//! high bits select its partition. A bucket's hash is the [`Digest`] of its rows, and every inner
-//! hash is the XOR of its children, so only the buckets are stored. All trees have the same shape,
-//! so two nodes can compare them hash by hash.
+//! The hash of a row's whole key selects its bucket. Unlike the key's token, this hash ignores hash
+//! tags, so that the keys of one tag are spread over all buckets. A bucket's hash is the [`Digest`]
+//! of its rows, and every inner hash is the XOR of its children, so only the buckets are stored. All
+//! trees have the same shape, so two nodes can compare them hash by hash.
 //!
 //! The tree is maintained lazily. A write only sets a bit that marks its bucket as *stale*.
 //! Updating the hash would require the row that the write replaces, and reading that row would make
@@ -16,9 +16,10 @@
 //! marked before the refresh started. It may also see a change whose bucket is marked later, which
 //! only causes that bucket to be rehashed again.
 
+use coterie_primitives::placement::murmur3;
+
 use crate::digest::Digest;
 use crate::plant;
-use crate::ring::token_of;
 use crate::types::{Key, Version};
 
 /// The number of branches (children of the root) in a Merkle tree.
@@ -37,7 +38,7 @@ pub(crate) const BUCKETS: usize = BRANCHES * BUCKETS_PER_BRANCH;
 ///
 /// The bucket depends only on the hash of the key, so it is the same on every replica.
 pub fn bucket_for_key(key: &Key) -> u16 {
-    (token_of(key).0 % BUCKETS as u64) as u16
+    ((murmur3(key.as_bytes()) >> 64) % BUCKETS as u128) as u16
 }
 
 /// A set of bucket numbers, stored as a bitmap.

@@ -75,6 +75,9 @@ pub enum PlantedBug {
     /// Bug: when replicas' pages end at different keys, a listing continues after the highest of
     /// these keys instead of the lowest, and can skip rows.
     ListedBeyondComplete,
+    /// Bug: a range delete in one shard first lists its keys, and deletes only up to the last of
+    /// them. It can then delete half of a transaction that commits in between.
+    RangeDeleteEndsAtListedKey,
     /// Bug: in a siblings keyspace, a replica overwrites its row with the incoming row instead of
     /// merging the two.
     RowsReplacedWithoutMerge,
@@ -196,6 +199,14 @@ pub enum PlantedBug {
     /// Bug: a replica serves a watch even though it lacks some of the entries after the watch's
     /// position. Planted in the watch history.
     WatchGapIgnored,
+    /// Bug: the change feed has no row for an entry that only deletes keys.
+    FeedOmitsDeletes,
+    /// Bug: a replica serves a watch from its change feed without checking for missing rows.
+    FeedGapIgnored,
+    /// Bug: a Raft snapshot does not include the change feed.
+    FeedNotInSnapshot,
+    /// Bug: the initial snapshot of a watch includes values that were written after it started.
+    WatchSnapshotIncludesLaterWrites,
     /// Bug: a node treats a value as expired according to its own clock, without first advancing
     /// the Raft group's logical time.
     ExpiryByReaderClock,
@@ -218,11 +229,31 @@ pub enum PlantedBug {
     IncrementalBehindWatermark,
     /// Bug: a leader removes the tombstones that a backup has asked it to keep.
     BackupHoldIgnored,
+    /// Bug: a read does not wait for a prepared transaction that writes its key.
+    PreparedKeysReadable,
+    /// Bug: a write to a single shard ignores the locks of prepared transactions.
+    WritesIgnoreLocks,
+    /// Bug: a key that a prepared transaction has only read can be written.
+    SharedLocksIgnored,
+    /// Bug: a home shard commits a transaction that it has reported as cancelled.
+    TransactionFenceIgnored,
+    /// Bug: a home shard reports a committed transaction as cancelled to a recovering participant.
+    RecoveryIgnoresDecision,
+    /// Bug: a decision is removed before all participants have applied the transaction.
+    DecisionForgottenEarly,
+    /// Bug: a client's retry of a committed transaction across shards commits again.
+    TransactionRetryExecuted,
+    /// Bug: a replica does not load its prepared transactions after a restart or a snapshot.
+    PreparedTransactionsNotLoaded,
+    /// Bug: a backup copies each shard at its own time, and can contain part of a transaction.
+    BackupCutSkipped,
     /// Bug: a value keeps its old expiry when its TTL is extended.
     RenewalIgnored,
     /// Bug: an operation does not see the effects of earlier operations in the same command, so
     /// commands that a client pipelines can be reordered.
     EarlierOperationsInvisible,
+    /// Bug: the bounds of an increment are compared with the old value instead of the result.
+    BoundsCheckedBeforeAdding,
 }
 
 thread_local! {

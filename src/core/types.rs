@@ -185,8 +185,17 @@ impl KeyspaceId {
     /// applied. The ID is `u32::MAX - 1` because `u32::MAX` is reserved for the storage layer.
     pub const GROUP: KeyspaceId = KeyspaceId(u32::MAX - 1);
 
-    /// Internal keyspace that holds the client sessions of each Raft group, keyed by [`ClientId`].
-    pub const SESSIONS: KeyspaceId = KeyspaceId(u32::MAX - 2);
+    /// Internal keyspace that holds the client sessions of each Raft group, keyed by [`ClientId`],
+    /// and its state for [transactions across shards](crate::group::cross_shard).
+    pub const SESSIONS: KeyspaceId = KeyspaceId(u32::MAX - 3);
+
+    /// Internal keyspace that holds the change feed of each Raft group, keyed by [`LogIndex`].
+    pub const FEED: KeyspaceId = KeyspaceId(u32::MAX - 2);
+
+    /// Returns whether this is one of the internal keyspaces, which hold no user keys.
+    pub fn is_internal(self) -> bool {
+        self >= KeyspaceId::SESSIONS
+    }
 
     /// Builds an ID from a keyspace number and a merge strategy. `number` must be below 2^28.
     pub fn from_parts(number: u32, merge: MergeStrategy) -> KeyspaceId {
@@ -230,7 +239,7 @@ impl LogIndex {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Lsn(pub u64);
 
-/// A user key. The API requires UTF-8, but keys are treated as bytes internally.
+/// A user key, which may be any bytes. A key that is not UTF-8 is displayed in hexadecimal.
 ///
 /// Cloning a key never allocates, and a key never keeps the buffer that it was parsed from in
 /// memory. See [`SmallBytes`].
@@ -254,6 +263,18 @@ impl Key {
     pub fn to_bytes(&self) -> Bytes {
         Bytes::copy_from_slice(&self.0)
     }
+
+    /// Formats the key for a message: quoted and escaped if it is UTF-8, and otherwise as `0x`
+    /// followed by hexadecimal digits.
+    pub fn quoted(&self) -> String {
+        str::from_utf8(&self.0).map_or_else(|_| self.to_string(), |text| format!("{text:?}"))
+    }
+}
+
+impl AsRef<[u8]> for Key {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
 }
 
 impl From<&str> for Key {
@@ -276,13 +297,16 @@ impl From<Bytes> for Key {
 
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&String::from_utf8_lossy(&self.0))
+        match str::from_utf8(&self.0) {
+            Ok(text) => f.write_str(text),
+            Err(_) => write!(f, "0x{}", hex(&self.0)),
+        }
     }
 }
 
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Key({:?})", String::from_utf8_lossy(&self.0))
+        write!(f, "Key({})", self.quoted())
     }
 }
 

@@ -601,10 +601,9 @@ impl ClusterComponents {
     }
 }
 
-/// Rejects keys that no client could have written: empty or not UTF-8.
+/// Rejects the empty key, which no client could have written.
 fn validate_key(key: &Key) -> Result<(), RejectReason> {
-    let is_valid = !key.0.is_empty() && std::str::from_utf8(&key.0).is_ok();
-    if is_valid { Ok(()) } else { Err(RejectReason::Rejected(ReplicaRejection::Corrupt)) }
+    if key.0.is_empty() { Err(RejectReason::Rejected(ReplicaRejection::Corrupt)) } else { Ok(()) }
 }
 
 /// Extracts the record written by a CRDT update.

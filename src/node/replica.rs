@@ -233,11 +233,11 @@ impl LocalNode {
         }))
     }
 
-    /// Returns one page of a partition for a client listing. May block on the disk.
+    /// Returns one page of some partitions for a client listing. May block on the disk.
     pub(crate) fn list_partition_page(&self, list: &List) -> Result<ListPage, ReplicaRejection> {
         self.check_keyspace_is_known(list.keyspace)?;
         self.store
-            .list((list.keyspace, list.partition), &list.range)
+            .list(list.keyspace, &list.partitions, &list.range)
             .map_err(|error| self.rejection_for_store_error(&error))
     }
 

@@ -17,6 +17,7 @@ pub mod inspection;
 pub mod kv;
 pub mod listing;
 pub mod raft_admin;
+pub mod range_delete;
 pub mod repair;
 pub mod report;
 pub mod requests;
@@ -49,6 +50,7 @@ use self::inspection::InspectionService;
 use self::kv::KvService;
 use self::listing::ListingService;
 use self::raft_admin::RaftAdminService;
+use self::range_delete::RangeDeleteService;
 use self::repair::RepairService;
 use self::report::{ReportService, ReportSources};
 use self::requests::RequestService;
@@ -90,6 +92,7 @@ pub struct Node {
     ring: Arc<RingService>,
     inspection: Arc<InspectionService>,
     listing: Arc<ListingService>,
+    range_deletes: RangeDeleteService,
     kv: Arc<KvService>,
     draining: Arc<DrainService>,
     watches: Arc<WatchService>,
@@ -152,6 +155,7 @@ impl Node {
         let requests = Arc::new(RequestService::new(&shared, &access));
         let kv = Arc::new(KvService::new(&shared, &audit, &requests));
         let listing = Arc::new(ListingService::new(&shared, &access, &audit, &requests));
+        let range_deletes = RangeDeleteService::new(&shared, &audit, &requests, &listing);
         let watches = Arc::new(WatchService::new(&shared, &access, &audit, &requests));
         let inspection = Arc::new(InspectionService::new(&shared, &access, &audit, &requests));
         let draining = Arc::new(DrainService::new(&shared, &watches));
@@ -194,6 +198,7 @@ impl Node {
             ring,
             inspection,
             listing,
+            range_deletes,
             kv,
             draining,
             watches,
@@ -233,6 +238,11 @@ impl Node {
     /// Returns the service for listing keys.
     pub fn listing(&self) -> &ListingService {
         &self.listing
+    }
+
+    /// Returns the service for deleting ranges of keys.
+    pub fn range_deletes(&self) -> &RangeDeleteService {
+        &self.range_deletes
     }
 
     /// Returns the service for watches.

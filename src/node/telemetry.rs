@@ -130,10 +130,15 @@ metrics! {
     watches_waiting: IntGauge, "Watches waiting on a local Raft group, counted once per group";
     watch_events: Counter, "Events delivered to watches";
     watches_lost: Counter, "Watches ended because the history they needed was discarded";
+    transactions_committed: Counter, "Transactions across shards that this node coordinated and committed";
+    transactions_recovered: Counter, "Prepared transactions that this node finished for their coordinator";
+    transactions_prepared: IntGauge, "Prepared transactions in the shards that this node leads";
+    transaction_conflicts: Counter, "Attempts of writes that conflicted with a transaction across shards";
     sessions: IntGauge, "Client sessions in this node's replicas of strong keyspaces";
     session_bytes: IntGauge, "Estimated memory use of client sessions in bytes";
     watch_history_events: IntGauge, "Events in the watch history";
     watch_history_bytes: IntGauge, "Size of the watch history in bytes";
+    feed_bytes: IntGauge, "Size of the change feeds in this node's replicas in bytes";
     wal_commits: Counter, "WAL group commits";
     wal_records: Counter, "Records made durable by WAL group commits";
     wal_syncs: Counter, "fdatasync calls on the write-ahead log";

@@ -18,5 +18,7 @@ pub const SESSION_REUSED: &str = "session_reused";
 pub const SESSION_UNKNOWN: &str = "session_unknown";
 /// The write's sequence number is outside the [session window](crate::SESSION_WINDOW).
 pub const SESSION_WINDOW_EXCEEDED: &str = "session_window_exceeded";
+/// The request was cancelled because of a concurrent transaction across shards.
+pub const TRANSACTION_CONFLICT: &str = "transaction_conflict";
 /// The keyspace does not exist in the node's view of the cluster.
 pub const UNKNOWN_KEYSPACE: &str = "unknown_keyspace";

@@ -14,16 +14,11 @@ pub fn murmur3(bytes: &[u8]) -> u128 {
         .expect("invariant: reading a slice of bytes cannot fail")
 }
 
-/// Returns the ring position of a key, ignoring any hash tag: the upper 64 bits of its hash.
+/// Returns the ring position of a key: the upper 64 bits of the hash of its [hash tag](hash_tag), or
+/// of the entire key if it has none.
 #[inline]
 pub fn token_of(key: &[u8]) -> u64 {
-    (murmur3(key) >> 64) as u64
-}
-
-/// Returns the ring position of a key's [hash tag](hash_tag), or of the entire key if it has none.
-#[inline]
-pub fn tagged_token_of(key: &[u8]) -> u64 {
-    token_of(hash_tag(key).unwrap_or(key))
+    (murmur3(hash_tag(key).unwrap_or(key)) >> 64) as u64
 }
 
 /// Returns the hash tag of a key: the bytes between the first `{` and the next `}`, unless there
@@ -80,7 +75,8 @@ mod tests {
             ("}{42}", "42"),
         ];
         for (key, hashed) in cases {
-            assert_eq!(tagged_token_of(key.as_bytes()), token_of(hashed.as_bytes()), "{key}");
+            let expected = (murmur3(hashed.as_bytes()) >> 64) as u64;
+            assert_eq!(token_of(key.as_bytes()), expected, "{key}");
         }
     }
 }

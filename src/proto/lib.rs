@@ -31,10 +31,12 @@
 
 mod data;
 mod details;
+mod key;
 mod reports;
 
 pub use self::data::text_or_bytes;
 pub use self::details::{ERROR_DOMAIN, ErrorDetails, OUTCOME_METADATA_KEY};
+pub use self::key::{KeyFields, select_key};
 
 /// The public API: `kv.proto` and `admin.proto`.
 #[allow(missing_docs, unreachable_pub, clippy::all, rustdoc::all, reason = "generated code")]
@@ -71,6 +73,14 @@ pub const NOT_FOUND: &str = "not_found";
 /// Serializes an empty string as `null`.
 pub(crate) fn or_null<S: serde::Serializer>(text: &str, serializer: S) -> Result<S::Ok, S::Error> {
     if text.is_empty() { serializer.serialize_none() } else { serializer.serialize_some(text) }
+}
+
+/// Serializes bytes as hexadecimal digits.
+pub(crate) fn as_hex<S: serde::Serializer>(
+    bytes: &bytes::Bytes,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&format_args!("{bytes:x}"))
 }
 
 /// Returns true if a field has its default value.

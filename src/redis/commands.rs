@@ -23,14 +23,10 @@ pub(crate) fn to_upper(argument: &[u8]) -> String {
     String::from_utf8_lossy(argument).to_ascii_uppercase()
 }
 
-pub(crate) fn parse_key(argument: &Argument) -> Result<Key, RespValue> {
-    require_utf8(argument).cloned().map(Key)
-}
-
-/// Checks that a key or set member is valid UTF-8. Redis allows arbitrary bytes, but the gRPC and
-/// HTTP APIs could not represent such a key or member.
+/// Checks that a set member is valid UTF-8. Redis allows arbitrary bytes, but sets are stored as
+/// JSON arrays of strings.
 fn require_utf8(argument: &Argument) -> Result<&Argument, RespValue> {
-    let problem = "ERR keys and set members must be valid UTF-8";
+    let problem = "ERR set members must be valid UTF-8";
     std::str::from_utf8(argument).map_err(|_| RespValue::error(problem))?;
     Ok(argument)
 }
@@ -85,7 +81,7 @@ fn plan_single_key_action(
     action: Action,
     reply: impl Fn(&TxnOpResult) -> RespValue + Send + Sync + 'static,
 ) -> PlanOrReply {
-    Ok(CommandPlan::new(smallvec![(parse_key(&arguments[1])?, action)], reply).into())
+    Ok(CommandPlan::new(smallvec![(Key(arguments[1].clone()), action)], reply).into())
 }
 
 fn reply_whether_key_existed(result: &TxnOpResult) -> RespValue {
@@ -95,7 +91,7 @@ fn reply_whether_key_existed(result: &TxnOpResult) -> RespValue {
 /// Plans the commands `EXPIRE`, `PEXPIRE`, `EXPIREAT` and `PEXPIREAT`, which set a key's expiry.
 pub(crate) fn expire(arguments: &[Argument], now_ms: u64) -> PlanOrReply {
     let command = to_upper(&arguments[0]);
-    let name = parse_key(&arguments[1])?;
+    let name = Key(arguments[1].clone());
     let flags: Vec<String> = arguments[3..].iter().map(|flag| to_upper(flag)).collect();
     if let Some(other) = flags.iter().find(|flag| !EXPIRE_FLAGS.contains(&flag.as_str())) {
         return Err(RespValue::error(format!("ERR Unsupported option {other:.64}")));
@@ -151,7 +147,7 @@ pub(crate) fn ttl(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     let command = to_upper(&arguments[0]);
     let is_absolute = command.ends_with("TIME");
     let in_ms = command.starts_with('P');
-    let operations = smallvec![(parse_key(&arguments[1])?, Action::Read)];
+    let operations = smallvec![(Key(arguments[1].clone()), Action::Read)];
     let plan = CommandPlan::new(operations, move |current| match current.expires_at {
         _ if !current.existed => RespValue::Integer(-2),
         None => RespValue::Integer(-1),
@@ -165,7 +161,7 @@ pub(crate) fn ttl(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
 
 /// Plans the `PERSIST` command, which removes a key's expiry.
 pub(crate) fn persist(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
-    let name = parse_key(&arguments[1])?;
+    let name = Key(arguments[1].clone());
     let operations: KeyOperations = smallvec![(name.clone(), Action::SetExpiry(None))];
     // If the key has no expiry to remove, skip the write, so that watchers are not notified of a
     // change.
@@ -193,12 +189,9 @@ pub(crate) fn count_keys(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     let deletes = matches!(&*to_upper(&arguments[0]), "DEL" | "UNLINK");
     let action = if deletes { Action::Delete } else { Action::Read };
     let plan = |name: &Argument| {
-        Ok(CommandPlan::new(
-            smallvec![(parse_key(name)?, action.clone())],
-            reply_whether_key_existed,
-        ))
+        CommandPlan::new(smallvec![(Key(name.clone()), action.clone())], reply_whether_key_existed)
     };
-    let plans = arguments[1..].iter().map(plan).collect::<Result<_, RespValue>>()?;
+    let plans = arguments[1..].iter().map(plan).collect();
     let combine = |replies: &mut [RespValue]| {
         let number =
             |reply: &RespValue| if let RespValue::Integer(number) = reply { *number } else { 0 };
@@ -224,7 +217,7 @@ pub(crate) fn get(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
 
 /// Plans the `SET` command, with all of its options.
 pub(crate) fn set(arguments: &[Argument], now_ms: u64) -> PlanOrReply {
-    let name = parse_key(&arguments[1])?;
+    let name = Key(arguments[1].clone());
     let value = to_value(&arguments[2]);
     let mut expect = None;
     let mut expiry_option = None;
@@ -276,7 +269,7 @@ pub(crate) fn set(arguments: &[Argument], now_ms: u64) -> PlanOrReply {
 /// Plans the commands `SETEX` and `PSETEX`, which write a value with a TTL.
 pub(crate) fn setex(arguments: &[Argument], now_ms: u64) -> PlanOrReply {
     let command = to_upper(&arguments[0]);
-    let name = parse_key(&arguments[1])?;
+    let name = Key(arguments[1].clone());
     let unit = if command.starts_with('P') { "PX" } else { "EX" };
     let set_expiry = parse_expiry(&command.to_ascii_lowercase(), unit, &arguments[2], now_ms)?;
     let put = (name.clone(), Action::Put(to_value(&arguments[3])));
@@ -316,7 +309,7 @@ fn plan_get_then_apply_action(
     arguments: &[Argument],
     action: Result<Action, RespValue>,
 ) -> PlanOrReply {
-    let name = parse_key(&arguments[1])?;
+    let name = Key(arguments[1].clone());
     let target = name.clone();
     let then = move |current: &TxnOpResult| match string_reply(current) {
         // The command is `GETEX PERSIST`, but the key has no expiry to remove. Return the value
@@ -339,8 +332,8 @@ pub(crate) fn mget(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
         if current.is_set { RespValue::Null } else { string_reply(current) }
     };
     let plan =
-        |name: &Argument| Ok(CommandPlan::new(smallvec![(parse_key(name)?, Action::Read)], reply));
-    let plans = arguments[1..].iter().map(plan).collect::<Result<_, RespValue>>()?;
+        |name: &Argument| CommandPlan::new(smallvec![(Key(name.clone()), Action::Read)], reply);
+    let plans = arguments[1..].iter().map(plan).collect();
     let combine =
         |replies: &mut [RespValue]| RespValue::Array(replies.iter_mut().map(take).collect());
     Ok(PlannedCommand { plans, combine })
@@ -369,8 +362,8 @@ fn parse_put_pairs(command: &str, pairs: &[Argument]) -> Result<KeyOperations, R
     if !rest.is_empty() {
         return Err(RespValue::wrong_arity_error(command));
     }
-    let put = |[name, value]: &[Argument; 2]| Ok((parse_key(name)?, Action::Put(to_value(value))));
-    pairs.iter().map(put).collect()
+    let put = |[name, value]: &[Argument; 2]| (Key(name.clone()), Action::Put(to_value(value)));
+    Ok(pairs.iter().map(put).collect())
 }
 
 /// Plans the `APPEND` command, which appends bytes to a key's value.
@@ -425,7 +418,7 @@ pub(crate) fn incr(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
 /// Plans the `INCRBYFLOAT` command.
 pub(crate) fn incrbyfloat(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
     let not_a_float = || RespValue::error("ERR value is not a valid float");
-    let name = parse_key(&arguments[1])?;
+    let name = Key(arguments[1].clone());
     let by = parse_decimal(&arguments[2]).ok_or_else(not_a_float)?;
     let target = name.clone();
     let then = move |current: &TxnOpResult| {

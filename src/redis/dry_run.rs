@@ -12,9 +12,11 @@ use std::convert::Infallible;
 use coterie_core::group::WriteRejection;
 use coterie_core::group::command::{Action, TxnOp};
 use coterie_core::group::machine::dry_run_transaction;
+use coterie_core::group::range_delete::RangeBatch;
 use coterie_core::group::reply::{CommandReply, TxnOpResult};
 use coterie_core::group::row_source::RowSource;
 use coterie_core::group::stored::StoredValue;
+use coterie_core::listing::KeyRange;
 use coterie_core::types::{Key, KeyspaceId, Timestamp};
 
 use crate::plan::{CommandPlan, KeyOperations};
@@ -38,6 +40,15 @@ impl RowSource for DryRun {
         key: &Key,
     ) -> Result<Option<StoredValue>, Infallible> {
         Ok(self.local_values.get(key).cloned())
+    }
+
+    fn range_batch(
+        &self,
+        _keyspace: KeyspaceId,
+        keys: &KeyRange,
+    ) -> Result<RangeBatch, Infallible> {
+        let rows = keys.select(&self.local_values);
+        Ok(rows.map(|(key, stored)| (key.clone(), stored.clone())).collect())
     }
 }
 
@@ -86,6 +97,9 @@ impl DryRun {
         }
         match reply {
             CommandReply::Written { results, .. } => Ok(results.into_vec()),
+            CommandReply::RangeDeleted { .. } | CommandReply::CrossShard(_) => {
+                unreachable!("invariant: a dry run is a transaction")
+            }
             CommandReply::Rejected(rejection) => Err(rejection),
         }
     }

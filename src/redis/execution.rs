@@ -27,7 +27,7 @@ use coterie_core::group::reply::TxnOpResult;
 use coterie_core::group::stored::StoredValue;
 use coterie_core::group::value::ActionOutcome;
 use coterie_core::kv::error::KeyspaceFeature;
-use coterie_core::kv::{Operation, Reply, Request, RequestError, RequestOptions};
+use coterie_core::kv::{IntegerBounds, Operation, Reply, Request, RequestError, RequestOptions};
 use coterie_core::quorum::Outcome;
 use coterie_core::ring::Partitioning;
 use coterie_core::system::keyspace::Mode;
@@ -186,7 +186,7 @@ impl<'n> CommandExecutor<'n> {
                 index,
                 command,
                 stage,
-                partition: self.partitioning.partition_for_tagged_key(&plan.operations[0].0),
+                partition: self.partitioning.partition_for_key(&plan.operations[0].0),
                 reply: RespValue::Null,
                 read_revision: None,
             }));
@@ -203,8 +203,7 @@ impl<'n> CommandExecutor<'n> {
 
     /// Returns whether `plans` and the `watched` keys together access more than one partition.
     fn spans_partitions(&self, plans: &[ScheduledPlan<'_>], watched: &[(Key, Action)]) -> bool {
-        let watched =
-            watched.iter().map(|(key, _)| self.partitioning.partition_for_tagged_key(key));
+        let watched = watched.iter().map(|(key, _)| self.partitioning.partition_for_key(key));
         let mut partitions = plans.iter().map(|entry| entry.partition).chain(watched);
         let first = partitions.next();
         partitions.any(|partition| Some(partition) != first)
@@ -358,7 +357,7 @@ impl<'n> CommandExecutor<'n> {
                 Some(Operation::Put { value: value.clone(), ttl })
             }
             (Action::Add(by), []) if merge == MergeStrategy::Counter => {
-                Some(Operation::Increment { by: *by })
+                Some(Operation::Increment { by: *by, bounds: IntegerBounds::NONE })
             }
             (Action::UpdateSet(update), []) if merge == MergeStrategy::Set => {
                 Some(Operation::UpdateSet(update.clone()))

@@ -41,7 +41,7 @@ pub(crate) const UNKNOWN_OUTCOME: &str =
 
 /// Maps Coterie error codes to Redis error prefixes. Errors with any other code use the prefix
 /// `ERR`.
-const ERROR_PREFIXES: [(&str, &str); 8] = [
+const ERROR_PREFIXES: [(&str, &str); 9] = [
     ("unauthenticated", "NOAUTH"),
     ("permission_denied", "NOPERM"),
     // The prefix `LOADING` makes cluster-aware Redis clients retry on another node.
@@ -50,6 +50,7 @@ const ERROR_PREFIXES: [(&str, &str); 8] = [
     ("no_leader", "CLUSTERDOWN"),
     ("overloaded", "TRYAGAIN"),
     ("rate_limited", "TRYAGAIN"),
+    ("transaction_conflict", "TRYAGAIN"),
     ("disk_full", "OOM"),
 ];
 

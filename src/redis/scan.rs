@@ -11,7 +11,7 @@ use bytes::Bytes;
 use coterie_core::kv::RequestError;
 use coterie_core::listing::MAX_LIST_ROWS;
 use coterie_core::types::MergeStrategy;
-use coterie_node::service::listing::{KeyPage, ListRequest, ListedRow};
+use coterie_node::service::listing::{KeyBounds, KeyPage, ListRequest, ListedRow};
 use parking_lot::Mutex;
 
 use crate::arguments::{Argument, to_value};
@@ -105,8 +105,9 @@ pub(crate) async fn run_scan_command(
         )));
     }
     let start = prefix.len();
-    let request = ListRequest { prefix, limit, cursor, keys_only: true };
-    let KeyPage { mut rows, cursor } = list_key_page(executor, request).await?;
+    let bounds = KeyBounds::with_prefix(prefix);
+    let request = ListRequest { bounds, limit, cursor, keys_only: true, ..ListRequest::default() };
+    let KeyPage { mut rows, cursor, .. } = list_key_page(executor, request).await?;
     let is_set_keyspace = executor.keyspace.merge_strategy() == MergeStrategy::Set;
     rows.retain(|ListedRow { key, is_set, .. }| {
         let found = if *is_set || is_set_keyspace { "SET" } else { "STRING" };
@@ -118,7 +119,7 @@ pub(crate) async fn run_scan_command(
     Ok(RespValue::Array(vec![RespValue::bulk(next.to_string()), RespValue::Array(keys)]))
 }
 
-/// Executes the Redis `DBSIZE` command, which counts the keys of the selected keyspace by listing
+/// Executes the Redis `DBSIZE` command, which counts the keys of the selected keyspace by reading
 /// all of them.
 pub(crate) async fn run_dbsize_command(
     executor: &CommandExecutor<'_>,
@@ -127,11 +128,9 @@ pub(crate) async fn run_dbsize_command(
         let mut count = 0;
         let mut cursor = None;
         loop {
-            let limit = Some(MAX_LIST_ROWS);
-            let prefix = Bytes::new();
-            let request = ListRequest { prefix, limit, cursor, keys_only: true };
+            let request = ListRequest { cursor, count_only: true, ..ListRequest::default() };
             let page = list_key_page(executor, request).await?;
-            count += page.rows.len() as i64;
+            count += page.count as i64;
             cursor = page.cursor;
             if cursor.is_none() {
                 return Ok::<_, RespValue>(RespValue::Integer(count));

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use coterie_core::access::{Caller, RequiredAccess};
 use coterie_core::kv::RequestError;
+use coterie_core::types::Key;
 use coterie_net::budget::ByteReservation;
 use coterie_net::connections::ConnectionState;
 use coterie_node::frontend::admission::{
@@ -16,7 +17,7 @@ use coterie_node::service::Node;
 use parking_lot::Mutex;
 
 use crate::arguments::{Argument, CommandArguments, memory_usage, to_value};
-use crate::commands::{parse_key, to_upper};
+use crate::commands::to_upper;
 use crate::execution::CommandExecutor;
 use crate::plan::{CommandPlan, KeyOperations, PlanCommandFn, PlanOrReply};
 use crate::reply::{OK, RespValue};
@@ -473,7 +474,7 @@ impl RedisSession {
         let executor = self.executor().await?;
         let mut watched = KeyOperations::new();
         for name in names {
-            let key = parse_key(name)?;
+            let key = Key(name.clone());
             // Skip keys that are already watched, so that each key has only one condition. When
             // `EXEC` checks a key's condition, it may write a tombstone for that key. A second
             // condition on the same key would mistake that tombstone for a change and abort the

@@ -14,6 +14,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::Page;
 use coterie_core::sealing::{NONCE_BYTES, SecretKey, TAG_BYTES};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, random_bytes};
@@ -137,13 +138,14 @@ impl Engine for EncryptedEngine {
         Ok(stored.map(|stored| self.decrypt_stored_value(location.0, key, stored)))
     }
 
-    fn scan(
+    fn scan_range(
         &self,
         location: KeyspacePartition,
-        after: Option<&Key>,
+        keys: &KeyRange,
+        direction: Direction,
         max_rows: usize,
     ) -> Result<Page<Bytes>, EngineError> {
-        let mut page = self.engine.scan(location, after, max_rows)?;
+        let mut page = self.engine.scan_range(location, keys, direction, max_rows)?;
         for (key, value) in &mut page.rows {
             *value = self.decrypt_stored_value(location.0, key, std::mem::take(value));
         }

@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::Page;
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 
@@ -142,6 +143,18 @@ pub trait Engine: Send + Sync {
         &self,
         location: KeyspacePartition,
         after: Option<&Key>,
+        max_rows: usize,
+    ) -> Result<Page<Bytes>, EngineError> {
+        self.scan_range(location, &KeyRange::above(after), Direction::Forward, max_rows)
+    }
+
+    /// Returns the first `max_rows` rows of a partition that are in the range `keys`, in the order
+    /// of `direction`. A `max_rows` of 0 is treated as 1.
+    fn scan_range(
+        &self,
+        location: KeyspacePartition,
+        keys: &KeyRange,
+        direction: Direction,
         max_rows: usize,
     ) -> Result<Page<Bytes>, EngineError>;
 

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::Page;
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId, Record};
 use parking_lot::{Mutex, RwLock};
@@ -145,15 +146,18 @@ impl Engine for MemoryEngine {
         self.is_dirty()
     }
 
-    fn scan(
+    fn scan_range(
         &self,
         location: KeyspacePartition,
-        after: Option<&Key>,
+        keys: &KeyRange,
+        direction: Direction,
         max_rows: usize,
     ) -> Result<Page<Bytes>, EngineError> {
         let image = self.image.read();
         let rows = image.partition_rows(location);
-        Ok(rows.map_or_else(Page::default, |rows| Page::from_map(rows, after, max_rows.max(1))))
+        Ok(rows.map_or_else(Page::default, |rows| {
+            Page::from_map(rows, keys, direction, max_rows.max(1))
+        }))
     }
 
     fn delete_partition(

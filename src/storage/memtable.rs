@@ -17,6 +17,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::Page;
 use coterie_core::types::{
     Key, KeyspaceId, KeyspacePartition, Lsn, Moment, PartitionId, Record, Row, Timestamp, Version,
@@ -164,13 +165,14 @@ impl Memtable {
     pub(crate) fn scan_page(
         &self,
         location: KeyspacePartition,
-        after: Option<&Key>,
+        keys: &KeyRange,
+        direction: Direction,
         max_rows: usize,
     ) -> Page<Record> {
         let stripe = self.lock_stripe_for(location.1).read();
         stripe
             .get(&location)
-            .map_or_else(Page::default, |rows| Page::from_map(rows, after, max_rows))
+            .map_or_else(Page::default, |rows| Page::from_map(rows, keys, direction, max_rows))
     }
 
     /// Returns the keyspaces that have rows for `partition` in this memtable.
@@ -409,8 +411,9 @@ mod tests {
         rows.push((PartitionId(PARTITION.0 + 64), other_partition_row));
         insert_rows(&memtable, 1, rows);
         let location = (KEYSPACE, PARTITION);
-        let first = memtable.scan_page(location, None, 3);
-        let second = memtable.scan_page(location, Some(&first.rows[2].0), 3);
+        let first = memtable.scan_page(location, &KeyRange::default(), Direction::Forward, 3);
+        let rest = KeyRange::above(Some(&first.rows[2].0));
+        let second = memtable.scan_page(location, &rest, Direction::Forward, 3);
         let keys = |page: &Page<Record>| -> String {
             page.rows.iter().map(|(key, _)| key.to_string()).collect()
         };

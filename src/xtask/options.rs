@@ -24,9 +24,10 @@ Commands:
   seeds    Print the seeds that are derived from the current commit, as environment variables
 
 Benchmarks, which have their own options (see `cargo xtask compare --help`):
-  compare   Compare Coterie with etcd and Valkey, and write the tables and charts
-  counters  Count the work that the nodes do per operation
-  size      Measure how one node scales with the amount of data
+  compare       Compare Coterie with etcd and Valkey, and write the tables and charts
+  counters      Count the work that the nodes do per operation
+  size          Measure how one node scales with the amount of data
+  transactions  Measure contended updates and transactions across shards
 
 Options:
       --list            List the selected steps and their groups without running them

@@ -134,6 +134,12 @@ pub(crate) const STEPS: &[Step] = &[
         build_binary()?;
         run_script("rust-client.sh")
     }),
+    Step::new("integration", "python-client", "Test the Python client and the shop", || {
+        run_script("install.sh venv")?;
+        build_binary()?;
+        run_script("python-client.sh")
+    })
+    .skip_if(|| needs_debian_tool("python3", "needs python3")),
     Step::new(
         "integration",
         "deployment",

@@ -7,7 +7,7 @@ use tonic::{Code, Status};
 
 fn batch_put_text_item(key: &str, value: &str) -> v1::BatchPutItem {
     let data = Some(batch_put_item::Data::Value(value.to_owned()));
-    v1::BatchPutItem { key: key.to_owned(), data, ttl_ms: None }
+    v1::BatchPutItem { key: key.to_owned(), data, ..Default::default() }
 }
 
 fn batch_put(
@@ -47,7 +47,7 @@ fn batch_results_are_in_item_order_with_receipts() {
 fn invalid_batch_item_does_not_affect_other_items() {
     let cluster = Cluster::start(1);
     let grpc = cluster.nodes[0].grpc_clients();
-    let absent = v1::BatchPutItem { key: "b".to_owned(), data: None, ttl_ms: None };
+    let absent = v1::BatchPutItem { key: "b".to_owned(), data: None, ..Default::default() };
     let big = batch_put_text_item("c", &"x".repeat((1 << 20) + 1));
     let results = batch_put(
         &grpc,

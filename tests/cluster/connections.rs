@@ -107,7 +107,11 @@ fn start_strong_cluster_with_small_memory_budget(byte: u8) -> Cluster {
 fn response_over_memory_budget_is_rejected_with_the_limit_name() {
     let cluster = start_strong_cluster_with_small_memory_budget(b'x');
     let grpc = cluster.nodes[0].grpc_clients();
-    let read = Operation { key: "k".to_owned(), action: Some(operation::Action::Read(true)) };
+    let read = Operation {
+        key: "k".to_owned(),
+        action: Some(operation::Action::Read(true)),
+        ..Default::default()
+    };
     let request =
         TransactRequest { keyspace: "s".to_owned(), operations: vec![read; 3], session: None };
     let rejected = grpc

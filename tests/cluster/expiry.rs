@@ -106,7 +106,7 @@ fn batch_items_have_separate_ttls() {
     let grpc = cluster.nodes[0].grpc_clients();
     let item = |key: &str, ttl_ms| {
         let data = Some(batch_put_item::Data::Value("v".to_owned()));
-        v1::BatchPutItem { key: key.to_owned(), data, ttl_ms }
+        v1::BatchPutItem { key: key.to_owned(), data, ttl_ms, ..Default::default() }
     };
     let items = vec![
         item("a", Some(LONG_TTL_MS)),

@@ -20,7 +20,7 @@ const ERROR_CASES: [ErrorCase; 25] = [
     ("GET", "/kvetch", "", 404, "unknown_path", "/kvetch"),
     ("GET", "/kv/", "", 400, "invalid_argument", "key: must not be empty"),
     ("GET", "/kv", "", 400, "invalid_argument", "key: must not be empty"),
-    ("GET", "/kv/%ff", "", 400, "invalid_argument", "not valid UTF-8"),
+    ("GET", "/v1/%ff/k", "", 400, "invalid_argument", "not valid UTF-8"),
     ("GET", "/kv/100%", "", 400, "invalid_argument", "invalid percent-encoding"),
     ("GET", "/kv/k?w=1", "", 400, "invalid_argument", "a read accepts r, level, timeout"),
     ("GET", "/kv/k?r=0", "", 400, "invalid_argument", "r: invalid replica count \"0\""),

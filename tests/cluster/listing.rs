@@ -1,5 +1,5 @@
-//! Tests of listing keys over HTTP, gRPC, the CLI and the Rust client, in both keyspace modes and
-//! with a node down.
+//! Tests of listing, counting and deleting ranges over HTTP, gRPC, the CLI and the Rust client,
+//! in both keyspace modes and with a node down.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,8 +8,10 @@ use coterie_proto::v1::{self, batch_put_item};
 use coterie_test_support::harness::{
     Cluster, GrpcClients, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 use tonic::{Code, Status};
+
+use crate::backups::{run_expecting_failure, run_expecting_success};
 
 /// The number of keys with the prefix `user:`.
 const USER_KEYS: usize = 2000;
@@ -25,7 +27,7 @@ fn put_keys_in_batches(grpc: &GrpcClients, keyspace: &str, keys: &[String]) {
         let item = |key: &String| v1::BatchPutItem {
             key: key.clone(),
             data: Some(batch_put_item::Data::Value(format!("value of {key}"))),
-            ttl_ms: None,
+            ..Default::default()
         };
         let items = keys.iter().map(item).collect();
         let keyspace = keyspace.to_owned();
@@ -79,14 +81,15 @@ fn fetch_pages_from(
     }
 }
 
-/// Returns the keys of `rows`, asserting that none is listed twice.
-fn assert_unique_and_collect_keys<'r>(
+/// Returns the keys of `rows`, asserting that they are in strictly ascending order.
+fn assert_sorted_and_collect_keys<'r>(
     rows: impl IntoIterator<Item = &'r Value>,
 ) -> BTreeSet<String> {
     let mut keys = BTreeSet::new();
     for row in rows {
         let key = row["key"].as_str().expect("a key").to_owned();
-        assert!(keys.insert(key), "{row} is listed twice");
+        assert!(keys.last().is_none_or(|last| *last < key), "{row} follows {:?}", keys.last());
+        keys.insert(key);
     }
     keys
 }
@@ -100,7 +103,9 @@ fn every_live_key_is_listed_once() {
     check_cli_listing(&cluster, &expected);
     check_client_listing(&cluster, &expected);
     check_invalid_list_requests_are_rejected(&cluster);
+    check_ranges(&cluster, "default", &expected);
     check_listing_with_node_down(&mut cluster, &expected);
+    check_range_deletes(&cluster, "default", &expected);
 }
 
 fn check_http_listing(cluster: &Cluster, expected: &BTreeSet<String>) {
@@ -108,19 +113,19 @@ fn check_http_listing(cluster: &Cluster, expected: &BTreeSet<String>) {
     let listed = fetch_pages(&nodes, "default", "prefix=user:&limit=333");
     assert!(listed.iter().all(|page| page.len() <= 333), "a page exceeds the requested limit");
     let rows = listed.iter().flatten();
-    assert_eq!(&assert_unique_and_collect_keys(rows.clone()), expected);
+    assert_eq!(&assert_sorted_and_collect_keys(rows.clone()), expected);
     for row in rows {
         let key = row["key"].as_str().expect("a key");
         assert_eq!(row["value"], format!("value of {key}"));
         assert_ne!(row["version"], Value::Null);
     }
     let all = fetch_pages(&nodes, "default", "keys_only=true&limit=1000");
-    let keys = assert_unique_and_collect_keys(all.iter().flatten());
+    let keys = assert_sorted_and_collect_keys(all.iter().flatten());
     assert_eq!(keys.len(), expected.len() + OTHER_KEYS);
     assert!(all.iter().flatten().all(|row| row.get("value").is_none()));
     let one = fetch_pages(&nodes, "default", &format!("prefix={}", user_key(1)));
     assert_eq!(
-        assert_unique_and_collect_keys(one.iter().flatten()),
+        assert_sorted_and_collect_keys(one.iter().flatten()),
         BTreeSet::from([user_key(1)]),
         "a key equal to the prefix must be listed"
     );
@@ -183,7 +188,7 @@ fn check_cli_listing(cluster: &Cluster, expected: &BTreeSet<String>) {
         run_coterie_cli(node, &["scan", "-p", "user:", "--limit", "1500", "--json"]);
     let rows: Vec<Value> =
         out.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
-    assert_eq!((code, assert_unique_and_collect_keys(&rows).len()), (0, 1500));
+    assert_eq!((code, assert_sorted_and_collect_keys(&rows).len()), (0, 1500));
     let (code, out, _) = run_coterie_cli(node, &["scan", "-p", &user_key(11)]);
     assert_eq!((code, out), (0, format!("{0}\tvalue of {0}\n", user_key(11))));
     let (code, _, error) = run_coterie_cli(node, &["scan", "-k", "nowhere"]);
@@ -206,6 +211,93 @@ fn check_client_listing(cluster: &Cluster, expected: &BTreeSet<String>) {
     assert_eq!(&listed, expected);
 }
 
+/// Checks bounds, reverse order and counts through every interface.
+fn check_ranges(cluster: &Cluster, keyspace: &str, expected: &BTreeSet<String>) {
+    let node = &cluster.nodes[0];
+    let start = user_key(95);
+    let end = user_key(1234);
+    let descending: Vec<&String> = expected.range(start.clone()..end.clone()).rev().collect();
+
+    let query = format!("start={start}&end={end}&reverse=true&limit=400");
+    let rows = fetch_pages(&[node], keyspace, &query).concat();
+    assert!(rows.iter().map(|row| row["key"].as_str().expect("a key")).eq(descending.clone()));
+    let counted = node.get(&format!("/v1/{keyspace}?prefix=user:&count_only=true&limit=7"));
+    let counted = counted.expect_status(200).json();
+    assert_eq!((&counted["count"], &counted["rows"]), (&json!(7), &json!([])));
+
+    let grpc = node.grpc_clients();
+    let request = v1::ListRequest {
+        keyspace: keyspace.to_owned(),
+        start: start.clone(),
+        end_bytes: end.clone().into(),
+        count_only: true,
+        ..v1::ListRequest::default()
+    };
+    let pages = list_over_grpc(&grpc, request.clone()).expect("a stream");
+    assert_eq!(pages.iter().map(|page| page.count).sum::<u64>(), descending.len() as u64);
+    let both_forms = list_over_grpc(&grpc, v1::ListRequest { end: end.clone(), ..request });
+    assert_eq!(both_forms.expect_err("end is set twice").code(), Code::InvalidArgument);
+
+    let scan = |options: &str| {
+        let line = format!("scan -k {keyspace} --start {start} --end {end} {options}");
+        run_expecting_success(node, &line)
+    };
+    assert!(scan("--reverse --keys-only").lines().eq(descending.clone()));
+    assert_eq!(scan("--count").trim(), descending.len().to_string());
+    assert_eq!(scan("--count --limit 1001").trim(), "1001");
+}
+
+/// Deletes the `user:` keys, through every interface.
+fn check_range_deletes(cluster: &Cluster, keyspace: &str, expected: &BTreeSet<String>) {
+    let node = &cluster.nodes[0];
+    let count_users = || {
+        let count = run_expecting_success(node, &format!("scan -k {keyspace} -p user: --count"));
+        count.trim().parse::<usize>().expect("a number")
+    };
+    for (query, field) in [("prefix=", "all:"), ("prefix=user:&atomic=true", "atomic:")] {
+        let rejected = node.delete(&format!("/v1/{keyspace}?{query}")).expect_status(400).json();
+        assert!(
+            rejected["error"].as_str().is_some_and(|error| error.starts_with(field)),
+            "{rejected}"
+        );
+    }
+    let path = format!("/v1/{keyspace}?start={}&end={}", user_key(1), user_key(4));
+    assert_eq!(
+        node.delete(&path).expect_status(200).json(),
+        json!({ "deleted": 3, "cursor": null })
+    );
+    assert_eq!(count_users(), expected.len() - 3);
+
+    let line = format!("delete-range -k {keyspace} -p user: --end {}", user_key(20));
+    assert_eq!(run_expecting_success(node, &line).trim(), "deleted 15 keys");
+
+    // More than one batch remains.
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let deleted = runtime.block_on(async {
+        let client = Client::builder().nodes([node.spec.client_address.to_string()]);
+        let client = client.timeout(WAIT_TIMEOUT).connect().expect("a client");
+        client.keyspace(keyspace).delete_range().prefix("user:").await.expect("deleted")
+    });
+    assert_eq!((deleted, count_users()), (expected.len() as u64 - 18, 0));
+    assert_eq!(fetch_pages(&[node], keyspace, "prefix=other/").concat().len(), OTHER_KEYS);
+}
+
+fn check_atomic_range_deletes(cluster: &Cluster) {
+    let node = &cluster.nodes[1];
+    let keys: Vec<String> = (0..1002).map(|number| format!("{{cart}}{number:04}")).collect();
+    put_keys_in_batches(&node.grpc_clients(), "lists", &keys);
+    let line = "delete-range -k lists -p {cart} --atomic";
+    run_expecting_failure(node, line, "more than 1000 keys");
+    let last = run_expecting_success(node, &format!("{line} --start {{cart}}1001"));
+    assert_eq!(last.trim(), "deleted 1 key");
+    let path = "/v1/lists?prefix=%7Bcart%7D";
+    let first = node.delete(path).expect_status(200).json();
+    assert_eq!(first["deleted"], 1000);
+    let cursor = first["cursor"].as_str().expect("a cursor");
+    let rest = cluster.nodes[2].delete(&format!("{path}&cursor={cursor}")).expect_status(200);
+    assert_eq!(rest.json(), json!({ "deleted": 1, "cursor": null }));
+}
+
 fn check_invalid_list_requests_are_rejected(cluster: &Cluster) {
     let node = &cluster.nodes[0];
     let page = node.get("/v1/default?prefix=user:&limit=1").expect_status(200).json();
@@ -218,6 +310,7 @@ fn check_invalid_list_requests_are_rejected(cluster: &Cluster) {
         ("keys_only=1", "keys_only: expected true or false, got \"1\""),
         ("cursor=abc", "cursor: malformed value"),
         (other_prefix.as_str(), "cursor: issued for a different prefix"),
+        ("start=b&end=a", "start: \"b\" is above end \"a\""),
         ("w=1", "query: unknown parameter \"w\"; a list request accepts prefix, limit"),
         ("consistency=lease", "consistency does not apply to quorum keyspace"),
     ];
@@ -231,7 +324,10 @@ fn check_invalid_list_requests_are_rejected(cluster: &Cluster) {
         node.get("/v1/nowhere?limit=1").expect_status(404).json()["code"],
         "unknown_keyspace"
     );
-    assert_eq!(node.put("/v1/default", "v").expect_status(405).header("allow"), "GET, HEAD, POST");
+    assert_eq!(
+        node.put("/v1/default", "v").expect_status(405).header("allow"),
+        "GET, HEAD, POST, DELETE"
+    );
 }
 
 fn check_listing_with_node_down(cluster: &mut Cluster, expected: &BTreeSet<String>) {
@@ -248,7 +344,7 @@ fn check_listing_with_node_down(cluster: &mut Cluster, expected: &BTreeSet<Strin
     let cursor = format!("&cursor={cursor}");
     let rest = fetch_pages_from(cursor, &nodes, "default", "prefix=user:&limit=700");
     rows.extend(rest.concat());
-    assert_eq!(&assert_unique_and_collect_keys(&rows), expected);
+    assert_eq!(&assert_sorted_and_collect_keys(&rows), expected);
     let reply = nodes[0].get("/v1/default?level=all");
     assert_eq!((reply.status, &reply.json()["code"]), (503, &"quorum_unavailable".into()));
 
@@ -259,7 +355,7 @@ fn check_listing_with_node_down(cluster: &mut Cluster, expected: &BTreeSet<Strin
     stopped[0].wait_ready();
     let late = fetch_pages(&[&stopped[0]], "default", "prefix=late");
     assert_eq!(
-        assert_unique_and_collect_keys(late.iter().flatten()),
+        assert_sorted_and_collect_keys(late.iter().flatten()),
         BTreeSet::from(["late".to_owned()])
     );
 }
@@ -285,20 +381,20 @@ fn strong_keyspace_is_listed_through_leaders() {
     }
     let expected = populate_keyspace(&cluster, "lists");
     let listed = fetch_pages(&nodes, "lists", "prefix=user:&limit=300");
-    assert_eq!(assert_unique_and_collect_keys(listed.iter().flatten()), expected);
+    assert_eq!(assert_sorted_and_collect_keys(listed.iter().flatten()), expected);
     let row = listed.iter().flatten().next().expect("a row");
     assert_eq!(row["value"], format!("value of {}", row["key"].as_str().expect("a key")));
     let keys = fetch_pages(&nodes, "lists", "prefix=user:&limit=1000&keys_only=true");
-    assert_eq!(assert_unique_and_collect_keys(keys.iter().flatten()), expected);
+    assert_eq!(assert_sorted_and_collect_keys(keys.iter().flatten()), expected);
     let stale = "consistency=stale&max_staleness=10s";
     let listed = fetch_pages(&nodes, "lists", &format!("prefix=other/&{stale}"));
-    assert_eq!(assert_unique_and_collect_keys(listed.iter().flatten()).len(), OTHER_KEYS);
+    assert_eq!(assert_sorted_and_collect_keys(listed.iter().flatten()).len(), OTHER_KEYS);
     // An acknowledged write must be listed immediately, through any node.
     for (number, node) in nodes.iter().cycle().take(12).enumerate() {
         let key = format!("fresh-{number}");
         node.put(&format!("/v1/lists/{key}"), "v").expect_status(200);
         let listed = fetch_pages(&[nodes[(number + 1) % 3]], "lists", &format!("prefix={key}"));
-        assert!(assert_unique_and_collect_keys(listed.iter().flatten()).contains(&key), "{key}");
+        assert!(assert_sorted_and_collect_keys(listed.iter().flatten()).contains(&key), "{key}");
     }
     let rejected = nodes[0].get("/v1/lists?level=one");
     assert_eq!((rejected.status, &rejected.json()["code"]), (400, &"not_available".into()));
@@ -307,4 +403,7 @@ fn strong_keyspace_is_listed_through_leaders() {
     let reply = nodes[0].get(&format!("/v1/default?cursor={cursor}")).expect_status(400).json();
     let error = reply["error"].as_str().unwrap_or_default();
     assert!(error.starts_with("cursor: issued for a different keyspace"), "{error}");
+    check_ranges(&cluster, "lists", &expected);
+    check_range_deletes(&cluster, "lists", &expected);
+    check_atomic_range_deletes(&cluster);
 }

@@ -11,6 +11,7 @@ mod audit;
 mod backup_destinations;
 mod backups;
 mod batches;
+mod binary_keys;
 mod bulk;
 mod churn;
 mod client_names;

@@ -136,7 +136,7 @@ fn requests_with_large_responses_stay_below_memory_limit() {
         }
     });
     let transaction = async |tag, action: Action| {
-        let step = |key| v1::Operation { key, action: Some(action.clone()) };
+        let step = |key| v1::Operation { key, action: Some(action.clone()), ..Default::default() };
         let keyspace = keyspace();
         let operations = keys(tag).map(step).collect();
         grpc.kv()

@@ -99,8 +99,11 @@ fn unusable_backup_does_not_leave_a_keyspace_unavailable() {
 /// message that reports changes or a loss.
 fn watch_orders(node: &NodeProcess, token: &str, action: impl FnOnce()) -> v1::WatchResponse {
     let grpc = node.grpc_clients();
-    let request =
-        v1::WatchRequest { keyspace: "orders".to_owned(), selection: None, from: token.to_owned() };
+    let request = v1::WatchRequest {
+        keyspace: "orders".to_owned(),
+        from: token.to_owned(),
+        ..Default::default()
+    };
     let mut stream = wait_for("the watch starts", WAIT_TIMEOUT, || {
         grpc.block_on(grpc.kv().watch(request.clone()))
     })

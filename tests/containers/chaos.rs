@@ -242,12 +242,12 @@ fn describe_event(event: &FaultEvent) -> String {
     event.iter().map(describe_fault).collect::<Vec<_>>().join(" and ")
 }
 
-fn number_from_env(variable: &str) -> Option<u64> {
+pub(crate) fn number_from_env(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{variable} is a number")))
 }
 
-fn random_seed() -> u64 {
+pub(crate) fn random_seed() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
     u64::from(since.subsec_nanos()) ^ u64::from(std::process::id()) << 32
 }

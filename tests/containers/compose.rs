@@ -27,6 +27,10 @@ const COMPOSE_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docker/compose.
 const SIXTH_NODE_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/containers/sixth.yml");
 /// An override file that sets the image and the maximum protocol version per node.
 const UPGRADE_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/containers/upgrade.yml");
+/// An override file that mounts one volume at [`BACKUP_PATH`] in every node.
+const BACKUPS_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/containers/backups.yml");
+/// The directory that all containers share, if the project was started with a backup volume.
+pub(crate) const BACKUP_PATH: &str = "/backups";
 /// The file in a node's container with its private key, its certificate and the CA certificate.
 pub(crate) const CERTIFICATE_PATH: &str = "/data/keys/node.pem";
 /// The nodes' request timeout. Long enough to avoid timeouts on a busy machine.
@@ -50,6 +54,8 @@ pub(crate) struct ComposeProject {
     pending_nodes: Vec<NodeProcess>,
     /// Whether the cluster is insecure and uses plaintext.
     is_insecure: bool,
+    /// Whether the nodes share a volume at [`BACKUP_PATH`].
+    has_backup_volume: bool,
     /// TLS tunnels to the nodes. `None` in an insecure cluster.
     _tunnels: Option<TlsTunnels>,
     image: ContainerImage,
@@ -63,6 +69,13 @@ impl ComposeProject {
     /// cluster to form.
     pub(crate) fn start() -> Self {
         ComposeProject::prepare(NODES, false).start_nodes_and_wait_for_cluster(&[])
+    }
+
+    /// Starts five nodes that share a volume at [`BACKUP_PATH`].
+    pub(crate) fn start_with_backup_volume() -> Self {
+        let mut compose = ComposeProject::prepare(NODES, false);
+        compose.has_backup_volume = true;
+        compose.start_nodes_and_wait_for_cluster(&[])
     }
 
     /// Starts five nodes with security disabled.
@@ -143,6 +156,7 @@ impl ComposeProject {
             cluster,
             pending_nodes,
             is_insecure,
+            has_backup_volume: false,
             _tunnels: None,
             image,
             versions: Vec::new(),
@@ -166,6 +180,9 @@ impl ComposeProject {
         if nodes().count() == MAX_NODES {
             command.args(["--file", SIXTH_NODE_FILE]);
             command.env("COTERIE_EXPECTED_NODES", INITIAL_NODES.to_string());
+        }
+        if self.has_backup_volume {
+            command.args(["--file", BACKUPS_FILE]);
         }
         if !self.versions.is_empty() {
             command.args(["--file", UPGRADE_FILE]);

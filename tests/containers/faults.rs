@@ -16,7 +16,7 @@ pub(crate) enum Fault {
 }
 
 impl Fault {
-    const ALL: [Fault; 3] = [Fault::Kill, Fault::Pause, Fault::Disconnect];
+    pub(crate) const ALL: [Fault; 3] = [Fault::Kill, Fault::Pause, Fault::Disconnect];
 
     /// Injects the fault.
     pub(crate) fn inject(self, compose: &ComposeProject, node: usize) {

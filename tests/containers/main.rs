@@ -12,6 +12,7 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "these tests run real containers in real time")]
 
+mod bank;
 mod chaos;
 mod checker;
 mod compose;

@@ -81,7 +81,9 @@ impl CrdtOp for CounterOrSetOp {
     ) -> Result<CrdtResponse, RequestError> {
         let element = |value: &String| BTreeSet::from([Bytes::from(value.clone())]);
         let operation = match self {
-            CounterOrSetOp::Add(delta) => Operation::Increment { by: *delta },
+            CounterOrSetOp::Add(delta) => {
+                Operation::Increment { by: *delta, bounds: Default::default() }
+            }
             CounterOrSetOp::ReadCounter | CounterOrSetOp::ReadSet => {
                 return node.get(key, options).await.map(CrdtResponse::Read);
             }

@@ -4,9 +4,11 @@ mod corruption;
 mod draining;
 mod drivers;
 mod expiry;
+mod feed;
 mod links;
 pub(crate) mod moves;
 mod quiet;
+mod ranges;
 mod recovery;
 mod restores;
 mod sessions;
@@ -15,6 +17,7 @@ mod stalled_disks;
 mod superseded_writes;
 mod timeouts;
 mod tombstones;
+mod transactions;
 mod upgrade;
 mod verification;
 mod voters;
@@ -27,6 +30,7 @@ use bytes::Bytes;
 use coterie_core::group::session_expiry::SessionPolicy;
 use coterie_core::quorum::level::Level;
 use coterie_core::system::SystemCommand;
+use coterie_core::system::feed::FeedOptions;
 use coterie_core::system::keyspace::Mode;
 use coterie_core::system::limits::LimitOptions;
 use coterie_core::system::replication::Replication;
@@ -321,6 +325,7 @@ fn quorum_keyspaces_work_without_system_group_majority() {
             shards: None,
             replication: None,
             limits: LimitOptions::default(),
+            feed: FeedOptions::default(),
         };
         assert!(
             node.cluster().propose(command).await.is_err(),

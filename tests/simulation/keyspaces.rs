@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::system::SystemCommand;
+use coterie_core::system::feed::FeedOptions;
 use coterie_core::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode, ReplicationOptions};
 use coterie_core::system::limits::LimitOptions;
 use coterie_core::system::replication::Replication;
@@ -99,6 +100,7 @@ async fn create_quorum_keyspace(
         shards: None,
         replication: Some(to_replication_options(replication)),
         limits: LimitOptions::default(),
+        feed: FeedOptions::default(),
     };
     let node = cluster.running_nodes().into_iter().next().expect("a settled cluster has nodes");
     let created = node.cluster().propose(command).await;
@@ -113,7 +115,8 @@ pub(crate) async fn alter_default_keyspace(cluster: Arc<Cluster>, new_replicatio
     let replication = to_replication_options(new_replication);
     let name = DEFAULT_KEYSPACE_NAME.to_owned();
     let limits = LimitOptions::default();
-    let alter = SystemCommand::AlterKeyspace { name, replication, limits };
+    let alter =
+        SystemCommand::AlterKeyspace { name, replication, limits, feed: FeedOptions::default() };
     for attempt in 0..MAX_ATTEMPTS {
         if let Some(mut session) = cluster.session(attempt % cluster.spec.machines) {
             let node = Arc::clone(&session.node);
@@ -250,6 +253,7 @@ mod tests {
                 name: second_keyspace_name(SECOND),
                 replication,
                 limits: LimitOptions::default(),
+                feed: FeedOptions::default(),
             };
             propose_command(&cluster, alter).await;
             let is_altered = || {
@@ -273,8 +277,16 @@ mod tests {
                 ReplicationOptions { factor: Some(3), read_quorum: Some(1), write_quorum: Some(3) };
             let name = second_keyspace_name(SECOND);
             let limits = LimitOptions::default();
-            propose_command(&cluster, SystemCommand::AlterKeyspace { name, replication, limits })
-                .await;
+            propose_command(
+                &cluster,
+                SystemCommand::AlterKeyspace {
+                    name,
+                    replication,
+                    limits,
+                    feed: FeedOptions::default(),
+                },
+            )
+            .await;
             while !cluster.is_settled() {
                 assert_all_keys_readable(&cluster).await;
                 cluster.scheduler.sleep(Duration::from_millis(1)).await;

@@ -1,10 +1,9 @@
-//! A client that repeatedly lists the default keyspace in small pages, requesting each page from a
-//! random node.
+//! A client that repeatedly lists the default keyspace in small pages, in either direction,
+//! requesting each page from a random node.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use coterie_core::quorum::level::Level;
 use coterie_node::service::listing::{KeyPage, ListRequest, ListedRow};
 use coterie_test_support::rng::SimRng;
@@ -27,6 +26,7 @@ pub(crate) struct ListResult {
     pub(crate) started_at: u64,
     /// The logical time in the operation history at which the last page was received.
     pub(crate) completed_at: u64,
+    /// The rows in the order in which they were returned, reversed for a reverse listing.
     pub(crate) rows: Vec<ListedRow>,
 }
 
@@ -77,15 +77,19 @@ impl ListClient {
 
     async fn list_all_pages(&mut self) -> Option<ListResult> {
         let started_at = self.history.advance_logical_clock();
+        let reverse = self.rng.chance(500);
         let mut rows = Vec::new();
         let mut cursor = None;
         let mut attempts = 0;
         loop {
-            match self.fetch_page(cursor.clone()).await {
+            match self.fetch_page(cursor.clone(), reverse).await {
                 Some(page) => {
                     rows.extend(page.rows);
                     match page.cursor {
                         None => {
+                            if reverse {
+                                rows.reverse();
+                            }
                             return Some(ListResult {
                                 started_at,
                                 completed_at: self.history.advance_logical_clock(),
@@ -104,10 +108,10 @@ impl ListClient {
         }
     }
 
-    async fn fetch_page(&mut self, cursor: Option<String>) -> Option<KeyPage> {
+    async fn fetch_page(&mut self, cursor: Option<String>, reverse: bool) -> Option<KeyPage> {
         let machine = self.rng.random_index(self.cluster.spec.machines);
         let limit = Some(self.rng.pick(&[1, 1, 2, 5]));
-        let request = ListRequest { limit, cursor, prefix: Bytes::new(), keys_only: false };
+        let request = ListRequest { limit, cursor, reverse, ..ListRequest::default() };
         let timeout = Some(Duration::from_millis(1000));
         let options = RequestOptions { level: Some(Level::Quorum), timeout, ..Default::default() };
         let mut session = self.cluster.session(machine)?;

@@ -246,14 +246,17 @@ pub(crate) const LISTING_BUGS: [(NodePlanted, &[&str]); 1] =
     [(NodePlanted::ListedBeyondComplete, &[invariants::lists_are_complete::NAME])];
 
 /// Bugs to plant in watches, each with the invariants that should detect it.
-pub(crate) const WATCH_BUGS: [(NodePlanted, &[&str]); 1] =
-    [(NodePlanted::WatchGapIgnored, &[invariants::watches_match_applied_entries::NAME])];
+pub(crate) const WATCH_BUGS: [(NodePlanted, &[&str]); 2] = [
+    (NodePlanted::WatchGapIgnored, &[invariants::watches_match_applied_entries::NAME]),
+    (NodePlanted::FeedOmitsDeletes, &[invariants::watches_match_applied_entries::NAME]),
+];
 
 /// Bugs to plant in the expiry and transactions of strong keyspaces, each with the invariants that
 /// should detect it.
-pub(crate) const LEASE_BUGS: [(NodePlanted, &[&str]); 4] = [
+pub(crate) const LEASE_BUGS: [(NodePlanted, &[&str]); 5] = [
     (NodePlanted::ExpiryByReaderClock, &[invariants::strong_operations_are_linearizable::NAME]),
     (NodePlanted::TimeJumpsOnElection, &[invariants::expiry_follows_the_log::NAME]),
+    (NodePlanted::BoundsCheckedBeforeAdding, &[invariants::increments_respect_bounds::NAME]),
     (NodePlanted::RenewalIgnored, &[invariants::expiry_follows_the_log::NAME]),
     (NodePlanted::EarlierOperationsInvisible, &[invariants::transactions_are_atomic::NAME]),
 ];

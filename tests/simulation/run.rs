@@ -197,12 +197,13 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     if has_counters {
         counters_and_sets::create_keyspaces(&cluster, START_TIMEOUT).await;
     }
+    let strong_clients = StrongRecorders::new(cluster.steps.watch.clone(), strong, &rng);
+    strong_clients.maybe_enable_feed(&cluster, &rng).await;
     cluster.plant_bug(config.planted);
     // Enable the deliberate node bug only now, so that it cannot disturb the setup above. The
     // setting is thread-local, and applies to all nodes because they run on this thread.
     NodePlanted::set(config.node_bug);
     let history = Arc::new(History::default());
-    let strong_clients = StrongRecorders::new(cluster.steps.watch.clone(), strong, &rng);
     let sibling_history = Arc::new(CrdtHistory::<SiblingOp>::default());
     let siblings = if has_siblings { Some(&sibling_history) } else { None };
     let counter_history = Arc::new(CrdtHistory::<CounterOrSetOp>::default());
@@ -286,7 +287,9 @@ async fn collect_strong_keyspace_results(
             let waits = evidence.unhealthy_groups.is_empty();
             evidence.lagging_watches =
                 if waits { followed.wait_until_caught_up(cluster).await } else { Vec::new() };
-            evidence.watched_keyspace = Some(strong::keyspace(cluster, strong::KEYSPACE).id);
+            let watched = strong::keyspace(cluster, strong::KEYSPACE);
+            evidence.watched_keyspace = Some(watched.id);
+            evidence.has_feed = watched.feed.retention.is_some();
             evidence.watch_segments = followed.segments();
         }
         evidence.applied = cluster.steps.applied_entries();

@@ -5,13 +5,16 @@ use coterie_node::service::drain::DrainOutcome;
 use coterie_node::service::inspection::{KeyOwners, PreferenceListEntryView};
 use coterie_node::service::repair::RepairStatus;
 use coterie_node::service::ring_admin::RingChange;
-use coterie_proto::v1;
+use coterie_proto::{KeyFields, v1};
 
 use crate::codec::{self, Result, ToProto, impl_to_proto, same_fields};
 
 impl_to_proto! {
-    KeyOwners => v1::OwnersResponse:
-        |found| same_fields!(v1::OwnersResponse, found => key token partition group owners);
+    KeyOwners => v1::OwnersResponse: |found| {
+        let KeyFields { key, key_bytes } = KeyFields::new(found.key.as_bytes());
+        same_fields!(v1::OwnersResponse, found => token partition group owners,
+            key: key, key_bytes: key_bytes)
+    };
     PreferenceListEntryView => v1::Owner:
         |entry| same_fields!(v1::Owner, entry => node_id name role state client_address);
     DrainOutcome => v1::DrainNodeResponse:

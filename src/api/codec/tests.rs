@@ -217,7 +217,11 @@ fn read_consistency_is_validated() {
 
 #[test]
 fn transaction_operations_are_parsed() {
-    let operation = |key: &str, action| v1::Operation { key: key.to_owned(), action: Some(action) };
+    let operation = |key: &str, action| v1::Operation {
+        key: key.to_owned(),
+        action: Some(action),
+        ..Default::default()
+    };
     let one = Bytes::from_static(b"1");
     let check = proto_condition(ProtoExpect::Present(true));
     let operations = vec![
@@ -262,8 +266,24 @@ fn transaction_operations_are_parsed() {
         ),
         (vec![operation("c", ProtoAction::Read(false))], "operations: read is false for key \"c\""),
         (
-            vec![v1::Operation { key: "k".to_owned(), action: None }],
+            vec![v1::Operation { key: "k".to_owned(), ..Default::default() }],
             "operations: the operation on key \"k\" has no",
+        ),
+        (
+            vec![v1::Operation { min: Some(0), ..operation("k", ProtoAction::Read(true)) }],
+            "operations: the operation on key \"k\" has min or max",
+        ),
+        (
+            vec![v1::Operation {
+                min: Some(1),
+                max: Some(0),
+                ..operation("k", ProtoAction::Add(1))
+            }],
+            "min: 1 is greater than max (0)",
+        ),
+        (
+            vec![v1::Operation { key_bytes: "k".into(), ..operation("k", ProtoAction::Add(1)) }],
+            "key_bytes: cannot be combined with key",
         ),
         (vec![operation("d", ProtoAction::Check(v1::Condition { expect: None }))], "condition: "),
     ];

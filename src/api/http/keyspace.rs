@@ -1,7 +1,7 @@
 //! Handlers for `/v1/{keyspace}`.
 //!
 //! GET lists a page of keys or starts a watch. POST runs a transaction on a strong keyspace, or a
-//! batch (see the `operations` module) if the query has `op=batch`.
+//! batch (see the `operations` module) if the query has `op=batch`. DELETE deletes a range of keys.
 
 use std::sync::Arc;
 
@@ -13,12 +13,14 @@ use axum::http::{HeaderMap, Method};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use coterie_core::kv::{Guarantee, RequestError, RequestOptions};
+use coterie_core::types::{Key, hex};
 use coterie_node::frontend::admission::check_item_count;
 use coterie_node::service::Node;
 use coterie_node::service::listing::{KeyPage, ListedRow};
-use coterie_proto::v1;
+use coterie_node::service::range_delete::{DeleteRangeRequest, DeletedBatch};
 use coterie_proto::v1::condition::Expect;
 use coterie_proto::v1::operation::Action;
+use coterie_proto::{KeyFields, v1};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
@@ -41,7 +43,8 @@ const TRANSACTION_USAGE: &str = "expected {\"operations\":[{\"key\":\"k\",\"put\
                      get_and_delete, replace, add, change_set, ttl_ms or expires_at_ms \
                      (for a batch, add ?op=batch to the URL)";
 
-/// Handles a request to `/v1/{keyspace}`: a listing, a watch, a batch or a transaction.
+/// Handles a request to `/v1/{keyspace}`: a listing, a watch, a batch, a transaction or a range
+/// delete.
 pub(crate) async fn handle_keyspace_request(
     State(node): State<Arc<Node>>,
     request: Request,
@@ -56,7 +59,8 @@ pub(crate) async fn handle_keyspace_request(
             operations::handle_batch_request(&node, &parts, body).await
         }
         Method::POST => run_transaction(&node, &parts, body).await,
-        _ => return reply::method_not_allowed_response(&parts.method, "GET, HEAD, POST"),
+        Method::DELETE => delete_range(&node, &parts).await,
+        _ => return reply::method_not_allowed_response(&parts.method, "GET, HEAD, POST, DELETE"),
     };
     result.unwrap_or_else(IntoResponse::into_response)
 }
@@ -74,8 +78,9 @@ parameter_set!(
 
 /// Lists or watches the keys of a keyspace.
 ///
-/// A listing returns one page of keys, ordered by partition and then by key. With `watch=true`, the
-/// response is a stream of changes, one JSON object per line.
+/// A listing returns one page of the keys that satisfy all of `prefix`, `start` and `end`, in key
+/// order or in reverse. With `watch=true`, the response is a stream of changes, one JSON object per
+/// line.
 #[utoipa::path(
     get, path = "/v1/{keyspace}", tag = "keyspaces",
     params(ListParameters),
@@ -104,6 +109,9 @@ async fn list_keys(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
 struct PageBody {
     /// The keys. A page can be empty even if it is not the last one.
     rows: Vec<RowBody>,
+    /// The number of keys in the page. With `count_only`, the number of keys that this request
+    /// counted; if there is a cursor, continue from it and add up the counts.
+    count: u64,
     /// The cursor from which a client requests the next page. Null on the last page.
     #[schema(required)]
     cursor: Option<String>,
@@ -113,8 +121,12 @@ struct PageBody {
 #[derive(Serialize, ToSchema)]
 #[schema(as = ListedKey)]
 struct RowBody {
-    /// The key.
-    key: String,
+    /// The key, if it is UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    /// The key in hexadecimal, if it is not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_hex: Option<String>,
     /// The row's value, if the listing includes values. A value that is not UTF-8 is hex-encoded
     /// instead of rejected, because an error would fail the whole page.
     #[serde(flatten)]
@@ -134,10 +146,53 @@ struct RowBody {
 
 fn key_page_to_body(listing: KeyPage) -> PageBody {
     let row = |row: ListedRow| {
-        same_fields!(RowBody, row => key version siblings is_set,
+        let key = str::from_utf8(row.key.as_bytes()).ok().map(str::to_owned);
+        let key_hex = key.is_none().then(|| hex(row.key.as_bytes()));
+        same_fields!(RowBody, row => version siblings is_set, key: key, key_hex: key_hex,
             value: row.value.map(ValueBody::from), expires_at_ms: row.expires_at.to_proto())
     };
-    PageBody { rows: listing.rows.into_iter().map(row).collect(), cursor: listing.cursor }
+    let KeyPage { rows, count, cursor } = listing;
+    PageBody { rows: rows.into_iter().map(row).collect(), count, cursor }
+}
+
+parameter_set!(DeleteRangeParameters, query: [uri::DELETE_RANGE_QUERY.allowed], headers: []);
+
+/// Deletes a range of keys.
+///
+/// Each request deletes one batch of up to 1000 keys. Repeat the request with the returned `cursor`
+/// until that is null. If the range is in one shard of a strong keyspace, each batch is atomic.
+#[utoipa::path(
+    delete, path = "/v1/{keyspace}", tag = "keyspaces",
+    params(DeleteRangeParameters),
+    responses(
+        RequestErrors,
+        (status = 200, description = "A batch was deleted.", body = DeletedBatchBody),
+    ),
+)]
+async fn delete_range(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
+    let keyspace = Some(Arc::from(uri::parse_keyspace_path(parts.uri.path())?));
+    let uri::QueryParams { options, listing, all, atomic, .. } =
+        uri::parse_query(uri::DELETE_RANGE_QUERY, &parts.uri, node.limits())?;
+    let unsupported = operations::SINGLE_KEY_HEADERS;
+    condition::reject_single_key_headers(&parts.headers, unsupported, "a range delete")?;
+    let caller = auth::caller_from_extensions(&parts.extensions);
+    let options = RequestOptions { keyspace, caller, ..options };
+    let request =
+        DeleteRangeRequest { bounds: listing.bounds, all, atomic, cursor: listing.cursor };
+    let DeletedBatch { deleted, cursor } =
+        node.range_deletes().delete_range(request, options).await?;
+    Ok(Json(DeletedBatchBody { deleted, cursor }).into_response())
+}
+
+/// The result of deleting one batch of a range.
+#[derive(Serialize, ToSchema)]
+#[schema(as = DeletedBatch)]
+struct DeletedBatchBody {
+    /// The number of keys that this request deleted.
+    deleted: u64,
+    /// The cursor for the next request. Null once the whole range has been deleted.
+    #[schema(required)]
+    cursor: Option<String>,
 }
 
 parameter_set!(
@@ -158,7 +213,8 @@ schema_union!(
 /// Runs a transaction or a batch.
 ///
 /// Without `op`, the body is a transaction, which applies all its operations or none. It needs a
-/// strong keyspace, and its keys must share a hash tag.
+/// strong keyspace. If its keys are in several shards, there may be at most 100, and a conflict
+/// returns 409 with the code `transaction_conflict`, which is safe to retry.
 ///
 /// With `op=batch`, the operations are independent and each has its own result. Operations on the
 /// same key run in order. A batch accepts only `level` and `timeout`.
@@ -211,13 +267,15 @@ struct TransactionBody {
     operations: Vec<JsonObject<OperationBody>>,
 }
 
-/// One operation of a transaction. It has a key and exactly one other field.
+/// One operation of a transaction. It has a key and exactly one action.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = TransactionOperation)]
 struct OperationBody {
-    /// The key.
-    key: String,
+    /// The key as text. Either this field or `key_hex` is required.
+    key: Option<String>,
+    /// The key in hexadecimal.
+    key_hex: Option<String>,
     /// Writes this value.
     put: Option<String>,
     /// Appends this text to the value.
@@ -235,6 +293,10 @@ struct OperationBody {
     replace: Option<String>,
     /// Adds this amount to a number.
     add: Option<i64>,
+    /// With `add`, fails the transaction with 412 if the result would be lower.
+    min: Option<i64>,
+    /// With `add`, fails the transaction with 412 if the result would be higher.
+    max: Option<i64>,
     /// Adds and removes elements of a set.
     #[schema(value_type = Option<kv::SetUpdateBody>)]
     change_set: Option<JsonObject<kv::SetUpdateBody>>,
@@ -260,6 +322,14 @@ struct CheckBody {
     version: Option<String>,
     /// The key has this value.
     value: Option<String>,
+    /// The value is an integer below this number. In all comparisons, a missing key counts as 0.
+    less_than: Option<i64>,
+    /// The value is an integer below or equal to this number.
+    at_most: Option<i64>,
+    /// The value is an integer above this number.
+    greater_than: Option<i64>,
+    /// The value is an integer above or equal to this number.
+    at_least: Option<i64>,
 }
 
 /// Parses the JSON body of a transaction into protobuf operations, as the gRPC service would
@@ -281,7 +351,7 @@ fn find_malformed_operation(body: &[u8]) -> Option<RequestError> {
 }
 
 fn parse_operation(body: OperationBody) -> Result<v1::Operation> {
-    let key = body.key;
+    let key = operations::parse_text_or_hex_key(body.key, body.key_hex)?;
     let check =
         body.check.map(|JsonObject(check)| parse_check_condition(&key, check)).transpose()?;
     let set = |JsonObject(kv::SetUpdateBody { add, remove })| {
@@ -301,26 +371,32 @@ fn parse_operation(body: OperationBody) -> Result<v1::Operation> {
         body.ttl_ms.map(Action::TtlMs),
     ];
     let action = exactly_one(actions.into_iter().flatten()).ok_or_else(|| {
-        let problem = format!("the operation on key {key:?} must have exactly one action");
+        let problem = format!("the operation on key {} must have exactly one action", key.quoted());
         invalid("operations", format!("{problem}; {TRANSACTION_USAGE}"))
     })?;
-    Ok(v1::Operation { key, action: Some(action) })
+    let KeyFields { key, key_bytes } = KeyFields::new(key.as_bytes());
+    Ok(v1::Operation { key, key_bytes, action: Some(action), min: body.min, max: body.max })
 }
 
-fn parse_check_condition(key: &str, check: CheckBody) -> Result<v1::Condition> {
-    let CheckBody { absent, present, version, value } = check;
+fn parse_check_condition(key: &Key, check: CheckBody) -> Result<v1::Condition> {
+    let CheckBody { absent, present, version, value, less_than, at_most, greater_than, at_least } =
+        check;
     let expected = [
         absent.map(Expect::Absent),
         present.map(Expect::Present),
         version.map(Expect::Version),
         value.map(Expect::Value),
+        less_than.map(Expect::LessThan),
+        at_most.map(Expect::AtMost),
+        greater_than.map(Expect::GreaterThan),
+        at_least.map(Expect::AtLeast),
     ];
     let expect = exactly_one(expected.into_iter().flatten()).ok_or_else(|| {
-        let hint =
-            "set one of absent, present, version or value, such as \"check\":{\"absent\":true}";
+        let hint = "set one of absent, present, version, value, less_than, at_most, \
+                    greater_than or at_least, such as \"check\":{\"absent\":true}";
         invalid(
             "operations",
-            format!("the check on key {key:?} must have exactly one condition; {hint}"),
+            format!("the check on key {} must have exactly one condition; {hint}", key.quoted()),
         )
     })?;
     Ok(v1::Condition { expect: Some(expect) })
@@ -336,7 +412,7 @@ fn exactly_one<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
 mod tests {
     use coterie_core::group::command;
     use coterie_core::kv;
-    use coterie_core::types::{Expiry, Incarnation, Key, Revision, Timestamp, Version};
+    use coterie_core::types::{Expiry, Incarnation, Revision, Timestamp, Version};
     use serde_json::json;
 
     use super::*;
@@ -399,7 +475,7 @@ mod tests {
             (r#"{"operations":[{"key":"k","change_set":[["a"]]}]}"#, "index 0: invalid type: seq"),
             (r#"{"operations":[]}"#, "must have at least one operation"),
             (r#"{"operations":[{"key":"k"}]}"#, "on key \"k\" must have exactly one action"),
-            (r#"{"operations":[{"put":"v"}]}"#, "index 0: missing field `key`"),
+            (r#"{"operations":[{"put":"v"}]}"#, "exactly one of key and key_hex"),
             (r#"{"operations":[{"key":"","put":"v"}]}"#, "key: must not be empty"),
             (r#"{"operations":[{"key":"k","put":"v","append":"w"}]}"#, "exactly one action"),
             (r#"{"operations":[{"key":"k","delete":false}]}"#, "delete is false for key \"k\""),
@@ -457,9 +533,10 @@ mod tests {
             listed("e", Some(b"[]"), None),
         ];
         let actual =
-            serde_json::to_value(key_page_to_body(KeyPage { rows, cursor: None })).expect("JSON");
+            serde_json::to_value(key_page_to_body(KeyPage { rows, count: 5, cursor: None }))
+                .expect("JSON");
         let version = version.to_string();
-        let expected = json!({ "cursor": null, "rows": [
+        let expected = json!({ "count": 5, "cursor": null, "rows": [
             { "key": "a", "value": "v", "version": version },
             { "key": "b", "value_hex": "ff01", "version": version, "expires_at_ms": 9 },
             { "key": "c", "version": version },

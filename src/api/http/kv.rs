@@ -90,12 +90,13 @@ const POST_OPERATIONS: [(&str, (PostOperation, AllowedParams)); 4] = [
 ];
 /// The query parameters that every POST operation accepts.
 const POST_PARAMS: &[&str] = &["op", "w", "level", "timeout", "sloppy", "context"];
-const INCREMENT_PARAMS: &[&str] = &["op", "by", "w", "level", "timeout", "sloppy", "context"];
+const INCREMENT_PARAMS: &[&str] =
+    &["op", "by", "min", "max", "w", "level", "timeout", "sloppy", "context"];
 
 /// A single-key request, parsed from the path, query and headers.
 struct KeyRequest {
     /// The requested key.
-    name: String,
+    key: Key,
     query: uri::QueryParams,
 }
 
@@ -111,18 +112,14 @@ impl KeyRequest {
         let keyspace = path.keyspace.map(Arc::from);
         let caller = auth::caller_from_extensions(&parts.extensions);
         let options = RequestOptions { keyspace, caller, ..options };
-        Ok(KeyRequest { name: path.key, query: uri::QueryParams { options, ..query } })
+        Ok(KeyRequest { key: path.key, query: uri::QueryParams { options, ..query } })
     }
 
-    /// Executes `operation` on the requested key. Returns the key's name and the node's reply.
-    async fn execute(
-        self,
-        node: &Node,
-        operation: Operation,
-    ) -> Result<(String, Reply), HttpError> {
-        let key = Key::from(self.name.as_str());
+    /// Executes `operation` on the requested key. Returns the key and the node's reply.
+    async fn execute(self, node: &Node, operation: Operation) -> Result<(Key, Reply), HttpError> {
+        let key = self.key.clone();
         let request = kv::Request { key, operation, options: self.query.options };
-        Ok((self.name, execute(node, request).await?))
+        Ok((self.key, execute(node, request).await?))
     }
 }
 
@@ -175,15 +172,15 @@ schema_union!(
 async fn handle_get(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
     let request = KeyRequest::parse(uri::READ_QUERY, node, parts)?;
     let operation = Operation::Get { one: request.query.require_single_value };
-    let (name, reply) = request.execute(node, operation).await?;
+    let (key, reply) = request.execute(node, operation).await?;
     let leader = leader_address(node, reply.receipt.leader);
-    Ok(reply::with_leader_header(build_read_response(&name, reply, &parts.headers)?, leader))
+    Ok(reply::with_leader_header(build_read_response(&key, reply, &parts.headers)?, leader))
 }
 
 async fn watch_key(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
     let path = uri::parse_key_path(parts.uri.path())?;
     let keyspace = path.keyspace.unwrap_or_else(|| DEFAULT_KEYSPACE_NAME.to_owned());
-    watch::handle_watch_request(node, parts, keyspace, Some(Key::from(path.key))).await
+    watch::handle_watch_request(node, parts, keyspace, Some(path.key)).await
 }
 
 /// Writes a key.
@@ -200,11 +197,11 @@ async fn handle_put(node: &Node, parts: &Parts, body: Body) -> Result<Response, 
     let request = KeyRequest::parse(uri::PUT_QUERY, node, parts)?;
     let (value, text) = read_value_from_body(node, parts, body).await?;
     let operation = Operation::Put { value, ttl: request.query.ttl };
-    let (name, executed) = request.execute(node, operation).await?;
+    let (key, executed) = request.execute(node, operation).await?;
     Ok(json_response_with_leader(
         node,
         &executed,
-        reply::KeyResponse { value: text, ..reply::KeyResponse::new(&name) },
+        reply::KeyResponse { value: text, ..reply::KeyResponse::new(&key) },
     ))
 }
 
@@ -216,13 +213,14 @@ async fn handle_put(node: &Node, parts: &Parts, body: Body) -> Result<Response, 
 )]
 async fn handle_delete(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
     let request = KeyRequest::parse(uri::WRITE_QUERY, node, parts)?;
-    let (name, executed) = request.execute(node, Operation::Delete).await?;
-    Ok(json_response_with_leader(node, &executed, reply::KeyResponse::new(&name)))
+    let (key, executed) = request.execute(node, Operation::Delete).await?;
+    Ok(json_response_with_leader(node, &executed, reply::KeyResponse::new(&key)))
 }
 
 /// Increments, appends to, replaces or updates a key.
 ///
 /// * `op=increment` adds `by` to a number and has no body. It needs a counter or strong keyspace.
+///   In a strong keyspace, `min` and `max` limit the result.
 /// * `op=update` adds and removes elements of a set. It needs a set or strong keyspace.
 /// * `op=append` appends the body to the value. It needs a strong keyspace.
 /// * `op=get-and-set` writes the body and returns the previous value. It needs a strong keyspace.
@@ -248,7 +246,7 @@ async fn handle_post(node: &Node, parts: &Parts, body: Body) -> Result<Response,
                     "must be empty for an increment; pass the amount in the query, such as by=5";
                 return Err(invalid("body", usage).into());
             }
-            Operation::Increment { by: request.query.increment_by }
+            Operation::Increment { by: request.query.increment_by, bounds: request.query.bounds }
         }
         PostOperation::UpdateSet => {
             let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;
@@ -260,20 +258,20 @@ async fn handle_post(node: &Node, parts: &Parts, body: Body) -> Result<Response,
             let (value, _) = read_value_from_body(node, parts, body).await?;
             let is_append = post == PostOperation::Append;
             let action = if is_append { Action::Append(value) } else { Action::GetAndSet(value) };
-            Operation::Transact(vec![(Key::from(request.name.as_str()), action)])
+            Operation::Transact(vec![(request.key.clone(), action)])
         }
     };
     let requested = operation.clone();
-    let (name, mut executed) = request.execute(node, operation).await?;
+    let (key, mut executed) = request.execute(node, operation).await?;
     if post == PostOperation::GetAndSet {
         let result = executed.results.pop().unwrap_or_default();
         return Ok(add_leader_header(
             node,
             &executed,
-            build_get_and_set_response(&name, result, &executed.receipt, &parts.headers),
+            build_get_and_set_response(&key, result, &executed.receipt, &parts.headers),
         ));
     }
-    let body = build_response_body(&requested, &name, &mut executed);
+    let body = build_response_body(&requested, &key, &mut executed);
     Ok(json_response_with_leader(node, &executed, body))
 }
 
@@ -281,7 +279,7 @@ async fn handle_post(node: &Node, parts: &Parts, body: Body) -> Result<Response,
 /// the receipt (the metadata about how the request was served).
 pub(crate) fn build_response_body<'a>(
     operation: &Operation,
-    key: &'a str,
+    key: &'a Key,
     executed: &mut Reply,
 ) -> reply::KeyResponse<'a> {
     let body = reply::KeyResponse::new(key);
@@ -366,7 +364,7 @@ fn json_response_with_leader(
 }
 
 /// Builds the response to a read in the format that the client accepts.
-fn build_read_response(key: &str, read: Reply, headers: &HeaderMap) -> Result<Response, HttpError> {
+fn build_read_response(key: &Key, read: Reply, headers: &HeaderMap) -> Result<Response, HttpError> {
     let elements = read.elements();
     let Reply { value, siblings, receipt, .. } = read;
     let Some(value) = value else { return Ok(reply::not_found_response(key, &receipt)) };
@@ -385,7 +383,7 @@ fn build_read_response(key: &str, read: Reply, headers: &HeaderMap) -> Result<Re
 /// Builds the JSON body for a key's siblings, set elements or single value. If the single value is
 /// not UTF-8, returns its bytes as `Err`, so that the caller can hex-encode or reject it.
 fn build_value_body(
-    key: &str,
+    key: &Key,
     value: Bytes,
     siblings: Vec<Bytes>,
     elements: Vec<String>,
@@ -403,7 +401,7 @@ fn build_value_body(
 
 /// Builds the response to a get-and-set in the format that the client accepts.
 fn build_get_and_set_response(
-    key: &str,
+    key: &Key,
     result: TxnOpResult,
     receipt: &Receipt,
     headers: &HeaderMap,
@@ -421,7 +419,7 @@ fn build_get_and_set_response(
 ///
 /// A previous value that is not UTF-8 is hex-encoded. Returning an error instead would lose the
 /// value, because it has been overwritten and the client cannot read it again.
-fn previous_value_body(key: &str, result: TxnOpResult) -> reply::KeyResponse<'_> {
+fn previous_value_body(key: &Key, result: TxnOpResult) -> reply::KeyResponse<'_> {
     let text_or_hex_value = result.previous.map(Into::into).unwrap_or_default();
     reply::KeyResponse {
         existed: Some(result.existed),

@@ -35,7 +35,7 @@ use coterie_core::kv::RequestOptions;
 use coterie_net::bodies::is_grpc;
 use coterie_node::service::Node;
 use coterie_node::telemetry::to_prometheus_text;
-use coterie_proto::v1::{NodeReport, Quorums, Serving};
+use coterie_proto::v1::{NodeReport, OwnersResponse, Quorums, Serving};
 use serde::Serialize;
 use serde_json::Value;
 use tonic::Status;
@@ -45,7 +45,7 @@ use self::openapi::errors::RequestErrors;
 use self::openapi::proto;
 use self::openapi::schemas::schema_union;
 pub(crate) use self::reply::HttpError;
-use crate::codec::{self, RequestOrigin};
+use crate::codec::{self, RequestOrigin, ToProto};
 use crate::{auth, inspect};
 
 /// The handlers that make up the OpenAPI document.
@@ -58,6 +58,7 @@ use crate::{auth, inspect};
         kv::handle_post,
         keyspace::list_keys,
         keyspace::run_transaction,
+        keyspace::delete_range,
         handle_liveness_probe,
         handle_readiness_probe,
         handle_node_status,
@@ -79,7 +80,7 @@ use crate::{auth, inspect};
     components(schemas(HttpError)),
     tags(
         (name = "keys", description = "Keys"),
-        (name = "keyspaces", description = "Listings, transactions and batches"),
+        (name = "keyspaces", description = "Ranges, transactions and batches"),
         (name = "monitoring", description = "Monitoring"),
         (name = "administration", description = "Administration"),
         (name = "console", description = "Web console"),
@@ -321,8 +322,10 @@ pub(crate) async fn handle_ring_request(
     };
     let options =
         RequestOptions { caller: auth::caller_from_extensions(request.extensions()), ..options };
-    Ok(Json(node.inspection().owners_in_keyspace(&codec::parse_key(&key)?, options).await?)
-        .into_response())
+    let key = codec::parse_key_fields("", &key)?;
+    let owners: OwnersResponse =
+        node.inspection().owners_in_keyspace(&key, options).await?.to_proto();
+    Ok(Json(owners).into_response())
 }
 
 /// Describes each replica's copy of a key.

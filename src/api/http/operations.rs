@@ -25,11 +25,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use crate::codec::{Result, invalid};
+use crate::codec::{Result, invalid, parse_bounds};
 use crate::http::body::{self, JsonObject};
 use crate::http::condition::{self, SESSION_HEADER};
 use crate::http::kv;
-use crate::http::reply::{CONTEXT_HEADER, HttpError, KeyResult};
+use crate::http::reply::{CONTEXT_HEADER, FailedCondition, HttpError, KeyBody, KeyResult};
 use crate::http::uri::{self, AllowedParams};
 use crate::{auth, batch, error};
 
@@ -40,7 +40,8 @@ pub(crate) const BATCH_QUERY: AllowedParams =
 
 /// Request headers that apply only to single-key requests. A batch that has one of them is
 /// rejected.
-const SINGLE_KEY_HEADERS: &[&str] = &["if-match", "if-none-match", SESSION_HEADER, CONTEXT_HEADER];
+pub(super) const SINGLE_KEY_HEADERS: &[&str] =
+    &["if-match", "if-none-match", SESSION_HEADER, CONTEXT_HEADER];
 
 /// The expected form of a batch, appended to parse errors.
 const BATCH_USAGE: &str =
@@ -62,29 +63,44 @@ pub(crate) struct BatchBody {
 }
 
 /// One operation of a batch. The field names match the parameters and body of the corresponding
-/// single-key request. A value is given either as text in `value` or in hexadecimal in `value_hex`.
+/// single-key request. A key is given either as text in `key` or in hexadecimal in `key_hex`, and a
+/// value likewise in `value` or `value_hex`.
 #[derive(Deserialize, ToSchema)]
 #[serde(tag = "op", rename_all = "kebab-case", deny_unknown_fields)]
 enum BatchOperation {
     /// Reads a key.
     #[schema(title = "BatchGet")]
-    Get { key: String },
+    Get { key: Option<String>, key_hex: Option<String> },
     /// Checks whether a key has a value.
     #[schema(title = "BatchExists")]
-    Exists { key: String },
+    Exists { key: Option<String>, key_hex: Option<String> },
     /// Writes a key.
     #[schema(title = "BatchPut")]
-    Put { key: String, value: Option<String>, value_hex: Option<String>, ttl: Option<String> },
+    Put {
+        key: Option<String>,
+        key_hex: Option<String>,
+        value: Option<String>,
+        value_hex: Option<String>,
+        ttl: Option<String>,
+    },
     /// Deletes a key.
     #[schema(title = "BatchDelete")]
-    Delete { key: String },
-    /// Adds `by`, which defaults to 1, to a number.
+    Delete { key: Option<String>, key_hex: Option<String> },
+    /// Adds `by`, which defaults to 1, to a number. In a strong keyspace, `min` and `max` limit the
+    /// result.
     #[schema(title = "BatchIncrement")]
-    Increment { key: String, by: Option<i64> },
+    Increment {
+        key: Option<String>,
+        key_hex: Option<String>,
+        by: Option<i64>,
+        min: Option<i64>,
+        max: Option<i64>,
+    },
     /// Adds and removes elements of a set.
     #[schema(title = "BatchUpdate")]
     Update {
-        key: String,
+        key: Option<String>,
+        key_hex: Option<String>,
         #[serde(default)]
         add: Vec<String>,
         #[serde(default)]
@@ -92,41 +108,72 @@ enum BatchOperation {
     },
     /// Appends to a value.
     #[schema(title = "BatchAppend")]
-    Append { key: String, value: Option<String>, value_hex: Option<String> },
+    Append {
+        key: Option<String>,
+        key_hex: Option<String>,
+        value: Option<String>,
+        value_hex: Option<String>,
+    },
     /// Writes a key and returns its previous value.
     #[schema(title = "BatchGetAndSet")]
-    GetAndSet { key: String, value: Option<String>, value_hex: Option<String> },
+    GetAndSet {
+        key: Option<String>,
+        key_hex: Option<String>,
+        value: Option<String>,
+        value_hex: Option<String>,
+    },
 }
 
 impl BatchOperation {
     /// Converts an operation from the JSON body of a batch into its key and the [`Operation`] for
     /// the node to execute.
-    fn into_operation(self, limits: &Limits) -> Result<(String, Operation)> {
-        let single_operation = |key: String, action| {
-            let operations = vec![(Key::from(key.as_str()), action)];
-            (key, Operation::Transact(operations))
-        };
+    fn into_operation(self, limits: &Limits) -> Result<(Key, Operation)> {
+        let parse_key = parse_text_or_hex_key;
+        let single_operation =
+            |key: Key, action| (key.clone(), Operation::Transact(vec![(key, action)]));
         Ok(match self {
-            BatchOperation::Get { key } => (key, Operation::Get { one: false }),
-            BatchOperation::Exists { key } => (key, Operation::Exists),
-            BatchOperation::Put { key, value, value_hex, ttl } => {
+            BatchOperation::Get { key, key_hex } => {
+                (parse_key(key, key_hex)?, Operation::Get { one: false })
+            }
+            BatchOperation::Exists { key, key_hex } => {
+                (parse_key(key, key_hex)?, Operation::Exists)
+            }
+            BatchOperation::Put { key, key_hex, value, value_hex, ttl } => {
                 let ttl = ttl.as_deref().map(uri::parse_ttl).transpose()?;
-                (key, Operation::Put { value: parse_text_or_hex_value(value, value_hex)?, ttl })
+                let value = parse_text_or_hex_value(value, value_hex)?;
+                (parse_key(key, key_hex)?, Operation::Put { value, ttl })
             }
-            BatchOperation::Delete { key } => (key, Operation::Delete),
-            BatchOperation::Increment { key, by } => {
-                (key, Operation::Increment { by: by.unwrap_or(1) })
+            BatchOperation::Delete { key, key_hex } => {
+                (parse_key(key, key_hex)?, Operation::Delete)
             }
-            BatchOperation::Update { key, add, remove } => {
-                (key, batch::build_set_update(add, remove, limits)?)
+            BatchOperation::Increment { key, key_hex, by, min, max } => {
+                let bounds = parse_bounds(min, max)?;
+                (parse_key(key, key_hex)?, Operation::Increment { by: by.unwrap_or(1), bounds })
             }
-            BatchOperation::Append { key, value, value_hex } => {
-                single_operation(key, Action::Append(parse_text_or_hex_value(value, value_hex)?))
+            BatchOperation::Update { key, key_hex, add, remove } => {
+                (parse_key(key, key_hex)?, batch::build_set_update(add, remove, limits)?)
             }
-            BatchOperation::GetAndSet { key, value, value_hex } => {
-                single_operation(key, Action::GetAndSet(parse_text_or_hex_value(value, value_hex)?))
+            BatchOperation::Append { key, key_hex, value, value_hex } => {
+                let value = parse_text_or_hex_value(value, value_hex)?;
+                single_operation(parse_key(key, key_hex)?, Action::Append(value))
+            }
+            BatchOperation::GetAndSet { key, key_hex, value, value_hex } => {
+                let value = parse_text_or_hex_value(value, value_hex)?;
+                single_operation(parse_key(key, key_hex)?, Action::GetAndSet(value))
             }
         })
+    }
+}
+
+/// Returns an operation's key, which is given either as text or as hex.
+pub(crate) fn parse_text_or_hex_key(text: Option<String>, digits: Option<String>) -> Result<Key> {
+    match (text, digits) {
+        (Some(text), None) => Ok(Key::from(text)),
+        (None, Some(digits)) => {
+            let key = from_hex(&digits).map(|bytes| Key::new(&bytes));
+            key.ok_or_else(|| invalid("key_hex", "must be an even number of hexadecimal digits"))
+        }
+        _ => Err(invalid("key", "exactly one of key and key_hex is required")),
     }
 }
 
@@ -158,7 +205,7 @@ pub(crate) fn malformed_operation_error(
 }
 
 /// Parses a batch body into keys and operations. One malformed operation fails the whole batch.
-fn parse_batch(body: &[u8], limits: &Limits) -> Result<Vec<(String, Operation)>> {
+fn parse_batch(body: &[u8], limits: &Limits) -> Result<Vec<(Key, Operation)>> {
     let BatchBody { operations } = body::parse_json_body(body, BATCH_USAGE)?;
     check_item_count("operations", operations.len(), limits)?;
     let parse = |(index, raw): (usize, Value)| {
@@ -185,7 +232,7 @@ pub(crate) async fn handle_batch_request(
     let caller = auth::caller_from_extensions(&parts.extensions);
     let options = RequestOptions { keyspace, caller, ..options };
     let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;
-    let to_item = |(key, operation)| BatchItem { key: Key::from(key), operation, rejection: None };
+    let to_item = |(key, operation)| BatchItem { key, operation, rejection: None };
     let items = parse_batch(&body, node.limits())?.into_iter().map(to_item).collect();
     let results = execute_batch::<JsonEncoder>(node, items, &options).await?;
     let body = format!("{{\"results\":[{}]}}", results.join(","));
@@ -202,8 +249,7 @@ impl BatchEncoder for JsonEncoder {
     const SIZE_LIMIT_SCOPE: SizeLimitScope = SizeLimitScope::Values;
 
     fn encode_reply(key: &Key, operation: &Operation, mut reply: Reply) -> String {
-        let key = key.to_string();
-        let body = kv::build_response_body(operation, &key, &mut reply);
+        let body = kv::build_response_body(operation, key, &mut reply);
         let status = body.status().as_u16();
         BatchResult::Executed { status, body: body.with_receipt(&reply.receipt).0 }.encode()
     }
@@ -217,8 +263,12 @@ impl BatchEncoder for JsonEncoder {
         };
         let v1::Error { message, code, outcome, retry_after_ms } =
             batch::item_error_to_proto(error);
-        let key = key.to_string();
-        let body = ItemErrorBody { error: message, code, outcome, retry_after_ms, key };
+        let condition = match error {
+            BatchItemError::Request(error) => FailedCondition::from_error(error),
+            _ => None,
+        };
+        let key = KeyBody::from(key);
+        let body = ItemErrorBody { error: message, code, outcome, retry_after_ms, key, condition };
         BatchResult::Failed { status: status.as_u16(), body }.encode()
     }
 
@@ -253,7 +303,7 @@ enum BatchResult<'a> {
         /// The HTTP status of the error.
         status: u16,
         #[serde(flatten)]
-        body: ItemErrorBody,
+        body: ItemErrorBody<'a>,
     },
 }
 
@@ -265,7 +315,7 @@ impl BatchResult<'_> {
 
 /// The JSON body of a batch operation that failed.
 #[derive(Serialize, ToSchema)]
-struct ItemErrorBody {
+struct ItemErrorBody<'a> {
     /// A message for humans. Its wording may change.
     error: String,
     /// The stable error code.
@@ -275,18 +325,21 @@ struct ItemErrorBody {
     /// The time to wait before a retry, in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_ms: Option<u64>,
-    /// The key of the operation.
-    key: String,
+    #[serde(flatten)]
+    key: KeyBody<'a>,
+    #[serde(flatten)]
+    condition: Option<Box<FailedCondition>>,
 }
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::kv::IntegerBounds;
     use serde_json::json;
 
     use super::*;
     use crate::codec;
 
-    fn parse_batch_with_default_limits(body: &str) -> Result<Vec<(String, Operation)>> {
+    fn parse_batch_with_default_limits(body: &str) -> Result<Vec<(Key, Operation)>> {
         parse_batch(body.as_bytes(), &Limits::default())
     }
 
@@ -297,9 +350,9 @@ mod tests {
             {"op":"exists","key":"b"},
             {"op":"put","key":"c","value":"ö"},
             {"op":"put","key":"d","value":"","ttl":"30m"},
-            {"op":"delete","key":"e"},
+            {"op":"delete","key_hex":"65"},
             {"op":"increment","key":"f"},
-            {"op":"increment","key":"g","by":-5},
+            {"op":"increment","key":"g","by":-5,"min":0},
             {"op":"update","key":"h","add":["x"]},
             {"op":"append","key":"i","value":"1"},
             {"op":"get-and-set","key":"j","value":"1"},
@@ -319,8 +372,11 @@ mod tests {
             ("c", put("ö", None)),
             ("d", put("", Some(30))),
             ("e", Operation::Delete),
-            ("f", Operation::Increment { by: 1 }),
-            ("g", Operation::Increment { by: -5 }),
+            ("f", Operation::Increment { by: 1, bounds: IntegerBounds::NONE }),
+            (
+                "g",
+                Operation::Increment { by: -5, bounds: IntegerBounds { min: Some(0), max: None } },
+            ),
             ("h", Operation::UpdateSet(codec::build_set_update(vec!["x".to_owned()], vec![]))),
             ("i", single_operation("i", Action::Append(one()))),
             ("j", single_operation("j", Action::GetAndSet(one()))),
@@ -328,7 +384,7 @@ mod tests {
             ("l", single_operation("l", Action::Append(one()))),
             ("m", single_operation("m", Action::GetAndSet(one()))),
         ];
-        let expected = expected.map(|(key, operation)| (key.to_owned(), operation)).to_vec();
+        let expected = expected.map(|(key, operation)| (Key::from(key), operation)).to_vec();
         assert_eq!(parse_batch_with_default_limits(body), Ok(expected));
     }
 
@@ -337,7 +393,9 @@ mod tests {
         let cases = [
             (r#"{"op":"prepend","key":"k"}"#, "unknown variant `prepend`"),
             (r#"{"key":"k","value":"v"}"#, "missing field `op`"),
-            (r#"{"op":"get"}"#, "missing field `key`"),
+            (r#"{"op":"get"}"#, "exactly one of key and key_hex"),
+            (r#"{"op":"get","key":"k","key_hex":"6b"}"#, "exactly one of key and key_hex"),
+            (r#"{"op":"get","key_hex":"6"}"#, "key_hex: must be an even number"),
             (r#"{"op":"put","key":"k"}"#, "exactly one of value and value_hex"),
             (r#"{"op":"put","key":"k","value":"v","value_hex":"76"}"#, "exactly one of value and"),
             (r#"{"op":"append","key":"k","value_hex":"7"}"#, "value_hex: must be an even number"),

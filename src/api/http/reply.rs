@@ -9,7 +9,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use coterie_core::group::reply::TxnOpResult;
 use coterie_core::kv::{Receipt, Reply, RequestError};
-use coterie_core::types::{Version, hex};
+use coterie_core::types::{Key, Version, hex};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -77,7 +77,7 @@ impl HttpError {
 
 /// Details of a failed condition: the operation that failed, and the current state of its key.
 #[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]
-struct FailedCondition {
+pub(crate) struct FailedCondition {
     /// Zero-based index of the failed operation in the transaction.
     operation_index: usize,
     /// Whether the key had a value.
@@ -95,7 +95,7 @@ struct FailedCondition {
 }
 
 impl FailedCondition {
-    fn from_error(error: &RequestError) -> Option<Box<FailedCondition>> {
+    pub(crate) fn from_error(error: &RequestError) -> Option<Box<FailedCondition>> {
         let RequestError::ConditionFailed { operation_index, current } = error else { return None };
         let value = current.as_ref().and_then(|current| current.value.clone());
         Some(Box::new(FailedCondition {
@@ -179,8 +179,8 @@ pub(crate) struct KeyResponse<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) code: Option<&'static str>,
     /// The key. A transaction omits it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) key: Option<&'a str>,
+    #[serde(flatten)]
+    pub(crate) key: KeyBody<'a>,
     /// The value if it is UTF-8, the decimal value of a counter, or the previous value after a
     /// get-and-set.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -214,12 +214,12 @@ pub(crate) struct KeyResponse<'a> {
 
 impl<'a> KeyResponse<'a> {
     /// Creates a body that contains only the key.
-    pub(crate) fn new(key: &'a str) -> KeyResponse<'a> {
-        KeyResponse { key: Some(key), ..KeyResponse::default() }
+    pub(crate) fn new(key: &'a Key) -> KeyResponse<'a> {
+        KeyResponse { key: KeyBody::from(key), ..KeyResponse::default() }
     }
 
     /// Creates the not-found body for a key.
-    pub(crate) fn not_found(key: &'a str) -> KeyResponse<'a> {
+    pub(crate) fn not_found(key: &'a Key) -> KeyResponse<'a> {
         let error = Some(error::not_found_message(key));
         let code = Some(coterie_proto::NOT_FOUND);
         KeyResponse { error, code, ..KeyResponse::new(key) }
@@ -259,6 +259,27 @@ pub(crate) struct KeyResult<'a> {
 /// headers carry the value's version, causal context and expiry.
 pub(crate) fn json_response(body: KeyResponse<'_>, receipt: &Receipt) -> Response {
     (body.status(), value_metadata_headers(receipt), body.with_receipt(receipt)).into_response()
+}
+
+/// A key in JSON: `key` if it is UTF-8, and `key_hex` otherwise.
+#[derive(Default, Serialize, ToSchema)]
+#[schema(as = StoredKey)]
+pub(crate) struct KeyBody<'a> {
+    /// The key, if it is UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<&'a str>,
+    /// The key in hexadecimal, if it is not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_hex: Option<String>,
+}
+
+impl<'a> From<&'a Key> for KeyBody<'a> {
+    fn from(key: &'a Key) -> Self {
+        match str::from_utf8(key.as_bytes()) {
+            Ok(text) => KeyBody { key: Some(text), key_hex: None },
+            Err(_) => KeyBody { key: None, key_hex: Some(hex(key.as_bytes())) },
+        }
+    }
 }
 
 /// A value in JSON: `value` if it is UTF-8, and `value_hex` otherwise.
@@ -358,7 +379,7 @@ pub(crate) fn format_etag(version: Version) -> String {
 
 /// Builds the 404 response for a key without a value. The body includes `receipt`, which lists the
 /// replicas that were read.
-pub(crate) fn not_found_response(key: &str, receipt: &Receipt) -> Response {
+pub(crate) fn not_found_response(key: &Key, receipt: &Receipt) -> Response {
     // A deleted or expired key still has a causal context. Return it in a header, so that the
     // client can pass it in later requests for the key.
     let headers: HeaderMap = causal_context_header(receipt).into_iter().collect();

@@ -4,7 +4,7 @@ use coterie_core::group::reply::TxnOpResult;
 use coterie_core::group::stored::StoredValue;
 use coterie_core::kv::{Receipt, Reply, RequestError};
 use coterie_core::quorum::Outcome;
-use coterie_core::types::{NodeId, Revision};
+use coterie_core::types::{Key, NodeId, Revision};
 use serde_json::{Value, json};
 
 use super::*;
@@ -90,7 +90,8 @@ async fn append_and_transaction_report_operation_results() {
     let executed =
         Reply { results: vec![result(false, 0), result(true, 9)], receipt, ..Reply::default() };
     let value_bytes = Some(executed.final_value_bytes());
-    let appended = reply::KeyResponse { value_bytes, ..reply::KeyResponse::new("k") };
+    let key = Key::from("k");
+    let appended = reply::KeyResponse { value_bytes, ..reply::KeyResponse::new(&key) };
     let response = reply::json_response(appended, &executed.receipt);
     assert_eq!(response.headers()[header::ETAG], "\"0000000000000007-0000000000000000\"");
     let body = parse_json_body(response).await;

@@ -1,9 +1,10 @@
 //! Parses the request URI: the keyspace and key in the path, and the options in the query.
 //!
 //! The paths are `/kv/{key}`, `/v1/{keyspace}/{key}` and `/v1/{keyspace}`. The key is the whole
-//! rest of the path, percent-decoded once. The server does not normalize the path, so slashes,
-//! empty segments and dots are part of the key. Some HTTP clients do normalize paths before sending
-//! them. To prevent that, encode `..` as `%2e%2e` or use an option such as curl's `--path-as-is`.
+//! rest of the path, percent-decoded once, and may be any bytes. The server does not normalize the
+//! path, so slashes, empty segments and dots are part of the key. Some HTTP clients do normalize
+//! paths before sending them. To prevent that, encode `..` as `%2e%2e` or use an option such as
+//! curl's `--path-as-is`.
 //!
 //! Unknown parameters are rejected. If a misspelled parameter, such as `W=3` for `w=3`, were
 //! ignored, the request would silently get a different guarantee than the caller intended.
@@ -14,7 +15,7 @@ use std::time::Duration;
 use axum::extract::Query;
 use axum::http::Uri;
 use bytes::Bytes;
-use coterie_core::kv::{Guarantee, QuorumSize, RequestError, RequestOptions};
+use coterie_core::kv::{Guarantee, IntegerBounds, QuorumSize, RequestError, RequestOptions};
 use coterie_core::listing::MAX_LIST_ROWS;
 use coterie_core::quorum::level::Level;
 use coterie_core::types::Key;
@@ -56,6 +57,10 @@ pub(crate) const LIST_QUERY: AllowedParams = AllowedParams {
         "limit",
         "cursor",
         "keys_only",
+        "start",
+        "end",
+        "reverse",
+        "count_only",
         "r",
         "level",
         "timeout",
@@ -64,10 +69,16 @@ pub(crate) const LIST_QUERY: AllowedParams = AllowedParams {
     ],
 };
 
+/// The query parameters accepted by a DELETE request for a range of keys.
+pub(crate) const DELETE_RANGE_QUERY: AllowedParams = AllowedParams {
+    name: "a range delete",
+    allowed: &["prefix", "start", "end", "all", "atomic", "cursor", "level", "timeout"],
+};
+
 /// The query parameters accepted by a watch on one key.
-pub(crate) const KEY_WATCH_PARAMS: &[&str] = &[WATCH_PARAM, "from"];
+pub(crate) const KEY_WATCH_PARAMS: &[&str] = &[WATCH_PARAM, "from", "snapshot"];
 /// The query parameters accepted by a watch on a keyspace.
-pub(crate) const KEYSPACE_WATCH_PARAMS: &[&str] = &[WATCH_PARAM, "prefix", "from"];
+pub(crate) const KEYSPACE_WATCH_PARAMS: &[&str] = &[WATCH_PARAM, "prefix", "from", "snapshot"];
 
 /// Name of the query parameter that selects the operation of a POST request. If a POST to a
 /// keyspace omits it, the request is a transaction.
@@ -87,8 +98,14 @@ pub(crate) struct QueryParams {
     pub(crate) require_single_value: bool,
     /// The amount of an increment.
     pub(crate) increment_by: i64,
+    /// The limits on the result of an increment.
+    pub(crate) bounds: IntegerBounds,
     /// The parameters of a key listing.
     pub(crate) listing: ListRequest,
+    /// Whether a range delete may cover the whole keyspace.
+    pub(crate) all: bool,
+    /// Whether a range delete must delete either all of its keys or none.
+    pub(crate) atomic: bool,
 }
 
 /// Parses the query of a data request. If the query has both a replica count (`r` or `w`) and a
@@ -100,8 +117,11 @@ pub(crate) fn parse_query(spec: AllowedParams, uri: &Uri, limits: &Limits) -> Re
     let mut sloppy = None;
     let mut consistency = v1::Consistency::Unspecified;
     let mut max_staleness = None;
+    let mut min = None;
+    let mut max = None;
     for_each_param(uri, spec.allowed, spec.name, |name, value| {
-        let QueryParams { options, listing, ttl, require_single_value, increment_by } = &mut params;
+        let QueryParams { options, listing, ttl, require_single_value, increment_by, .. } =
+            &mut params;
         match name {
             "r" | "w" => count = Some(parse_replica_count(name, &value)?),
             "level" => {
@@ -114,8 +134,16 @@ pub(crate) fn parse_query(spec: AllowedParams, uri: &Uri, limits: &Limits) -> Re
             "consistency" => consistency = parse_consistency(&value)?,
             "max_staleness" => max_staleness = Some(parse_duration(name, &value)?),
             "one" => *require_single_value = parse_bool(name, &value)?,
-            "by" => *increment_by = parse_increment_amount(&value)?,
-            "prefix" => listing.prefix = value.into(),
+            "by" => *increment_by = parse_integer(name, &value)?,
+            "min" => min = Some(parse_integer(name, &value)?),
+            "max" => max = Some(parse_integer(name, &value)?),
+            "prefix" => listing.bounds.prefix = bytes_param(uri, name),
+            "start" => listing.bounds.start = bytes_param(uri, name),
+            "end" => listing.bounds.end = bytes_param(uri, name),
+            "reverse" => listing.reverse = parse_bool(name, &value)?,
+            "count_only" => listing.count_only = parse_bool(name, &value)?,
+            "all" => params.all = parse_bool(name, &value)?,
+            "atomic" => params.atomic = parse_bool(name, &value)?,
             "limit" => listing.limit = Some(parse_page_limit(&value)?),
             "cursor" => listing.cursor = Some(value),
             "keys_only" => listing.keys_only = parse_bool(name, &value)?,
@@ -127,6 +155,7 @@ pub(crate) fn parse_query(spec: AllowedParams, uri: &Uri, limits: &Limits) -> Re
         }
         Ok(())
     })?;
+    params.bounds = codec::parse_bounds(min, max)?;
     let replicas = count.map(QuorumSize::Count).or(level.map(QuorumSize::Level));
     let fresh = codec::parse_consistency(consistency, max_staleness)?;
     let fresh = fresh.map_or(Guarantee::Default, Guarantee::StrongRead);
@@ -157,11 +186,12 @@ pub(crate) fn has_param(uri: &Uri, param_name: &str) -> bool {
 pub(crate) fn parse_watch_query(uri: &Uri, key: Option<Key>) -> Result<WatchRequest> {
     let allowed = if key.is_some() { KEY_WATCH_PARAMS } else { KEYSPACE_WATCH_PARAMS };
     let selection = key.map_or(KeySelection::Prefix(Bytes::new()), KeySelection::Key);
-    let mut request = WatchRequest { selection, from: None };
+    let mut request = WatchRequest { selection, from: None, snapshot: false };
     for_each_param(uri, allowed, "this watch", |name, value| {
         match name {
-            "prefix" => request.selection = KeySelection::Prefix(value.into()),
+            "prefix" => request.selection = KeySelection::Prefix(bytes_param(uri, name)),
             "from" => request.from = Some(value),
+            "snapshot" => request.snapshot = parse_bool(name, &value)?,
             name if !parse_bool(name, &value)? => {
                 return Err(invalid(name, "false is not supported; to read once, omit watch"));
             }
@@ -174,17 +204,20 @@ pub(crate) fn parse_watch_query(uri: &Uri, key: Option<Key>) -> Result<WatchRequ
 
 /// Parses the query string of `GET /ring`. Returns `None` if there is no `key` parameter. Otherwise
 /// returns the key, and request options that hold the optional `keyspace` parameter.
-pub(crate) fn parse_ring_query(uri: &Uri) -> Result<Option<(String, RequestOptions)>> {
+pub(crate) fn parse_ring_query(uri: &Uri) -> Result<Option<(Bytes, RequestOptions)>> {
     let pairs = query_pairs(uri)?;
     let named = |param_name: &str| {
         pairs.iter().find(|(name, _)| name == param_name).map(|(_, value)| value)
     };
     match (pairs.len(), named("key"), named("keyspace")) {
         (0, ..) => Ok(None),
-        (1, Some(key), None) => Ok(Some((key.clone(), RequestOptions::default()))),
-        (2, Some(key), Some(keyspace)) => {
+        (1, Some(_), None) => Ok(Some((bytes_param(uri, "key"), RequestOptions::default()))),
+        (2, Some(_), Some(keyspace)) => {
             let keyspace = Some(keyspace.as_str().into());
-            Ok(Some((key.clone(), RequestOptions { keyspace, ..RequestOptions::default() })))
+            Ok(Some((
+                bytes_param(uri, "key"),
+                RequestOptions { keyspace, ..RequestOptions::default() },
+            )))
         }
         _ => Err(invalid("query", "/ring accepts only ?key=KEY or ?key=KEY&keyspace=NAME")),
     }
@@ -192,9 +225,12 @@ pub(crate) fn parse_ring_query(uri: &Uri) -> Result<Option<(String, RequestOptio
 
 /// Parses the query of `/inspect`.
 pub(crate) fn parse_inspect_query(uri: &Uri) -> Result<v1::InspectRequest> {
-    let mut request = v1::InspectRequest::default();
+    let mut request =
+        v1::InspectRequest { key_bytes: bytes_param(uri, "key"), ..Default::default() };
     for_each_param(uri, &["key", "keyspace"], "/inspect", |name, value| {
-        *(if name == "key" { &mut request.key } else { &mut request.keyspace }) = value;
+        if name == "keyspace" {
+            request.keyspace = value;
+        }
         Ok(())
     })?;
     Ok(request)
@@ -249,15 +285,24 @@ fn query_pairs(uri: &Uri) -> Result<Vec<(String, String)>> {
     Ok(pairs)
 }
 
+/// Returns the bytes of the parameter `name`, which are empty if there is none. [`query_pairs`]
+/// cannot be used for a key, because it replaces bytes that are not UTF-8.
+fn bytes_param(uri: &Uri, name: &str) -> Bytes {
+    let decode = |raw: &str| -> Bytes { percent_decode_str(&raw.replace('+', " ")).collect() };
+    let pairs = uri.query().unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
+    let mut matching = pairs.filter(|(other, _)| decode(other) == name);
+    matching.next().map(|(_, value)| decode(value)).unwrap_or_default()
+}
+
 /// Parses a TTL such as `30m`.
 pub(crate) fn parse_ttl(value: &str) -> Result<Duration> {
     let to_error = |hint| invalid("ttl", format!("invalid TTL {value:?}; {hint}"));
     units::parse_duration(value).map_err(to_error)
 }
 
-fn parse_increment_amount(value: &str) -> Result<i64> {
+fn parse_integer(name: &'static str, value: &str) -> Result<i64> {
     let hint = format!("use a value from {} to {}", i64::MIN, i64::MAX);
-    value.parse().map_err(|_| invalid("by", format!("{value:?} is not a 64-bit integer; {hint}")))
+    value.parse().map_err(|_| invalid(name, format!("{value:?} is not a 64-bit integer; {hint}")))
 }
 
 fn parse_consistency(value: &str) -> Result<v1::Consistency> {
@@ -331,7 +376,7 @@ const KEYSPACES_PREFIX: &str = "/v1/";
 pub(crate) struct KeyPath {
     /// The keyspace named in the path, or `None` for the default keyspace (`/kv/`).
     pub(crate) keyspace: Option<String>,
-    pub(crate) key: String,
+    pub(crate) key: Key,
 }
 
 /// Parses `/kv/{key}` or `/v1/{keyspace}/{key}`.
@@ -340,18 +385,21 @@ pub(crate) fn parse_key_path(path: &str) -> Result<KeyPath> {
         let raw = path.strip_prefix(DEFAULT_KEYSPACE_PREFIX).unwrap_or_default();
         return Ok(KeyPath {
             keyspace: None,
-            key: decode_path_component("key", raw, "/kv/{key}")?,
+            key: Key::new(&decode_path_component("key", raw, "/kv/{key}")?),
         });
     };
     let (keyspace, key) = rest.split_once('/').unwrap_or((rest, ""));
-    let keyspace = Some(decode_path_component("keyspace", keyspace, "/v1/{keyspace}/{key}")?);
-    Ok(KeyPath { keyspace, key: decode_path_component("key", key, "/v1/{keyspace}/{key}")? })
+    let keyspace = Some(decode_keyspace(keyspace, "/v1/{keyspace}/{key}")?);
+    Ok(KeyPath {
+        keyspace,
+        key: Key::new(&decode_path_component("key", key, "/v1/{keyspace}/{key}")?),
+    })
 }
 
 /// Parses `/v1/{keyspace}`.
 pub(crate) fn parse_keyspace_path(path: &str) -> Result<String> {
     let raw = path.strip_prefix(KEYSPACES_PREFIX).unwrap_or_default();
-    decode_path_component("keyspace", raw, "/v1/{keyspace}")
+    decode_keyspace(raw, "/v1/{keyspace}")
 }
 
 /// Returns whether the path starts with `/v1/` and therefore includes a keyspace.
@@ -359,9 +407,16 @@ pub(crate) fn path_has_keyspace(path: &str) -> bool {
     path.starts_with(KEYSPACES_PREFIX)
 }
 
+/// Percent-decodes the keyspace name in a path of the form `template`.
+fn decode_keyspace(raw: &str, template: &str) -> Result<String> {
+    let name = decode_path_component("keyspace", raw, template)?;
+    let problem = || format!("{raw:?} is not valid UTF-8 after percent-decoding");
+    String::from_utf8(name).map_err(|_| invalid("keyspace", problem()))
+}
+
 /// Percent-decodes `raw`, one component of the request path. For error messages, `field` is the
 /// component's name and `template` is the expected form of the path.
-fn decode_path_component(field: &'static str, raw: &str, template: &str) -> Result<String> {
+fn decode_path_component(field: &'static str, raw: &str, template: &str) -> Result<Vec<u8>> {
     if raw.is_empty() {
         return Err(invalid(field, format!("must not be empty; use the path {template}")));
     }
@@ -369,8 +424,7 @@ fn decode_path_component(field: &'static str, raw: &str, template: &str) -> Resu
         let hint = "use % followed by two hexadecimal digits, or %25 for a literal %";
         return Err(invalid(field, format!("invalid percent-encoding {escape:?}; {hint}")));
     }
-    let not_utf8 = |_| invalid(field, format!("{raw:?} is not valid UTF-8 after percent-decoding"));
-    percent_decode_str(raw).decode_utf8().map(String::from).map_err(not_utf8)
+    Ok(percent_decode_str(raw).collect())
 }
 
 /// Returns the first `%` that is not followed by two hex digits, with up to two following
@@ -575,13 +629,13 @@ mod tests {
             has_param(&uri("prefix=a&watch=true"), WATCH_PARAM)
                 && !has_param(&uri("prefix=watch"), WATCH_PARAM)
         );
-        let request = parse_watch_query(&uri("watch=true&prefix=a%3A&from=01"), None);
-        let selection = KeySelection::Prefix(Bytes::from("a:"));
+        let request = parse_watch_query(&uri("watch=true&prefix=a%3A%ff&from=01"), None);
+        let selection = KeySelection::Prefix(Bytes::from_static(b"a:\xff"));
         let from = Some("01".to_owned());
-        assert_eq!(request, Ok(WatchRequest { selection, from }));
+        assert_eq!(request, Ok(WatchRequest { selection, from, snapshot: false }));
         let selection = KeySelection::Key(Key::from("k"));
-        let request = parse_watch_query(&uri("watch=true"), Some(Key::from("k")));
-        assert_eq!(request, Ok(WatchRequest { selection, from: None }));
+        let request = parse_watch_query(&uri("watch=true&snapshot=true"), Some(Key::from("k")));
+        assert_eq!(request, Ok(WatchRequest { selection, from: None, snapshot: true }));
         let cases = [
             (
                 "watch=true&prefix=a",
@@ -604,9 +658,11 @@ mod tests {
     fn ring_query_accepts_only_key_and_keyspace_parameters() {
         let ring = |query: &str| parse_ring_query(&format!("/ring{query}").parse().expect("a URI"));
         assert_eq!(ring(""), Ok(None));
-        assert_eq!(ring("?key=a%2Fb"), Ok(Some(("a/b".to_owned(), RequestOptions::default()))));
+        assert_eq!(ring("?key=a%2Fb"), Ok(Some((Bytes::from("a/b"), RequestOptions::default()))));
+        let binary = Bytes::from_static(b"\xff +");
+        assert_eq!(ring("?key=%ff+%2b"), Ok(Some((binary, RequestOptions::default()))));
         let (key, options) = ring("?keyspace=orders&key=k").expect("a valid query").expect("a key");
-        assert_eq!((key.as_str(), options.keyspace.as_deref()), ("k", Some("orders")));
+        assert_eq!((key, options.keyspace.as_deref()), (Bytes::from("k"), Some("orders")));
         for wrong in ["?k=1", "?key=1&key=2", "?keyspace=orders", "?key=k&keyspace=s&x=1"] {
             assert!(ring(wrong).is_err(), "{wrong}");
         }
@@ -627,7 +683,7 @@ mod tests {
     /// The characters to percent-encode in a key if slashes are to stay unencoded.
     const KEEP_SLASHES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/');
 
-    fn key_from_path(path: &str) -> Result<String> {
+    fn key_from_path(path: &str) -> Result<Key> {
         parse_key_path(path).map(|key_path| key_path.key)
     }
 
@@ -651,9 +707,9 @@ mod tests {
             ("/kv/kv/kv", "kv/kv"),
         ];
         for (path, expected) in cases {
-            assert_eq!(key_from_path(path).as_deref(), Ok(expected), "{path}");
+            assert_eq!(key_from_path(path), Ok(Key::from(expected)), "{path}");
             let named = path.replacen("/kv/", "/v1/lists/", 1);
-            let key_path = KeyPath { keyspace: Some("lists".to_owned()), key: expected.to_owned() };
+            let key_path = KeyPath { keyspace: Some("lists".to_owned()), key: Key::from(expected) };
             assert_eq!(super::parse_key_path(&named), Ok(key_path), "{named}");
         }
     }
@@ -664,11 +720,12 @@ mod tests {
         assert_eq!(parse_keyspace_path("/v1/my%2Dlists").as_deref(), Ok("my-lists"));
         assert!(path_has_keyspace("/v1/lists/k") && !path_has_keyspace("/kv/v1/lists"));
         let key_path = parse_key_path("/v1/%6cists/a/b").expect("a valid path");
-        assert_eq!((key_path.keyspace.as_deref(), key_path.key.as_str()), (Some("lists"), "a/b"));
+        assert_eq!((key_path.keyspace.as_deref(), key_path.key), (Some("lists"), Key::from("a/b")));
         for (path, expected) in [
             ("/v1/lists", "key: must not be empty; use the path /v1/{keyspace}/{key}"),
             ("/v1/lists/", "key: must not be empty; use the path /v1/{keyspace}/{key}"),
             ("/v1//k", "keyspace: must not be empty; use the path /v1/{keyspace}/{key}"),
+            ("/v1/%ff/k", "keyspace: \"%ff\" is not valid UTF-8"),
             ("/v1/%zz/k", "keyspace: invalid percent-encoding \"%zz\""),
         ] {
             let error = super::parse_key_path(path).expect_err(path).to_string();
@@ -687,8 +744,6 @@ mod tests {
             ("/kv/a%2", "\"%2\""),
             ("/kv/%2ö", "\"%2ö\""),
             ("/kv/%25%", "\"%\""),
-            ("/kv/%ff", "not valid UTF-8"),
-            ("/kv/%C3", "not valid UTF-8"),
         ];
         for (path, expected) in cases {
             let error = key_from_path(path).expect_err(path).to_string();
@@ -700,9 +755,16 @@ mod tests {
         #[test]
         fn encoded_key_round_trips(text in ".+") {
             let fully_encoded = format!("/kv/{}", utf8_percent_encode(&text, NON_ALPHANUMERIC));
-            prop_assert_eq!(key_from_path(&fully_encoded), Ok(text.clone()));
+            prop_assert_eq!(key_from_path(&fully_encoded), Ok(Key::from(text.as_str())));
             let slashes = format!("/kv/{}", utf8_percent_encode(&text, KEEP_SLASHES));
-            prop_assert_eq!(key_from_path(&slashes), Ok(text));
+            prop_assert_eq!(key_from_path(&slashes), Ok(Key::from(text)));
+        }
+
+        #[test]
+        fn binary_key_round_trips(bytes in prop::collection::vec(any::<u8>(), 1..20)) {
+            let encoded = percent_encoding::percent_encode(&bytes, NON_ALPHANUMERIC);
+            let path = format!("/kv/{encoded}");
+            prop_assert_eq!(key_from_path(&path), Ok(Key::new(&bytes)));
         }
 
         #[test]

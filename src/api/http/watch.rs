@@ -11,7 +11,7 @@ use axum::http::{Method, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use coterie_core::kv::{RequestError, RequestOptions};
-use coterie_core::types::Key;
+use coterie_core::types::{Key, hex};
 use coterie_net::budget::ByteBudget;
 use coterie_node::frontend::admission::response_dropped_error;
 use coterie_node::service::Node;
@@ -23,7 +23,7 @@ use utoipa::ToSchema;
 use crate::auth;
 use crate::http::reply::{HttpError, ValueBody};
 use crate::http::uri;
-use crate::kv::flatten_changes;
+use crate::kv::FlatEvent;
 
 /// Media type of newline-delimited JSON.
 const NDJSON: &str = "application/x-ndjson";
@@ -92,11 +92,15 @@ pub(crate) enum WatchLine {
     /// Keys have changed.
     #[schema(title = "WatchChanges")]
     Changes { events: Vec<EventBody>, token: String },
+    /// The events so far add up to the complete, current data. Sent once if `snapshot=true`.
+    #[serde(rename = "snapshot_complete")]
+    #[schema(title = "WatchSnapshotComplete")]
+    SnapshotComplete { token: String },
     /// No watched key has changed, but the token has advanced.
     #[schema(title = "WatchProgress")]
     Progress { token: String },
     /// The last line: the changes of `shard` between `position` and `oldest` are no longer
-    /// retained. List the keys and start a new watch.
+    /// retained. Start a new watch with `snapshot=true`.
     #[schema(title = "WatchLost")]
     Lost { shard: u16, position: u64, oldest: u64, token: String, error: String },
     /// The last line: the watch has ended with an error.
@@ -110,25 +114,52 @@ pub(crate) enum WatchLine {
 pub(crate) struct EventBody {
     /// `put` or `delete`. A `put` includes the new value.
     event: &'static str,
-    /// The key that changed.
-    key: String,
+    /// The key, if it is UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    /// The key in hexadecimal, if it is not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_hex: Option<String>,
     #[serde(flatten)]
     value: Option<ValueBody>,
     /// The version of the change.
     version: String,
+    /// Present and true if the key was deleted because its TTL expired.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expired: Option<bool>,
+    /// Present and true if the event is part of the initial snapshot.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    snapshot: Option<bool>,
+}
+
+impl From<FlatEvent> for EventBody {
+    fn from(event: FlatEvent) -> EventBody {
+        let FlatEvent { key, value, version, is_expired, is_snapshot } = event;
+        let text = str::from_utf8(key.as_bytes()).ok();
+        EventBody {
+            event: if value.is_some() { "put" } else { "delete" },
+            key: text.map(str::to_owned),
+            key_hex: text.is_none().then(|| hex(key.as_bytes())),
+            value: value.map(ValueBody::from),
+            version: version.to_string(),
+            expired: is_expired.then_some(true),
+            snapshot: is_snapshot.then_some(true),
+        }
+    }
 }
 
 impl WatchLine {
     fn from_message(message: WatchMessage) -> WatchLine {
         let WatchMessage { update: kind, token } = message;
+        let to_bodies = |events: Vec<FlatEvent>| events.into_iter().map(EventBody::from).collect();
         match kind {
             WatchUpdate::Changes(changes) => {
-                let events = flatten_changes(changes).map(|(key, value, version)| {
-                    let event = if value.is_some() { "put" } else { "delete" };
-                    EventBody { event, key, value: value.map(ValueBody::from), version }
-                });
-                WatchLine::Changes { events: events.collect(), token }
+                WatchLine::Changes { events: to_bodies(FlatEvent::from_changes(changes)), token }
             }
+            WatchUpdate::Snapshot(rows) => {
+                WatchLine::Changes { events: to_bodies(FlatEvent::from_snapshot(rows)), token }
+            }
+            WatchUpdate::SnapshotComplete => WatchLine::SnapshotComplete { token },
             WatchUpdate::Progress => WatchLine::Progress { token },
             WatchUpdate::Lost(loss) => {
                 let LostWatchPosition { partition, position, oldest } = loss.position();
@@ -136,7 +167,7 @@ impl WatchLine {
                 let position = position.0;
                 let oldest = oldest.0;
                 let error = format!(
-                    "the watch cannot continue: {loss}; list the keys and start a new watch \
+                    "the watch cannot continue: {loss}; start a new watch with snapshot=true and \
                      without a resume token"
                 );
                 WatchLine::Lost { shard, position, oldest, token, error }

@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     fn response_with_key(key_bytes: usize) -> CallResponse {
-        CallResponse::Put(v1::PutResponse { key: "k".repeat(key_bytes), receipt: None })
+        CallResponse::Put(v1::PutResponse { key: "k".repeat(key_bytes), ..Default::default() })
     }
 
     fn pop_and_decode(queue: &mut ResultQueue, closing: bool) -> v1::PipelineResponse {

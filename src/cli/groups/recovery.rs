@@ -58,6 +58,7 @@ pub(crate) async fn run_forced_recovery(
     let keyspaces = cluster.call(v1::ListKeyspacesRequest {}).await?.keyspaces;
     snapshot.find_missing_shards(&keyspaces, None);
     let missing = snapshot.missing.len();
+    let all_groups = snapshot.groups.clone();
     if let Some(selector) = selector {
         let is_selected = |name: &str| name == selector || keyspace_of(name) == selector;
         if !snapshot.groups.iter().any(|group| is_selected(&group.name)) {
@@ -78,6 +79,8 @@ pub(crate) async fn run_forced_recovery(
         return out.print_result(|| json!({ "recovered": [] }), || message.to_owned());
     }
     output::print_diagnostic(format_plan(&plan).trim_end());
+    let transactions = describe_transactions_at_risk(&all_groups, &plan);
+    transactions.iter().for_each(output::print_diagnostic);
     if !yes {
         confirm_irreversible_action(
             "Type \"recover\" to continue: ",
@@ -95,7 +98,7 @@ pub(crate) async fn run_forced_recovery(
     };
     timeout(time_limit, execute_recovery_plan(cluster, &plan)).await.map_err(timed_out)??;
     let groups = || plan.iter().flat_map(|step| &step.groups);
-    let json = || json!({ "recovered": groups().collect::<Vec<_>>() });
+    let json = || json!({ "recovered": groups().collect::<Vec<_>>(), "transactions_at_risk": transactions });
     out.print_result(json, || {
         format!("groups recovered: {}{}", groups().count(), follow_up_instructions(&plan))
     })
@@ -231,6 +234,37 @@ fn format_plan(plan: &[RecoveryStep]) -> String {
     text
 }
 
+/// Describes the transactions across shards that may be applied only in part after the recovery,
+/// because the lost nodes may have had the only copy of a decision or of a prepare.
+fn describe_transactions_at_risk(groups: &[GroupView], plan: &[RecoveryStep]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for group in groups {
+        let reports = group.views.iter().map(|view| &view.group);
+        let Some(report) = reports.max_by_key(|report| report.applied) else { continue };
+        let name = &group.name;
+        for recovered in plan.iter().flat_map(|step| &step.groups) {
+            let shard =
+                recovered.split_once('/').filter(|(keyspace, _)| *keyspace == keyspace_of(name));
+            let Some(shard) = shard.and_then(|(_, shard)| shard.parse::<u32>().ok()) else {
+                continue;
+            };
+            if let Some(count) = report.prepared_by_home.get(&shard) {
+                lines.push(format!(
+                    "transactions that {name} has prepared and {recovered} decides: {count}; any \
+                     whose decision was lost is cancelled, even if other shards have applied it"
+                ));
+            }
+            if let Some(count) = report.committed_by_participant.get(&shard) {
+                lines.push(format!(
+                    "transactions that {name} has committed and {recovered} has not confirmed: \
+                     {count}; their writes to {recovered} may be lost"
+                ));
+            }
+        }
+    }
+    lines
+}
+
 /// Returns a message that instructs the operator to remove the lost nodes from the cluster, or an
 /// empty string if the plan names no lost nodes.
 fn follow_up_instructions(plan: &[RecoveryStep]) -> String {
@@ -352,6 +386,27 @@ mod tests {
         assert!(changed(|group| group.has_majority = true).is_empty());
         assert!(changed(|group| group.role = "leader".to_owned()).is_empty());
         assert!(changed(|group| group.installing = true).is_empty());
+    }
+
+    #[test]
+    fn pending_transactions_that_involve_a_recovered_shard_are_reported() {
+        let healthy = |name: &str| {
+            let (member, mut groups) = sample_node_report(3, name, 5, 9);
+            groups[0].has_majority = true;
+            groups[0].prepared_by_home = [(4, 2), (5, 7)].into();
+            groups[0].committed_by_participant = [(4, 3), (6, 8)].into();
+            (member, groups)
+        };
+        let reports = vec![sample_node_report(3, "a/4", 5, 9), healthy("a/1"), healthy("b/1")];
+        let snapshot = snapshot_from_reports(reports);
+        let lines =
+            describe_transactions_at_risk(&snapshot.groups, &build_recovery_plan(&snapshot));
+        let [prepared, committed] = &lines[..] else { panic!("{lines:?}") };
+        assert!(prepared.contains("a/1 has prepared and a/4 decides: 2;"), "{prepared}");
+        assert!(
+            committed.contains("a/1 has committed and a/4 has not confirmed: 3;"),
+            "{committed}"
+        );
     }
 
     #[test]

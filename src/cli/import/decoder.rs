@@ -4,7 +4,7 @@ use std::io::{self, BufRead, Read};
 
 use anyhow::{anyhow, bail};
 use bytes::Bytes;
-use coterie_core::types::from_hex;
+use coterie_core::types::{Key, from_hex};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
@@ -17,7 +17,9 @@ const MAX_LINE_BYTES: u64 = 256 << 20;
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ExportedRow {
-    key: String,
+    key: Option<String>,
+    /// The hex-encoded key, if it is not valid UTF-8.
+    key_hex: Option<String>,
     value: Option<String>,
     /// The hex-encoded value, if it is not valid UTF-8.
     value_hex: Option<String>,
@@ -39,7 +41,7 @@ struct ExportedRow {
 pub(super) struct Row {
     /// The line of the input that contains the row, starting at 1.
     pub(super) line: u64,
-    pub(super) key: String,
+    pub(super) key: Key,
     pub(super) value: Bytes,
     pub(super) expires_at_ms: Option<u64>,
     /// Whether `value` is a JSON array that lists the elements of a set.
@@ -99,30 +101,34 @@ impl<R: BufRead> RowDecoder<R> {
                 return Err(DecodeError::TooLong(self.max_line_bytes));
             }
         }
-        let (row, value) = parse_line(text.trim_ascii_end()).map_err(DecodeError::Invalid)?;
-        let ExportedRow { key, expires_at_ms, is_set, .. } = row;
-        Ok(Some(Row { line: self.line, key, value, expires_at_ms, is_set }))
+        parse_line(self.line, text.trim_ascii_end()).map(Some).map_err(DecodeError::Invalid)
     }
 }
 
-/// Parses a line and decodes its value.
-fn parse_line(text: &[u8]) -> anyhow::Result<(ExportedRow, Bytes)> {
+/// Parses the text of line number `line`.
+fn parse_line(line: u64, text: &[u8]) -> anyhow::Result<Row> {
     // `serde_json` parses one input line at a time, so its errors always refer to "line 1". Remove
     // that text, because the caller adds the real line number.
     let describe =
         |error: serde_json::Error| anyhow!(error.to_string().replace(" at line 1 ", " at "));
-    let mut row: ExportedRow = serde_json::from_slice(text).map_err(describe)?;
-    let value: Bytes = match (row.value.take(), &row.value_hex) {
-        (Some(text), None) => text.into(),
-        (None, Some(digits)) => from_hex(digits)
-            .ok_or_else(|| anyhow!("value_hex of {:?} is not hexadecimal", row.key))?
-            .into(),
-        (None, None) => bail!("missing field `value` or `value_hex`"),
+    let row: ExportedRow = serde_json::from_slice(text).map_err(describe)?;
+    let key = Key::from(decode_field("key", row.key, row.key_hex)?);
+    let value = decode_field("value", row.value, row.value_hex)?;
+    Ok(Row { line, key, value, expires_at_ms: row.expires_at_ms, is_set: row.is_set })
+}
+
+/// Returns the bytes of the field `name`, which is given either as text or in hexadecimal.
+fn decode_field(name: &str, text: Option<String>, digits: Option<String>) -> anyhow::Result<Bytes> {
+    match (text, digits) {
+        (Some(text), None) => Ok(text.into()),
+        (None, Some(digits)) => from_hex(&digits).map(Bytes::from).ok_or_else(|| {
+            anyhow!("`{name}_hex` is not hexadecimal; use two digits for each byte")
+        }),
+        (None, None) => bail!("missing field `{name}` or `{name}_hex`"),
         (Some(_), Some(_)) => {
-            bail!("the row has both `value` and `value_hex`; keep only one of them");
+            bail!("the row has both `{name}` and `{name}_hex`; keep only one of them");
         }
-    };
-    Ok((row, value))
+    }
 }
 
 /// Decodes `data` as `coterie import` does, and discards the rows. Continues after a bad line.
@@ -138,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn import_line_requires_exactly_one_value() {
+    fn import_line_requires_exactly_one_key_and_value() {
         for (line, expected) in [
             (r#"{"key":"k","value":""}"#, Ok("")),
             (r#"{"key":"k","value_hex":"76"}"#, Ok("v")),
@@ -146,12 +152,14 @@ mod tests {
             (r#"{"key":"k","version":"1-2"}"#, Err("missing field `value` or `value_hex`")),
             (r#"{"key":"k","value":null}"#, Err("missing field `value`")),
             (r#"{"key":"k","Value":"v"}"#, Err("unknown field `Value`")),
-            (r#"{"value":"v"}"#, Err("missing field `key` at column")),
+            (r#"{"value":"v"}"#, Err("missing field `key` or `key_hex`")),
+            (r#"{"key_hex":"ff","value":"v"}"#, Ok("v")),
+            (r#"{"key":"k","key_hex":"6b","value":"v"}"#, Err("both `key` and `key_hex`")),
             (r#"{"key":"k","value":"v","value_hex":"76"}"#, Err("both")),
             (r#"{"key":"k","value_hex":"7"}"#, Err("not hexadecimal")),
         ] {
-            match (parse_line(line.as_bytes()), expected) {
-                (Ok((_, value)), Ok(expected)) => assert_eq!(value, expected, "{line}"),
+            match (parse_line(1, line.as_bytes()), expected) {
+                (Ok(row), Ok(expected)) => assert_eq!(row.value, expected, "{line}"),
                 (Err(error), Err(expected)) => {
                     assert!(error.to_string().contains(expected), "{line}: {error}")
                 }

@@ -1,8 +1,9 @@
 //! The parts of `coterie status` that show the contacted node's own report: the details that
 //! `--verbose` adds, and the limited status for users without the `observe` permission.
 
+use coterie_core::types::Key;
 use coterie_node::config::units::human_size;
-use coterie_proto::v1;
+use coterie_proto::{select_key, v1};
 use serde_json::Value;
 
 use crate::cli::failure::Result;
@@ -133,7 +134,8 @@ fn format_members_table(members: &[v1::Member]) -> String {
 
 fn format_hot_keys_table(keys: &[v1::HotKey]) -> String {
     // Quote and escape the key, because it can contain any character.
-    columns!(keys, hot => "KEYSPACE" keyspace, "KEY" (format!("{:?}", hot.key)),
+    let quoted = |hot: &v1::HotKey| Key::new(select_key(&hot.key, &hot.key_bytes)).quoted();
+    columns!(keys, hot => "KEYSPACE" keyspace, "KEY" (quoted(hot)),
         ">REQ/S" requests_per_second, ">SHARE" (format!("{} %", hot.share_percent)))
 }
 
@@ -188,6 +190,7 @@ mod tests {
                 key: "k\n".into(),
                 requests_per_second: 700,
                 share_percent: 61,
+                ..Default::default()
             }],
             warnings: vec!["the disk is full".into()],
             ..v1::NodeReport::default()

@@ -374,6 +374,7 @@ impl Kv for FakeNode {
             Ok(v1::PutResponse {
                 key: message.key.clone(),
                 receipt: store.put(&message.key, value),
+                ..Default::default()
             })
         };
         self.handle_key_request(request, |message| message.session.clone(), handler).await
@@ -404,7 +405,12 @@ impl Kv for FakeNode {
             value.extend_from_slice(suffix);
             let receipt = store.put(&message.key, &value);
             let value_bytes = value.len() as u64;
-            Ok(v1::AppendResponse { key: message.key.clone(), value_bytes, receipt })
+            Ok(v1::AppendResponse {
+                key: message.key.clone(),
+                value_bytes,
+                receipt,
+                ..Default::default()
+            })
         };
         self.handle_key_request(request, |message| message.session.clone(), handler).await
     }
@@ -430,7 +436,11 @@ impl Kv for FakeNode {
                 return Err(details.into_status(code, message.to_owned(), trailers));
             }
             let receipt = store.put(&message.key, b"set");
-            Ok(v1::CompareAndSetResponse { key: message.key.clone(), receipt })
+            Ok(v1::CompareAndSetResponse {
+                key: message.key.clone(),
+                receipt,
+                ..Default::default()
+            })
         };
         self.handle_key_request(request, |message| message.session.clone(), handler).await
     }

@@ -111,7 +111,15 @@ fn rpc_paths_and_field_numbers_match_proto_descriptors() {
     };
     let mut requests = types("AnyRequest");
     let responses = types("AnyResponse");
-    let calls = [read::CALLS, write::CALLS, watch::CALLS, admin::CALLS, backups::CALLS].concat();
+    let calls = [
+        read::CALLS,
+        crate::range_delete::CALLS,
+        write::CALLS,
+        watch::CALLS,
+        admin::CALLS,
+        backups::CALLS,
+    ]
+    .concat();
     for (request, path, field) in calls {
         let (input, output) = methods[path];
         assert_eq!(input.strip_prefix(PACKAGE), Some(request), "{path}");

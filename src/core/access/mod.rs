@@ -29,7 +29,7 @@ pub use self::change::AccessCommand;
 pub use self::deny_list::DenyEntry;
 pub use self::gossip_keys::{GossipKey, GossipKeys};
 use crate::trace::TraceParent;
-use crate::types::{KeyspaceId, NodeId, Sha256, is_default};
+use crate::types::{Key, KeyspaceId, NodeId, Sha256, is_default};
 
 /// The roles that every cluster has, with their cluster-wide permissions.
 pub const BUILT_IN_ROLES: [(&str, &[Permission]); 5] = [
@@ -414,7 +414,7 @@ impl AccessControl {
         let limits = limits.join(" and ");
         Some(match prefix {
             [] => format!("only {limits}"),
-            _ => format!("only {limits}, not {:?}", String::from_utf8_lossy(prefix)),
+            _ => format!("only {limits}, not {}", Key::new(prefix).quoted()),
         })
     }
 
@@ -507,7 +507,7 @@ impl fmt::Display for RequiredAccess<'_> {
                 if prefix.is_empty() {
                     return write!(f, "{verbs} all keys of this keyspace");
                 }
-                write!(f, "{verbs} key or prefix {:?}", String::from_utf8_lossy(prefix))
+                write!(f, "{verbs} key or prefix {}", Key::new(prefix).quoted())
             }
         }
     }

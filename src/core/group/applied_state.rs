@@ -10,6 +10,7 @@ use bytes::BufMut;
 
 use crate::group::codec::{DecodeError, Reader, RowError, put_list};
 use crate::group::digest::StateDigest;
+use crate::group::feed::FeedState;
 use crate::group::session_watermarks::SessionWatermarks;
 use crate::group::stored::{StoredValue, encode_internal_record};
 use crate::group::tombstones::TombstoneState;
@@ -43,14 +44,16 @@ pub struct AppliedState {
     pub digest: StateDigest,
     /// The watermark behind which the tombstones of user keys are removed.
     pub tombstones: TombstoneState,
+    /// The state of the change feed.
+    pub feed: FeedState,
 }
 
 const DESCRIPTION: &str = "the state of a Raft group";
 
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 
 /// The initial capacity for an encoded state, which is enough for a group of five replicas.
-const TYPICAL_ENCODED_BYTES: usize = 232;
+const TYPICAL_ENCODED_BYTES: usize = 264;
 
 impl AppliedState {
     /// Returns the state of a newly created group.
@@ -88,6 +91,8 @@ impl AppliedState {
             session_watermarks: self.session_watermarks.clone(),
             digest: self.digest,
             tombstones,
+            // A watch may have seen changes that only the lost replicas had.
+            feed: self.feed.with_gap_at(position.index),
         }
     }
 
@@ -122,6 +127,7 @@ impl AppliedState {
             out.put_u64_le(self.digest.hash);
             out.put_u64_le(self.digest.rows);
             self.tombstones.encode(out);
+            self.feed.encode(out);
         });
         Row { keyspace: KeyspaceId::GROUP, key: AppliedState::row_key(), record }
     }
@@ -158,6 +164,7 @@ fn decode_state(value: &[u8], revision: Revision) -> Result<AppliedState, Decode
         session_watermarks: SessionWatermarks::decode(&mut reader)?,
         digest: StateDigest { hash: reader.read_u64()?, rows: reader.read_u64()? },
         tombstones: TombstoneState::decode(&mut reader)?,
+        feed: FeedState::decode(&mut reader)?,
     };
     reader.finish(state)
 }
@@ -212,6 +219,12 @@ mod tests {
                 session_watermarks: SessionWatermarks::default(),
                 digest: StateDigest { hash: !index, rows: !term },
                 tombstones: TombstoneState::default(),
+                feed: FeedState {
+                    last_change: LogIndex(index / 2),
+                    generation: term | 1,
+                    is_enabled: time_ms.is_multiple_of(2),
+                    recorded_bytes: revision,
+                },
             },
         )
     }

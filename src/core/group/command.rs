@@ -22,6 +22,9 @@ use crate::compatibility::ProtocolVersion;
 use crate::group::codec::{
     COUNT_BYTES, DecodeError, Reader, bytes_len, put_bytes, put_list, put_option, put_tagged_bytes,
 };
+use crate::group::cross_shard::CrossShardCommand;
+use crate::group::integer::{Comparison, IntegerBounds};
+use crate::listing::KeyRange;
 use crate::types::{ClientId, Expiry, Key, KeyspaceId, Revision, Sha256, Timestamp};
 
 /// A state machine command, stored in one Raft log entry.
@@ -93,6 +96,15 @@ pub enum Operation {
     /// Executes the operations in order and atomically. An empty list only opens or refreshes the
     /// session.
     Write(TxnOps),
+    /// Deletes the first [batch](crate::group::range_delete) of values in a range atomically.
+    DeleteRange {
+        /// The keys to delete.
+        keys: Box<KeyRange>,
+        /// Whether to delete nothing if the range has more than one batch of values.
+        atomic: bool,
+    },
+    /// Performs one step of a transaction across shards.
+    CrossShard(Box<CrossShardCommand>),
     /// Expires a bounded number of sessions, least recently used first.
     ExpireSessions {
         /// Sessions whose last command has a timestamp before this time are expired.
@@ -124,6 +136,25 @@ pub enum Operation {
         /// The revision as of which the shard was backed up.
         above: Revision,
     },
+    /// Enables or disables the [change feed](crate::group::feed).
+    SetFeed {
+        /// The generation of the keyspace's feed settings. The command has no effect unless it is
+        /// higher than that of all earlier commands.
+        generation: u64,
+        /// Whether to record the changes of later entries.
+        is_enabled: bool,
+    },
+}
+
+impl Operation {
+    /// Returns the operations on keys that the command evaluates.
+    pub fn ops(&self) -> &[TxnOp] {
+        match self {
+            Operation::Write(ops) => ops,
+            Operation::CrossShard(step) => step.ops(),
+            _ => &[],
+        }
+    }
 }
 
 /// The operations of a transaction. Most commands have only one, which needs no allocation.
@@ -168,6 +199,13 @@ pub enum Action {
     Replace(Bytes),
     /// Adds to a decimal integer. A missing value is treated as 0.
     Add(i64),
+    /// Like `Add`, but rejects the transaction if the result would be outside the bounds.
+    BoundedAdd {
+        /// The amount to add.
+        by: i64,
+        /// The limits on the result.
+        bounds: IntegerBounds,
+    },
     /// Adds and removes set elements. A missing value is treated as an empty set, and a set that
     /// becomes empty is deleted.
     UpdateSet(SetUpdate),
@@ -202,6 +240,15 @@ impl SetUpdate {
 const MAX_NUMBER_BYTES: usize = 20;
 
 impl Action {
+    /// Returns the action that adds `by` to an integer, subject to `bounds` if there are any.
+    pub fn increment(by: i64, bounds: IntegerBounds) -> Action {
+        if bounds == IntegerBounds::NONE {
+            Action::Add(by)
+        } else {
+            Action::BoundedAdd { by, bounds }
+        }
+    }
+
     /// Returns the first protocol version that supports this action. It must not be proposed until
     /// that version is active.
     pub fn min_protocol_version(&self) -> ProtocolVersion {
@@ -221,6 +268,7 @@ impl Action {
             | Action::GetAndDelete
             | Action::Replace(_)
             | Action::Add(_)
+            | Action::BoundedAdd { .. }
             | Action::UpdateSet(_)
             | Action::SetExpiry(_)
             | Action::SetTtl(_) => ProtocolVersion::FIRST,
@@ -258,7 +306,7 @@ impl Action {
             Action::Append(_) | Action::UpdateSet(_) | Action::SetExpiry(_) | Action::SetTtl(_) => {
                 max_value_bytes
             }
-            Action::Add(_) => MAX_NUMBER_BYTES,
+            Action::Add(_) | Action::BoundedAdd { .. } => MAX_NUMBER_BYTES,
             _ => self.value_bytes(),
         }
     }
@@ -300,6 +348,9 @@ pub enum Precondition {
     Revision(Revision),
     /// The key has exactly this value.
     Value(Bytes),
+    /// The key's value is an integer that has this relation to the number. A missing value is
+    /// treated as 0.
+    Compare(Comparison, i64),
     /// The key has no value, and is unmodified since this revision. Unlike `Absent`, this condition
     /// fails if a value was written and deleted again after that revision.
     AbsentSince(Revision),
@@ -323,6 +374,9 @@ const OPERATION_RESET_TIME: u8 = 4;
 const OPERATION_RAISE_REVISION: u8 = 7;
 const OPERATION_RAISE_WATERMARK: u8 = 8;
 const OPERATION_HOLD_TOMBSTONES: u8 = 9;
+const OPERATION_DELETE_RANGE: u8 = 15;
+const OPERATION_SET_FEED: u8 = 18;
+const OPERATION_CROSS_SHARD: u8 = 10;
 
 const ACTION_PUT: u8 = 1;
 const ACTION_DELETE: u8 = 2;
@@ -337,6 +391,7 @@ const ACTION_ADD: u8 = 10;
 const ACTION_UPDATE_SET: u8 = 11;
 const ACTION_SET_EXPIRY: u8 = 12;
 const ACTION_SET_TTL: u8 = 13;
+const ACTION_BOUNDED_ADD: u8 = 14;
 
 const EXPECT_ABSENT: u8 = 1;
 const EXPECT_PRESENT: u8 = 2;
@@ -344,6 +399,7 @@ const EXPECT_REVISION: u8 = 3;
 const EXPECT_VALUE: u8 = 4;
 const EXPECT_ABSENT_SINCE: u8 = 5;
 const EXPECT_UNMODIFIED_SINCE: u8 = 6;
+const EXPECT_COMPARE: u8 = 7;
 
 impl Command {
     /// Creates a command without a session or a time.
@@ -366,8 +422,11 @@ impl Command {
     /// Returns whether the command must not be proposed without a confirmed time.
     pub fn needs_time(&self) -> bool {
         match &self.operation {
-            Operation::Write(ops) => ops.iter().any(|op| matches!(op.action, Action::SetTtl(_))),
-            Operation::RaiseWatermark { .. } => false,
+            Operation::Write(_) | Operation::CrossShard(_) => {
+                self.operation.ops().iter().any(|op| matches!(op.action, Action::SetTtl(_)))
+            }
+            Operation::DeleteRange { .. } => false,
+            Operation::RaiseWatermark { .. } | Operation::SetFeed { .. } => false,
             Operation::HoldTombstones { .. } => true,
             Operation::ResetTime => true,
             Operation::RaiseRevision { .. } => false,
@@ -375,17 +434,9 @@ impl Command {
         }
     }
 
-    /// Returns the keys that applying the command may read.
+    /// Returns the individual keys that applying the command may read.
     pub fn keys_to_read(&self) -> impl Iterator<Item = (KeyspaceId, Key)> + '_ {
-        let ops = match &self.operation {
-            Operation::Write(ops) => ops.as_slice(),
-            Operation::RaiseWatermark { .. }
-            | Operation::HoldTombstones { .. }
-            | Operation::ExpireSessions { .. }
-            | Operation::RaiseRevision { .. }
-            | Operation::ResetTime => &[],
-        };
-        ops.iter().map(|op| (op.keyspace, op.key.clone()))
+        self.operation.ops().iter().map(|op| (op.keyspace, op.key.clone()))
     }
 
     /// Stores hashes of `user` (empty if there is none) and of the operation in the command's
@@ -494,7 +545,13 @@ fn header_len(session: Option<&SessionTag>) -> usize {
 fn operation_len(operation: &Operation) -> usize {
     1 + match operation {
         Operation::Write(ops) => COUNT_BYTES + ops.iter().map(txn_op_len).sum::<usize>(),
+        Operation::DeleteRange { keys, .. } => {
+            let key_len = |key: &Key| COUNT_BYTES + key.as_bytes().len();
+            key_len(&keys.start) + 1 + keys.end.as_ref().map_or(0, key_len) + 1
+        }
+        Operation::CrossShard(step) => step.encoded_len(),
         Operation::ResetTime => 0,
+        Operation::SetFeed { .. } => 8 + 1,
         Operation::RaiseRevision { .. } | Operation::RaiseWatermark { .. } => 8,
         Operation::ExpireSessions { .. } | Operation::HoldTombstones { .. } => 2 * 8,
     }
@@ -505,6 +562,7 @@ fn txn_op_len(op: &TxnOp) -> usize {
     let precondition_len = |expect: &Precondition| match expect {
         Precondition::Absent | Precondition::Present => 1,
         Precondition::Value(value) => 1 + bytes_len(value),
+        Precondition::Compare(..) => 1 + 1 + 8,
         Precondition::Revision(_)
         | Precondition::AbsentSince(_)
         | Precondition::UnmodifiedSince(_) => 1 + 8,
@@ -520,6 +578,9 @@ fn txn_op_len(op: &TxnOp) -> usize {
         }
         Action::Check(expect) => precondition_len(expect),
         Action::Add(_) | Action::SetTtl(_) => 8,
+        Action::BoundedAdd { bounds, .. } => {
+            8 + 2 + 8 * bounds.min.iter().chain(&bounds.max).count()
+        }
         Action::UpdateSet(SetUpdate { add, remove }) => {
             2 * COUNT_BYTES + add.iter().chain(remove).map(bytes_len).sum::<usize>()
         }
@@ -534,15 +595,29 @@ fn put_operation(operation: &Operation, out: &mut Vec<u8>) {
             out.put_u8(OPERATION_WRITE);
             put_list(ops.iter(), out, put_txn_op);
         }
+        Operation::CrossShard(step) => {
+            out.put_u8(OPERATION_CROSS_SHARD);
+            step.encode(out);
+        }
         Operation::ExpireSessions { idle_since, max_bytes } => {
             out.put_u8(OPERATION_EXPIRE_SESSIONS);
             out.put_u64_le(idle_since.0);
             out.put_u64_le(*max_bytes);
         }
+        Operation::DeleteRange { keys, atomic } => {
+            put_tagged_bytes(OPERATION_DELETE_RANGE, keys.start.as_bytes(), out);
+            put_option(keys.end.as_ref(), out, |end, out| put_bytes(end.as_bytes(), out));
+            out.put_u8(u8::from(*atomic));
+        }
         Operation::ResetTime => out.put_u8(OPERATION_RESET_TIME),
         Operation::RaiseRevision { floor } => {
             out.put_u8(OPERATION_RAISE_REVISION);
             out.put_u64_le(floor.0);
+        }
+        Operation::SetFeed { generation, is_enabled } => {
+            out.put_u8(OPERATION_SET_FEED);
+            out.put_u64_le(*generation);
+            out.put_u8(u8::from(*is_enabled));
         }
         Operation::RaiseWatermark { watermark } => {
             out.put_u8(OPERATION_RAISE_WATERMARK);
@@ -559,14 +634,28 @@ fn put_operation(operation: &Operation, out: &mut Vec<u8>) {
 fn read_operation(reader: &mut Reader<'_>) -> Result<Operation, DecodeError> {
     match reader.read_u8()? {
         OPERATION_WRITE => reader.read_list(read_txn_op).map(Operation::Write),
+        OPERATION_CROSS_SHARD => {
+            Ok(Operation::CrossShard(Box::new(CrossShardCommand::decode(reader)?)))
+        }
         OPERATION_EXPIRE_SESSIONS => {
             let idle_since = Timestamp(reader.read_u64()?);
             Ok(Operation::ExpireSessions { idle_since, max_bytes: reader.read_u64()? })
+        }
+        OPERATION_DELETE_RANGE => {
+            let start = Key::new(reader.read_slice()?);
+            let end =
+                reader.read_option("a range's end", |reader| reader.read_slice().map(Key::new))?;
+            let atomic = reader.read_flag("a range delete's atomic flag")?;
+            Ok(Operation::DeleteRange { keys: Box::new(KeyRange { start, end }), atomic })
         }
         OPERATION_RESET_TIME => Ok(Operation::ResetTime),
         OPERATION_RAISE_REVISION => {
             Ok(Operation::RaiseRevision { floor: Revision(reader.read_u64()?) })
         }
+        OPERATION_SET_FEED => Ok(Operation::SetFeed {
+            generation: reader.read_u64()?,
+            is_enabled: reader.read_flag("a change feed setting")?,
+        }),
         OPERATION_RAISE_WATERMARK => {
             Ok(Operation::RaiseWatermark { watermark: Revision(reader.read_u64()?) })
         }
@@ -578,7 +667,7 @@ fn read_operation(reader: &mut Reader<'_>) -> Result<Operation, DecodeError> {
     }
 }
 
-fn put_txn_op(op: &TxnOp, out: &mut Vec<u8>) {
+pub(super) fn put_txn_op(op: &TxnOp, out: &mut Vec<u8>) {
     out.put_u32_le(op.keyspace.0);
     put_bytes(op.key.as_bytes(), out);
     match &op.action {
@@ -602,6 +691,13 @@ fn put_txn_op(op: &TxnOp, out: &mut Vec<u8>) {
             out.put_u8(ACTION_ADD);
             out.put_i64_le(*delta);
         }
+        Action::BoundedAdd { by, bounds } => {
+            out.put_u8(ACTION_BOUNDED_ADD);
+            out.put_i64_le(*by);
+            for bound in [bounds.min, bounds.max] {
+                put_option(bound.as_ref(), out, |bound, out| out.put_i64_le(*bound));
+            }
+        }
         Action::UpdateSet(SetUpdate { add, remove }) => {
             out.put_u8(ACTION_UPDATE_SET);
             put_list(add.iter(), out, |element, out| put_bytes(element, out));
@@ -618,7 +714,7 @@ fn put_txn_op(op: &TxnOp, out: &mut Vec<u8>) {
     }
 }
 
-fn read_txn_op(reader: &mut Reader<'_>) -> Result<TxnOp, DecodeError> {
+pub(super) fn read_txn_op(reader: &mut Reader<'_>) -> Result<TxnOp, DecodeError> {
     let keyspace = KeyspaceId(reader.read_u32()?);
     let key = Key::new(reader.read_slice()?);
     let action = match reader.read_u8()? {
@@ -635,6 +731,12 @@ fn read_txn_op(reader: &mut Reader<'_>) -> Result<TxnOp, DecodeError> {
         ACTION_GET_AND_DELETE => Action::GetAndDelete,
         ACTION_REPLACE => Action::Replace(reader.read_bytes()?),
         ACTION_ADD => Action::Add(reader.read_i64()?),
+        ACTION_BOUNDED_ADD => {
+            let by = reader.read_i64()?;
+            let min = reader.read_option("an increment's minimum", Reader::read_i64)?;
+            let max = reader.read_option("an increment's maximum", Reader::read_i64)?;
+            Action::BoundedAdd { by, bounds: IntegerBounds { min, max } }
+        }
         ACTION_UPDATE_SET => {
             let add = reader.read_list(Reader::read_set_element)?;
             let remove = reader.read_list(Reader::read_set_element)?;
@@ -658,6 +760,11 @@ fn put_precondition(expect: &Precondition, out: &mut Vec<u8>) {
             out.put_u64_le(revision.0);
         }
         Precondition::Value(value) => put_tagged_bytes(EXPECT_VALUE, value, out),
+        Precondition::Compare(comparison, number) => {
+            out.put_u8(EXPECT_COMPARE);
+            out.put_u8(*comparison as u8);
+            out.put_i64_le(*number);
+        }
         Precondition::UnmodifiedSince(revision) => {
             out.put_u8(EXPECT_UNMODIFIED_SINCE);
             out.put_u64_le(revision.0);
@@ -675,6 +782,12 @@ fn read_precondition(reader: &mut Reader<'_>) -> Result<Precondition, DecodeErro
         EXPECT_PRESENT => Ok(Precondition::Present),
         EXPECT_REVISION => Ok(Precondition::Revision(Revision(reader.read_u64()?))),
         EXPECT_VALUE => reader.read_bytes().map(Precondition::Value),
+        EXPECT_COMPARE => {
+            let kind = reader.read_u8()?;
+            let comparison = Comparison::ALL.into_iter().find(|known| *known as u8 == kind);
+            let unknown = DecodeError::UnknownKind { what: "a comparison", kind };
+            Ok(Precondition::Compare(comparison.ok_or(unknown)?, reader.read_i64()?))
+        }
         EXPECT_ABSENT_SINCE => Ok(Precondition::AbsentSince(Revision(reader.read_u64()?))),
         EXPECT_UNMODIFIED_SINCE => Ok(Precondition::UnmodifiedSince(Revision(reader.read_u64()?))),
         kind => Err(DecodeError::UnknownKind { what: "a condition", kind }),

@@ -82,6 +82,12 @@ impl ExpiryIndex {
         }
     }
 
+    /// Forgets the deletions that were proposed in the log entry `entry`, so that they are proposed
+    /// again. Call this before [`ExpiryIndex::on_applied`] if the entry may have been rejected.
+    pub fn retry_deletions_in(&mut self, entry: LogPosition) {
+        self.proposed_deletions.retain(|(proposed, _)| *proposed != entry);
+    }
+
     /// Updates the index with an event from a scan of the store for expiring values.
     pub fn on_scan_event(&mut self, event: ExpiryScanEvent) {
         match event {

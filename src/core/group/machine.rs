@@ -6,8 +6,9 @@
 //!
 //! # Output rows
 //!
-//! Applying an entry produces output rows: one for each key that it changed, and one for its client
-//! session. All of them are versioned with the entry's revision, a number that strictly increases
+//! Applying an entry produces output rows: one for each key that it changed, one for its client
+//! session, and one for the [change feed](crate::group::feed) if that is enabled.
+//! All of them are versioned with the entry's revision, a number that strictly increases
 //! from one entry to the next. Merging rows by version (last write wins) therefore yields the state
 //! after the latest entry, regardless of order or duplicates. As a result, writing the output rows
 //! again after a crash is idempotent, and the entry's conditions need not be evaluated a second
@@ -48,23 +49,26 @@ mod model;
 mod properties;
 #[cfg(test)]
 mod tests;
+mod two_phase;
 
 use std::collections::BTreeMap;
 
 use smallvec::SmallVec;
 
+use self::two_phase::TwoPhaseStep;
 use crate::clock_skew::ConfirmedTime;
 use crate::group::applied_state::AppliedState;
 use crate::group::apply_batch::EntryRows;
 use crate::group::command::{Action, Command, Operation, Precondition, TxnOp};
+use crate::group::cross_shard::{CrossShardCommand, Resolution, TransactionTable};
 use crate::group::digest::StateDigest;
-use crate::group::rejection::WriteRejection;
+use crate::group::rejection::{ValueError, WriteRejection};
 use crate::group::reply::{CommandReply, TxnOpResult, TxnOpResults};
 use crate::group::row_source::RowSource;
 use crate::group::session_expiry::SessionUsage;
 use crate::group::sessions::{Session, SessionDecision, SessionLimits, SessionTable};
 use crate::group::stored::StoredValue;
-use crate::group::value::ActionOutcome;
+use crate::group::value::{ActionOutcome, parse_integer_value};
 use crate::group::verification::{DigestPage, DigestSample, Verification};
 use crate::plant;
 use crate::raft::entry::{Entry, Payload};
@@ -107,6 +111,7 @@ pub struct StateMachine {
     keyspace: KeyspaceId,
     applied: AppliedState,
     sessions: SessionTable,
+    transactions: TransactionTable,
     verification: Verification,
 }
 
@@ -123,8 +128,48 @@ impl StateMachine {
             keyspace,
             applied,
             sessions: SessionTable::new(sessions, limits),
+            transactions: TransactionTable::default(),
             verification,
         }
+    }
+
+    /// Restores the persisted state of the transactions across shards.
+    #[must_use]
+    pub fn with_transactions(self, transactions: TransactionTable) -> StateMachine {
+        StateMachine { transactions, ..self }
+    }
+
+    /// Returns the transactions across shards in which this shard takes part.
+    pub fn transactions(&self) -> &TransactionTable {
+        &self.transactions
+    }
+
+    /// Returns the keys that applying `command` as the next entry may read.
+    pub fn keys_read_by(&self, command: &Command) -> Vec<(KeyspaceId, Key)> {
+        if let Operation::CrossShard(step) = &command.operation
+            && let CrossShardCommand::Resolve(resolutions) = &**step
+        {
+            return self
+                .keys_written_by(resolutions)
+                .map(|key| (self.keyspace, key.clone()))
+                .collect();
+        }
+        command.keys_to_read().collect()
+    }
+
+    /// Returns the keys that the committed transactions among `resolutions` write.
+    fn keys_written_by<'a>(
+        &'a self,
+        resolutions: &'a [Resolution],
+    ) -> impl Iterator<Item = &'a Key> {
+        let prepared =
+            resolutions.iter().filter_map(|resolution| self.transactions.committed_by(resolution));
+        prepared.flat_map(|prepared| prepared.writes.iter().map(|(key, _)| key))
+    }
+
+    /// Returns the digest of the rows that are kept in memory: sessions and transactions.
+    fn internal_digest(&self) -> StateDigest {
+        self.sessions.digest() + self.transactions.digest()
     }
 
     /// Returns the group's metadata as of the last applied entry, such as its log position,
@@ -170,10 +215,10 @@ impl StateMachine {
     /// Adds the next page to the verification scan, and returns whether the scan is complete. The
     /// page must reflect all applied entries.
     ///
-    /// Sessions are not scanned. The session table represents their rows, because it was loaded
-    /// from them.
+    /// Sessions and transactions are not scanned. Their tables represent their rows, because they
+    /// were loaded from them.
     pub fn add_scan_page(&mut self, page: DigestPage) -> bool {
-        self.verification.add_page(page, self.applied.digest - self.sessions.digest())
+        self.verification.add_page(page, self.applied.digest - self.internal_digest())
     }
 
     /// Accepts the loss that the last scan found, by making the digest match the stored rows.
@@ -225,11 +270,13 @@ impl StateMachine {
                     if let Operation::RaiseRevision { floor } = command.operation {
                         revision = revision.max(self.applied.revision.next(Timestamp(floor.0)));
                     }
-                    let sessions_before = self.sessions.digest();
+                    let internal_before = self.internal_digest();
                     let executed = self.execute_command(&command, revision, rows);
                     outcome =
                         executed.map_err(|source| ApplyError::ReadFailed { index, source })?;
-                    self.applied.digest += self.sessions.digest() - sessions_before;
+                    self.applied.digest += self.internal_digest() - internal_before;
+                    let proposed_ms = self.applied.time_ms.max(command.ttl_start_ms);
+                    self.applied.feed.on_applied(index, revision, proposed_ms, &mut outcome.rows);
                 }
                 // An undecodable command is a no-op. To keep replicas identical, a leader must not
                 // propose a new command format until every replica supports it.
@@ -255,7 +302,14 @@ impl StateMachine {
         rows: &R,
     ) -> Result<ApplyOutcome, R::Error> {
         let mut time_ms = self.applied.time_ms.max(command.timestamp.wall_ms());
-        if let Some(reply) = self.reply_without_executing(command, time_ms) {
+        if let Operation::CrossShard(step) = &command.operation {
+            let changed = EntryRows::new();
+            return TwoPhaseStep { machine: self, command, rows, revision, time_ms, changed }
+                .run(step);
+        }
+        let early_reply = self.reply_without_executing(command, time_ms);
+        if let Some(reply) = early_reply.or_else(|| self.lock_conflict(&command.operation, time_ms))
+        {
             self.applied.time_ms = time_ms;
             return Ok(ApplyOutcome { reply: Some(reply), rows: EntryRows::new() });
         }
@@ -264,24 +318,22 @@ impl StateMachine {
         let mut changed = EntryRows::new();
         let reply = match &command.operation {
             Operation::Write(ops) => {
-                let max_value_bytes = u64::from(command.max_value_bytes);
-                // Never start a TTL before the group's time, which would shorten it.
-                let time = ConfirmedTime {
-                    reached_ms: time_ms,
-                    ttl_start_ms: command.ttl_start_ms.max(time_ms),
-                };
-                let watermark = self.applied.tombstones.watermark;
-                let keys = KeyState::for_ops(ops);
-                let txn = TxnExecution { rows, revision, watermark, time, max_value_bytes, keys };
-                txn.run(ops, |row, replaced| {
-                    let change = StateDigest::of_record(&row.key, &row.record) - replaced;
-                    self.applied.digest += change;
-                    self.verification.on_row_changed(&row.key, change);
-                    changed.push(row);
-                })?
+                let txn = self.start_execution(command, ops, revision, time_ms, rows);
+                txn.run(ops, |row, replaced| self.add_changed_row(row, replaced, &mut changed))?
             }
+            Operation::DeleteRange { keys, atomic } => {
+                let batch = rows.range_batch(self.keyspace, keys)?;
+                batch.delete(self.keyspace, *atomic, revision, time_ms, |row, replaced| {
+                    self.add_changed_row(row, replaced, &mut changed);
+                })
+            }
+            Operation::CrossShard(_) => unreachable!("executed above"),
             Operation::RaiseWatermark { watermark } => {
                 self.applied.tombstones.raise_watermark(*watermark);
+                CommandReply::without_results(revision)
+            }
+            Operation::SetFeed { generation, is_enabled } => {
+                self.applied.feed.apply_settings(*generation, *is_enabled);
                 CommandReply::without_results(revision)
             }
             Operation::HoldTombstones { holder, above } => {
@@ -314,8 +366,11 @@ impl StateMachine {
         // Expire idle sessions only after caching the reply above. Caching marks the command's own
         // session as used, so a command never expires its own session.
         match command.operation {
+            Operation::DeleteRange { .. } => {}
+            Operation::CrossShard(_) => {}
             Operation::RaiseWatermark { .. } | Operation::HoldTombstones { .. } => {}
             Operation::Write(_) | Operation::ResetTime | Operation::RaiseRevision { .. } => {}
+            Operation::SetFeed { .. } => {}
             Operation::ExpireSessions { idle_since, max_bytes } => {
                 let watermarks = &mut self.applied.session_watermarks;
                 let rows =
@@ -324,6 +379,45 @@ impl StateMachine {
             }
         }
         Ok(ApplyOutcome { reply: Some(reply), rows: changed })
+    }
+
+    /// Returns a rejection if the operation needs a key that a prepared transaction has locked.
+    fn lock_conflict(&self, operation: &Operation, time_ms: u64) -> Option<CommandReply> {
+        plant!(WritesIgnoreLocks, return None);
+        let conflicts = match operation {
+            Operation::DeleteRange { keys, .. } => {
+                self.transactions.is_any_locked(|key| keys.contains(key))
+            }
+            _ => self.transactions.conflicts_with(operation.ops(), time_ms),
+        };
+        conflicts.then_some(CommandReply::Rejected(WriteRejection::Conflict))
+    }
+
+    /// Starts the execution of `ops`, which belong to `command`. `time_ms` is the group's time.
+    fn start_execution<'a, R>(
+        &self,
+        command: &Command,
+        ops: &'a [TxnOp],
+        revision: Revision,
+        time_ms: u64,
+        rows: &'a R,
+    ) -> TxnExecution<'a, R> {
+        let max_value_bytes = u64::from(command.max_value_bytes);
+        // Never start a TTL before the group's time, which would shorten it.
+        let time =
+            ConfirmedTime { reached_ms: time_ms, ttl_start_ms: command.ttl_start_ms.max(time_ms) };
+        let watermark = self.applied.tombstones.watermark;
+        let keys = KeyState::for_ops(ops);
+        TxnExecution { rows, revision, watermark, time, max_value_bytes, keys }
+    }
+
+    /// Adds the row of a user key to `changed` and to the digests. `replaced` is the digest of the
+    /// key's previous value.
+    fn add_changed_row(&mut self, row: Row, replaced: StateDigest, changed: &mut EntryRows) {
+        let change = StateDigest::of_record(&row.key, &row.record) - replaced;
+        self.applied.digest += change;
+        self.verification.on_row_changed(&row.key, change);
+        changed.push(row);
     }
 
     /// Returns the reply if the command must not be executed, or `None` if it should be executed. A
@@ -356,8 +450,7 @@ fn malformed_command_reply(detail: String) -> CommandReply {
 
 /// Returns the first keyspace other than `own` that the operation accesses, if any.
 fn find_other_keyspace(operation: &Operation, own: KeyspaceId) -> Option<KeyspaceId> {
-    let Operation::Write(ops) = operation else { return None };
-    ops.iter().map(|op| op.keyspace).find(|keyspace| *keyspace != own)
+    operation.ops().iter().map(|op| op.keyspace).find(|keyspace| *keyspace != own)
 }
 
 /// The size limit for one transaction. It applies to the combined size of the returned values and
@@ -510,15 +603,15 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
         plant!(RemovedTombstoneForgotten, let last_modified = last_written);
         // Decide whether the value has expired using the group's time, not the local clock, so that
         // all replicas agree.
+        let old_expiry = stored.as_ref().and_then(|stored| stored.expires_at);
         let before = stored.filter(|stored| stored.is_live_at(self.time.reached_ms));
-        if let Action::CompareAndSet { expect, .. } | Action::Check(expect) = action
-            && !condition_holds(expect, before.as_ref(), last_modified)
-        {
+        let wrong_value = |problem| WriteRejection::WrongValue { op_index, problem };
+        if !is_action_allowed(action, before.as_ref(), last_modified).map_err(wrong_value)? {
             return Err(WriteRejection::ConditionFailed { op_index, current: before });
         }
         let outcome = ActionOutcome::for_action(action, before.as_ref(), self.time.ttl_start_ms);
         let ActionOutcome { value, is_set, expires_at, count, elements } =
-            outcome.map_err(|error| WriteRejection::WrongValue { op_index, problem: error })?;
+            outcome.map_err(wrong_value)?;
         let created = before.as_ref().map_or(self.revision, |before| before.created);
         // A set update that adds and removes nothing keeps the set's revision.
         let is_unchanged = matches!(action, Action::UpdateSet(_)) && count == 0;
@@ -543,8 +636,12 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
         let changes = !action.is_read_only() && (result.existed || after.is_some());
         if changes || has_expired {
             let revision = self.revision;
-            let tombstone =
-                StoredValue { created: revision, modified: revision, ..StoredValue::default() };
+            let tombstone = StoredValue {
+                created: revision,
+                modified: revision,
+                expires_at: old_expiry.filter(|_| has_expired),
+                ..StoredValue::default()
+            };
             self.keys[slot].written = Some(after.unwrap_or(tombstone));
         }
         Ok(result)
@@ -570,23 +667,46 @@ pub fn build_op_result(
     }
 }
 
+/// Returns whether the condition or the bounds of `action` hold, if it has any. See
+/// [`condition_holds`] for the other parameters.
+fn is_action_allowed(
+    action: &Action,
+    before: Option<&StoredValue>,
+    last_modified: Revision,
+) -> Result<bool, ValueError> {
+    match action {
+        Action::CompareAndSet { expect, .. } | Action::Check(expect) => {
+            condition_holds(expect, before, last_modified)
+        }
+        Action::BoundedAdd { by, bounds } => {
+            plant!(BoundsCheckedBeforeAdding, let by = &0);
+            Ok(bounds.allows_sum(parse_integer_value(before)?, *by))
+        }
+        _ => Ok(true),
+    }
+}
+
 /// Returns whether the condition `expect` holds for a key. `before` is the key's current value, or
 /// `None` if it has no value or the value has expired. `last_modified` is the revision of the key's
-/// last change, which may have been a deletion.
+/// last change, which may have been a deletion. A comparison fails with an error if the value is
+/// not an integer.
 fn condition_holds(
     expect: &Precondition,
     before: Option<&StoredValue>,
     last_modified: Revision,
-) -> bool {
-    match (expect, before) {
+) -> Result<bool, ValueError> {
+    Ok(match (expect, before) {
         (Precondition::Absent, before) => before.is_none(),
         (Precondition::AbsentSince(revision), before) => {
             before.is_none() && last_modified <= *revision
         }
         (Precondition::UnmodifiedSince(revision), _) => last_modified <= *revision,
+        (Precondition::Compare(comparison, number), before) => {
+            comparison.holds(parse_integer_value(before)?, *number)
+        }
         (_, None) => false,
         (Precondition::Present, Some(_)) => true,
         (Precondition::Revision(revision), Some(before)) => before.modified == *revision,
         (Precondition::Value(value), Some(before)) => before.value.as_ref() == Some(value),
-    }
+    })
 }

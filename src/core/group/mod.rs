@@ -4,6 +4,7 @@
 //! * [`command`]: the commands stored in the Raft log.
 //! * [`reply`] and `rejection`: the results of commands.
 //! * `machine`: applies log entries and returns the changed rows.
+//! * [`cross_shard`]: two-phase commit for transactions across shards.
 //! * `sessions` and `cached_replies`: deduplication of retried commands (Ongaro 2014, section 6.3).
 //! * [`session_expiry`] and [`session_watermarks`]: when sessions are forgotten, and how their
 //!   retries are rejected afterwards.
@@ -12,7 +13,10 @@
 //! * [`apply_batch`]: batching of rows across entries.
 //! * [`digest`] and [`verification`]: detection of corrupt replicas.
 //! * `value`: the effect of each action on a value.
+//! * [`integer`]: numeric conditions and the bounds of increments.
+//! * [`range_delete`]: the batch of values that a range delete removes.
 //! * `expiry`: the index of values that expire next.
+//! * [`feed`]: the stored history of changes, from which watches resume.
 //! * [`tombstones`]: the watermark behind which tombstones are removed.
 //!
 //! The state machine does no I/O: its rows are kept in the node's storage. Decision 0005 in
@@ -23,9 +27,13 @@ pub mod apply_batch;
 mod cached_replies;
 mod codec;
 pub mod command;
+pub mod cross_shard;
 pub mod digest;
 pub mod expiry;
+pub mod feed;
+pub mod integer;
 pub mod machine;
+pub mod range_delete;
 mod rejection;
 pub mod reply;
 pub mod row_source;

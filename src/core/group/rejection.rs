@@ -15,7 +15,8 @@ use crate::types::Revision;
 /// operation in its transaction.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WriteRejection {
-    /// The condition of a compare-and-set or check operation did not hold.
+    /// The condition of a compare-and-set or check operation did not hold, or the result of an
+    /// increment would be outside its bounds.
     #[error("the condition of operation {op_index} failed")]
     ConditionFailed {
         /// The zero-based index of the rejected operation in its transaction.
@@ -50,6 +51,10 @@ pub enum WriteRejection {
         /// Why the operation cannot be applied to the value.
         problem: ValueError,
     },
+    /// A transaction across shards has locked one of the keys, or the shard accepts no prepares at
+    /// the moment. The rejection is not cached in the session, so the command can be sent again.
+    #[error("a key is locked by another transaction")]
+    Conflict,
     /// The command failed the deduplication check of its client session.
     #[error(transparent)]
     Session(#[from] SessionError),
@@ -72,8 +77,8 @@ pub enum ValueError {
     /// A set update was applied to a value that is not a set.
     #[error("the value is not a set, but the operation requires one")]
     NotASet = 2,
-    /// An increment was applied to a value that is not a signed 64-bit integer in canonical decimal
-    /// form. For example, `+1` and `01` are rejected.
+    /// An increment or a comparison was applied to a value that is not a signed 64-bit integer in
+    /// canonical decimal form. For example, `+1` and `01` are rejected.
     #[error("the value is not a signed 64-bit decimal integer")]
     NotAnInteger = 3,
     /// The result of an increment or decrement would not fit in an `i64`.
@@ -183,8 +188,31 @@ const KIND_SESSION_REUSED: u8 = 9;
 const KIND_WRONG_VALUE: u8 = 10;
 const KIND_SESSION_START_IN_FUTURE: u8 = 11;
 const KIND_SESSION_START_CHANGED: u8 = 12;
+const KIND_CONFLICT: u8 = 13;
 
 impl WriteRejection {
+    /// Returns the index of the rejected operation, if the rejection concerns one.
+    pub(super) fn op_index(&self) -> Option<usize> {
+        match self {
+            WriteRejection::ConditionFailed { op_index, .. }
+            | WriteRejection::ValueTooLarge { op_index, .. }
+            | WriteRejection::WrongValue { op_index, .. } => Some(*op_index),
+            _ => None,
+        }
+    }
+
+    /// Converts the rejection of one shard's operations to that of the whole transaction. `indexes`
+    /// holds the position of each of these operations in the transaction.
+    pub(super) fn renumbered(mut self, indexes: &[usize]) -> WriteRejection {
+        if let WriteRejection::ConditionFailed { op_index, .. }
+        | WriteRejection::ValueTooLarge { op_index, .. }
+        | WriteRejection::WrongValue { op_index, .. } = &mut self
+        {
+            *op_index = indexes.get(*op_index).copied().unwrap_or_default();
+        }
+        self
+    }
+
     /// Returns the number of bytes that [`WriteRejection::encode`] writes.
     pub(super) fn encoded_len(&self) -> usize {
         // Rejections are rare, so they are measured by encoding them. Only the current value of a
@@ -205,14 +233,9 @@ impl WriteRejection {
         match self {
             WriteRejection::ConditionFailed { op_index, current } => {
                 put_kind_and_numbers(KIND_CONDITION_FAILED, &[*op_index as u64], out);
-                put_option(current.as_ref(), out, |current, out| {
-                    out.put_u64_le(current.created.0);
-                    out.put_u64_le(current.modified.0);
-                    put_option(current.value.as_ref(), out, |value, out| put_bytes(value, out));
-                    out.put_u8(u8::from(current.is_set));
-                    put_option(current.expires_at.as_ref(), out, |at, out| out.put_u64_le(at.0));
-                });
+                put_option(current.as_ref(), out, put_stored_value);
             }
+            WriteRejection::Conflict => out.put_u8(KIND_CONFLICT),
             WriteRejection::WrongValue { op_index, problem } => {
                 put_kind_and_numbers(KIND_WRONG_VALUE, &[*op_index as u64], out);
                 out.put_u8(*problem as u8);
@@ -262,9 +285,10 @@ impl WriteRejection {
         Ok(match kind {
             KIND_CONDITION_FAILED => {
                 let op_index = read_op_index(reader)?;
-                let current = reader.read_option("a key's current value", read_current_value)?;
+                let current = reader.read_option("a key's current value", read_stored_value)?;
                 WriteRejection::ConditionFailed { op_index, current }
             }
+            KIND_CONFLICT => WriteRejection::Conflict,
             KIND_WRONG_VALUE => {
                 let op_index = read_op_index(reader)?;
                 let number = reader.read_u8()?;
@@ -316,11 +340,19 @@ fn put_kind_and_numbers(kind: u8, numbers: &[u64], out: &mut Vec<u8>) {
     numbers.iter().for_each(|number| out.put_u64_le(*number));
 }
 
-/// Reads the value that a failed condition reports.
-fn read_current_value(reader: &mut Reader<'_>) -> Result<StoredValue, DecodeError> {
+/// Writes a value with its revisions and its expiry.
+pub(super) fn put_stored_value(stored: &StoredValue, out: &mut Vec<u8>) {
+    out.put_u64_le(stored.created.0);
+    out.put_u64_le(stored.modified.0);
+    put_option(stored.value.as_ref(), out, |value, out| put_bytes(value, out));
+    out.put_u8(u8::from(stored.is_set));
+    put_option(stored.expires_at.as_ref(), out, |at, out| out.put_u64_le(at.0));
+}
+
+pub(super) fn read_stored_value(reader: &mut Reader<'_>) -> Result<StoredValue, DecodeError> {
     let created = Revision(reader.read_u64()?);
     let modified = Revision(reader.read_u64()?);
-    let value = reader.read_option("a failed condition's value", Reader::read_bytes)?;
+    let value = reader.read_option("a stored value", Reader::read_bytes)?;
     let is_set = reader.read_flag("a stored value's type (string or set)")?;
     let expires_at = reader.read_option("a value's expiry", Reader::read_expiry)?;
     Ok(StoredValue { created, modified, value, is_set, expires_at })

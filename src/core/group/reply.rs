@@ -6,10 +6,13 @@ pub(super) mod tests;
 use bytes::{BufMut, Bytes};
 use smallvec::SmallVec;
 
-use crate::group::codec::{COUNT_BYTES, DecodeError, Reader, bytes_len, put_bytes, put_list};
+use crate::group::codec::{
+    COUNT_BYTES, DecodeError, Reader, bytes_len, put_bytes, put_list, put_option,
+};
+use crate::group::cross_shard::CrossShardReply;
 use crate::group::rejection::WriteRejection;
 use crate::group::stored::StoredValue;
-use crate::types::{Expiry, Revision};
+use crate::types::{Expiry, Key, Revision};
 
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,8 +27,18 @@ pub enum CommandReply {
         /// were too large to cache.
         results: TxnOpResults,
     },
+    /// A range delete was executed.
+    RangeDeleted {
+        /// The number of keys that were deleted.
+        deleted: u32,
+        /// The last key of the batch, if the range has more values. An atomic range delete has then
+        /// deleted nothing.
+        reached: Option<Key>,
+    },
     /// The command was rejected and changed nothing.
     Rejected(WriteRejection),
+    /// The reply to a step of a transaction across shards. It is never cached in a session.
+    CrossShard(CrossShardReply),
 }
 
 /// The results of a transaction. Most commands have only one, which needs no allocation.
@@ -58,8 +71,11 @@ pub struct TxnOpResult {
 /// The format version of an encoded reply.
 const VERSION: u8 = 1;
 
-/// The kind byte of a successful reply. `rejection.rs` defines the other kinds.
+// The kind bytes of replies. `rejection.rs` defines the other kinds.
 const KIND_WRITTEN: u8 = 1;
+/// The kind byte of the reply to a range delete.
+const KIND_RANGE_DELETED: u8 = 17;
+const KIND_CROSS_SHARD: u8 = 14;
 
 // The bits of the first byte of an encoded `TxnOpResult`. Absent fields are omitted, so that a
 // session can cache the results of a large transaction.
@@ -116,7 +132,16 @@ impl CommandReply {
                 out.put_u64_le(revision.0);
                 put_list(results.iter(), out, put_txn_op_result);
             }
+            CommandReply::RangeDeleted { deleted, reached } => {
+                out.put_u8(KIND_RANGE_DELETED);
+                out.put_u32_le(*deleted);
+                put_option(reached.as_ref(), out, |key, out| put_bytes(key.as_bytes(), out));
+            }
             CommandReply::Rejected(rejection) => rejection.encode(out),
+            CommandReply::CrossShard(reply) => {
+                out.put_u8(KIND_CROSS_SHARD);
+                reply.encode(out);
+            }
         }
     }
 
@@ -126,7 +151,11 @@ impl CommandReply {
             CommandReply::Written { results, .. } => {
                 2 + 8 + COUNT_BYTES + results.iter().map(txn_op_result_len).sum::<usize>()
             }
+            CommandReply::RangeDeleted { reached, .. } => {
+                2 + 4 + 1 + reached.as_ref().map_or(0, |key| COUNT_BYTES + key.as_bytes().len())
+            }
             CommandReply::Rejected(rejection) => 1 + rejection.encoded_len(),
+            CommandReply::CrossShard(reply) => 2 + reply.encoded_len(),
         }
     }
 
@@ -135,11 +164,27 @@ impl CommandReply {
     /// # Errors
     /// Fails if the bytes are malformed or use a format that this binary does not support.
     pub fn decode(bytes: &[u8]) -> Result<CommandReply, DecodeError> {
+        match bytes {
+            [VERSION, KIND_CROSS_SHARD, rest @ ..] => {
+                CrossShardReply::decode(Reader::new(rest)).map(CommandReply::CrossShard)
+            }
+            _ => CommandReply::decode_for_client(bytes),
+        }
+    }
+
+    /// Decodes a reply that is not a [`CommandReply::CrossShard`].
+    pub(super) fn decode_for_client(bytes: &[u8]) -> Result<CommandReply, DecodeError> {
         let mut reader = Reader::with_version_check("a reply", VERSION, bytes)?;
         let reply = match reader.read_u8()? {
             KIND_WRITTEN => CommandReply::Written {
                 revision: Revision(reader.read_u64()?),
                 results: reader.read_list(read_txn_op_result)?,
+            },
+            KIND_RANGE_DELETED => CommandReply::RangeDeleted {
+                deleted: reader.read_u32()?,
+                reached: reader.read_option("a batch's last key", |reader| {
+                    reader.read_slice().map(Key::new)
+                })?,
             },
             kind => CommandReply::Rejected(WriteRejection::decode(kind, &mut reader)?),
         };
@@ -167,7 +212,7 @@ fn txn_op_result_len(result: &TxnOpResult) -> usize {
     1 + 8 + optional_len + counts_len
 }
 
-fn put_txn_op_result(result: &TxnOpResult, out: &mut Vec<u8>) {
+pub(super) fn put_txn_op_result(result: &TxnOpResult, out: &mut Vec<u8>) {
     let flags = result_flags(result);
     out.put_u8(flags);
     out.put_u64_le(result.value_bytes);
@@ -186,7 +231,7 @@ fn put_txn_op_result(result: &TxnOpResult, out: &mut Vec<u8>) {
     }
 }
 
-fn read_txn_op_result(reader: &mut Reader<'_>) -> Result<TxnOpResult, DecodeError> {
+pub(super) fn read_txn_op_result(reader: &mut Reader<'_>) -> Result<TxnOpResult, DecodeError> {
     let flags = reader.read_u8()?;
     let has = |flag: u8| flags & flag != 0;
     let result = TxnOpResult {

@@ -1,6 +1,8 @@
 //! The trait through which a group's state machine reads stored rows.
 
+use crate::group::range_delete::RangeBatch;
 use crate::group::stored::StoredValue;
+use crate::listing::KeyRange;
 use crate::types::{Key, KeyspaceId};
 
 /// Read access to a partition's rows, reflecting all previously applied entries.
@@ -17,4 +19,11 @@ pub trait RowSource {
         keyspace: KeyspaceId,
         key: &Key,
     ) -> Result<Option<StoredValue>, Self::Error>;
+
+    /// Returns the first batch of values in the range `keys`.
+    ///
+    /// # Errors
+    /// Fails if storage cannot be read.
+    fn range_batch(&self, keyspace: KeyspaceId, keys: &KeyRange)
+    -> Result<RangeBatch, Self::Error>;
 }

@@ -28,7 +28,8 @@ pub struct StoredValue {
     /// Whether the value is a set of strings. A set is stored as a JSON array whose elements are
     /// sorted by their bytes.
     pub is_set: bool,
-    /// The time at which the value expires, if any.
+    /// The time at which the value expires, if any. A tombstone has one if it replaces an expired
+    /// value, so that watches can distinguish expiries from deletes.
     pub expires_at: Option<Expiry>,
 }
 

@@ -69,7 +69,7 @@ impl ActionOutcome {
                 ActionOutcome { value: new_value.clone(), ..ActionOutcome::default() }
             }
             Action::Delete | Action::GetAndDelete => ActionOutcome::default(),
-            Action::Add(delta) => {
+            Action::Add(delta) | Action::BoundedAdd { by: delta, .. } => {
                 let count = parse_integer_value(current)?
                     .checked_add(*delta)
                     .ok_or(ValueError::Overflow)?;
@@ -91,7 +91,8 @@ impl ActionOutcome {
 impl StoredValue {
     /// Returns the actions that recreate this value, regardless of the key's current state.
     pub fn into_recreating_actions(self) -> Vec<Action> {
-        let expiry = self.expires_at.map(|expiry| Action::SetExpiry(Some(expiry)));
+        let expires_at = self.expires_at.filter(|_| self.value.is_some());
+        let expiry = expires_at.map(|expiry| Action::SetExpiry(Some(expiry)));
         let mut actions = match self.value {
             Some(array) if self.is_set => {
                 let add = decode_set_elements(&array)
@@ -116,7 +117,7 @@ fn string_value(current: Option<&StoredValue>) -> Result<&[u8], ValueError> {
 
 /// Parses the value as an integer. A missing value counts as 0. Only the canonical form is
 /// accepted, so "+1" and "01" are not integers.
-fn parse_integer_value(current: Option<&StoredValue>) -> Result<i64, ValueError> {
+pub(super) fn parse_integer_value(current: Option<&StoredValue>) -> Result<i64, ValueError> {
     if current.is_none() {
         return Ok(0);
     }

@@ -9,7 +9,7 @@ pub use coterie_primitives::CONDITIONAL_WRITE;
 pub use coterie_primitives::error_code::{
     CONDITION_FAILED, INVALID_ARGUMENT, NOT_AVAILABLE, NOT_SERVING, OVERLOADED,
     SESSION_ACKNOWLEDGED, SESSION_REUSED, SESSION_UNKNOWN, SESSION_WINDOW_EXCEEDED,
-    UNKNOWN_KEYSPACE,
+    TRANSACTION_CONFLICT, UNKNOWN_KEYSPACE,
 };
 
 use crate::access::AccessError;
@@ -194,6 +194,13 @@ pub enum RequestError {
         /// What is wrong with the value.
         problem: ValueError,
     },
+    /// Transactions across shards kept one of the keys locked, or a backup delayed them, for as long
+    /// as the node retried the request. Nothing was changed.
+    #[error(
+        "the request was cancelled, because a key is locked by another transaction or a backup \
+         is delaying transactions; safe to retry"
+    )]
+    Conflict,
     /// The request conflicts with the current cluster state. Nothing was changed.
     #[error("{reason}")]
     Rejected {
@@ -429,6 +436,9 @@ fn format_current_state(current: Option<&StoredValue>) -> String {
 /// request, so that some of the in-flight work has completed before the retry.
 const OVERLOAD_RETRY_AFTER: Duration = Duration::from_millis(50);
 
+/// Suggested retry delay after a conflict. A transaction holds its locks for two Raft rounds.
+const CONFLICT_RETRY_AFTER: Duration = Duration::from_millis(10);
+
 /// Suggested retry delay after a disk-full error. It is long because space is freed only by a
 /// storage checkpoint or by an operator.
 const DISK_FULL_RETRY_AFTER: Duration = Duration::from_secs(5);
@@ -546,6 +556,7 @@ impl RequestError {
         }
         match self.code() {
             OVERLOADED => Some(OVERLOAD_RETRY_AFTER),
+            TRANSACTION_CONFLICT => Some(CONFLICT_RETRY_AFTER),
             DISK_FULL => Some(DISK_FULL_RETRY_AFTER),
             _ => None,
         }
@@ -675,6 +686,7 @@ kinds! {
     E::NoLeader { .. } => "no_leader", NOT_ATTEMPTED, Unavailable, 503, None;
     E::Overloaded { .. } | E::ShareExceeded { .. } | E::GroupOverloaded { .. } =>
         OVERLOADED, NOT_ATTEMPTED, ResourceExhausted, 429, None;
+    E::Conflict => TRANSACTION_CONFLICT, NOT_ATTEMPTED, Aborted, 409, None;
     E::RateLimited { .. } => "rate_limited", NOT_ATTEMPTED, ResourceExhausted, 429, None;
     E::ConditionFailed { .. } =>
         CONDITION_FAILED, FAILED, FailedPrecondition, 412, Some(CliExitCode::Condition);

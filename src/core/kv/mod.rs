@@ -11,3 +11,4 @@ pub use self::error::{CliExitCode, ErrorKind, RequestError};
 pub use self::reply::{Receipt, Reply};
 pub use self::request::{CausalToken, Guarantee, Operation, QuorumSize, Request, RequestOptions};
 pub use crate::group::command::SetUpdate;
+pub use crate::group::integer::IntegerBounds;

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use crate::access::Caller;
 use crate::consistency::Consistency;
 use crate::group::command::{Action, Precondition, SessionTag, SetUpdate};
+use crate::group::integer::IntegerBounds;
 use crate::kv::error::{CONDITIONAL_WRITE, KeyspaceFeature, RequestError};
 use crate::quorum::level::Level;
 use crate::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
@@ -49,11 +50,13 @@ pub enum Operation {
     Increment {
         /// The amount to add. A negative amount decrements.
         by: i64,
+        /// The limits on the result. Strong keyspaces only.
+        bounds: IntegerBounds,
     },
     /// Adds elements to a set or removes elements from it.
     UpdateSet(SetUpdate),
-    /// Applies the operations atomically and in order. Strong keyspaces only. All keys must be in
-    /// the same partition, which a `{tag}` in the keys ensures.
+    /// Applies the operations atomically and in order. Strong keyspaces only. It takes one Raft
+    /// round if all keys are in the same shard, and two otherwise.
     Transact(Vec<(Key, Action)>),
 }
 
@@ -184,6 +187,11 @@ impl Request {
                     _ => None,
                 };
                 Some(KeyspaceFeature::StrongOnly(name.unwrap_or("a transaction")))
+            }
+            (Mode::Quorum, Operation::Increment { bounds, .. })
+                if *bounds != IntegerBounds::NONE =>
+            {
+                Some(KeyspaceFeature::StrongOnly("an increment with min or max"))
             }
             (Mode::Strong, Operation::Get { .. } | Operation::Exists) => match guarantee {
                 Guarantee::StrongWrite { expect: Some(_), .. } => {

@@ -1,23 +1,21 @@
-//! Listing cursors: the encoding of a [`ListPosition`] for clients.
+//! Listing cursors: the encoding of the unread part of a range for clients.
 //!
 //! A cursor is an opaque string that needs no server-side state. Any node accepts it, even after
-//! restarts and ring changes, because the partition of a key never changes. It is valid only for
-//! the keyspace and the prefix that it was issued for.
+//! restarts and ring changes, because it holds only a key. It is valid only for the keyspace, the
+//! range and the direction that it was issued for.
 //!
 //! A cursor is the hex encoding of these fields, in order:
 //!
 //! * the format version (1 byte)
 //! * the keyspace ID (4 bytes)
-//! * the CRC32C of the prefix (4 bytes)
-//! * the partition (2 bytes)
-//! * a flag that is set if a key follows (1 byte)
-//! * the key after which the listing continues, if any
+//! * the CRC32C of the range and the direction (4 bytes)
+//! * the start of the unread part or, in reverse, its end
 //! * the CRC32C of all preceding bytes (4 bytes)
 
 use bytes::{Buf, Bytes, TryGetError};
 
-use crate::listing::ListPosition;
-use crate::types::{Key, KeyspaceId, PartitionId, from_hex, hex};
+use crate::listing::{Direction, KeyRange};
+use crate::types::{Key, KeyspaceId, from_hex, hex};
 
 /// The format version of cursors and watch resume tokens.
 const FORMAT_VERSION: u8 = 2;
@@ -36,20 +34,14 @@ pub enum CursorError {
     /// The cursor or token was issued for another keyspace, or for one that has been dropped.
     #[error("issued for a different keyspace; omit it to start over")]
     WrongKeyspace,
-    /// The cursor or token was issued for another key or prefix.
+    /// The cursor was issued for another range or direction.
+    #[error(
+        "issued for a different prefix, start, end or direction; use those of the original request"
+    )]
+    WrongRange,
+    /// The token was issued for another key or prefix.
     #[error("issued for a different prefix or key; use the prefix or key of the original request")]
     WrongKeyOrPrefix,
-    /// The cursor or token refers to a partition that does not exist.
-    #[error(
-        "refers to partition {partition}, but the cluster has only {partitions} partitions; omit \
-         it to start over"
-    )]
-    UnknownPartition {
-        /// The zero-based partition number in the cursor or token.
-        partition: u16,
-        /// The number of partitions in this cluster.
-        partitions: u32,
-    },
 }
 
 impl From<TryGetError> for CursorError {
@@ -58,38 +50,54 @@ impl From<TryGetError> for CursorError {
     }
 }
 
-/// Encodes the cursor for a listing that continues at `position`.
-pub fn encode_cursor(keyspace: KeyspaceId, prefix: &[u8], position: &ListPosition) -> String {
-    let ListPosition { partition, after } = position;
-    let mut bytes = encode_header(keyspace, crc32c::crc32c(prefix));
-    bytes.extend(partition.0.to_be_bytes());
-    bytes.push(u8::from(after.is_some()));
-    bytes.extend(after.iter().flat_map(|key| key.as_bytes()));
-    encode_with_checksum(bytes)
+/// The listing that a cursor belongs to.
+#[derive(Clone, Copy, Debug)]
+pub struct CursorScope<'a> {
+    /// The keyspace that is listed.
+    pub keyspace: KeyspaceId,
+    /// The range that the client requested.
+    pub keys: &'a KeyRange,
+    /// The order of the keys.
+    pub direction: Direction,
 }
 
-/// Decodes a cursor into the position at which the listing continues.
-///
-/// # Errors
-/// Returns a [`CursorError`] if the cursor is malformed or was issued for a different listing.
-pub fn decode_cursor(
-    text: &str,
-    keyspace: KeyspaceId,
-    prefix: &[u8],
-    partitions: u32,
-) -> Result<ListPosition, CursorError> {
-    let (header, mut rest) = decode_payload(text)?;
-    header.check_matches(keyspace, crc32c::crc32c(prefix))?;
-    let partition = rest.try_get_u16()?;
-    let after = match (rest.try_get_u8()?, rest.is_empty()) {
-        (0, true) => None,
-        (1, false) => Some(Key::from(rest)),
-        _ => return Err(CursorError::Malformed),
-    };
-    if u32::from(partition) >= partitions {
-        return Err(CursorError::UnknownPartition { partition, partitions });
+impl CursorScope<'_> {
+    /// Encodes the cursor for a listing that continues with the keys in `unread`.
+    pub fn encode(&self, unread: &KeyRange) -> String {
+        let bound = match self.direction {
+            Direction::Forward => Some(&unread.start),
+            Direction::Reverse => unread.end.as_ref(),
+        };
+        let mut bytes = encode_header(self.keyspace, self.checksum());
+        bytes.extend(bound.map(Key::as_bytes).unwrap_or_default());
+        encode_with_checksum(bytes)
     }
-    Ok(ListPosition { partition: PartitionId(partition), after })
+
+    /// Returns the keys that remain to be listed after `cursor`, or all keys if there is no cursor.
+    /// Even for a forged cursor, they are within the requested range.
+    ///
+    /// # Errors
+    /// Returns a [`CursorError`] if the cursor is malformed or was issued for a different listing.
+    pub fn decode(&self, cursor: Option<&str>) -> Result<KeyRange, CursorError> {
+        let Some(cursor) = cursor else { return Ok(self.keys.clone()) };
+        let (header, bound) = decode_payload(cursor)?;
+        header.check_matches(self.keyspace, self.checksum()).map_err(|error| match error {
+            CursorError::WrongKeyOrPrefix => CursorError::WrongRange,
+            error => error,
+        })?;
+        let bound = Key::from(bound);
+        Ok(self.keys.intersection(&match self.direction {
+            Direction::Forward => KeyRange { start: bound, end: None },
+            Direction::Reverse => KeyRange { start: Key::default(), end: Some(bound) },
+        }))
+    }
+
+    fn checksum(&self) -> u32 {
+        let start = self.keys.start.as_bytes();
+        let end = self.keys.end.as_ref().map(Key::as_bytes).unwrap_or_default();
+        let start_len = (start.len() as u64).to_be_bytes();
+        crc32c::crc32c(&[&[self.direction as u8][..], &start_len, start, end].concat())
+    }
 }
 
 /// Encodes the header shared by cursors and watch tokens: the format version, the keyspace, and a
@@ -157,33 +165,49 @@ mod tests {
 
     use super::*;
 
-    const KEYSPACE: KeyspaceId = KeyspaceId(7);
-
-    fn sample_cursor(partition: u16, after: Option<&str>) -> String {
-        let position =
-            ListPosition { partition: PartitionId(partition), after: after.map(Key::from) };
-        encode_cursor(KEYSPACE, b"user:", &position)
+    fn scope(keys: &KeyRange, direction: Direction) -> CursorScope<'_> {
+        CursorScope { keyspace: KeyspaceId(7), keys, direction }
     }
 
-    fn decode_cursor(text: &str) -> Result<ListPosition, CursorError> {
-        super::decode_cursor(text, KEYSPACE, b"user:", 16)
+    fn users() -> KeyRange {
+        KeyRange::with_prefix(b"user:")
+    }
+
+    fn sample_cursor() -> String {
+        let unread = users().after(&Key::from("user:9"), Direction::Forward);
+        scope(&users(), Direction::Forward).encode(&unread)
+    }
+
+    fn decode_cursor(text: &str) -> Result<KeyRange, CursorError> {
+        scope(&users(), Direction::Forward).decode(Some(text))
     }
 
     #[test]
     fn cursor_is_valid_only_for_its_listing() {
-        let encoded = sample_cursor(3, Some("user:9"));
-        assert_eq!(decode_cursor(&encoded).map(|position| position.partition), Ok(PartitionId(3)));
-        let decode_for =
-            |keyspace, prefix| super::decode_cursor(&encoded, KeyspaceId(keyspace), prefix, 16);
-        assert_eq!(decode_for(8, b"user:"), Err(CursorError::WrongKeyspace));
-        assert_eq!(decode_for(7, b"user"), Err(CursorError::WrongKeyOrPrefix));
-        let beyond = CursorError::UnknownPartition { partition: 16, partitions: 16 };
-        assert_eq!(decode_cursor(&sample_cursor(16, None)), Err(beyond));
+        let decode = |scope: CursorScope<'_>| scope.decode(Some(&sample_cursor())).map(drop);
+        let keys = users();
+        let forward = scope(&keys, Direction::Forward);
+        assert_eq!(decode(forward), Ok(()));
+        let keyspace = KeyspaceId(8);
+        assert_eq!(decode(CursorScope { keyspace, ..forward }), Err(CursorError::WrongKeyspace));
+        assert_eq!(decode(scope(&keys, Direction::Reverse)), Err(CursorError::WrongRange));
+        let unbounded = KeyRange { end: None, ..users() };
+        assert_eq!(decode(scope(&unbounded, Direction::Forward)), Err(CursorError::WrongRange));
+    }
+
+    #[test]
+    fn forged_cursor_cannot_leave_the_range() {
+        let keys = users();
+        let wider = KeyRange { start: Key::from("a"), end: Some(Key::from("z")) };
+        for direction in [Direction::Forward, Direction::Reverse] {
+            let scope = scope(&keys, direction);
+            assert_eq!(scope.decode(Some(&scope.encode(&wider))), Ok(users()));
+        }
     }
 
     #[test]
     fn malformed_cursor_is_rejected() {
-        let encoded = sample_cursor(3, Some("k"));
+        let encoded = sample_cursor();
         let upper = encoded.to_uppercase();
         let truncated = &encoded[..encoded.len() - 2];
         for text in ["", "0", "zz", "01", "ö", "01000000", truncated, upper.as_str(), "über"] {
@@ -193,7 +217,7 @@ mod tests {
 
     #[test]
     fn cursor_with_unknown_format_version_is_rejected() {
-        let mut bytes = decode_with_checksum(&sample_cursor(3, None)).expect("the cursor is valid");
+        let mut bytes = decode_with_checksum(&sample_cursor()).expect("the cursor is valid");
         bytes[0] = 1;
         assert_eq!(
             decode_cursor(&encode_with_checksum(bytes)),
@@ -203,19 +227,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn cursor_round_trips(
-            partition in 0..16_u16,
-            after in proptest::option::of(proptest::collection::vec(any::<u8>(), 1..40)),
-        ) {
-            let after = after.map(|bytes| Key::new(&bytes));
-            let position = ListPosition { partition: PartitionId(partition), after };
-            let text = encode_cursor(KEYSPACE, b"user:", &position);
-            prop_assert_eq!(decode_cursor(&text), Ok(position));
+        fn cursor_round_trips(suffix: Vec<u8>) {
+            let keys = users();
+            let last = Key::new(&[b"user:", &suffix[..]].concat());
+            for direction in [Direction::Forward, Direction::Reverse] {
+                let scope = scope(&keys, direction);
+                let unread = keys.after(&last, direction);
+                prop_assert_eq!(scope.decode(Some(&scope.encode(&unread))), Ok(unread));
+            }
         }
 
         #[test]
         fn corrupt_cursor_is_detected(index in 0..36_usize, digit in 0..16_u8) {
-            let encoded = sample_cursor(3, Some("user:9"));
+            let encoded = sample_cursor();
             let index = index % encoded.len();
             let mut changed = encoded.clone();
             changed.replace_range(index..=index, &format!("{digit:x}"));

@@ -1,329 +1,309 @@
-//! Builds one page of a listing.
+//! Builds one page of a listing by merging several sorted sources.
 //!
-//! A page is assembled from the rows of one or more partitions. The builder starts by reading one
-//! partition at a time. As long as partitions have too few matching rows to fill the page, it keeps
-//! doubling the number of partitions that it reads concurrently. Otherwise a page could take one
-//! round trip per partition.
+//! A source is a partition in the local store, a shard, or a read quorum. No two sources have the
+//! same key. The page consists of the first rows of all sources together, and it is not known in
+//! advance which sources have them. Reading a full page from each source would read every row as
+//! often as there are sources. The builder avoids that in three ways:
 //!
-//! Deleted and expired rows count against a request's row limit, but are not listed. Whenever a
-//! response stops short of the end of its partition, the builder therefore raises the row limit for
-//! the next request. Otherwise a one-row page could take one round trip per tombstone.
+//! * It first reads a little more than an equal share from each source.
+//! * It reads a source again only if that source may have more rows that belong in the page. Each
+//!   further read is larger, so skewed keys and runs of tombstones take few round trips.
+//! * Once it has enough candidate rows, it limits further reads to the keys up to the last
+//!   candidate. It also discards the rows that better candidates displace, which bounds its memory.
 
-use crate::listing::{ListPosition, MAX_LIST_ROWS};
-use crate::types::{Key, PartitionId};
+use std::collections::BTreeMap;
 
-/// The factor by which the row limit grows when a partition has more rows to scan.
-const SCAN_GROWTH_FACTOR: u32 = 4;
+use crate::listing::{Direction, MAX_LIST_ROWS};
+use crate::message::{ListRange, Page};
+use crate::types::Key;
 
-/// The maximum number of partitions that are read concurrently.
-const MAX_CONCURRENT_PARTITIONS: u16 = 16;
+/// The factor by which the limits grow with each further read of a source.
+const GROWTH_FACTOR: u32 = 4;
 
-/// Lower bound on the `max_bytes` of a request to one partition, when the page's size limit is
-/// divided among several partitions.
-const MIN_REQUEST_BYTES: usize = 4 << 10;
+/// Lower bound on a source's share of the page's size limit.
+const MIN_SHARE_BYTES: u32 = 4 << 10;
 
-/// A request for rows of one partition.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PartitionRowsRequest {
-    /// The partition to read, and the key after which the scan starts.
-    pub position: ListPosition,
-    /// The maximum number of rows to scan, including deleted and expired rows that are not listed.
-    pub max_rows: u32,
-    /// A soft limit on the size of the response.
-    pub max_bytes: u32,
+/// How far a source has been read.
+#[derive(Clone, Debug)]
+enum SourceState {
+    Unread,
+    /// The source has been read `reads` times, up to and including the key `reached`.
+    Partial {
+        reached: Key,
+        reads: u32,
+    },
+    /// The source has no more rows that can be in the page.
+    Exhausted,
 }
 
-/// A listed row, which has a key and counts toward the size of the page.
-pub trait PageRow {
-    /// Returns the row's key. If the page ends at this row, the next page starts after this key.
-    fn key(&self) -> &Key;
-    /// Returns the number of bytes that the row counts toward the page's size limit.
-    fn cost_bytes(&self) -> usize;
-}
-
-/// Assembles one page of a listing from per-partition responses.
+/// Assembles one page of a listing from the pages of its sources.
 #[derive(Clone, Debug)]
 pub struct PageBuilder<T> {
-    partitions: u32,
-    /// The position from which the listing continues. `None` once the last partition has been read
-    /// completely.
-    position: Option<ListPosition>,
-    rows_left: u32,
-    /// The minimum number of rows to scan per request.
-    min_scan_rows: u32,
-    bytes_left: usize,
-    concurrency: u16,
-    rows: Vec<T>,
+    range: ListRange,
+    /// Returns the size of a row without its key.
+    row_bytes: fn(&T) -> usize,
+    sources: Vec<SourceState>,
+    /// The first rows among those that have been read, within the limits of the page.
+    candidates: BTreeMap<Key, T>,
+    candidate_bytes: usize,
+    /// Whether rows after the last candidate have been discarded or excluded from a read.
+    is_truncated: bool,
 }
 
-impl<T: PageRow> PageBuilder<T> {
-    /// Creates a builder for a page that starts at `position`.
-    ///
-    /// `partitions` is the number of partitions in the cluster. The page is full once it has
-    /// `max_rows` rows or its rows reach `max_bytes`, so it can exceed `max_bytes` by at most one
-    /// row.
-    pub fn new(position: ListPosition, partitions: u32, max_rows: u32, max_bytes: usize) -> Self {
-        let position = Some(position);
-        let rows = Vec::new();
-        let rows_left = max_rows;
-        let bytes_left = max_bytes;
-        let concurrency = 1;
+impl<T> PageBuilder<T> {
+    /// Creates a builder for the first page of `range`, whose keys are spread over `sources`
+    /// sources. The page can exceed `range.max_bytes` by at most one row.
+    pub fn new(range: ListRange, sources: usize, row_bytes: fn(&T) -> usize) -> Self {
+        // A page must be able to hold a row, so that a listing makes progress.
+        let max_rows = range.max_rows.max(1);
+        let max_bytes = range.max_bytes.max(1);
         PageBuilder {
-            partitions,
-            position,
-            rows_left,
-            min_scan_rows: 1,
-            bytes_left,
-            concurrency,
-            rows,
+            range: ListRange { max_rows, max_bytes, ..range },
+            row_bytes,
+            sources: vec![SourceState::Unread; sources],
+            candidates: BTreeMap::new(),
+            candidate_bytes: 0,
+            is_truncated: false,
         }
     }
 
-    /// Returns the next requests to send concurrently, one per partition. Returns an empty list if
-    /// the page is complete. The responses must be passed to [`PageBuilder::add_rows`] in the same
-    /// order.
-    pub fn next_requests(&self) -> Vec<PartitionRowsRequest> {
-        let Some(position) = self.position.clone().filter(|_| !self.is_full()) else {
-            return Vec::new();
-        };
-        let first = position.partition.0;
-        let further = (first + 1..).take_while(|number| u32::from(*number) < self.partitions);
-        let start_of = |number| ListPosition { partition: PartitionId(number), after: None };
-        let further = further.take(usize::from(self.concurrency - 1)).map(start_of);
-        let bytes_per_partition =
-            (self.bytes_left / usize::from(self.concurrency)).max(MIN_REQUEST_BYTES);
-        let max_rows = self.rows_left.max(self.min_scan_rows);
-        let max_bytes = u32::try_from(bytes_per_partition).unwrap_or(u32::MAX);
-        let to_request = |position| PartitionRowsRequest { position, max_rows, max_bytes };
-        std::iter::once(position).chain(further).map(to_request).collect()
-    }
-
-    /// Adds one partition's response to the page. Responses must be added in the order of
-    /// [`PageBuilder::next_requests`]. `reached` is the last key that was scanned, or `None` if the
-    /// scan reached the end of the partition.
+    /// Returns what to read next from `source`, or `None` if it has nothing more to add to the page.
+    /// The page is complete once this is `None` for every source.
     ///
-    /// Returns false if the caller must discard the remaining responses of this round of requests.
-    /// That is the case if the page is full, or if this partition has more rows, which must be
-    /// listed before those of later partitions.
-    pub fn add_rows(&mut self, rows: Vec<T>, reached: Option<Key>) -> bool {
-        for row in rows {
-            if self.is_full() {
-                return self.end_round();
-            }
-            self.rows_left -= 1;
-            self.bytes_left = self.bytes_left.saturating_sub(row.cost_bytes());
-            self.advance_position(Some(row.key().clone()));
-            self.rows.push(row);
-        }
-        let is_exhausted = reached.is_none();
-        if !is_exhausted {
-            self.min_scan_rows =
-                (self.rows_left.max(self.min_scan_rows) * SCAN_GROWTH_FACTOR).min(MAX_LIST_ROWS);
-        }
-        self.advance_position(reached);
-        if is_exhausted && !self.is_full() { true } else { self.end_round() }
-    }
-
-    /// Doubles the number of partitions that are read concurrently. Called after a round of
-    /// requests in which every partition was read to its end.
-    pub fn double_concurrency(&mut self) {
-        self.concurrency = (self.concurrency * 2).min(MAX_CONCURRENT_PARTITIONS);
-    }
-
-    /// Returns the rows and the position of the next page, which is `None` if the listing is
-    /// complete.
-    pub fn finish(self) -> (Vec<T>, Option<ListPosition>) {
-        (self.rows, self.position)
-    }
-
-    fn is_full(&self) -> bool {
-        self.rows_left == 0 || self.bytes_left == 0
-    }
-
-    /// Resets the concurrency to one partition. Always returns `false`, which
-    /// [`PageBuilder::add_rows`] returns to its caller to end the current round of requests.
-    fn end_round(&mut self) -> bool {
-        self.concurrency = 1;
-        false
-    }
-
-    /// Moves the position past a key of the current partition, or to the next partition if
-    /// `reached` is `None`.
-    fn advance_position(&mut self, reached: Option<Key>) {
-        let Some(ListPosition { partition, .. }) = self.position else { return };
-        let next = partition.0.checked_add(1).filter(|next| u32::from(*next) < self.partitions);
-        self.position = match reached {
-            Some(key) => Some(ListPosition { partition, after: Some(key) }),
-            None => next.map(|next| ListPosition { partition: PartitionId(next), after: None }),
+    /// Different sources may be read concurrently.
+    pub fn next_read(&mut self, source: usize) -> Option<ListRange> {
+        let ListRange { direction, max_rows, max_bytes, .. } = self.range;
+        let sources = self.sources.len() as u32;
+        let mut read = ListRange {
+            max_rows: (max_rows.saturating_mul(3) / 2 / sources + 2).min(max_rows),
+            max_bytes: (max_bytes / sources).saturating_mul(2).max(MIN_SHARE_BYTES).min(max_bytes),
+            ..self.range.clone()
         };
+        let last = self.last_key_if_full().cloned();
+        match &self.sources[source] {
+            SourceState::Exhausted => return None,
+            SourceState::Unread => {}
+            SourceState::Partial { reached, reads } => {
+                if last.as_ref().is_some_and(|last| direction.is_within(last, Some(reached))) {
+                    return None;
+                }
+                read.keys = read.keys.after(reached, direction);
+                // The source can fill the free part of the page, and displace later candidates.
+                let free = max_rows as usize - self.candidates.len();
+                let needed = free + read.keys.select(&self.candidates).count();
+                let growth = GROWTH_FACTOR.saturating_pow(*reads);
+                let rows = read.max_rows.min(needed as u32).saturating_mul(growth);
+                read.max_rows = rows.min(max_rows.max(MAX_LIST_ROWS));
+                read.max_bytes = read.max_bytes.saturating_mul(growth).min(max_bytes);
+            }
+        }
+        if let Some(last) = last {
+            read.keys = read.keys.through(&last, direction);
+            self.is_truncated = true;
+        }
+        Some(read)
+    }
+
+    /// Adds the result of the read that [`PageBuilder::next_read`] returned for `source`. Rows that
+    /// must not be listed, such as tombstones, may have been removed from it.
+    pub fn add_page(&mut self, source: usize, page: Page<T>) {
+        let reads = match self.sources[source] {
+            SourceState::Partial { reads, .. } => reads + 1,
+            SourceState::Unread | SourceState::Exhausted => 1,
+        };
+        self.sources[source] = match page.reached {
+            Some(reached) => SourceState::Partial { reached, reads },
+            None => SourceState::Exhausted,
+        };
+        for (key, row) in page.rows {
+            self.candidate_bytes += key.as_bytes().len() + (self.row_bytes)(&row);
+            self.candidates.insert(key, row);
+        }
+        self.discard_excess_candidates();
+    }
+
+    /// Returns whether every source has been read at least once, so that the page can be finished.
+    pub fn can_finish(&self) -> bool {
+        !self.sources.iter().any(|source| matches!(source, SourceState::Unread))
+    }
+
+    /// Returns the page. If some reads are outstanding, the page ends early, at the last key up to
+    /// which all sources have been read.
+    ///
+    /// # Panics
+    /// Panics unless [`PageBuilder::can_finish`] returns true.
+    pub fn finish(self) -> Page<T> {
+        assert!(self.can_finish(), "invariant: an unread source may have the first key");
+        let direction = self.range.direction;
+        let last = self.last_key_if_full().filter(|_| self.is_truncated).cloned();
+        let ends = self.sources.into_iter().filter_map(|source| match source {
+            SourceState::Partial { reached, .. } => Some(reached),
+            SourceState::Unread | SourceState::Exhausted => None,
+        });
+        let reached = direction.first_of(ends.chain(last));
+        let rows = direction.iterate(self.candidates.into_iter());
+        let rows = rows.take_while(|(key, _)| direction.is_within(key, reached.as_ref())).collect();
+        Page { rows, reached }
+    }
+
+    /// Returns the key of the last candidate, if the candidates fill the page. No later key can
+    /// then be in the page.
+    fn last_key_if_full(&self) -> Option<&Key> {
+        let is_full = self.candidates.len() >= self.range.max_rows as usize
+            || self.candidate_bytes >= self.range.max_bytes as usize;
+        let last = match self.range.direction {
+            Direction::Forward => self.candidates.last_key_value(),
+            Direction::Reverse => self.candidates.first_key_value(),
+        };
+        last.filter(|_| is_full).map(|(key, _)| key)
+    }
+
+    /// Discards the last candidates for as long as the others fill the page.
+    fn discard_excess_candidates(&mut self) {
+        loop {
+            let has_excess_rows = self.candidates.len() > self.range.max_rows as usize;
+            let last = match self.range.direction {
+                Direction::Forward => self.candidates.last_entry(),
+                Direction::Reverse => self.candidates.first_entry(),
+            };
+            let Some(last) = last else { return };
+            let last_bytes = last.key().as_bytes().len() + (self.row_bytes)(last.get());
+            let other_bytes = self.candidate_bytes - last_bytes;
+            if !has_excess_rows && other_bytes < self.range.max_bytes as usize {
+                return;
+            }
+            last.remove();
+            self.candidate_bytes = other_bytes;
+            self.is_truncated = true;
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use proptest::prelude::*;
 
     use super::*;
+    use crate::listing::KeyRange;
 
-    impl PageRow for Key {
-        fn key(&self) -> &Key {
-            self
-        }
-        fn cost_bytes(&self) -> usize {
-            10
-        }
+    /// The keys of one source. A key whose value is `false` is a tombstone.
+    type Source = BTreeMap<Key, bool>;
+
+    /// The work that a listing has done.
+    #[derive(Debug, Default)]
+    struct ListingCost {
+        rows: usize,
+        rounds: usize,
     }
 
-    fn parse_keys(text: &str) -> Vec<Key> {
-        text.split_whitespace().map(Key::from).collect()
+    fn numbered_key(number: usize) -> Key {
+        Key::new(&(number as u32).to_be_bytes())
     }
 
-    fn requested_partitions(builder: &PageBuilder<Key>) -> Vec<u16> {
-        builder.next_requests().iter().map(|request| request.position.partition.0).collect()
+    fn range_with_limit(max_rows: u32) -> ListRange {
+        ListRange { max_rows, max_bytes: 1 << 20, ..ListRange::default() }
     }
 
-    fn list_position(partition: u16, after: Option<&str>) -> ListPosition {
-        ListPosition { partition: PartitionId(partition), after: after.map(Key::from) }
-    }
-
-    #[test]
-    fn concurrency_grows_over_empty_partitions() {
-        let mut builder = PageBuilder::new(ListPosition::start_of_listing(), 256, 100, 1 << 20);
-        let mut rounds = Vec::new();
-        loop {
-            let partitions = requested_partitions(&builder);
-            if partitions.is_empty() {
+    /// Builds one page in at most `max_rounds` rounds. Each round reads all sources concurrently.
+    fn build_page(
+        sources: &[Source],
+        range: &ListRange,
+        max_rounds: usize,
+        cost: &mut ListingCost,
+    ) -> Page<bool> {
+        let mut builder = PageBuilder::new(range.clone(), sources.len(), |_| 6);
+        for _ in 0..max_rounds {
+            let next_read = |source| Some((source, builder.next_read(source)?));
+            let reads: Vec<_> = (0..sources.len()).filter_map(next_read).collect();
+            if reads.is_empty() {
                 break;
             }
-            rounds.push(partitions.len());
-            assert!(partitions.iter().all(|_| builder.add_rows(Vec::new(), None)));
-            builder.double_concurrency();
+            cost.rounds += 1;
+            for (source, read) in reads {
+                let max_rows = read.max_rows as usize;
+                let mut page =
+                    Page::from_map(&sources[source], &read.keys, read.direction, max_rows);
+                cost.rows += page.rows.len();
+                page.rows.retain(|(_, is_live)| *is_live);
+                builder.add_page(source, page);
+            }
         }
-        assert_eq!(rounds[..6], [1, 2, 4, 8, 16, 16]);
-        assert_eq!(rounds.iter().sum::<usize>(), 256);
-        assert_eq!(builder.finish(), (Vec::new(), None));
+        builder.finish()
+    }
+
+    fn list_all(
+        sources: &[Source],
+        mut range: ListRange,
+        max_rounds: usize,
+    ) -> (Vec<Key>, ListingCost) {
+        let mut keys = Vec::new();
+        let mut cost = ListingCost::default();
+        loop {
+            let page = build_page(sources, &range, max_rounds, &mut cost);
+            assert!(page.rows.len() <= range.max_rows as usize);
+            assert!(page.rows.len() * 10 < range.max_bytes as usize + 10);
+            keys.extend(page.rows.into_iter().map(|(key, _)| key));
+            let Some(reached) = page.reached else { return (keys, cost) };
+            assert!(range.contains(&reached), "the listing must make progress");
+            range.keys = range.keys.after(&reached, range.direction);
+        }
     }
 
     #[test]
-    fn unfinished_partition_is_requested_again_alone() {
-        let mut builder = PageBuilder::new(ListPosition::start_of_listing(), 8, 100, 1 << 20);
-        builder.double_concurrency();
-        assert_eq!(requested_partitions(&builder), [0, 1]);
-        assert!(!builder.add_rows(parse_keys("a b"), Some(Key::from("c"))));
-        let [request] = &builder.next_requests()[..] else {
-            panic!("expected a request for exactly one partition")
-        };
-        assert_eq!(
-            (&request.position, request.max_rows),
-            (&list_position(0, Some("c")), 98 * SCAN_GROWTH_FACTOR)
-        );
-        assert!(builder.add_rows(parse_keys("d"), None));
-        assert_eq!(requested_partitions(&builder), [1]);
+    fn full_listing_reads_each_row_a_few_times_at_most() {
+        const ROWS: usize = 20_000;
+        let evenly: fn(usize) -> usize = |number| number.wrapping_mul(2_654_435_761) >> 7;
+        let in_long_runs: fn(usize) -> usize = |number| number / 1500;
+        for (place, max_reads_per_row) in [(evenly, 2), (in_long_runs, 4)] {
+            let mut sources = vec![Source::new(); 64];
+            for number in 0..ROWS {
+                sources[place(number) % 64].insert(numbered_key(number), true);
+            }
+            let (keys, cost) = list_all(&sources, range_with_limit(1000), usize::MAX);
+            assert_eq!(keys.len(), ROWS);
+            assert!(cost.rows <= max_reads_per_row * ROWS, "{cost:?}");
+        }
     }
 
     #[test]
     fn tombstones_are_skipped_in_few_rounds() {
+        let source: Source = (0..20_000).map(|number| (numbered_key(number), false)).collect();
+        let sources = [source];
         for max_rows in [1, 100, MAX_LIST_ROWS] {
-            let mut builder: PageBuilder<Key> =
-                PageBuilder::new(ListPosition::start_of_listing(), 1, max_rows, 1 << 20);
-            let mut deleted = 50_000_u32;
-            let mut rounds = 0;
-            while let [request] = &builder.next_requests()[..] {
-                assert!(request.max_rows <= MAX_LIST_ROWS, "{request:?}");
-                deleted = deleted.saturating_sub(request.max_rows);
-                let reached = Key::from(format!("{:05}", 50_000 - deleted).as_str());
-                builder.add_rows(Vec::new(), Some(reached).filter(|_| deleted > 0));
-                rounds += 1;
-            }
-            assert!(rounds <= 55, "{rounds} rounds for a limit of {max_rows}");
+            let (keys, cost) = list_all(&sources, range_with_limit(max_rows), usize::MAX);
+            assert!(keys.is_empty() && cost.rounds <= 25, "{cost:?} for a limit of {max_rows}");
         }
     }
 
     #[test]
-    fn full_page_resumes_after_its_last_row() {
-        let mut builder = PageBuilder::new(list_position(3, Some("x")), 8, 3, 1 << 20);
-        assert!(builder.add_rows(parse_keys("y"), None));
-        assert!(!builder.add_rows(parse_keys("a b c"), None));
-        assert_eq!(builder.next_requests(), []);
-        assert_eq!(builder.finish(), (parse_keys("y a b"), Some(list_position(4, Some("b")))));
-
-        let mut by_bytes = PageBuilder::new(ListPosition::start_of_listing(), 8, 100, 15);
-        assert!(!by_bytes.add_rows(parse_keys("a b c"), None));
-        assert_eq!(by_bytes.finish(), (parse_keys("a b"), Some(list_position(0, Some("b")))));
-
-        let mut exactly = PageBuilder::new(list_position(7, None), 8, 2, 1 << 20);
-        assert!(!exactly.add_rows(parse_keys("a b"), None));
-        assert_eq!(exactly.finish(), (parse_keys("a b"), None), "the listing is complete");
-    }
-
-    #[test]
-    fn size_limit_is_split_across_partitions() {
-        let mut builder: PageBuilder<Key> =
-            PageBuilder::new(ListPosition::start_of_listing(), 64, 10, 1 << 20);
-        builder.double_concurrency();
-        builder.double_concurrency();
-        let limits: Vec<u32> =
-            builder.next_requests().iter().map(|request| request.max_bytes).collect();
-        assert_eq!(limits, [1 << 18; 4]);
-    }
-
-    /// Simulates a partition: returns up to `at_most` keys after the requested position.
-    fn scan_partition(
-        keys: &BTreeSet<u8>,
-        request: &PartitionRowsRequest,
-        at_most: usize,
-    ) -> (Vec<Key>, Option<Key>) {
-        let key = |number: &u8| Key::new(&[*number]);
-        let above = |key: &Key| request.position.after.as_ref().is_none_or(|after| key > after);
-        let mut rest = keys.iter().map(key).filter(above);
-        let max_rows = at_most.min(request.max_rows as usize);
-        let rows: Vec<Key> = rest.by_ref().take(max_rows).collect();
-        let reached = rest.next().and_then(|_| rows.last().cloned());
-        (rows, reached)
+    fn page_that_ends_with_the_range_has_no_continuation() {
+        let source: Source = (0..10).map(|number| (numbered_key(number), true)).collect();
+        let mut cost = ListingCost::default();
+        let page = build_page(&[source], &range_with_limit(10), usize::MAX, &mut cost);
+        assert_eq!((page.rows.len(), page.reached, cost.rounds), (10, None, 1));
     }
 
     proptest! {
         #[test]
-        fn every_key_is_listed_once_and_in_order(
-            partitions in proptest::collection::vec(
-                proptest::collection::btree_set(any::<u8>(), 0..8), 1..40),
-            max_rows in 1..20_u32,
-            max_bytes in 1..200_usize,
-            at_most in 1..6_usize,
+        fn listing_equals_the_sorted_union_of_the_sources(
+            rows in proptest::collection::btree_map(0..200_usize, any::<(u8, bool)>(), 0..120),
+            source_count in 1..12_usize,
+            (start, end) in (0..100_usize, proptest::option::of(50..200_usize)),
+            direction in prop_oneof![Just(Direction::Forward), Just(Direction::Reverse)],
+            max_rows in 1..40_u32,
+            max_bytes in 1..400_u32,
+            max_rounds in 1..5_usize,
         ) {
-            let count = partitions.len() as u32;
-            let mut position = Some(ListPosition::start_of_listing());
-            let mut all = Vec::new();
-            while let Some(start) = position {
-                let mut builder = PageBuilder::new(start.clone(), count, max_rows, max_bytes);
-                loop {
-                    let requests = builder.next_requests();
-                    if requests.is_empty() {
-                        break;
-                    }
-                    let mut is_exhausted = true;
-                    for request in requests {
-                        let stored = &partitions[usize::from(request.position.partition.0)];
-                        let (rows, reached) = scan_partition(stored, &request, at_most);
-                        is_exhausted = builder.add_rows(rows, reached);
-                        if !is_exhausted {
-                            break;
-                        }
-                    }
-                    if is_exhausted {
-                        builder.double_concurrency();
-                    }
-                }
-                prop_assert!(builder.position.as_ref() != Some(&start));
-                let (rows, next) = builder.finish();
-                prop_assert!(rows.len() <= max_rows as usize);
-                all.extend(rows.into_iter().map(|key| key.0[0]));
-                position = next;
+            let mut sources = vec![Source::new(); source_count];
+            for (number, (source, is_live)) in &rows {
+                sources[usize::from(*source) % source_count].insert(numbered_key(*number), *is_live);
             }
-            let model: Vec<u8> = partitions.iter().flatten().copied().collect();
-            prop_assert_eq!(all, model);
+            let keys = KeyRange { start: numbered_key(start), end: end.map(numbered_key) };
+            let range = ListRange { keys, direction, max_rows, max_bytes, keys_only: false };
+            let live = rows.iter().filter(|(_, (_, is_live))| *is_live).map(|(number, _)| *number);
+            let in_range = live.filter(|number| (start..end.unwrap_or(200)).contains(number));
+            let expected: Vec<Key> = direction.iterate(in_range).map(numbered_key).collect();
+            prop_assert_eq!(list_all(&sources, range, max_rounds).0, expected);
         }
     }
 }

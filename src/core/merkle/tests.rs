@@ -177,3 +177,10 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn keys_with_one_hash_tag_are_spread_over_buckets() {
+    let bucket = |number: u32| bucket_for_key(&Key::from(format!("{{tag}}:{number}")));
+    let buckets: std::collections::BTreeSet<u16> = (0..100).map(bucket).collect();
+    assert!(buckets.len() > 80, "{buckets:?}");
+}

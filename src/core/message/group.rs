@@ -98,9 +98,9 @@ pub enum GroupResponse {
     /// A page of the keys that have a value. The version of each key is the revision that the Raft
     /// group assigned to the key's last change.
     Listed {
-        /// The records in key order, and the last key that the page covers.
+        /// The records in the requested order, and the last key that the page covers.
         page: ListPage,
-        /// The keys in the page whose value is a set.
+        /// The keys in the page whose value is a set, in ascending order.
         sets: Vec<Key>,
     },
     /// The changes found by a watch request.

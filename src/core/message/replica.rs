@@ -8,11 +8,11 @@
 //!   request after that.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::listing::{Direction, KeyRange};
 use crate::types::{
     Epoch, Key, KeyspaceId, NodeId, PartitionId, Record, Row, Timestamp, Version, cost_bytes,
 };
@@ -109,7 +109,7 @@ pub struct CrdtUpdate {
     pub request: RequestId,
     /// The keyspace of the key. Its merge strategy determines which changes are valid.
     pub keyspace: KeyspaceId,
-    /// The key to update. It must be non-empty UTF-8.
+    /// The key to update. It must not be empty.
     pub key: Key,
     /// The operation to apply to the receiver's current record for the key.
     pub change: CrdtChange,
@@ -355,13 +355,13 @@ impl ReplicaRejection {
 /// The key range and page limits of a list request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ListRange {
-    /// The required key prefix. Empty for all keys.
-    pub prefix: Bytes,
-    /// The page starts after this key, or at the beginning of the range if this is `None`.
-    pub after: Option<Key>,
+    /// The keys that remain to be listed.
+    pub keys: KeyRange,
+    /// The order of the rows. The page starts at the corresponding end of `keys`.
+    pub direction: Direction,
     /// The maximum number of rows in the page, including tombstones.
     pub max_rows: u32,
-    /// The page ends once its rows reach this size.
+    /// The page ends once its rows reach this size, including values that `keys_only` omits.
     pub max_bytes: u32,
     /// Whether to replace each value with an empty one.
     pub keys_only: bool,
@@ -370,7 +370,7 @@ pub struct ListRange {
 impl ListRange {
     /// Returns whether the key is in the range.
     pub fn contains(&self, key: &Key) -> bool {
-        key.0.starts_with(&self.prefix) && self.after.as_ref().is_none_or(|after| key > after)
+        self.keys.contains(key)
     }
 
     /// Returns the record as it appears in a page: with an empty value if `keys_only` is set.
@@ -389,9 +389,9 @@ pub struct List {
     pub request: RequestId,
     /// The keyspace whose keys are listed.
     pub keyspace: KeyspaceId,
-    /// The partition to list. A page never spans partitions.
-    pub partition: PartitionId,
-    /// The key prefix, start position and size limits of the page.
+    /// The partitions whose rows are merged into the page.
+    pub partitions: Vec<PartitionId>,
+    /// The keys, the direction and the size limits of the page.
     pub range: ListRange,
     /// The version of the ring that the sender used to choose the receiver.
     pub epoch: Epoch,
@@ -400,21 +400,25 @@ pub struct List {
     pub time_left: Duration,
 }
 
-/// A page of rows or row metadata from one partition, in key order.
+/// A page of rows or row metadata, in key order or, for a reverse scan, in descending key order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page<T> {
     /// The rows with their keys.
     pub rows: Vec<(Key, T)>,
     /// The last key that the page covers: no row up to this key is omitted. `None` if the page
-    /// extends to the end of the partition.
+    /// extends to the end of the range.
     pub reached: Option<Key>,
 }
 
 impl<T: Clone> Page<T> {
-    /// Returns the first `max_rows` rows after `after`.
-    pub fn from_map(rows: &BTreeMap<Key, T>, after: Option<&Key>, max_rows: usize) -> Page<T> {
-        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let mut remaining = rows.range::<Key, _>((from, Bound::Unbounded));
+    /// Returns the first `max_rows` rows of the range `keys`.
+    pub fn from_map(
+        rows: &BTreeMap<Key, T>,
+        keys: &KeyRange,
+        direction: Direction,
+        max_rows: usize,
+    ) -> Page<T> {
+        let mut remaining = direction.iterate(keys.select(rows));
         let first = remaining.by_ref().take(max_rows);
         let rows: Vec<_> = first.map(|(key, row)| (key.clone(), row.clone())).collect();
         let last = rows.last().map(|(key, _)| key.clone());

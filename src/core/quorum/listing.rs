@@ -1,15 +1,16 @@
-//! State machine for listing one page of a partition at a read quorum (R).
+//! State machine for listing one page of a set of partitions at a read quorum (R).
 //!
-//! It requests the same key range from R replicas and merges their pages. Each replica ends its
-//! page when the page is full, so the pages may end at different keys. The merged page is complete
-//! only up to the lowest of these keys, and is cut there. If the read and write quorums overlap,
-//! every write that was acknowledged before the request is therefore either in the merged page or
-//! after its end (DeCandia et al., "Dynamo", 2007, section 4.5).
+//! It chooses R replicas for each partition, and sends each chosen node one request for all of its
+//! partitions. Each node ends its page when the page is full, so the pages may end at different
+//! keys. The merged page is complete only up to the first of these keys, and is cut there. If the
+//! read and write quorums overlap, every write that was acknowledged before the request is
+//! therefore either in the merged page or after its end (DeCandia et al., "Dynamo", 2007, section
+//! 4.5).
 //!
-//! If a replica rejects the request, disconnects, or does not respond within `hedge_after`, the
-//! next replica in the list is contacted. The state machine finishes when it responds to the
-//! client. Unlike a read, a listing does not repair replicas. It only reports the keys for which a
-//! replica is stale.
+//! If a node rejects the request, disconnects, or does not respond within `hedge_after`, the next
+//! replica of each of its partitions is contacted. The state machine finishes when it responds to
+//! the client. Unlike a read, a listing does not repair replicas. It only reports the keys for which
+//! a replica is stale.
 //!
 //! Listings are not monotonic for unacknowledged writes. Such a write may be stored on only one
 //! replica, so one listing can return it and a later listing that contacts other replicas can
@@ -22,21 +23,39 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::kv::RequestError;
-use crate::message::{ListPage, ReplicaRejection};
+use crate::listing::Direction;
+use crate::message::{ListPage, ListRange, ReplicaRejection};
 use crate::plant;
 use crate::quorum::level::{Outcome, PrimaryReplica, ReplicaList};
 use crate::quorum::timeout_error;
-use crate::types::{Key, MergeStrategy, Moment, NodeId, Record};
+use crate::types::{Key, MergeStrategy, Moment, NodeId, PartitionId, Record};
 use crate::version::merging::merge_records;
 
-/// The parameters of one page of a listing.
+/// Lower bound on a node's share of the page's size limit.
+const MIN_SHARE_BYTES: u32 = 4 << 10;
+
+/// The rows that a node is asked for beyond its share of the page, to allow for chance.
+const SPARE_ROWS: u32 = 8;
+
+/// The replicas of one partition, and how many of them must respond.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ListParams {
+pub struct PartitionQuorum {
+    /// The partition to list.
+    pub partition: PartitionId,
     /// The first N distinct nodes of the preference list, in the order to contact them (nearest
     /// first).
     pub primaries: ReplicaList<PrimaryReplica>,
     /// The read quorum (R). At least 1.
     pub required: u32,
+}
+
+/// The parameters of one page of a listing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ListParams {
+    /// The partitions whose rows are merged.
+    pub partitions: Vec<PartitionQuorum>,
+    /// The keys, the direction and the size limits of the page.
+    pub range: ListRange,
     /// The keyspace's merge policy.
     pub merge: MergeStrategy,
     /// How long to wait for a replica before contacting another one as well. `None` disables
@@ -49,16 +68,29 @@ pub struct ListParams {
 /// The next action that the coordinator must take to list a page.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ListEffect {
-    /// Request a page from a replica. Emitted at most once per replica.
-    SendRequest(NodeId),
+    /// Request a page from a node. A node is asked for each partition at most once.
+    SendRequest(PageRequest),
     /// Respond to the client. Emitted exactly once, as the last effect.
     Respond(Result<MergedPage, RequestError>),
+}
+
+/// A request to one node for a page of some of the partitions.
+#[derive(Clone, Debug, PartialEq)]
+pub struct PageRequest {
+    /// Identifies the request when its outcome is reported to the [`ListQuorum`].
+    pub id: usize,
+    /// The node to send the request to.
+    pub node: NodeId,
+    /// The partitions whose rows the node merges.
+    pub partitions: Vec<PartitionId>,
+    /// The keys to list, with the node's share of the page's limits.
+    pub range: ListRange,
 }
 
 /// The rows of a key range, merged from a quorum of replicas.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MergedPage {
-    /// The merged record of each key, in key order. Deleted keys are included.
+    /// The merged record of each key, in the order of the listing. Deleted keys are included.
     pub rows: Vec<(Key, Record)>,
     /// The last key that the merged page covers: no row up to this key is omitted. `None` if the
     /// page extends to the end of the range.
@@ -67,15 +99,57 @@ pub struct MergedPage {
     pub stale: BTreeSet<Key>,
 }
 
+/// The state of a request to one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RequestState {
+    /// The request was sent at this time, and is within the hedge delay.
+    Timely(Moment),
+    /// The request has been in flight for longer than the hedge delay.
+    Late,
+    Succeeded,
+    Failed,
+}
+
+/// A partition, and the requests that have been sent for it.
+#[derive(Clone, Debug)]
+struct PartitionProgress {
+    /// `quorum.primaries` holds only the reachable replicas that have not been contacted yet.
+    quorum: PartitionQuorum,
+    /// The IDs of the requests that include the partition.
+    requests: ReplicaList<usize>,
+}
+
+/// The numbers of one partition's requests in each state.
+#[derive(Default)]
+struct RequestCounts {
+    succeeded: u32,
+    timely: u32,
+    late: u32,
+}
+
+impl PartitionProgress {
+    fn count_requests(&self, requests: &[(NodeId, RequestState)]) -> RequestCounts {
+        let mut counts = RequestCounts::default();
+        for id in &self.requests {
+            match requests[*id].1 {
+                RequestState::Succeeded => counts.succeeded += 1,
+                RequestState::Timely(_) => counts.timely += 1,
+                RequestState::Late => counts.late += 1,
+                RequestState::Failed => {}
+            }
+        }
+        counts
+    }
+}
+
 /// The state machine for one page of a listing.
 #[derive(Clone, Debug)]
 pub struct ListQuorum {
-    /// The parameters of the listing. `setup.primaries` holds only the reachable replicas that have
-    /// not been contacted yet.
+    /// The parameters of the listing, except that its partitions have been moved to `partitions`.
     setup: ListParams,
-    /// The replicas with a request in flight, each with the time at which the request was sent. The
-    /// time is set to `None` once the request has been outstanding for longer than the hedge delay.
-    in_flight: Vec<(NodeId, Option<Moment>)>,
+    partitions: Vec<PartitionProgress>,
+    /// The node and the state of each request, indexed by its ID.
+    requests: Vec<(NodeId, RequestState)>,
     pages: Vec<ListPage>,
     rejections: Vec<(NodeId, ReplicaRejection)>,
     effects: Vec<ListEffect>,
@@ -85,48 +159,58 @@ pub struct ListQuorum {
 impl ListQuorum {
     /// Starts listing a page. The caller must poll immediately.
     ///
-    /// If too few replicas are reachable, the only effect is a `QuorumUnavailable` response.
+    /// If too few replicas of a partition are reachable, the only effect is a `QuorumUnavailable`
+    /// response.
     pub fn new(mut setup: ListParams, now: Moment) -> Self {
-        setup.primaries.retain(|primary| primary.reachable);
-        setup.required = setup.required.max(1);
-        let required = setup.required;
-        let reachable = setup.primaries.len() as u32;
-        let (in_flight, pages, rejections, effects) = Default::default();
-        let mut list = ListQuorum { setup, in_flight, pages, rejections, effects, done: false };
-        if reachable < required {
-            list.respond_once(Err(RequestError::quorum_unavailable(required, reachable)));
+        let mut partitions = Vec::with_capacity(setup.partitions.len());
+        let mut unavailable = None;
+        for mut quorum in std::mem::take(&mut setup.partitions) {
+            quorum.primaries.retain(|primary| primary.reachable);
+            quorum.required = quorum.required.max(1);
+            let reachable = quorum.primaries.len() as u32;
+            if reachable < quorum.required && unavailable.is_none() {
+                unavailable = Some(RequestError::quorum_unavailable(quorum.required, reachable));
+            }
+            partitions.push(PartitionProgress { quorum, requests: ReplicaList::new() });
+        }
+        let (requests, pages, rejections, effects) = Default::default();
+        let mut list =
+            ListQuorum { setup, partitions, requests, pages, rejections, effects, done: false };
+        if let Some(error) = unavailable {
+            list.respond_once(Err(error));
         }
         list.respond_or_contact_replicas(now);
         list
     }
 
-    /// Handles a page from a replica.
-    pub fn on_page(&mut self, from: NodeId, page: ListPage, now: Moment) {
-        if self.finish_request(from) {
+    /// Handles the page that a node returned for the request `id`.
+    pub fn on_page(&mut self, id: usize, page: ListPage, now: Moment) {
+        if self.finish_request(id, RequestState::Succeeded).is_some() {
             self.pages.push(page);
             self.respond_or_contact_replicas(now);
         }
     }
 
-    /// Handles a rejection from a replica.
-    pub fn on_rejection(&mut self, from: NodeId, rejection: ReplicaRejection, now: Moment) {
-        if self.finish_request(from) {
-            self.rejections.push((from, rejection));
+    /// Handles the rejection of the request `id`.
+    pub fn on_rejection(&mut self, id: usize, rejection: ReplicaRejection, now: Moment) {
+        if let Some(node) = self.finish_request(id, RequestState::Failed) {
+            self.rejections.push((node, rejection));
             self.respond_or_contact_replicas(now);
         }
     }
 
     /// Handles a request that could not be sent, or whose connection was lost.
-    pub fn on_request_lost(&mut self, from: NodeId, now: Moment) {
-        if self.finish_request(from) {
+    pub fn on_request_lost(&mut self, id: usize, now: Moment) {
+        if self.finish_request(id, RequestState::Failed).is_some() {
             self.respond_or_contact_replicas(now);
         }
     }
 
     /// Advances time, which may trigger a hedged request or the timeout.
     pub fn on_tick(&mut self, now: Moment) {
-        if now >= self.setup.deadline {
-            let (required, received) = self.required_and_received_counts();
+        if now >= self.setup.deadline
+            && let Some((required, received)) = self.find_shortfall(|counts| counts.succeeded)
+        {
             self.respond_once(Err(timeout_error(required, received, Outcome::NotAttempted)));
         }
         self.respond_or_contact_replicas(now);
@@ -139,55 +223,86 @@ impl ListQuorum {
 
     /// Returns the time by which [`ListQuorum::on_tick`] must be called.
     pub fn next_deadline(&self) -> Moment {
-        let hedge_after = self.setup.hedge_after.filter(|_| !self.setup.primaries.is_empty());
-        let oldest = self.in_flight.iter().filter_map(|(_, since)| *since).min();
-        let hedge = hedge_after.zip(oldest).map(|(after, since)| since + after);
+        let can_hedge =
+            self.partitions.iter().any(|progress| !progress.quorum.primaries.is_empty());
+        let hedge_after = self.setup.hedge_after.filter(|_| can_hedge);
+        let sent_at = self.requests.iter().filter_map(|(_, state)| match state {
+            RequestState::Timely(since) => Some(*since),
+            _ => None,
+        });
+        let hedge = hedge_after.zip(sent_at.min()).map(|(after, since)| since + after);
         hedge.map_or(self.setup.deadline, |at| at.min(self.setup.deadline))
     }
 
-    /// Marks the request to `node` as finished. Returns false if none was in flight.
-    fn finish_request(&mut self, node: NodeId) -> bool {
-        let in_flight = self.in_flight.len();
-        self.in_flight.retain(|(other, _)| *other != node);
-        self.in_flight.len() < in_flight
+    /// Records the outcome of a request and returns its node. Returns `None` if the request is not
+    /// in flight.
+    fn finish_request(&mut self, id: usize, outcome: RequestState) -> Option<NodeId> {
+        let (node, state) = self.requests.get_mut(id)?;
+        matches!(state, RequestState::Timely(_) | RequestState::Late).then(|| {
+            *state = outcome;
+            *node
+        })
     }
 
-    /// Responds to the client if R replicas have returned their pages. Otherwise contacts as many
-    /// more replicas as are needed to get R pages.
+    /// Responds to the client if R replicas of every partition have returned their pages. Otherwise
+    /// contacts as many more replicas as are needed.
     fn respond_or_contact_replicas(&mut self, now: Moment) {
         if self.done {
             return;
         }
-        let required = self.setup.required as usize;
-        if self.pages.len() >= required {
-            let merged = merge_pages(self.setup.merge, std::mem::take(&mut self.pages));
+        if self.find_shortfall(|counts| counts.succeeded).is_none() {
+            let succeeded =
+                |progress: &PartitionProgress| progress.count_requests(&self.requests).succeeded;
+            let copies = self.partitions.iter().map(succeeded).min().unwrap_or_default();
+            let pages = std::mem::take(&mut self.pages);
+            let merged = merge_pages(self.setup.merge, self.setup.range.direction, pages, copies);
             return self.respond_once(Ok(merged));
         }
         // Stop counting on requests that are older than the hedge delay, so that other replicas are
         // contacted below. These requests stay in flight, and a page that arrives late is still
         // used.
-        let hedge_after = self.setup.hedge_after;
-        for (_, since) in &mut self.in_flight {
-            since.take_if(|since| hedge_after.is_some_and(|after| now >= *since + after));
+        for (_, state) in &mut self.requests {
+            if let RequestState::Timely(since) = *state
+                && self.setup.hedge_after.is_some_and(|after| now >= since + after)
+            {
+                *state = RequestState::Late;
+            }
         }
-        // Contact enough additional replicas that the pages received, plus the requests that are
-        // still within the hedge delay, add up to R.
-        let timely = self.in_flight.iter().filter(|(_, since)| since.is_some()).count();
-        let missing = required.saturating_sub(self.pages.len() + timely);
-        let uncontacted = &mut self.setup.primaries;
-        for PrimaryReplica { node, .. } in uncontacted.drain(..missing.min(uncontacted.len())) {
-            self.in_flight.push((node, Some(now)));
-            self.effects.push(ListEffect::SendRequest(node));
-        }
-        // Fail early if there would be fewer than R pages even if every request in flight
+        self.contact_missing_replicas(now);
+        // Fail early if a partition would have fewer than R pages even if every request in flight
         // succeeded.
-        if self.pages.len() + self.in_flight.len() < required {
-            let (required, received) = self.required_and_received_counts();
+        let possible = |counts: &RequestCounts| counts.succeeded + counts.timely + counts.late;
+        if let Some((required, received)) = self.find_shortfall(possible) {
             let rejections = std::mem::take(&mut self.rejections);
             let outcome = Outcome::NotAttempted;
             self.respond_once(Err(RequestError::quorum_failed(
                 required, received, rejections, outcome,
             )));
+        }
+    }
+
+    /// Contacts enough additional replicas of each partition that the pages received, plus the
+    /// requests that are still within the hedge delay, add up to R. Each node gets one request.
+    fn contact_missing_replicas(&mut self, now: Moment) {
+        let mut by_node = BTreeMap::<NodeId, Vec<usize>>::new();
+        for (index, progress) in self.partitions.iter_mut().enumerate() {
+            let counts = progress.count_requests(&self.requests);
+            let missing = progress.quorum.required.saturating_sub(counts.succeeded + counts.timely);
+            let uncontacted = &mut progress.quorum.primaries;
+            for primary in uncontacted.drain(..uncontacted.len().min(missing as usize)) {
+                by_node.entry(primary.node).or_default().push(index);
+            }
+        }
+        for (node, indices) in by_node {
+            let id = self.requests.len();
+            self.requests.push((node, RequestState::Timely(now)));
+            let range = share_of_page(&self.setup.range, indices.len(), self.partitions.len());
+            let mut partitions = Vec::with_capacity(indices.len());
+            for index in indices {
+                self.partitions[index].requests.push(id);
+                partitions.push(self.partitions[index].quorum.partition);
+            }
+            self.effects.push(ListEffect::SendRequest(PageRequest { id, node, partitions, range }));
         }
     }
 
@@ -199,47 +314,72 @@ impl ListQuorum {
         }
     }
 
-    /// Returns the required and the received number of pages.
-    fn required_and_received_counts(&self) -> (u32, u32) {
-        (self.setup.required, self.pages.len() as u32)
+    /// Finds a partition for which `count` is below R, and returns its required and its received
+    /// number of pages.
+    fn find_shortfall(&self, count: impl Fn(&RequestCounts) -> u32) -> Option<(u32, u32)> {
+        self.partitions.iter().find_map(|progress| {
+            let counts = progress.count_requests(&self.requests);
+            let required = progress.quorum.required;
+            (count(&counts) < required).then_some((required, counts.succeeded))
+        })
     }
 }
 
-/// Merges the pages that replicas returned for the same key range.
+/// Returns the limits for a node that lists `partitions` out of `total` partitions. They are a
+/// quarter above its expected share, so that its page rarely ends before the merged page is full.
+fn share_of_page(range: &ListRange, partitions: usize, total: usize) -> ListRange {
+    let share = |limit: u32| {
+        let share = u64::from(limit) * partitions as u64 * 5 / (total as u64 * 4);
+        u32::try_from(share).unwrap_or(u32::MAX)
+    };
+    ListRange {
+        max_rows: share(range.max_rows).saturating_add(SPARE_ROWS).min(range.max_rows),
+        max_bytes: share(range.max_bytes).max(MIN_SHARE_BYTES).min(range.max_bytes),
+        ..range.clone()
+    }
+}
+
+/// Merges the pages that nodes returned for the same key range. Each partition is covered by at
+/// least `copies` of the pages.
 ///
-/// The pages may end at different keys. The result ends at the lowest of these keys, so that every
-/// replica's page covers every key in the result.
-pub(crate) fn merge_pages(strategy: MergeStrategy, pages: Vec<ListPage>) -> MergedPage {
-    let complete_up_to = last_key_covered_by_all_pages(&pages);
-    let is_complete = |key: &Key| complete_up_to.as_ref().is_none_or(|last| key <= last);
+/// The pages may end at different keys. The result ends at the first of these keys, so that every
+/// page covers every key in the result.
+fn merge_pages(
+    strategy: MergeStrategy,
+    direction: Direction,
+    pages: Vec<ListPage>,
+    copies: u32,
+) -> MergedPage {
+    let complete_up_to = last_key_covered_by_all_pages(&pages, direction);
+    let is_complete = |key: &Key| direction.is_within(key, complete_up_to.as_ref());
     // Maps each key to its merged record and the number of replicas that agree on it.
-    let mut newest = BTreeMap::<Key, (Record, usize)>::new();
-    let page_count = pages.len();
+    let mut newest = BTreeMap::<Key, (Record, u32)>::new();
     let rows = pages.into_iter().flat_map(|page| page.rows);
     for (key, record) in rows.filter(|(key, _)| is_complete(key)) {
         match newest.get_mut(&key) {
             None => drop(newest.insert(key, (record, 1))),
             Some((merged, agreeing)) if record == *merged => *agreeing += 1,
             Some((merged, agreeing)) => {
-                // The replicas disagree. Resetting the count keeps it below the number of pages,
+                // The replicas disagree. Resetting the count keeps it below `copies`,
                 // which marks the key as stale.
                 *agreeing = 0;
                 *merged = merge_records(strategy, merged.clone(), record);
             }
         }
     }
-    let is_stale = |(_, (_, agreeing)): &(&Key, &(Record, usize))| *agreeing < page_count;
+    let is_stale = |(_, (_, agreeing)): &(&Key, &(Record, u32))| *agreeing < copies;
     let stale = newest.iter().filter(is_stale).map(|(key, _)| key.clone()).collect();
-    let rows = newest.into_iter().map(|(key, (record, _))| (key, record)).collect();
+    let rows =
+        direction.iterate(newest.into_iter()).map(|(key, (record, _))| (key, record)).collect();
     MergedPage { rows, complete_up_to, stale }
 }
 
 /// Returns the key up to which all pages are complete.
-fn last_key_covered_by_all_pages(pages: &[ListPage]) -> Option<Key> {
+fn last_key_covered_by_all_pages(pages: &[ListPage], direction: Direction) -> Option<Key> {
     let ends = pages.iter().map(|page| page.reached.clone());
     plant!(ListedBeyondComplete, {
         let ends: Option<Vec<Key>> = ends.collect();
-        return ends.and_then(|ends| ends.into_iter().max());
+        return ends.and_then(|ends| ends.into_iter().max_by(|a, b| direction.compare(a, b)));
     });
-    ends.flatten().min()
+    direction.first_of(ends.flatten())
 }

@@ -280,14 +280,6 @@ impl RaftLog {
         &entries[..count_through(entries, through)]
     }
 
-    /// Returns the index of the last `Payload::Command` entry at or before `through`, or the log's
-    /// start index if there is none.
-    pub fn last_command_index(&self, through: LogIndex) -> LogIndex {
-        let entries = self.entries_between(self.first_index(), through).iter();
-        let command = entries.rev().find(|entry| matches!(entry.payload, Payload::Command(_)));
-        command.map_or(self.start_position().index, |entry| entry.index).min(through)
-    }
-
     /// Returns entries starting at `from` with a total size of at most `max_bytes`, or `None` if
     /// `from` is compacted.
     ///

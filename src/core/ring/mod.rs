@@ -53,7 +53,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ring::tokens::{TOKENS_PER_VNODE, tokens_of_node};
 use crate::types::{Epoch, Key, NodeId, PartitionId, Token};
-pub use tokens::{MAX_PARTITIONS, Partitioning, RingError, tagged_token_of, token_of};
+pub use tokens::{MAX_PARTITIONS, Partitioning, RingError, token_of};
 
 /// The maximum number of vnodes per node, which is 128 times the default. It limits the memory for
 /// one node's tokens to 1 MiB, at four 16-byte tokens per vnode.

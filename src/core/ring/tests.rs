@@ -55,6 +55,7 @@ fn nodes_only_in_left(left: &[NodeId], right: &[NodeId]) -> Vec<NodeId> {
 #[test]
 fn key_tokens_match_recorded_values() {
     assert_eq!(token_of(&Key::from("hello")), Token(0x5b1e_906a_48ae_1d19));
+    assert_eq!(token_of(&Key::from("cart:{hello}:items")), Token(0x5b1e_906a_48ae_1d19));
     assert_eq!(token_of(&Key::from("")), Token(0));
     let long = "The quick brown fox jumps over the lazy dog";
     assert_eq!(token_of(&Key::from(long)), Token(0x7a43_3ca9_c49a_9347));

@@ -18,10 +18,10 @@
 //! Invariant: a token depends only on the node ID and the vnode index. A node that gets more vnodes
 //! keeps its existing tokens.
 
-use bytes::Bytes;
 pub use coterie_primitives::placement::MAX_PARTITIONS;
 use coterie_primitives::placement::{self, PartitionCount, murmur3};
 
+use crate::listing::KeyRange;
 use crate::types::{Key, NodeId, PartitionId, Token};
 
 /// The number of tokens that each vnode places on the ring.
@@ -41,7 +41,7 @@ const ARC_SHIFT: u32 = u64::BITS - TIER_BITS;
 const STRATUM_SHIFT: u32 = ARC_SHIFT - TIER_BITS;
 
 /// Returns the ring position of a key: the upper 64 bits (the second output word) of
-/// `murmur3_x64_128` with seed 0.
+/// `murmur3_x64_128` with seed 0. If the key has a hash tag, only the tag is hashed.
 ///
 /// Changing this function changes the partition of every stored key.
 pub fn token_of(key: &Key) -> Token {
@@ -126,21 +126,25 @@ impl Partitioning {
     ///
     /// The tag is the text between the first `{` and the next `}`, if it is not empty. Keys with
     /// the same tag are in the same partition.
-    pub fn partition_for_tagged_key(self, key: &Key) -> PartitionId {
-        self.partition_for_token(tagged_token_of(key))
+    pub fn partition_for_key(self, key: &Key) -> PartitionId {
+        self.partition_for_token(token_of(key))
     }
 
     /// Returns the partition of all keys with this prefix, if the prefix contains a complete hash
     /// tag.
-    pub(crate) fn partition_for_prefix(self, prefix: &Bytes) -> Option<PartitionId> {
-        let tag = placement::hash_tag(prefix)?;
-        Some(self.partition_for_token(Token(placement::token_of(tag))))
+    pub fn partition_for_prefix(self, prefix: &[u8]) -> Option<PartitionId> {
+        placement::hash_tag(prefix)?;
+        Some(self.partition_for_token(Token(placement::token_of(prefix))))
     }
-}
 
-/// Returns the ring position of a key, taking its hash tag into account.
-pub fn tagged_token_of(key: &Key) -> Token {
-    Token(placement::tagged_token_of(key.as_bytes()))
+    /// Returns the partitions that can hold keys of a range: one partition if all of its keys have
+    /// the same hash tag, and otherwise all partitions.
+    pub fn partitions_for_range(self, keys: &KeyRange) -> Vec<PartitionId> {
+        match self.partition_for_prefix(keys.common_prefix()) {
+            Some(partition) => vec![partition],
+            None => (0..self.partition_count()).map(|number| PartitionId(number as u16)).collect(),
+        }
+    }
 }
 
 /// Invalid parameters for a ring.

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::system::feed::FeedOptions;
 use crate::system::keyspace::{Keyspace, Mode, ReplicationOptions};
 use crate::system::limits::{KeyspaceLimits, LimitOptions};
 use crate::system::rejection::{SystemRejection, ensure};
@@ -129,6 +130,9 @@ pub struct RestoreTarget {
     /// N, R and W, used if the keyspace is created.
     pub(crate) replication: ReplicationOptions,
     pub(crate) limits: LimitOptions,
+    /// The change feed settings, used if the keyspace is created.
+    #[serde(default, skip_serializing_if = "FeedOptions::is_empty")]
+    pub(crate) feed: FeedOptions,
     /// Whether the keys of an existing keyspace may be overwritten.
     pub(crate) overwrite: bool,
     /// Whether the backup was taken in this cluster from a keyspace with this name. If so, and the
@@ -140,7 +144,7 @@ pub struct RestoreTarget {
 impl RestoreTarget {
     /// Returns a target with the settings of the backed-up keyspace.
     pub fn new(keyspace: Keyspace, overwrite: bool) -> RestoreTarget {
-        let Keyspace { id, name, mode, shards, replication, limits, .. } = keyspace;
+        let Keyspace { id, name, mode, shards, replication, limits, feed, .. } = keyspace;
         let Replication { factor, read_quorum, write_quorum } = replication;
         let replication = ReplicationOptions {
             factor: Some(factor),
@@ -158,6 +162,7 @@ impl RestoreTarget {
             shards,
             replication,
             limits,
+            feed: feed.to_options(),
             overwrite,
             reinstate_grants,
         }

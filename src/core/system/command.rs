@@ -10,6 +10,7 @@ use crate::compatibility::ProtocolVersion;
 use crate::membership::Member;
 use crate::reaping::SyncMark;
 use crate::system::backups::BackupCommand;
+use crate::system::feed::FeedOptions;
 use crate::system::group_moves::GroupMove;
 use crate::system::keyspace::{Mode, ReplicationOptions};
 use crate::system::limits::LimitOptions;
@@ -108,10 +109,18 @@ pub enum SystemCommand {
         /// N, R and W. Absent values come from the default keyspace.
         replication: Option<ReplicationOptions>,
         limits: LimitOptions,
+        #[serde(default, skip_serializing_if = "FeedOptions::is_empty")]
+        feed: FeedOptions,
     },
-    /// Changes N or the rate limits of a keyspace, or R and W of a quorum keyspace. Absent values
-    /// are left unchanged.
-    AlterKeyspace { name: String, replication: ReplicationOptions, limits: LimitOptions },
+    /// Changes N or the rate limits of a keyspace, R and W of a quorum keyspace, or the change feed
+    /// of a strong keyspace. Absent values are left unchanged.
+    AlterKeyspace {
+        name: String,
+        replication: ReplicationOptions,
+        limits: LimitOptions,
+        #[serde(default, skip_serializing_if = "FeedOptions::is_empty")]
+        feed: FeedOptions,
+    },
     /// Drops a keyspace and all of its keys. Its name may be reused, but its ID never is.
     DropKeyspace { name: String },
     /// Reports that Raft groups have completed their membership changes. `groups` maps each group

@@ -7,6 +7,7 @@ use crate::compatibility::ProtocolVersion;
 use crate::membership::Member;
 use crate::reaping::{ReapFloor, ReapState};
 use crate::ring::RingMember;
+use crate::system::feed::FeedOptions;
 use crate::system::group_moves::pending_group_moves;
 use crate::system::keyspace::{Mode, ReplicationOptions};
 use crate::system::limits::LimitOptions;
@@ -216,7 +217,15 @@ pub fn create_keyspace_command(
     let limits = LimitOptions::default();
     let merge = MergeStrategy::Lww;
     let replication = Some(options);
-    SystemCommand::CreateKeyspace { name, mode, merge, shards: None, replication, limits }
+    SystemCommand::CreateKeyspace {
+        name,
+        mode,
+        merge,
+        shards: None,
+        replication,
+        limits,
+        feed: FeedOptions::default(),
+    }
 }
 
 /// Returns a command that creates a strong keyspace with the given shard count and N.
@@ -228,6 +237,7 @@ pub fn create_sharded_keyspace_command(name: &str, shards: u32, factor: u32) -> 
         shards: Some(shards),
         replication: Some(replication_options(Some(factor), None, None)),
         limits: LimitOptions::default(),
+        feed: FeedOptions::default(),
     }
 }
 
@@ -235,7 +245,12 @@ pub fn create_sharded_keyspace_command(name: &str, shards: u32, factor: u32) -> 
 pub fn set_replication_factor_command(name: &str, factor: u32) -> SystemCommand {
     let replication = replication_options(Some(factor), None, None);
     let limits = LimitOptions::default();
-    SystemCommand::AlterKeyspace { name: name.to_owned(), replication, limits }
+    SystemCommand::AlterKeyspace {
+        name: name.to_owned(),
+        replication,
+        limits,
+        feed: FeedOptions::default(),
+    }
 }
 
 /// Returns a command that creates a strong keyspace with the given N.

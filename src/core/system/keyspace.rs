@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::plant;
 use crate::ring::{Partitioning, partition_ids};
+use crate::system::feed::FeedSettings;
 use crate::system::limits::KeyspaceLimits;
 use crate::system::rejection::{SystemRejection, ensure};
 use crate::system::replication::{PreviousReplication, Replication, ReplicationByLayout};
@@ -92,10 +93,13 @@ pub struct Keyspace {
     /// The rate limits, per node.
     #[serde(default, skip_serializing_if = "KeyspaceLimits::is_none")]
     pub limits: KeyspaceLimits,
+    /// The settings of the change feed. Only a strong keyspace can have one.
+    #[serde(default, skip_serializing_if = "FeedSettings::is_unset")]
+    pub feed: FeedSettings,
 }
 
 impl Keyspace {
-    /// Creates the metadata of a new keyspace without shards or rate limits.
+    /// Creates the metadata of a new keyspace without shards, rate limits or a change feed.
     pub(super) fn new(
         id: KeyspaceId,
         name: String,
@@ -114,6 +118,7 @@ impl Keyspace {
             dropped: None,
             altered_by: Vec::new(),
             limits: KeyspaceLimits::default(),
+            feed: FeedSettings::default(),
         }
     }
 
@@ -129,7 +134,7 @@ impl Keyspace {
         plant!(RoutedByWrongShardCount, let shards = {
             Partitioning::new(self.shards?.div_ceil(2)).ok()?
         });
-        Some(GroupId::new(self.id, shards.partition_for_tagged_key(key)))
+        Some(GroupId::new(self.id, shards.partition_for_key(key)))
     }
 
     /// Returns the keyspace's Raft groups in shard order. A quorum keyspace has none.

@@ -38,6 +38,7 @@
 mod apply;
 pub mod backups;
 pub mod command;
+pub mod feed;
 pub mod group_moves;
 pub mod keyspace;
 pub mod limits;

@@ -8,6 +8,7 @@ use proptest::test_runner::TestRunner;
 
 use crate::access::{AccessCommand, Grant, Permission};
 use crate::reaping::SyncMark;
+use crate::system::feed::FeedOptions;
 use crate::system::fixtures::{
     ClusterFixture, create_keyspace_command, create_strong_keyspace_command, drop_keyspace_command,
     node_id_set, register_node_command, replication_options, set_replication_factor_command,
@@ -51,7 +52,7 @@ fn arbitrary_keyspace_command() -> impl Strategy<Value = SystemCommand> {
             create_keyspace_command(name, mode, options)
         }),
         1 => (arbitrary_keyspace_name(), options, arbitrary_limit_options()).prop_map(|(name, replication, limits)| {
-            SystemCommand::AlterKeyspace { name: name.to_owned(), replication, limits }
+            SystemCommand::AlterKeyspace { name: name.to_owned(), replication, limits, feed: FeedOptions::default() }
         }),
         2 => arbitrary_keyspace_name().prop_map(drop_keyspace_command),
     ]

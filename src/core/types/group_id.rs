@@ -1,11 +1,11 @@
 //! The identity of a Raft group, and where its rows are stored.
 //!
-//! Each shard of a strong keyspace is one Raft group. A group has three kinds of rows: user rows,
-//! client sessions, and its own state, such as the applied position. The state machine and
-//! snapshots distinguish them by [`Row::keyspace`], which is the group's keyspace,
-//! [`KeyspaceId::SESSIONS`] or [`KeyspaceId::GROUP`].
+//! Each shard of a strong keyspace is one Raft group. A group has four kinds of rows: user rows,
+//! client sessions, the change feed, and its own state, such as the applied position. The state
+//! machine and snapshots distinguish them by [`Row::keyspace`], which is the group's keyspace,
+//! [`KeyspaceId::SESSIONS`], [`KeyspaceId::FEED`] or [`KeyspaceId::GROUP`].
 //!
-//! In the store, all three kinds are in the group's keyspace, in separate partitions. Dropping the
+//! In the store, all four kinds are in the group's keyspace, in separate partitions. Dropping the
 //! keyspace from the store therefore removes every row of its groups.
 
 use std::fmt;
@@ -21,6 +21,9 @@ pub const MAX_SHARDS: u32 = 1024;
 /// The store partition that holds the sessions of shard 0. No ring partition has such a high
 /// number.
 const FIRST_SESSIONS_PARTITION: u16 = 0x8000;
+
+/// The store partition that holds the change feed of shard 0.
+const FIRST_FEED_PARTITION: u16 = 0x9000;
 
 /// The store partition that holds the install marker of shard 0.
 const FIRST_MARKER_PARTITION: u16 = 0xa000;
@@ -78,6 +81,11 @@ impl GroupId {
         (self.keyspace, PartitionId(FIRST_SESSIONS_PARTITION + self.shard.0))
     }
 
+    /// Returns where the group's change feed is stored.
+    pub fn feed_location(self) -> KeyspacePartition {
+        (self.keyspace, PartitionId(FIRST_FEED_PARTITION + self.shard.0))
+    }
+
     /// Returns where the group's own state, such as its applied position, is stored.
     pub fn state_location(self) -> KeyspacePartition {
         (self.keyspace, PartitionId(FIRST_STATE_PARTITION + self.shard.0))
@@ -94,6 +102,7 @@ impl GroupId {
         match keyspace {
             KeyspaceId::GROUP => self.state_location(),
             KeyspaceId::SESSIONS => self.sessions_location(),
+            KeyspaceId::FEED => self.feed_location(),
             _ => self.data_location(),
         }
     }
@@ -187,7 +196,7 @@ mod tests {
     fn reserved_partitions_are_above_all_ring_partitions() {
         let group = GroupId::for_test(0);
         let reserved = [group.sessions_location(), group.marker_location(), group.state_location()];
-        for (_, partition) in reserved {
+        for (_, partition) in reserved.into_iter().chain([group.feed_location()]) {
             assert!(u32::from(partition.0) >= crate::ring::MAX_PARTITIONS, "{partition:?}");
         }
     }
@@ -197,7 +206,8 @@ mod tests {
         let mut seen = BTreeSet::new();
         for group in (0..=LAST_SHARD).map(GroupId::for_test).chain([GroupId::SYSTEM]) {
             let rows = [group.data_location(), group.sessions_location(), group.state_location()];
-            for location in rows.into_iter().chain([group.marker_location()]) {
+            for location in rows.into_iter().chain([group.marker_location(), group.feed_location()])
+            {
                 assert!(seen.insert(location), "{location:?}");
                 assert_eq!(GroupId::from_location(location), group);
             }

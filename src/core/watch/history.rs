@@ -5,8 +5,8 @@
 //! start index. A watch whose position is before that index cannot be served.
 //!
 //! When a replica starts or installs a snapshot, its history is empty. Its start index is then the
-//! index of the last log entry that may have changed a key. Any later applied entries were only
-//! leader or membership changes, so a watch that resumes from the start index misses nothing.
+//! index of the last log entry that may have changed a key. A watch that resumes from the start
+//! index therefore misses nothing.
 //!
 //! # Caller contract
 //!

@@ -5,7 +5,8 @@
 //! position. The positions are its only state, so a client reconnect, a replica failure and a
 //! partition move are all handled by sending the same request to another node.
 //!
-//! * [`history`]: the recently applied entries that a node retains.
+//! * [`history`]: the recently applied entries that a node retains in memory.
+//! * [`feed`]: reads older entries from the change feed, if the keyspace has one.
 //! * [`selector`]: chooses the replica to poll, and detects when entries are lost.
 //! * [`token`]: the encoding of the positions that a client holds.
 //!
@@ -13,6 +14,7 @@
 //! entry that changes its keys. It receives each such entry exactly once, in log order, and with
 //! all of the entry's changes to those keys. There is no order across partitions.
 
+pub mod feed;
 pub mod history;
 pub mod selector;
 pub mod token;
@@ -47,13 +49,15 @@ pub struct WatchTarget {
     pub selection: KeySelection,
 }
 
-/// A change to one key: a put or a delete.
+/// A change to one key: a put, a delete or an expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchEvent {
     /// The key that changed.
     pub key: Key,
-    /// The new value, or `None` if the key was deleted.
+    /// The new value, or `None` if the key was deleted or has expired.
     pub value: Option<Bytes>,
+    /// Whether the key was removed because its value expired.
+    pub is_expired: bool,
 }
 
 /// The changes that one Raft log entry atomically made to watched keys.
@@ -103,7 +107,7 @@ pub struct WatchPoll {
 
 impl KeySelection {
     /// Returns whether the selection includes the key.
-    pub(crate) fn contains(&self, key: &Key) -> bool {
+    pub fn contains(&self, key: &Key) -> bool {
         match self {
             KeySelection::Key(selected) => selected == key,
             KeySelection::Prefix(prefix) => key.as_bytes().starts_with(prefix),
@@ -113,7 +117,7 @@ impl KeySelection {
     /// Returns the partitions that may contain selected keys, in order.
     pub fn candidate_partitions(&self, partitioning: Partitioning) -> Vec<PartitionId> {
         let single = match self {
-            KeySelection::Key(key) => Some(partitioning.partition_for_tagged_key(key)),
+            KeySelection::Key(key) => Some(partitioning.partition_for_key(key)),
             KeySelection::Prefix(prefix) => partitioning.partition_for_prefix(prefix),
         };
         match single {
@@ -132,16 +136,21 @@ impl KeySelection {
 }
 
 impl WatchEvent {
+    /// Returns the event for a write of `stored` to `key`.
+    fn new(key: Key, stored: StoredValue) -> WatchEvent {
+        let is_expired = stored.value.is_none() && stored.expires_at.is_some();
+        WatchEvent { key, value: stored.value, is_expired }
+    }
+
     /// Converts a row written by the state machine into an event, with its keyspace and revision.
     /// Returns `None` for the state machine's internal rows.
     fn from_row(row: &Row) -> Option<(KeyspaceId, Revision, WatchEvent)> {
-        if row.keyspace >= KeyspaceId::SESSIONS {
+        if row.keyspace.is_internal() {
             return None;
         }
         let stored = StoredValue::from_record(&row.record)
             .expect("invariant: the state machine writes well-formed rows to user keyspaces");
-        let event = WatchEvent { key: row.key.clone(), value: stored.value };
-        Some((row.keyspace, stored.modified, event))
+        Some((row.keyspace, stored.modified, WatchEvent::new(row.key.clone(), stored)))
     }
 
     /// Returns the estimated size of the event in memory and on the wire, in bytes.
@@ -167,7 +176,7 @@ mod tests {
         let partitioning = Partitioning::new(16).expect("a power of two");
         let partitions = |selection: KeySelection| selection.candidate_partitions(partitioning);
         let prefix = |text: &'static str| KeySelection::Prefix(Bytes::from_static(text.as_bytes()));
-        let expected = vec![partitioning.partition_for_tagged_key(&Key::from("cart:{42}:items"))];
+        let expected = vec![partitioning.partition_for_key(&Key::from("cart:{42}:items"))];
         assert_eq!(partitions(KeySelection::Key(Key::from("cart:{42}:items"))), expected);
         assert_eq!(partitions(prefix("cart:{42}:")), expected);
         assert_eq!(partitions(prefix("{42}")), expected);

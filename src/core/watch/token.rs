@@ -11,8 +11,10 @@
 //! A token is the hex encoding of these fields, with sizes in bytes: version (1), keyspace (4),
 //! CRC32C of the watched key or prefix (4), cluster ID (8), the index of the keyspace's last restore
 //! (a protobuf varint, 1 to 10), one position per watched partition (also a varint), and the CRC32C
-//! of all preceding bytes (4). With the default of 256 partitions, a token has 1,000 to 2,000
-//! characters for a prefix and about 50 for a key.
+//! of all preceding bytes (4). A token has about 50 characters for a key.
+//!
+//! During the initial snapshot, the [`SnapshotProgress`] precedes the checksum: the number of
+//! pending partitions and the revision of each (all varints), and the last key that was read.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +23,7 @@ use prost::{decode_length_delimiter, encode_length_delimiter};
 
 use crate::listing::cursor::{CursorError, decode_payload, encode_header, encode_with_checksum};
 use crate::ring::Partitioning;
-use crate::types::{ClusterId, LogIndex, PartitionId};
+use crate::types::{ClusterId, Key, LogIndex, PartitionId, Revision};
 use crate::watch::{KeySelection, WatchTarget};
 
 /// The last log index that a watch has seen in each partition.
@@ -37,19 +39,41 @@ pub struct WatchOrigin {
     pub last_restore: LogIndex,
 }
 
-/// Encodes a watch's positions as a resume token.
-pub fn encode(target: &WatchTarget, origin: WatchOrigin, positions: &WatchPositions) -> String {
+/// The state from which a watch continues.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ResumePoint {
+    /// The position in each watched partition.
+    pub positions: WatchPositions,
+    /// What is left of the initial snapshot, or `None` if it is complete or was not requested.
+    pub snapshot: Option<SnapshotProgress>,
+}
+
+/// The part of a watch's initial snapshot that has not been read. Partitions are read in order.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SnapshotProgress {
+    /// The partitions that remain to be read, each with its revision at the watch's position.
+    pub pending: BTreeMap<PartitionId, Revision>,
+    /// The last key that was read from the first pending partition.
+    pub after: Option<Key>,
+}
+
+/// Encodes the state of a watch as a resume token.
+pub fn encode(target: &WatchTarget, origin: WatchOrigin, point: &ResumePoint) -> String {
     let mut bytes = encode_header(target.keyspace, selection_checksum(&target.selection));
     bytes.extend(origin.cluster.0.to_be_bytes());
-    for index in std::iter::once(&origin.last_restore).chain(positions.values()) {
-        encode_length_delimiter(index.0 as usize, &mut bytes)
-            .expect("invariant: writing to a Vec cannot fail");
+    for index in std::iter::once(&origin.last_restore).chain(point.positions.values()) {
+        put_varint(index.0, &mut bytes);
+    }
+    if let Some(SnapshotProgress { pending, after }) = &point.snapshot {
+        put_varint(pending.len() as u64, &mut bytes);
+        pending.values().for_each(|revision| put_varint(revision.0, &mut bytes));
+        bytes.extend(after.iter().flat_map(Key::as_bytes));
     }
     encode_with_checksum(bytes)
 }
 
-/// Decodes a resume token into positions. Returns `None` if the token has another origin, in which
-/// case the watch is lost.
+/// Decodes a resume token. Returns `None` if the token has another origin, in which case the watch
+/// is lost.
 ///
 /// # Errors
 /// Returns a `CursorError` if the token is malformed or was issued for a different watch.
@@ -58,24 +82,43 @@ pub fn decode(
     target: &WatchTarget,
     origin: WatchOrigin,
     partitioning: Partitioning,
-) -> Result<Option<WatchPositions>, CursorError> {
+) -> Result<Option<ResumePoint>, CursorError> {
     let (header, mut rest) = decode_payload(text)?;
     let cluster = ClusterId(rest.try_get_u64()?);
     // Compare the origin first, because a restored keyspace may have a new ID.
-    if (WatchOrigin { cluster, last_restore: take_log_index(&mut rest)? }) != origin {
+    if (WatchOrigin { cluster, last_restore: LogIndex(take_varint(&mut rest)?) }) != origin {
         return Ok(None);
     }
     header.check_matches(target.keyspace, selection_checksum(&target.selection))?;
     let mut positions = WatchPositions::new();
     for partition in target.selection.candidate_partitions(partitioning) {
-        positions.insert(partition, take_log_index(&mut rest)?);
+        positions.insert(partition, LogIndex(take_varint(&mut rest)?));
     }
-    if rest.is_empty() { Ok(Some(positions)) } else { Err(CursorError::Malformed) }
+    let snapshot = (!rest.is_empty()).then(|| decode_snapshot(rest, &positions)).transpose()?;
+    Ok(Some(ResumePoint { positions, snapshot }))
 }
 
-fn take_log_index(bytes: &mut Bytes) -> Result<LogIndex, CursorError> {
-    let index = decode_length_delimiter(bytes).map_err(|_| CursorError::Malformed)?;
-    Ok(LogIndex(index as u64))
+fn decode_snapshot(
+    mut bytes: Bytes,
+    positions: &WatchPositions,
+) -> Result<SnapshotProgress, CursorError> {
+    let count = take_varint(&mut bytes)? as usize;
+    let finished = positions.len().checked_sub(count).ok_or(CursorError::Malformed)?;
+    let mut pending = BTreeMap::new();
+    for partition in positions.keys().skip(finished) {
+        pending.insert(*partition, Revision(take_varint(&mut bytes)?));
+    }
+    Ok(SnapshotProgress { pending, after: (!bytes.is_empty()).then(|| Key::from(bytes)) })
+}
+
+fn put_varint(number: u64, bytes: &mut Vec<u8>) {
+    encode_length_delimiter(number as usize, bytes)
+        .expect("invariant: writing to a Vec cannot fail");
+}
+
+fn take_varint(bytes: &mut Bytes) -> Result<u64, CursorError> {
+    let number = decode_length_delimiter(bytes).map_err(|_| CursorError::Malformed)?;
+    Ok(number as u64)
 }
 
 /// Returns a checksum of the watched key or prefix, which ties a resume token to its watch. A key
@@ -94,7 +137,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::types::{Key, KeyspaceId};
+    use crate::types::KeyspaceId;
 
     fn prefix_target(prefix: &'static str) -> WatchTarget {
         let selection = KeySelection::Prefix(Bytes::from_static(prefix.as_bytes()));
@@ -107,20 +150,20 @@ mod tests {
         text: &str,
         target: &WatchTarget,
         origin: WatchOrigin,
-    ) -> Result<Option<WatchPositions>, CursorError> {
+    ) -> Result<Option<ResumePoint>, CursorError> {
         decode(text, target, origin, Partitioning::new(16).expect("a power of two"))
     }
 
     fn sample_token() -> String {
         let positions = (0..16).map(|number| (PartitionId(number), LogIndex(100))).collect();
-        encode(&prefix_target("user:"), ORIGIN, &positions)
+        encode(&prefix_target("user:"), ORIGIN, &ResumePoint { positions, snapshot: None })
     }
 
     #[test]
     fn token_is_valid_only_for_its_watch() {
         let token = sample_token();
         let decode_for = |target: &WatchTarget| decode_for(&token, target, ORIGIN);
-        assert_eq!(decode_for(&prefix_target("user:")).unwrap().unwrap().len(), 16);
+        assert_eq!(decode_for(&prefix_target("user:")).unwrap().unwrap().positions.len(), 16);
         let foreign = WatchTarget { keyspace: KeyspaceId(8), ..prefix_target("user:") };
         assert_eq!(decode_for(&foreign), Err(CursorError::WrongKeyspace));
         assert_eq!(decode_for(&prefix_target("user")), Err(CursorError::WrongKeyOrPrefix));
@@ -156,12 +199,20 @@ mod tests {
         fn watch_positions_round_trip_through_resume_token(
             indexes in proptest::collection::vec(any::<u64>(), 16),
             small in any::<bool>(),
+            first_pending in proptest::option::of(0..=16_u16),
+            after in proptest::option::of(proptest::collection::vec(any::<u8>(), 1..9)),
         ) {
             let index = |index: u64| LogIndex(if small { index % 1000 } else { index });
             let indexes = indexes.into_iter().map(index);
             let positions: WatchPositions = (0..).map(PartitionId).zip(indexes).collect();
-            let text = encode(&prefix_target("user:"), ORIGIN, &positions);
-            prop_assert_eq!(decode_for(&text, &prefix_target("user:"), ORIGIN), Ok(Some(positions)));
+            let snapshot = first_pending.map(|first| {
+                let pending = positions.range(PartitionId(first)..);
+                let pending = pending.map(|(shard, index)| (*shard, Revision(!index.0))).collect();
+                SnapshotProgress { pending, after: after.map(|key| Key::new(&key)) }
+            });
+            let point = ResumePoint { positions, snapshot };
+            let text = encode(&prefix_target("user:"), ORIGIN, &point);
+            prop_assert_eq!(decode_for(&text, &prefix_target("user:"), ORIGIN), Ok(Some(point)));
         }
 
         #[test]

@@ -18,7 +18,7 @@ wire_structs! {
     WatchPoll { target, after, max_bytes, wait }
     WatchTarget { keyspace, selection }
     WatchEntry { index, revision, events }
-    WatchEvent { key, value }
+    WatchEvent { key, value, is_expired }
 
     ReplicaReport { replica, condition, samples }
     DigestSample { index, digest }

@@ -1,6 +1,7 @@
 //! Encoding of quorum replica messages: reads, writes, scans, lists and Merkle tree exchanges.
 
 use bytes::Bytes;
+use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::{
     CrdtUpdate, CrdtUpdateReply, List, ListPage, ListRange, ListReply, RangeDigest, Read, ReadMode,
     ReadReply, RecordOrVersion, ReplicaReadResult, Scan, ScanPage, ScanReply, TreeQuery, TreeReply,
@@ -32,8 +33,9 @@ wire_structs! {
     ScanReply { request, outcome, complete }
     ScanPage { rows, done, same, corrupt_keys }
 
-    List { request, keyspace, partition, range, epoch, time_left }
-    ListRange { prefix, after, max_rows, max_bytes, keys_only }
+    List { request, keyspace, partitions, range, epoch, time_left }
+    ListRange { keys, direction, max_rows, max_bytes, keys_only }
+    KeyRange { start, end }
     ListReply { request, outcome }
     ListPage { rows, reached }
 
@@ -41,6 +43,11 @@ wire_structs! {
     TreeReply { request, outcome, complete, fence }
     VersionPage { rows, reached }
 }
+
+wire_enum! { Direction {
+    0 => (Direction::Forward);
+    1 => (Direction::Reverse);
+} }
 
 wire_enum! { VersionRank {
     0 => (VersionRank::Newest);

@@ -33,7 +33,9 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
         }
         Message::TreeRequest(request) => estimated_tree_query_bytes(&request.query),
         Message::TreeReply(reply) => reply.outcome.as_ref().map_or(0, estimated_tree_result_bytes),
-        Message::List(list) => estimated_list_range_bytes(&list.range),
+        Message::List(list) => {
+            size_of_val(&list.partitions[..]) + estimated_list_range_bytes(&list.range)
+        }
         Message::ListReply(reply) => reply.outcome.as_ref().map_or(0, estimated_list_page_bytes),
         Message::Group(group) => match &group.message.body {
             Body::Append(append) => append.entries.iter().map(Entry::size_bytes).sum(),
@@ -71,7 +73,7 @@ fn estimated_rows_bytes(rows: &[(Key, Record)]) -> usize {
 }
 
 fn estimated_list_range_bytes(range: &ListRange) -> usize {
-    range.prefix.len() + range.after.as_ref().map_or(0, |after| after.0.len())
+    range.keys.start.0.len() + range.keys.end.as_ref().map_or(0, |end| end.0.len())
 }
 
 fn estimated_list_page_bytes(page: &ListPage) -> usize {

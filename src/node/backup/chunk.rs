@@ -121,7 +121,7 @@ pub(super) fn decompress_rows(mut file: &[u8]) -> Option<Vec<(Key, Record)>> {
         let key = Key::from(take_length_prefixed_bytes(&mut remaining)?);
         let record =
             record_codec::decode(&key, &take_length_prefixed_bytes(&mut remaining)?).ok()?;
-        if key.0.is_empty() || std::str::from_utf8(&key.0).is_err() {
+        if key.0.is_empty() {
             return None;
         }
         rows.push((key, record));

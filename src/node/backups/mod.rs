@@ -8,16 +8,18 @@
 mod error;
 pub(crate) mod parts;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::types::KeyspaceId;
+use coterie_core::types::{GroupId, KeyspaceId};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
 pub(crate) use self::error::BackupJobError;
-use self::parts::PartitionBackupRequest;
+use self::parts::{CopyMode, OpenCopy, PartitionBackupRequest};
 use crate::backup::archive;
 use crate::backup::catalog::BackupRepository;
 use crate::backup::chunk::object_name;
@@ -54,6 +56,8 @@ pub(crate) struct BackupWorker {
     /// Limits how many partitions this node backs up, restores or verifies concurrently. Each such
     /// job holds one permit.
     pub(crate) permits: Semaphore,
+    /// The copies of shards that are kept open for a [`BackupJob::Extend`], by backup and shard.
+    pub(crate) open_copies: Arc<Mutex<BTreeMap<(String, GroupId), OpenCopy>>>,
 }
 
 /// An operation that a node performs against a backup destination.
@@ -63,6 +67,9 @@ pub(crate) enum BackupJob {
     /// Backs up one partition of a keyspace. The result is the [`BackupPart`] that describes the
     /// written files.
     Write(PartitionBackupRequest),
+    /// Copies what has changed in a shard since `request.base`, an earlier part of the same backup.
+    /// The result is a [`BackupPart`]. With `keep_open`, the next such job needs no scan.
+    Extend { request: PartitionBackupRequest, keep_open: bool },
     /// Restores one backed-up partition into the keyspace `into`. The result is a
     /// [`parts::RestoredRows`]. `run` identifies the restore attempt that this job belongs to.
     /// Rows that are dated after the Unix millisecond `latest_ms` are backdated to it.
@@ -154,12 +161,13 @@ impl BackupWorker {
         let has_rows = match &job {
             BackupJob::Files(job) => matches!(job, BackupFileJob::VerifyPart { .. }),
             BackupJob::AwaitRestoreMark { .. } => false,
-            BackupJob::Write(_) | BackupJob::Restore { .. } => true,
+            BackupJob::Write(_) | BackupJob::Extend { .. } | BackupJob::Restore { .. } => true,
         };
         let _permit = if has_rows { self.permits.acquire().await.ok() } else { None };
         match job {
             BackupJob::Write(request) => {
-                let part = self.write_partition_backup(&destination, &request).await?;
+                let part =
+                    self.write_partition_backup(&destination, &request, CopyMode::Close).await?;
                 self.ownership.replica.metrics.backup_bytes.inc_by(part.stored_bytes());
                 let name = object_name(
                     &request.backup,
@@ -167,6 +175,12 @@ impl BackupWorker {
                 );
                 let document = json!(part);
                 self.run_file_job(destination, BackupFileJob::Store { name, document }).await?;
+                Ok(to_json(part))
+            }
+            BackupJob::Extend { request, keep_open } => {
+                let mode = if keep_open { CopyMode::KeepOpen } else { CopyMode::Close };
+                let part = self.write_partition_backup(&destination, &request, mode).await?;
+                self.ownership.replica.metrics.backup_bytes.inc_by(part.stored_bytes());
                 Ok(to_json(part))
             }
             BackupJob::Restore { backup, part, into, run, latest_ms } => {

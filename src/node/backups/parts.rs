@@ -17,7 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use coterie_core::consistency::Consistency;
 use coterie_core::group::SessionError;
 use coterie_core::group::command::Operation::HoldTombstones;
@@ -25,6 +24,7 @@ use coterie_core::group::command::{Action, Command, Precondition, SessionTag};
 use coterie_core::group::session_watermarks::MAX_START_LEAD_MS;
 use coterie_core::group::stored::StoredValue;
 use coterie_core::kv::{Guarantee, Operation, QuorumSize, Request, RequestError, RequestOptions};
+use coterie_core::listing::KeyRange;
 use coterie_core::message::{ForwardRejection, GroupRequest, ListRange, TrafficClass};
 use coterie_core::plant;
 use coterie_core::quorum::level::Level;
@@ -48,6 +48,7 @@ use crate::backups::{BackupFileJob, BackupJobError, BackupWorker};
 use crate::config::Limits;
 use crate::context::env::run_blocking;
 use crate::raft::client::GroupRoute;
+use crate::raft::outgoing::KeyspaceCopyHandle;
 use crate::raft::strong::{
     MAX_TRANSACTION_BYTES, StrongKeyspaceCoordinator, check_disk_space, raise_group_revision,
 };
@@ -98,6 +99,22 @@ pub(crate) struct PartitionBackupRequest {
     pub(crate) key_fingerprint: String,
 }
 
+/// How long a copy stays open if the backup's coordinator does not continue it.
+const OPEN_COPY_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// Whether a shard's leader keeps tracking changes after a copy of the shard is complete.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CopyMode {
+    Close,
+    KeepOpen,
+}
+
+/// A complete copy of a shard, for which the leader still tracks the keys that change.
+pub(crate) struct OpenCopy {
+    handle: KeyspaceCopyHandle,
+    through: u64,
+}
+
 /// The result of restoring one backup part.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RestoredRows {
@@ -120,6 +137,7 @@ impl BackupWorker {
         &self,
         destination: &str,
         request: &PartitionBackupRequest,
+        mode: CopyMode,
     ) -> Result<BackupPart, BackupJobError> {
         let keys = self.encryption_keys_for_writing().await?;
         let repository = self.open_repository(destination, keys).await?;
@@ -134,6 +152,7 @@ impl BackupWorker {
             repository,
             backup: request.backup.clone(),
             file_prefix: format!("rows/{}.{partition}.{attempt:016x}", request.keyspace),
+            mode,
             chunk: ChunkWriter::default(),
             part: BackupPart {
                 keyspace: request.keyspace.clone(),
@@ -213,16 +232,14 @@ impl BackupWorker {
         let mut done = false;
         while !done {
             let max_bytes = self.wait_for_page_budget().await;
-            let prefix = Bytes::new();
-            let max_rows = PAGE_ROWS;
-            let keys_only = false;
-            let range = ListRange { prefix, after, max_rows, max_bytes, keys_only };
+            let keys = KeyRange::above(after.as_ref());
+            let range = ListRange { keys, max_rows: PAGE_ROWS, max_bytes, ..ListRange::default() };
             let page = self.with_retries(|| {
                 let deadline = self.ownership.env.now() + REQUEST_TIMEOUT;
                 self.coordinator.list(
                     &self.lists,
                     keyspace.id,
-                    partition,
+                    std::slice::from_ref(&partition),
                     range.clone(),
                     &options,
                     deadline,
@@ -279,7 +296,15 @@ impl BackupWorker {
         // Perform a linearizable read first. After it, the local store has applied all previously
         // acknowledged writes, so the scan below sees them.
         self.read_as_leader(group, keyspace, Key::default()).await.map_err(to_error)?;
-        let mut copy = gateway.start_keyspace_copy(group, keyspace).await.map_err(to_error)?;
+        // An open copy has tracked every change since the base, so it makes the scan unnecessary.
+        let open = self.open_copies.lock().remove(&(writer.backup.clone(), group));
+        let open = open.filter(|open| base.is_some_and(|base| base.through == open.through));
+        let open = open.and_then(|mut open| open.handle.is_still_leader().then_some(open.handle));
+        let is_continued = open.is_some();
+        let mut copy = match open {
+            Some(handle) => handle,
+            None => gateway.start_keyspace_copy(group, keyspace).await.map_err(to_error)?,
+        };
         // A forced recovery rebuilds a Raft group from one surviving replica after the majority was
         // lost. `generation` is the ID of the replica that the group was last recovered from, or
         // `None` if the group was never recovered. Comparing it between two backups shows whether a
@@ -300,7 +325,7 @@ impl BackupWorker {
         writer.part.since = since;
         // Phase 1: scan the store while the group keeps applying writes.
         let mut after = None::<Key>;
-        let mut done = false;
+        let mut done = is_continued && since.is_some();
         while !done {
             let max_bytes = self.wait_for_page_budget().await as usize;
             let store = Arc::clone(&self.ownership.replica.store);
@@ -344,9 +369,29 @@ impl BackupWorker {
                     return Err(BackupJobError::TombstonesReaped);
                 }
                 writer.part.through = through.0;
+                if writer.mode == CopyMode::KeepOpen {
+                    self.keep_copy_open(
+                        &writer.backup,
+                        group,
+                        OpenCopy { handle: copy, through: through.0 },
+                    );
+                }
                 return Ok(());
             }
         }
+    }
+
+    /// Keeps a copy open until it is continued, or for [`OPEN_COPY_TIMEOUT`].
+    fn keep_copy_open(&self, backup: &str, group: GroupId, copy: OpenCopy) {
+        let id = (backup.to_owned(), group);
+        let through = copy.through;
+        self.open_copies.lock().insert(id.clone(), copy);
+        let open_copies = Arc::clone(&self.open_copies);
+        let env = Arc::clone(&self.ownership.env);
+        self.groups.client.tasks.spawn_until_stop(async move {
+            env.sleep_until(env.now() + OPEN_COPY_TIMEOUT).await;
+            open_copies.lock().retain(|other, copy| *other != id || copy.through != through);
+        });
     }
 
     /// Makes a shard keep the tombstones above the revision `above`, which the next incremental
@@ -573,7 +618,7 @@ impl BackupWorker {
             let actions =
                 stored.into_recreating_actions().into_iter().map(|action| (key.clone(), action));
             operations
-                .entry(partitioning.partition_for_tagged_key(&key))
+                .entry(partitioning.partition_for_key(&key))
                 .or_default()
                 .push(actions.collect());
         }
@@ -581,7 +626,7 @@ impl BackupWorker {
         // taken, and larger values in the backup must still be restored.
         let limits =
             Limits { max_value_bytes: MAX_TRANSACTION_BYTES, ..self.config.limits.clone() };
-        let client = &*self.groups.client;
+        let client = &self.groups.client;
         let clock = &*self.ownership.replica.clock;
         let timeout = self.ownership.replica.live.request_timeout.get();
         let strong =
@@ -709,6 +754,7 @@ struct PartitionBackupWriter<'b> {
     backup: String,
     /// The prefix of the chunk file names. It is unique to this attempt to back up the partition.
     file_prefix: String,
+    mode: CopyMode,
     chunk: ChunkWriter,
     part: BackupPart,
 }

@@ -64,6 +64,7 @@ impl KeyspaceRateLimiters {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::system::feed::FeedOptions;
     use coterie_core::system::keyspace::Mode;
     use coterie_core::system::limits::LimitOptions;
     use coterie_core::system::{SystemCommand, fixtures};
@@ -86,6 +87,7 @@ mod tests {
                 merge: MergeStrategy::Lww,
                 replication: None,
                 limits: LimitOptions { operations_per_second, bytes_per_second },
+                feed: FeedOptions::default(),
             }
         }))
     }

@@ -15,10 +15,11 @@ use crate::context::tasks::StopSignal;
 use crate::context::traces::Tracer;
 use crate::dispatcher::{ClusterComponents, Dispatcher};
 use crate::partitions::rebalance::Rebalancer;
-use crate::partitions::{cleanup, expiry_scan, shard_sweep};
+use crate::partitions::{cleanup, expiry_scan, feed_trim, shard_sweep};
 use crate::raft::driver::RaftDriver;
 use crate::raft::gateway::DriverEvent;
 use crate::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
+use crate::raft::transaction_recovery;
 use crate::replica::committer::CommitListener;
 use crate::service::Node;
 use crate::topology::members::MembershipTracker;
@@ -70,9 +71,12 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     tasks.spawn_until_stop(Arc::clone(&attached.verifier).run());
     tasks.spawn(Arc::clone(&attached.reaper).run(stop()));
     tasks.spawn_until_stop(shard_sweep::run(Arc::clone(&node.local)));
+    let gateway = Arc::clone(&attached.groups.gateway);
+    tasks.spawn_until_stop(feed_trim::run(Arc::clone(&node.local), gateway));
     let gate = Arc::clone(&attached.ownership);
     let groups = attached.groups.clone();
     tasks.spawn_until_stop(expiry_scan::run(gate, groups));
+    tasks.spawn_until_stop(transaction_recovery::run(Arc::clone(&attached.groups.client)));
     tasks.spawn_until_stop(Arc::clone(&attached.transfers).run());
     let rebalance = Rebalancer {
         gate: Arc::clone(&attached.ownership),

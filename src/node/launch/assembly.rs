@@ -157,6 +157,7 @@ fn build_cluster_components(
         rate: copy_rate(),
         config: Config::clone(&node.config),
         permits: Semaphore::new(MAX_CONCURRENT_PARTS),
+        open_copies: Arc::default(),
     };
     ClusterComponents {
         attached_at: local.env.now(),

@@ -66,7 +66,7 @@ pub(crate) async fn run(gate: Arc<OwnershipCheckedReplica>, groups: GroupHandles
 async fn scan_shard(gate: &OwnershipCheckedReplica, groups: &GroupHandles, group: GroupId) -> bool {
     let Some(state) = groups.gateway.durable_system_state() else { return false };
     let limits = Limits::default();
-    let client = &*groups.client;
+    let client = &groups.client;
     let clock = &*gate.replica.clock;
     let timeout = limits.request_timeout;
     let report = |found| {

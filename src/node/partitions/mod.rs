@@ -1,10 +1,11 @@
 //! Background work on partitions: transfers, refills, anti-entropy, tombstone GC, expiry, size
-//! estimates, cleanup, and the verification of Raft replicas.
+//! estimates, cleanup, trimming of change feeds, and the verification of Raft replicas.
 
 pub(crate) mod anti_entropy;
 pub(crate) mod cleanup;
 pub(crate) mod copying;
 pub(crate) mod expiry_scan;
+pub(crate) mod feed_trim;
 pub(crate) mod rebalance;
 pub(crate) mod refill;
 pub(crate) mod scans;

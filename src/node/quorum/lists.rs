@@ -1,7 +1,7 @@
 //! Listing of quorum keyspaces: serves pages of local partitions and coordinates quorum page reads.
 //!
 //! Pages are read in background tasks, so that they do not delay the handling of other messages.
-//! Their concurrency and queue length are limited. Ownership of the partition is checked both
+//! Their concurrency and queue length are limited. Ownership of the partitions is checked both
 //! before and after the read, because a ring change during the read could move rows away, and those
 //! rows would be missing from the page.
 
@@ -13,9 +13,11 @@ use coterie_core::kv::{Operation, Request, RequestError, RequestOptions};
 use coterie_core::message::{
     List, ListPage, ListRange, ListReply, Message, ReplicaRejection, RequestId, TrafficClass,
 };
-use coterie_core::quorum::listing::{ListEffect, ListParams, ListQuorum, MergedPage};
+use coterie_core::quorum::listing::{
+    ListEffect, ListParams, ListQuorum, MergedPage, PageRequest, PartitionQuorum,
+};
 use coterie_core::quorum::{ReplicaList, has_rejection};
-use coterie_core::types::{Key, KeyspaceId, Moment, NodeId, PartitionId};
+use coterie_core::types::{Epoch, Key, KeyspaceId, Moment, NodeId, PartitionId};
 use coterie_net::transport::SendError;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;
@@ -69,11 +71,13 @@ impl ListService {
         self.listing_permits.try_acquire().map_err(|_| RequestError::Overloaded { limit, max })
     }
 
-    /// Sends the page request `list` to a read quorum of replicas, and merges their pages into one.
+    /// Requests a page from a read quorum of each partition, and merges the pages into one. `epoch`
+    /// identifies the ring with which the replicas were chosen.
     async fn read_quorum_page(
         self: &Arc<Self>,
         setup: ListParams,
-        list: List,
+        keyspace: KeyspaceId,
+        epoch: Epoch,
     ) -> Result<MergedPage, RequestError> {
         let env = &self.gate.env;
         let deadline = setup.deadline;
@@ -83,33 +87,35 @@ impl ListService {
             while let Some(effect) = core.poll() {
                 match effect {
                     ListEffect::Respond(result) => return result,
-                    ListEffect::SendRequest(node) => {
-                        in_flight.push(self.request_page(node, list.clone(), deadline))
+                    ListEffect::SendRequest(page) => {
+                        in_flight.push(self.request_page(page, keyspace, epoch, deadline))
                     }
                 }
             }
             tokio::select! { biased;
-                Some((node, outcome)) = in_flight.next() => match outcome {
-                    Some(Ok(page)) => core.on_page(node, page, env.now()),
-                    Some(Err(rejection)) => core.on_rejection(node, rejection, env.now()),
-                    None => core.on_request_lost(node, env.now()),
+                Some((id, outcome)) = in_flight.next() => match outcome {
+                    Some(Ok(page)) => core.on_page(id, page, env.now()),
+                    Some(Err(rejection)) => core.on_rejection(id, rejection, env.now()),
+                    None => core.on_request_lost(id, env.now()),
                 },
                 () = env.sleep_until(core.next_deadline()) => core.on_tick(env.now()),
             }
         }
     }
 
-    /// Requests a page of rows from the replica `node`. Returns that node together with its
-    /// response. The response is `None` if the replica is unreachable or disconnects.
+    /// Requests a page of rows from a replica. Returns the ID of `page` together with the response.
+    /// The response is `None` if the replica is unreachable or disconnects.
     async fn request_page(
         self: &Arc<Self>,
-        node: NodeId,
-        mut list: List,
+        page: PageRequest,
+        keyspace: KeyspaceId,
+        epoch: Epoch,
         deadline: Moment,
-    ) -> (NodeId, Option<Result<ListPage, ReplicaRejection>>) {
+    ) -> (usize, Option<Result<ListPage, ReplicaRejection>>) {
+        let PageRequest { id, node, partitions, range } = page;
         let (request, mut call) = self.calls.register_call(node);
-        list.request = request;
-        list.time_left = deadline.since(self.gate.env.now());
+        let time_left = deadline.since(self.gate.env.now());
+        let list = List { request, keyspace, partitions, range, epoch, time_left };
         let sent = if node == self.gate.local_id {
             self.serve_page_request(node, list);
             Ok(())
@@ -124,7 +130,7 @@ impl ListService {
             Err(SendError::NotConnected { .. }) => None,
             Err(SendError::QueueFull { .. }) => Some(Err(ReplicaRejection::Overloaded)),
         };
-        (node, outcome)
+        (id, outcome)
     }
 
     /// Reads a page in a background task and replies to `from`. Rejects the request if the queue is
@@ -156,7 +162,7 @@ impl ListService {
         let page =
             run_blocking(&*self.gate.env, move || replica.list_partition_page(&request)).await?;
         drop(permit);
-        // Check ownership again: the partition may have moved away during the read.
+        // Check ownership again: a partition may have moved away during the read.
         self.gate.check_can_serve_list(&list).map_err(RejectReason::into_rejection)?;
         Ok(page)
     }
@@ -188,12 +194,12 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(30);
 const MAX_REPAIR_READS: usize = 32;
 
 impl Coordinator {
-    /// Lists one page of a partition at a read quorum, including tombstones.
+    /// Lists one page of the merged rows of `partitions` at a read quorum, including tombstones.
     pub(crate) async fn list(
         &self,
         lists: &Arc<ListService>,
         keyspace: KeyspaceId,
-        partition: PartitionId,
+        partitions: &[PartitionId],
         range: ListRange,
         options: &RequestOptions,
         deadline: Moment,
@@ -202,22 +208,26 @@ impl Coordinator {
         loop {
             let topology = self.gate.topology.load();
             let placement = keyspace_placement(&topology, keyspace, options)?;
-            let ring = placement.ring_for_reads(partition);
-            let required =
-                placement.quorum_size(AccessKind::Read, ring, options.guarantee.quorum_size())?;
-            let mut primaries = ReplicaList::new();
-            self.append_missing_owners(&mut primaries, &topology.up, ring.primaries(partition));
-            let hedge_after = self.order_replicas(&mut primaries, required, started);
-            let hedge_after = hedge_after.map(|after| after.max(MIN_HEDGE_DELAY));
+            let mut quorums = Vec::with_capacity(partitions.len());
+            for partition in partitions.iter().copied() {
+                let ring = placement.ring_for_reads(partition);
+                let size = options.guarantee.quorum_size();
+                let required = placement.quorum_size(AccessKind::Read, ring, size)?;
+                let mut primaries = ReplicaList::new();
+                self.append_missing_owners(&mut primaries, &topology.up, ring.primaries(partition));
+                quorums.push(PartitionQuorum { partition, primaries, required });
+            }
+            let unavailable = quorums.iter().find(|quorum| {
+                let reachable = quorum.primaries.iter().filter(|primary| primary.reachable);
+                reachable.count() < quorum.required as usize
+            });
+            let unavailable = unavailable.map(|quorum| quorum.partition);
+            let hedge_after = self.order_list_replicas(&mut quorums);
             let merge = keyspace.merge_strategy();
-            let setup = ListParams { primaries, required, merge, hedge_after, deadline };
-            let epoch = topology.epoch;
             let range = range.clone();
-            // `request_page` fills in the request ID and the remaining time for each replica.
-            let request = RequestId(0);
-            let time_left = Duration::ZERO;
-            let list = List { request, keyspace, partition, range, epoch, time_left };
-            let error = match lists.read_quorum_page(setup, list).await {
+            let setup = ListParams { partitions: quorums, range, merge, hedge_after, deadline };
+            let epoch = topology.epoch;
+            let error = match lists.read_quorum_page(setup, keyspace, epoch).await {
                 Ok(merged) => return Ok(merged),
                 Err(error) => error,
             };
@@ -227,10 +237,30 @@ impl Coordinator {
             if has_rejection(&error, ReplicaRejection::NotServing) && retry_at < deadline {
                 self.gate.env.sleep_until(retry_at).await;
             } else {
-                let error = self.with_unreachable_replicas(error, keyspace, partition);
+                let error = match unavailable {
+                    Some(partition) => self.with_unreachable_replicas(error, keyspace, partition),
+                    None => error,
+                };
                 self.wait_for_newer_ring(error, epoch, started, deadline).await?;
             }
         }
+    }
+
+    /// Sorts the replicas of every partition by one ranking of the nodes, nearest first, so that few
+    /// nodes are contacted. Returns the hedge delay, or `None` if there is no spare replica.
+    fn order_list_replicas(&self, quorums: &mut [PartitionQuorum]) -> Option<Duration> {
+        let mut nodes = Vec::new();
+        for primary in quorums.iter().flat_map(|quorum| &quorum.primaries) {
+            if !nodes.contains(primary) {
+                nodes.push(*primary);
+            }
+        }
+        let required = quorums.iter().map(|quorum| quorum.required).min()?;
+        let hedge_after = self.order_replicas(&mut nodes, required, self.gate.env.now());
+        for quorum in quorums {
+            quorum.primaries.sort_by_key(|primary| nodes.iter().position(|node| node == primary));
+        }
+        hedge_after.map(|after| after.max(MIN_HEDGE_DELAY))
     }
 
     /// Reads `keys` so that read repair updates the stale replicas found by a listing. Reads at

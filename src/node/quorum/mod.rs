@@ -128,7 +128,8 @@ impl Coordinator {
             }
             Operation::Put { value, .. } => CrdtChange::Put(value.clone()),
             Operation::Delete => CrdtChange::Delete,
-            Operation::Increment { by } => CrdtChange::Add(*by),
+            // `Request::check_supported_by_keyspace` has rejected increments with bounds.
+            Operation::Increment { by, .. } => CrdtChange::Add(*by),
             Operation::UpdateSet(SetUpdate { add, remove }) => {
                 CrdtChange::Elements { added: add.clone(), removed: remove.clone() }
             }

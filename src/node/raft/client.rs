@@ -10,6 +10,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use coterie_core::consistency::Consistency;
@@ -27,6 +28,7 @@ use crate::peers::calls::PeerCalls;
 use crate::raft::gateway::{DriverEvent, MAX_QUEUED_REQUESTS, RaftGateway};
 use crate::raft::group::MAX_UNCOMMITTED_BYTES;
 use crate::raft::pending::{GroupResult, Requester};
+use crate::telemetry::Metrics;
 use crate::topology::TopologyCell;
 
 /// Delay before retrying a group without a known leader. Learning of a new leader ends the wait
@@ -59,6 +61,10 @@ pub(crate) struct GroupClient {
     pub(crate) calls: Arc<PeerCalls>,
     pub(crate) topology: Arc<TopologyCell>,
     pub(crate) tasks: Arc<NodeTasks>,
+    pub(crate) metrics: Arc<Metrics>,
+    /// The highest fence that a home shard has reported. Transactions across shards get a start
+    /// time above it, even if this node's clock is behind.
+    pub(crate) transaction_fence: AtomicU64,
 }
 
 /// The node to send a Raft group request to, and whether that node should relay it.

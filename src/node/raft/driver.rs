@@ -103,7 +103,7 @@ pub(crate) struct RaftDriver {
     /// Whether an operator has requested forced recovery of the system group from this node.
     pub(super) system_recovery_requested: bool,
     /// This driver's current contribution to each of the node-wide gauges.
-    gauge_contributions: [u64; 10],
+    gauge_contributions: [u64; 11],
     /// Completes when the batch in flight is durable or has failed.
     pending_wal_write: Option<oneshot::Receiver<Result<(), ReplicaRejection>>>,
     retry_at: Option<Moment>,
@@ -144,7 +144,7 @@ impl RaftDriver {
             transfer_cooldowns: TransferCooldowns::default(),
             leaderless: LeaderlessTracker::default(),
             system_recovery_requested: false,
-            gauge_contributions: [0; 10],
+            gauge_contributions: [0; 11],
             pending_wal_write: None,
             retry_at: None,
             group_commit: GroupCommitPacer::default(),
@@ -320,6 +320,13 @@ impl RaftDriver {
             }
             DriverEvent::Verify(group, event) => self.on_verify_event(group, event),
             DriverEvent::Summarize(reply) => _ = reply.send(self.host.replica_summaries()),
+            DriverEvent::ListTransactions(reply) => {
+                let led = self.host.groups.values().filter(|group| group.raft.is_leader());
+                let pending = led.filter_map(|group| {
+                    Some((group.id, group.machine.pending_transactions()?.pending().collect()))
+                });
+                _ = reply.send(pending.collect());
+            }
             DriverEvent::Report(reply) => _ = reply.send(self.group_statuses()),
         }
     }
@@ -345,7 +352,13 @@ impl RaftDriver {
             None if Command::decode(&command).is_ok_and(|command| command.needs_time()) => {
                 Err(ForwardRejection::TimeUnconfirmed)
             }
-            None => Ok(GroupRequest::Propose(command)),
+            // The change feed needs an approximate time for its retention. The group's time would
+            // be far in the past after an idle period.
+            None => {
+                let ttl_start_ms = self.deps.local.clock.corrected_wall_ms();
+                let time = ConfirmedTime { reached_ms: 0, ttl_start_ms };
+                Ok(GroupRequest::Propose(Command::stamp_encoded(command, time)))
+            }
         }
     }
 
@@ -501,7 +514,13 @@ impl RaftDriver {
         let waiting = groups.values().map(GroupReplica::pending_request_count).sum::<usize>();
         let watches = &self.host.watches;
         let sessions = || groups.values().filter_map(GroupReplica::session_usage);
+        let led = groups.values().filter(|group| group.raft.is_leader());
+        let transactions: Vec<_> =
+            led.filter_map(|group| group.machine.pending_transactions()).collect();
+        let has_transactions = !transactions.is_empty();
+        let prepared = transactions.iter().map(|table| table.activity().prepared as usize).sum();
         let gauges = [
+            (&metrics.transactions_prepared, prepared),
             (&metrics.groups, groups.len()),
             (&metrics.groups_led, count(|group| group.raft.is_leader())),
             (&metrics.groups_quiet, count(|group| group.raft.is_quiet())),
@@ -536,8 +555,14 @@ impl RaftDriver {
             let is_led = group.id != GroupId::SYSTEM && group.raft.is_leader() && !group.installing;
             is_led && group.expiry_index.needs_scan(group.time_after_advancing_to(now_ms))
         });
-        *self.gateway.inbox(self.index).stats.write() =
-            GroupStats { leaderless_long, installing, leads_system, needs_expiry_scan, time_ahead };
+        *self.gateway.inbox(self.index).stats.write() = GroupStats {
+            leaderless_long,
+            installing,
+            leads_system,
+            needs_expiry_scan,
+            time_ahead,
+            has_transactions,
+        };
     }
 
     /// Publishes the group's current leader, so that requests are routed to it.

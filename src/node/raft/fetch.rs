@@ -17,9 +17,12 @@ use coterie_core::message::{ListPage, ListRange};
 use coterie_core::types::{
     GroupId, Key, KeyspaceId, KeyspacePartition, Record, ReplicaId, Revision,
 };
+use coterie_core::watch::WatchPage;
 use coterie_storage::store::{Store, StoreError};
 
-use crate::raft::pending::{PendingRead, ReadTarget};
+use crate::raft::feed_read::FeedRead;
+use crate::raft::pending::{PendingRead, ReadTarget, Requester};
+use crate::raft::range_fetch::{FetchedRange, RangeToFetch};
 use crate::replica::group_rows::GroupError;
 use crate::replica::value_budget::ValueBudget;
 
@@ -39,6 +42,8 @@ pub(crate) struct KeysToFetch {
     /// The keys that the commands after the next one need. Their rows are prefetched as far as the
     /// size limit allows.
     pub(crate) later: Vec<(KeyspaceId, Key)>,
+    /// The range that the next command deletes, if it is a range delete.
+    pub(crate) range: Option<Box<RangeToFetch>>,
 }
 
 /// The rows that were fetched for unapplied commands.
@@ -52,6 +57,7 @@ pub(crate) struct FetchedRows {
     /// the command can read them again from there. The size limit bounds memory use when many
     /// groups hold fetched rows at the same time.
     is_truncated: bool,
+    range: Option<Box<FetchedRange>>,
 }
 
 /// A disk read to run on the blocking pool for one replica.
@@ -67,6 +73,8 @@ pub(crate) enum FetchRequest {
     Rows(FetchStartState, KeysToFetch),
     /// The key or range of a client read.
     Read(FetchStartState, PendingRead),
+    /// A page of the change feed, for a watch.
+    Feed(FetchStartState, FeedRead),
 }
 
 /// The state of a Raft replica at the time when it started reading rows from disk in the
@@ -88,12 +96,13 @@ pub(crate) struct FetchResult {
     pub(crate) data: FetchedData,
 }
 
-/// The data that a background disk read returned, for either Raft commands or a client read.
+/// The data that a background disk read returned, for Raft commands, a client read or a watch.
 pub(crate) enum FetchedData {
     Rows(FetchStartState, Result<FetchedRows, StoreError>),
     /// The rows read from disk for a client read. The page has at most one row if the client read a
     /// single key.
     Read(FetchStartState, PendingRead, Result<ListPage, GroupError>),
+    Feed(FetchStartState, Requester, Result<WatchPage, StoreError>),
 }
 
 impl RowFetch {
@@ -103,6 +112,10 @@ impl RowFetch {
         let data = match request {
             FetchRequest::Rows(start, keys) => {
                 FetchedData::Rows(start, keys.read_rows_from_store(store, group))
+            }
+            FetchRequest::Feed(start, read) => {
+                let page = read.read_page(group, store);
+                FetchedData::Feed(start, read.requester, page)
             }
             FetchRequest::Read(start, read) => {
                 let partition_key = group.location_of(read.keyspace);
@@ -131,7 +144,8 @@ impl KeysToFetch {
         store: &Store,
         group: GroupId,
     ) -> Result<FetchedRows, StoreError> {
-        let mut fetched = FetchedRows::default();
+        let range = self.range.map(|range| range.read(store, group).map(Box::new)).transpose()?;
+        let mut fetched = FetchedRows { range, ..FetchedRows::default() };
         let mut bytes = 0;
         let required = self.next.len();
         // Read all keys of the next command, and prefetch for later commands until the size limit
@@ -234,6 +248,11 @@ impl FetchTracker {
 
     pub(super) fn fetched_row(&self, keyspace: KeyspaceId, key: &Key) -> Option<&FetchedRow> {
         self.fetched.as_ref()?.1.rows.get(&(keyspace, key.clone()))
+    }
+
+    /// Returns the batch that was fetched for the next command, if it is a range delete.
+    pub(super) fn fetched_range(&self) -> Option<&FetchedRange> {
+        self.fetched.as_ref()?.1.range.as_deref()
     }
 
     /// Returns whether the last fetch discarded rows that the next command needs, because of the

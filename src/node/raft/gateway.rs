@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::group::cross_shard::PendingTransaction;
 use coterie_core::group::expiry::ExpiryScanEvent;
 use coterie_core::kv::RequestError;
 use coterie_core::message::{
@@ -80,6 +81,8 @@ pub(crate) enum DriverEvent {
     Verify(GroupId, VerifyEvent),
     /// Requests a summary of each of the driver's replicas, for scheduling their verification.
     Summarize(oneshot::Sender<Vec<ReplicaSummary>>),
+    /// Requests the transactions across shards of each group that the driver leads.
+    ListTransactions(oneshot::Sender<Vec<(GroupId, Vec<PendingTransaction>)>>),
     /// Requests the status of each of the driver's groups.
     Report(oneshot::Sender<Vec<GroupStatus>>),
 }
@@ -108,6 +111,7 @@ impl DriverEvent {
             | DriverEvent::Disconnected(_)
             | DriverEvent::NodeHeartbeat(..)
             | DriverEvent::Summarize(_)
+            | DriverEvent::ListTransactions(_)
             | DriverEvent::Drain(_)
             | DriverEvent::Report(_) => GroupId::SYSTEM,
         }
@@ -408,6 +412,11 @@ impl RaftGateway {
     /// Returns a summary of each local replica of a strong keyspace's shard.
     pub(crate) async fn replica_summaries(&self) -> Vec<ReplicaSummary> {
         self.query_drivers(DriverEvent::Summarize).await.concat()
+    }
+
+    /// Returns the transactions across shards of each group that this node leads and that has any.
+    pub(super) async fn pending_transactions(&self) -> Vec<(GroupId, Vec<PendingTransaction>)> {
+        self.query_drivers(DriverEvent::ListTransactions).await.into_iter().flatten().collect()
     }
 
     /// Sends a request to all drivers concurrently and collects the replies. Drivers that have

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use coterie_core::consistency::Consistency;
 use coterie_core::group::applied_state::AppliedState;
 use coterie_core::group::apply_batch::EntryRows;
+use coterie_core::group::cross_shard::TransactionRole;
 use coterie_core::group::expiry::ExpiryIndex;
 use coterie_core::message::{ForwardRejection, GroupMessage, SnapshotChunk, SnapshotRejection};
 use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogStart, RestoredState};
@@ -115,6 +116,8 @@ pub(crate) struct GroupReplica {
     /// from this one.
     pub(super) snapshot_requests: u64,
     pub(super) shrink: Option<PendingShrink>,
+    /// The term in which this replica last proposed feed settings, and their generation.
+    pub(super) proposed_feed: Option<(Term, u64)>,
 }
 
 /// The state from which a replica starts.
@@ -178,6 +181,7 @@ impl GroupReplica {
             finishing_snapshot: false,
             snapshot_requests: 0,
             shrink: None,
+            proposed_feed: None,
         }
     }
 
@@ -487,6 +491,21 @@ impl GroupReplica {
         // replica's Raft membership. That membership does not list the new replica, which counts as
         // a member only once it has been added to the group.
         let is_member = self.id == GroupId::SYSTEM || membership.contains(self.replica);
+        let mut prepared_by_home = BTreeMap::new();
+        let mut committed_by_participant = BTreeMap::new();
+        for pending in self.machine.pending_transactions().iter().flat_map(|table| table.pending())
+        {
+            match pending.role {
+                TransactionRole::Prepared { home } => {
+                    *prepared_by_home.entry(home).or_default() += 1
+                }
+                TransactionRole::Decided { participants } => {
+                    for participant in participants {
+                        *committed_by_participant.entry(participant.shard).or_default() += 1;
+                    }
+                }
+            }
+        }
         GroupStatus {
             group: self.id,
             replica: self.replica,
@@ -503,6 +522,8 @@ impl GroupReplica {
             matched: self.raft.follower_progress().map(|(id, other)| (id, other.matched)).collect(),
             waiting: self.pending_request_count(),
             installing: self.installing,
+            prepared_by_home,
+            committed_by_participant,
         }
     }
 

@@ -30,7 +30,8 @@ use coterie_core::raft::RaftOptions;
 use coterie_core::raft::message::Body;
 use coterie_core::raft::retention::LogRetention;
 use coterie_core::system::SystemState;
-use coterie_core::types::{GroupId, NodeId, ReplicaId};
+use coterie_core::system::feed::FeedSettings;
+use coterie_core::types::{GroupId, KeyspaceId, NodeId, ReplicaId};
 use coterie_storage::store::Store;
 use coterie_storage::wal::WalRecord;
 
@@ -69,6 +70,8 @@ pub(crate) struct GroupHost {
     pub(super) groups: BTreeMap<GroupId, GroupReplica>,
     pub(super) timers: GroupTimers,
     pub(super) watches: WatchPolls,
+    /// The feed settings of the keyspaces that have or had a change feed.
+    pub(super) feed_settings: BTreeMap<KeyspaceId, FeedSettings>,
     pub(super) value_budget: ValueBudget,
     /// The number of bytes waiting to be flushed to the storage engine, and the limit on that
     /// number.
@@ -120,6 +123,7 @@ impl GroupHost {
             groups: BTreeMap::new(),
             timers: GroupTimers::default(),
             watches: WatchPolls::new(limits.watch_history),
+            feed_settings: BTreeMap::new(),
             value_budget: ValueBudget::default(),
             flush_backlog: Utilization { used: 0, max: usize::MAX },
             throttled: BTreeMap::new(),
@@ -370,6 +374,7 @@ impl GroupHost {
         if self.group(id).is_some_and(|group| group.raft.leader().is_none()) {
             self.campaigns.on_request(id);
         }
+        self.propose_feed_settings(id);
         let is_behind = is_stalled || self.is_engine_behind(id);
         let Some(group) = self.group_mut(id) else {
             return Some((requester, Err(ForwardRejection::NotReplica)));
@@ -407,8 +412,12 @@ impl GroupHost {
         let FetchResult { group: id, replica, data } = fetched;
         let has_failed = matches!(data, FetchedData::Rows(_, Err(_)));
         let Some(group) = self.replica_mut(id, replica) else {
-            let FetchedData::Read(_, read, _) = data else { return None };
-            return Some((read.requester, Err(ForwardRejection::NotReplica)));
+            let requester = match data {
+                FetchedData::Rows(..) => return None,
+                FetchedData::Read(_, read, _) => read.requester,
+                FetchedData::Feed(_, requester, _) => requester,
+            };
+            return Some((requester, Err(ForwardRejection::NotReplica)));
         };
         let response = group.on_fetch_completed(data);
         // If the fetch failed, do not schedule the group now, because an immediate retry could
@@ -457,7 +466,6 @@ impl GroupHost {
             }
             let Some(group) = self.groups.get_mut(&id) else { continue };
             self.quiet.sync(group);
-            let group = &*group;
             if group.has_write() {
                 self.waiting_writers.insert(id);
             }
@@ -469,6 +477,9 @@ impl GroupHost {
             }
             let applied = &effects.applied[applied_before..];
             effects.responses.extend(self.watches.on_entries_applied(group, applied, self.now));
+            for read in self.watches.feed_reads.drain(..) {
+                group.start_feed_read(read, effects);
+            }
             let deadline =
                 group.raft.next_timer_deadline().min(self.watches.earliest_poll_deadline(id));
             self.timers.schedule(id, deadline);

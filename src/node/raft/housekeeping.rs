@@ -77,6 +77,7 @@ impl RaftDriver {
         self.report_completed_group_moves(&state);
         self.delete_orphaned_rows(&state);
         self.drop_removed_replicas(&state);
+        self.host.propose_all_feed_settings();
         self.propose_session_expiry();
         self.propose_expiry_in_led_groups();
         self.propose_watermarks();
@@ -130,6 +131,7 @@ impl RaftDriver {
             self.create_keyspaces_and_update_limits(state);
         }
         self.remove_replicas_of_dropped_keyspaces(state);
+        self.host.update_feed_settings(state);
         // Discard earlier scan results now, before the leader of a shrinking group requests them.
         self.host.track_shrinks(state);
         let local_id = self.deps.local_id;
@@ -430,7 +432,11 @@ impl GroupReplica {
     /// Proposes a command that advances the group's time to `now_ms`, which must be a confirmed
     /// time, and removes the values that have expired by then.
     pub(super) fn propose_removal_of_expired_values(&mut self, now_ms: u64) {
-        let expired = self.expiry_index.expired_entries(self.time_after_advancing_to(now_ms));
+        let mut expired = self.expiry_index.expired_entries(self.time_after_advancing_to(now_ms));
+        // One locked key would cause the whole command to be rejected.
+        if let Some(transactions) = self.machine.pending_transactions() {
+            expired.retain(|(_, _, key)| !transactions.is_locked(key));
+        }
         for expiries in expired.chunks(MAX_EXPIRIES_PER_COMMAND) {
             // Remove each value by proposing a read of its key, because any access to an expired
             // value replaces it with a tombstone. Unlike a delete, a read is harmless if the key

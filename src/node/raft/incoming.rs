@@ -1,7 +1,7 @@
 //! The receiving side of a Raft snapshot transfer.
 //!
-//! A snapshot replaces the replica's rows. The first chunk drops the user rows and sessions, and
-//! the last chunk replaces the applied state. In between, the replica applies no entries and serves
+//! A snapshot replaces the replica's rows. The first chunk drops all but the applied state, and
+//! the last chunk replaces that state. In between, the replica applies no entries and serves
 //! no reads. A special row, the install marker, records that the snapshot is incomplete, so that
 //! the replica does not use the partial rows after a crash.
 //!
@@ -144,12 +144,13 @@ pub(crate) fn wal_records_for_chunk(
     records
 }
 
-/// Returns the WAL records that drop a group's user rows and sessions. The system group has none.
+/// Returns the WAL records that drop a group's user rows, sessions and change feed. The system
+/// group has none.
 pub(super) fn wal_records_to_drop_rows(group: GroupId) -> Vec<WalRecord> {
     if group == GroupId::SYSTEM {
         return Vec::new();
     }
-    let locations = [group.data_location(), group.sessions_location()];
+    let locations = [group.data_location(), group.sessions_location(), group.feed_location()];
     locations.map(|(keyspace, partition)| WalRecord::DropPartition(keyspace, partition)).into()
 }
 
@@ -215,9 +216,12 @@ mod tests {
             };
             records.iter().map(describe).collect()
         };
-        assert_eq!(steps(&sample_chunk(1, 0, false)), ["set", "drop", "drop"]);
+        assert_eq!(steps(&sample_chunk(1, 0, false)), ["set", "drop", "drop", "drop"]);
         assert!(steps(&sample_chunk(1, 1, false)).is_empty());
         assert_eq!(steps(&sample_chunk(1, 2, true)), ["drop", "clear"]);
-        assert_eq!(steps(&sample_chunk(1, 0, true)), ["set", "drop", "drop", "drop", "clear"]);
+        assert_eq!(
+            steps(&sample_chunk(1, 0, true)),
+            ["set", "drop", "drop", "drop", "drop", "clear"]
+        );
     }
 }

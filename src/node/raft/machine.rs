@@ -9,10 +9,13 @@ use coterie_core::group::WriteRejection;
 use coterie_core::group::applied_state::AppliedState;
 use coterie_core::group::apply_batch::EntryRows;
 use coterie_core::group::command::{Command, Operation};
+use coterie_core::group::cross_shard::TransactionTable;
+use coterie_core::group::feed::FeedRow;
 use coterie_core::group::machine::{ApplyError, StateMachine};
 use coterie_core::group::reply::CommandReply;
 use coterie_core::group::sessions::{Session, SessionLimits};
 use coterie_core::group::stored::StoredValue;
+use coterie_core::listing::KeyRange;
 use coterie_core::raft::entry::{Entry, Payload};
 use coterie_core::system::state::{SystemState, SystemStateDecodeError};
 use coterie_core::system::{SystemRejection, SystemReply, SystemRequest};
@@ -31,6 +34,13 @@ pub(crate) enum GroupStateMachine {
     System(Box<SystemStateMachine>),
 }
 
+/// The replicated state of a shard that is loaded into memory.
+#[derive(Default)]
+pub(crate) struct ShardTables {
+    pub(crate) sessions: Vec<Session>,
+    pub(crate) transactions: TransactionTable,
+}
+
 /// The result of applying a Raft log entry. The first element is the encoded reply to the proposer,
 /// if the entry is a command. The second is the rows that the entry changed.
 type ApplyOutput = (Option<Bytes>, EntryRows);
@@ -45,9 +55,11 @@ pub(crate) fn validate_command(group: GroupId, command: &[u8]) -> Option<Bytes> 
     }
     let detail = match Command::decode(command) {
         Ok(Command { operation: Operation::Write(_) | Operation::ResetTime, .. }) => return None,
+        Ok(Command { operation: Operation::DeleteRange { .. }, .. }) => return None,
+        Ok(Command { operation: Operation::CrossShard(_), .. }) => return None,
         Ok(Command { operation: Operation::RaiseRevision { .. }, .. }) => return None,
         Ok(Command { operation: Operation::HoldTombstones { .. }, .. }) => return None,
-        Ok(_) => "only the group's leader may expire sessions".to_owned(),
+        Ok(_) => "only the group's leader may propose maintenance commands".to_owned(),
         Err(error) => error.to_string(),
     };
     Some(CommandReply::Rejected(WriteRejection::Malformed { detail }).encode())
@@ -65,7 +77,11 @@ pub(crate) fn is_valid_snapshot_row(group: GroupId, row: &Row) -> bool {
         }
         KeyspaceId::GROUP => AppliedState::from_row(row).is_ok(),
         _ if group == GroupId::SYSTEM => false,
+        KeyspaceId::SESSIONS if TransactionTable::owns_row(row) => {
+            TransactionTable::default().load_row(row).is_ok()
+        }
         KeyspaceId::SESSIONS => Session::from_row(row).is_ok(),
+        KeyspaceId::FEED => FeedRow::decode(&row.key, &row.record).is_some(),
         keyspace => keyspace == group.keyspace && StoredValue::from_record(&row.record).is_ok(),
     }
 }
@@ -79,15 +95,22 @@ impl GroupStateMachine {
     pub(crate) fn new_strong(
         group: GroupId,
         applied: AppliedState,
-        sessions: Vec<Session>,
+        tables: ShardTables,
     ) -> GroupStateMachine {
+        let ShardTables { sessions, transactions } = tables;
         let limits = SessionLimits::default();
-        GroupStateMachine::Strong(Box::new(StateMachine::new(
-            group.keyspace,
-            applied,
-            sessions.into_iter(),
-            limits,
-        )))
+        let machine = StateMachine::new(group.keyspace, applied, sessions.into_iter(), limits);
+        GroupStateMachine::Strong(Box::new(machine.with_transactions(transactions)))
+    }
+
+    /// Returns the shard's transactions across shards, or `None` if it has none in progress.
+    pub(crate) fn pending_transactions(&self) -> Option<&TransactionTable> {
+        match self {
+            GroupStateMachine::Strong(machine) => {
+                Some(machine.transactions()).filter(|table| table.has_pending())
+            }
+            GroupStateMachine::System(_) => None,
+        }
     }
 
     /// Applies the next entry. On error, the state is unchanged and the entry can be retried.
@@ -124,11 +147,23 @@ impl GroupStateMachine {
     /// Returns the keys that applying an entry may read.
     pub(crate) fn keys_read_by(&self, entry: &Entry) -> Vec<(KeyspaceId, Key)> {
         match (self, &entry.payload) {
-            (GroupStateMachine::Strong(_), Payload::Command(command)) => {
+            (GroupStateMachine::Strong(machine), Payload::Command(command)) => {
                 let command = Command::decode_shared(command);
-                command.map(|command| command.keys_to_read().collect()).unwrap_or_default()
+                command.map(|command| machine.keys_read_by(&command)).unwrap_or_default()
             }
             _ => Vec::new(),
+        }
+    }
+
+    /// Returns the range that applying an entry may read, if the entry is a range delete.
+    pub(crate) fn range_read_by(&self, entry: &Entry) -> Option<KeyRange> {
+        let (GroupStateMachine::Strong(_), Payload::Command(command)) = (self, &entry.payload)
+        else {
+            return None;
+        };
+        match Command::decode_shared(command).ok()?.operation {
+            Operation::DeleteRange { keys, .. } => Some(*keys),
+            _ => None,
         }
     }
 

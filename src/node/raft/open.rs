@@ -2,6 +2,7 @@
 //! scratch.
 
 use coterie_core::group::applied_state::AppliedState;
+use coterie_core::group::cross_shard::TransactionTable;
 use coterie_core::group::digest::StateDigest;
 use coterie_core::group::expiry::ExpiryIndex;
 use coterie_core::group::sessions::Session;
@@ -15,7 +16,7 @@ use coterie_storage::store::Store;
 use coterie_storage::wal::{GroupRecord, WalRecord};
 
 use crate::raft::group::{ReplicaInitialState, log_start_of, raft_state_from_applied};
-use crate::raft::machine::{GroupStateMachine, SystemStateMachine};
+use crate::raft::machine::{GroupStateMachine, ShardTables, SystemStateMachine};
 use crate::raft::overlay::RowOverlay;
 use crate::replica::group_rows::{GroupError, is_installing_snapshot, read_applied_state};
 
@@ -59,7 +60,10 @@ fn open_group(
         // The last chunk of a snapshot drops the applied state before it writes the new one. After
         // a crash in between, the log and the vote are intact, and another snapshot is awaited.
         match installing {
-            true => AppliedState { position: start.position, ..initial },
+            true => {
+                let feed = initial.feed.with_gap_at(start.position.index);
+                AppliedState { position: start.position, feed, ..initial }
+            }
             false => initial,
         }
     });
@@ -71,6 +75,7 @@ fn open_group(
         applied.membership = start.membership.clone();
         applied.membership_index = start.membership_index;
         applied.digest = StateDigest::LOST;
+        applied.feed = applied.feed.with_gap_at(start.position.index);
     }
     if applied.position.index < start.position.index {
         // The applied index in the store is before the start of the Raft log, so the storage engine
@@ -127,7 +132,7 @@ fn build_replica_initial_state(
                 "this node's replica of a Raft group is corrupt; waiting for a snapshot from \
                  the leader to replace it");
             installing = true;
-            GroupStateMachine::new_strong(id, applied, Vec::new())
+            GroupStateMachine::new_strong(id, applied, ShardTables::default())
         }
         loaded => loaded?,
     };
@@ -156,7 +161,7 @@ pub(crate) fn load_state_machine(
         let machine = SystemStateMachine::new(load_system_state(store)?, applied);
         return Ok(GroupStateMachine::System(Box::new(machine)));
     }
-    Ok(GroupStateMachine::new_strong(group, applied, load_sessions(group, store)?))
+    Ok(GroupStateMachine::new_strong(group, applied, load_shard_tables(group, store)?))
 }
 
 pub(crate) fn load_system_state(store: &Store) -> Result<Option<SystemState>, GroupError> {
@@ -234,9 +239,9 @@ pub(crate) fn first_wal_record_of_replica(init: &ReplicaInitialState) -> WalReco
     WalRecord::Group(GroupRecord::for_new_replica(group, replica, *hard_state, start.clone()))
 }
 
-fn load_sessions(group: GroupId, store: &Store) -> Result<Vec<Session>, GroupError> {
+fn load_shard_tables(group: GroupId, store: &Store) -> Result<ShardTables, GroupError> {
     let partition_key = group.sessions_location();
-    let mut sessions = Vec::new();
+    let mut tables = ShardTables::default();
     let mut after = None;
     loop {
         let page = store.scan(partition_key, after.as_ref(), PAGE_BYTES)?;
@@ -246,12 +251,16 @@ fn load_sessions(group: GroupId, store: &Store) -> Result<Vec<Session>, GroupErr
         after = page.rows.last().map(|(key, _)| key.clone());
         for (key, record) in page.rows.into_iter().filter(|(_, record)| record.value.is_some()) {
             let row = Row { keyspace: KeyspaceId::SESSIONS, key, record };
-            let session = Session::from_row(&row)
-                .map_err(|error| GroupError::Rows { group, detail: error.to_string() })?;
-            sessions.extend(session);
+            let loaded = if TransactionTable::owns_row(&row) {
+                plant!(PreparedTransactionsNotLoaded, continue);
+                tables.transactions.load_row(&row)
+            } else {
+                Session::from_row(&row).map(|session| tables.sessions.extend(session))
+            };
+            loaded.map_err(|error| GroupError::Rows { group, detail: error.to_string() })?;
         }
         if page.done || after.is_none() {
-            return Ok(sessions);
+            return Ok(tables);
         }
     }
 }

@@ -140,7 +140,13 @@ impl OutgoingSnapshot {
                 store.scan(group.id.location_of(keyspace), self.after.as_ref(), self.chunk_bytes)?
             }
         };
-        if let Some(key) = page.first_corrupt_key_without_row().cloned() {
+        if keyspace == KeyspaceId::FEED {
+            // Feed rows never change, so those in the page need not be sent again. A corrupt one is
+            // omitted, which leaves a gap that readers detect.
+            for (key, _) in &page.rows {
+                self.changed.remove(&(keyspace, key.clone()));
+            }
+        } else if let Some(key) = page.first_corrupt_key_without_row().cloned() {
             return Err(GroupError::Corrupt { keyspace, key });
         }
         self.after = page.rows.last().map(|(key, _)| key.clone());
@@ -180,6 +186,10 @@ fn take_changed_rows(
         && let Some((keyspace, key)) = changed.pop_first()
     {
         let record = group.row_view(store).read_record(keyspace, &key)?;
+        if record.is_none() && keyspace == KeyspaceId::FEED {
+            // The row has already exceeded the feed's retention.
+            continue;
+        }
         plant!(RemovedTombstoneNotSent if record.is_none(), continue);
         // A changed key has no row if it was deleted and its tombstone has been removed already.
         // Its earlier value may have been sent, so send an equivalent tombstone.
@@ -214,6 +224,10 @@ impl KeyspaceCopyHandle {
     }
 }
 
+/// The number of changed keys at which a complete copy is no longer kept open. The task that
+/// continues the copy must then scan the shard again.
+const MAX_OPEN_COPY_KEYS: usize = 100_000;
+
 /// The driver's side of a keyspace copy, which tracks the changed keys.
 pub(super) struct KeyspaceCopyTracker {
     pub(super) group: GroupId,
@@ -223,6 +237,8 @@ pub(super) struct KeyspaceCopyTracker {
     /// that a snapshot changes are not recorded in `changed`.
     term: Term,
     changed: BTreeSet<(KeyspaceId, Key)>,
+    /// Whether the task has taken all changes. It may then leave the copy open for a long time.
+    was_complete: bool,
     /// A channel that stays open for as long as the copying task holds its [`KeyspaceCopyHandle`].
     task: oneshot::Sender<()>,
 }
@@ -242,7 +258,7 @@ impl KeyspaceCopyTracker {
         let watermark = group.machine.applied_state().tombstones.watermark;
         let group = group.id;
         (
-            KeyspaceCopyTracker { group, keyspace, term, changed, task },
+            KeyspaceCopyTracker { group, keyspace, term, changed, was_complete: false, task },
             KeyspaceCopyHandle { group, id, watermark, leadership },
         )
     }
@@ -257,7 +273,8 @@ impl KeyspaceCopyTracker {
     pub(super) fn is_active(&self, group: Option<&GroupReplica>) -> bool {
         let is_still_leader =
             |group: &GroupReplica| group.raft.is_leader() && group.raft.term() == self.term;
-        !self.task.is_closed() && group.is_some_and(is_still_leader)
+        let is_too_large = self.was_complete && self.changed.len() > MAX_OPEN_COPY_KEYS;
+        !self.task.is_closed() && !is_too_large && group.is_some_and(is_still_leader)
     }
 
     pub(super) fn take_changes(
@@ -265,6 +282,8 @@ impl KeyspaceCopyTracker {
         group: &GroupReplica,
         store: &Store,
     ) -> Result<ChangedRows, GroupError> {
-        take_changed_rows(&mut self.changed, group, store, MAX_CHANGED_ROWS_BYTES)
+        let changes = take_changed_rows(&mut self.changed, group, store, MAX_CHANGED_ROWS_BYTES)?;
+        self.was_complete = changes.through.is_some();
+        Ok(changes)
     }
 }

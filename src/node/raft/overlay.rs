@@ -8,8 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coterie_core::group::StoredValueError;
+use coterie_core::group::range_delete::RangeBatch;
 use coterie_core::group::row_source::RowSource;
 use coterie_core::group::stored::StoredValue;
+use coterie_core::listing::KeyRange;
 use coterie_core::message::{GroupResponse, ListPage, ListRange};
 use coterie_core::types::{GroupId, Key, KeyspaceId, Record, Revision, Row};
 use coterie_storage::store::{Store, StoreError};
@@ -69,6 +71,19 @@ impl RowOverlay {
         rows.map(|((_, key), record)| (key, record)).filter(move |(key, _)| Some(*key) != after)
     }
 
+    /// Returns the rows of a keyspace that are in the range `keys`, in key order.
+    pub(super) fn rows_in<'a>(
+        &'a self,
+        keyspace: KeyspaceId,
+        keys: &'a KeyRange,
+    ) -> impl Iterator<Item = (&'a Key, &'a Record)> {
+        let from = self.rows.range((keyspace, keys.start.clone())..);
+        let rows = from.take_while(move |((row_keyspace, key), _)| {
+            *row_keyspace == keyspace && keys.contains(key)
+        });
+        rows.map(|((_, key), record)| (key, record))
+    }
+
     /// Merges the overlay's rows into `stored`, a page of rows listed from the store. Returns a
     /// list response with those rows of the merged page that have a value at `time_ms`, the
     /// group's time.
@@ -85,15 +100,13 @@ impl RowOverlay {
     ) -> Result<GroupResponse, StoredValueError> {
         let ListPage { rows, reached: last_key } = stored;
         let mut rows: BTreeMap<Key, Record> = rows.into_iter().collect();
-        let is_in_page =
-            |key: &Key| range.contains(key) && last_key.as_ref().is_none_or(|last| key <= last);
-        let from = self.rows.range((keyspace, Key::default())..);
-        let newer = from.take_while(|((row_keyspace, _), _)| *row_keyspace == keyspace);
-        let newer = newer.filter(|((_, key), _)| is_in_page(key));
-        rows.extend(newer.map(|((_, key), record)| (key.clone(), record.clone())));
+        let direction = range.direction;
+        let newer = self.rows_in(keyspace, &range.keys);
+        let newer = newer.filter(|(key, _)| direction.is_within(key, last_key.as_ref()));
+        rows.extend(newer.map(|(key, record)| (key.clone(), record.clone())));
         let mut page = ListPage { rows: Vec::new(), reached: last_key };
         let mut sets = Vec::new();
-        for (key, record) in rows {
+        for (key, record) in direction.iterate(rows.into_iter()) {
             let stored = StoredValue::from_record(&record)?;
             if stored.is_live_at(time_ms) {
                 sets.extend(stored.is_set.then(|| key.clone()));
@@ -101,6 +114,7 @@ impl RowOverlay {
                 page.rows.push((key, range.strip_value_if_keys_only(record)));
             }
         }
+        sets.sort();
         Ok(GroupResponse::Listed { page, sets })
     }
 
@@ -166,5 +180,11 @@ impl RowSource for GroupRows<'_> {
     ) -> Result<Option<StoredValue>, GroupError> {
         let record = self.try_read_record(keyspace, key)?.ok_or(GroupError::NeedsPrefetch)?;
         Ok(record.as_ref().map(StoredValue::from_record).transpose()?)
+    }
+
+    fn range_batch(&self, keyspace: KeyspaceId, keys: &KeyRange) -> Result<RangeBatch, GroupError> {
+        let fetched = self.fetches.fetched_range().filter(|fetched| fetched.keys == *keys);
+        let batch = fetched.ok_or(GroupError::NeedsPrefetch)?.batch.clone();
+        batch.map_err(|key| GroupError::Corrupt { keyspace, key })
     }
 }

@@ -3,11 +3,12 @@
 
 use std::collections::VecDeque;
 
+use coterie_core::group::cross_shard::TransactionTable;
 use coterie_core::message::{
     ForwardRejection, ForwardReply, GroupResponse, ListRange, Message, RequestId, TrafficClass,
 };
 use coterie_core::raft::entry::LogPosition;
-use coterie_core::types::{Key, KeyspaceId, LogIndex, NodeId, Term};
+use coterie_core::types::{Key, KeyspaceId, LogIndex, NodeId, Revision, Term};
 use coterie_net::transport::{SendError, Transport};
 use tokio::sync::oneshot;
 
@@ -64,6 +65,28 @@ pub(crate) enum ReadTarget {
     Range(Box<ListRange>),
 }
 
+impl ReadTarget {
+    /// Returns whether the read must wait for a prepared transaction. `ready_at` is the shard's
+    /// revision when it had applied the read index, and `time_ms` is the group's current time.
+    pub(crate) fn is_blocked_by(
+        &self,
+        table: &TransactionTable,
+        ready_at: Revision,
+        time_ms: u64,
+    ) -> bool {
+        match self {
+            ReadTarget::Key(key) => table.blocks_read(key, ready_at, time_ms),
+            ReadTarget::Range(range) => {
+                table.blocks_scan(|key| range.contains(key), ready_at, time_ms)
+            }
+        }
+    }
+}
+
+/// Maximum number of reads per group that wait for prepared transactions. They have their own limit,
+/// so that a transaction whose home shard is down does not block reads of other keys.
+const MAX_BLOCKED_READS: usize = 1024;
+
 /// Maximum number of pending reads per group. Further reads are rejected.
 const MAX_PENDING_READS: usize = 8192;
 
@@ -84,6 +107,8 @@ pub(crate) struct PendingRequests {
     reads: VecDeque<(u64, PendingRead)>,
     /// Reads that are waiting until the log has been applied up to their read index.
     awaiting_apply: VecDeque<(LogIndex, PendingRead)>,
+    /// Reads that wait for prepared transactions, with the revision at which they were first ready.
+    blocked: VecDeque<(Revision, PendingRead)>,
     next_token: u64,
 }
 
@@ -141,6 +166,35 @@ impl PendingRequests {
         lost.map(|read| (read.requester, Err(rejection))).collect()
     }
 
+    /// Holds a read until the transactions that block it are resolved. If too many reads wait,
+    /// returns the oldest one, which must be rejected.
+    pub(crate) fn block_read(
+        &mut self,
+        ready_at: Revision,
+        read: PendingRead,
+    ) -> Option<PendingRead> {
+        self.blocked.push_back((ready_at, read));
+        let is_full = self.blocked.len() > MAX_BLOCKED_READS;
+        pop_front_if(&mut self.blocked, |_| is_full).map(|(_, read)| read)
+    }
+
+    /// Removes and returns the reads that no transaction in `table` blocks any longer.
+    pub(crate) fn take_unblocked_reads(
+        &mut self,
+        table: Option<&TransactionTable>,
+        time_ms: u64,
+    ) -> Vec<PendingRead> {
+        let mut unblocked = Vec::new();
+        for (ready_at, read) in std::mem::take(&mut self.blocked) {
+            if !table.is_some_and(|table| read.target.is_blocked_by(table, ready_at, time_ms)) {
+                unblocked.push(read);
+            } else if !read.requester.has_stopped_waiting() {
+                self.blocked.push_back((ready_at, read));
+            }
+        }
+        unblocked
+    }
+
     /// Removes and returns the next read whose index has been applied.
     pub(crate) fn pop_ready_read(&mut self, applied: LogIndex) -> Option<PendingRead> {
         pop_front_if(&mut self.awaiting_apply, |index| index <= applied).map(|(_, read)| read)
@@ -192,9 +246,11 @@ impl PendingRequests {
 
     /// Fails all pending requests because the local replica is being removed.
     pub(crate) fn fail_all(&mut self) -> Vec<(Requester, GroupResult)> {
-        let PendingRequests { proposals, reads, awaiting_apply, .. } = std::mem::take(self);
+        let PendingRequests { proposals, reads, awaiting_apply, blocked, .. } =
+            std::mem::take(self);
         let reads = reads.into_iter().map(|(_, read)| read);
         let reads = reads.chain(awaiting_apply.into_iter().map(|(_, read)| read));
+        let reads = reads.chain(blocked.into_iter().map(|(_, read)| read));
         let reads = reads.map(|read| (read.requester, Err(ForwardRejection::NotReplica)));
         // Report an unknown outcome for proposals, because they are already in the log and the
         // other replicas may still commit them.
@@ -211,7 +267,7 @@ impl PendingRequests {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.proposals.len() + self.reads.len() + self.awaiting_apply.len()
+        self.proposals.len() + self.reads.len() + self.awaiting_apply.len() + self.blocked.len()
     }
 }
 

@@ -24,7 +24,7 @@ use coterie_storage::wal::WalRecord;
 use crate::raft::driver::RaftDriver;
 use crate::raft::group::{GroupReplica, ReplicaInitialState, raft_state_from_applied};
 use crate::raft::incoming::wal_records_to_drop_rows;
-use crate::raft::machine::GroupStateMachine;
+use crate::raft::machine::{GroupStateMachine, ShardTables};
 use crate::raft::open;
 use crate::raft::overlay::RowOverlay;
 use crate::raft::report::GroupStatus;
@@ -140,7 +140,7 @@ impl RaftDriver {
         init.overlay = RowOverlay::new(applied.revision);
         init.expiry_index = ExpiryIndex::default();
         let applied = AppliedState { digest: StateDigest::default(), ..applied };
-        init.machine = GroupStateMachine::new_strong(id, applied, Vec::new());
+        init.machine = GroupStateMachine::new_strong(id, applied, ShardTables::default());
         wal_records_to_drop_rows(id)
     }
 

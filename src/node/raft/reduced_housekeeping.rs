@@ -35,6 +35,7 @@ impl RaftDriver {
             is_active |= group.raft.leader().is_none() || group.needs_snapshot_to_apply();
             if group.raft.is_leader() {
                 let time_ms = group.time_after_advancing_to(now_ms);
+                is_active |= group.machine.pending_transactions().is_some();
                 is_active |= group.expiry_index.needs_scan(time_ms) || is_moving(group);
                 expiring
                     .extend(group.expiry_index.has_expired_entries(time_ms).then_some(group.id));

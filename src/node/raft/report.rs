@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coterie_core::raft::Role;
-use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId, Term};
+use coterie_core::types::{GroupId, LogIndex, NodeId, PartitionId, ReplicaId, Term};
 
 use crate::raft::timers::duration_to_ticks;
 
@@ -41,6 +41,10 @@ pub struct GroupStatus {
     pub waiting: usize,
     /// Whether the replica is installing a snapshot.
     pub installing: bool,
+    /// The number of prepared transactions, by the shard that decides them.
+    pub prepared_by_home: BTreeMap<PartitionId, u32>,
+    /// The number of committed transactions that each participant has yet to confirm.
+    pub committed_by_participant: BTreeMap<PartitionId, u32>,
 }
 
 impl GroupStatus {
@@ -73,15 +77,24 @@ pub(crate) struct GroupStats {
     pub(crate) needs_expiry_scan: Vec<GroupId>,
     /// The groups led by this node whose time is in the future.
     pub(crate) time_ahead: Vec<GroupId>,
+    /// Whether any group led by this node takes part in a transaction across shards.
+    pub(crate) has_transactions: bool,
 }
 
 impl GroupStats {
     /// Merges in the statistics of another driver.
     pub(super) fn merge(&mut self, other: &GroupStats) {
-        let GroupStats { leaderless_long, installing, leads_system, needs_expiry_scan, time_ahead } =
-            other;
+        let GroupStats {
+            leaderless_long,
+            installing,
+            leads_system,
+            needs_expiry_scan,
+            time_ahead,
+            has_transactions,
+        } = other;
         self.leaderless_long.extend(leaderless_long);
         self.leaderless_long.sort_unstable();
+        self.has_transactions |= has_transactions;
         self.installing += installing;
         self.leads_system |= leads_system;
         self.needs_expiry_scan.extend(needs_expiry_scan);

@@ -6,6 +6,7 @@ use coterie_core::message::{
     ForwardRejection, Message, ScanPage, SnapshotChunk, SnapshotRejection, SnapshotReply,
     TrafficClass,
 };
+use coterie_core::plant;
 use coterie_core::raft::entry::{LogPosition, LogStart};
 use coterie_core::types::{GroupId, KeyspaceId, LogIndex, NodeId, ReplicaId, Row};
 use coterie_storage::store::StoreError;
@@ -378,11 +379,17 @@ impl RaftDriver {
         }
     }
 
-    /// Returns the values of [`Row::keyspace`] that a group's user rows and sessions have.
+    /// Returns the values of [`Row::keyspace`] that a group's user rows, sessions and feed have.
     pub(super) fn keyspaces_of_group(&self, group: GroupId) -> VecDeque<KeyspaceId> {
-        match group {
-            GroupId::SYSTEM => VecDeque::new(),
-            _ => VecDeque::from([group.keyspace, KeyspaceId::SESSIONS]),
+        if group == GroupId::SYSTEM {
+            return VecDeque::new();
         }
+        let mut keyspaces = VecDeque::from([group.keyspace, KeyspaceId::SESSIONS]);
+        plant!(FeedNotInSnapshot, return keyspaces);
+        if self.host.group(group).is_some_and(|group| group.machine.applied_state().feed.is_enabled)
+        {
+            keyspaces.push_back(KeyspaceId::FEED);
+        }
+        keyspaces
     }
 }

@@ -1,6 +1,7 @@
 //! Starts the Raft groups of a node: those found in the WAL, or the system group of a new cluster.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use coterie_core::raft::RaftOptions;
 use coterie_core::system::{SystemRejection, SystemState};
@@ -56,6 +57,8 @@ pub(crate) fn start_groups(
         calls: Arc::clone(calls),
         topology: Arc::clone(topology),
         tasks: Arc::clone(tasks),
+        metrics: Arc::clone(&local.metrics),
+        transaction_fence: AtomicU64::default(),
     });
     let system = Arc::new(SystemClient::new(Arc::clone(&client)));
     let deps = RaftDriverDependencies {

@@ -1,20 +1,25 @@
 //! Coordinates requests in strong (Raft-replicated) keyspaces. Builds a command or a read, sends it
 //! to the shard's Raft group, and converts the group's response into the reply to the client.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::compatibility::ProtocolVersion;
 use coterie_core::consistency::Consistency;
 use coterie_core::group::WriteRejection;
-use coterie_core::group::command::Operation::{RaiseRevision, ResetTime, Write};
+use coterie_core::group::command::Operation::{DeleteRange, RaiseRevision, ResetTime, Write};
 use coterie_core::group::command::{Action, Command, SessionTag, TxnOp, TxnOps};
+use coterie_core::group::cross_shard::{
+    MAX_CROSS_SHARD_BYTES, MAX_CROSS_SHARD_KEYS, TransactionPlan,
+};
 use coterie_core::group::machine::MAX_TXN_RESULT_BYTES;
 use coterie_core::group::reply::{CommandReply as GroupReply, TxnOpResult};
 use coterie_core::group::stored::StoredValue;
 use coterie_core::kv::{
     Guarantee, Operation, Receipt, Reply, Request, RequestError, RequestOptions,
 };
+use coterie_core::listing::KeyRange;
 use coterie_core::message::{GroupRequest, GroupResponse, ListPage, ListRange, ReplicaRejection};
 use coterie_core::plant;
 use coterie_core::quorum::Outcome;
@@ -27,6 +32,7 @@ use crate::config::Limits;
 use crate::context::clock::Clock;
 use crate::context::health::NodeHealth;
 use crate::raft::client::{GroupCallResult, GroupClient, RequestBuilder};
+use crate::raft::transactions::{ConflictBackoff, TransactionCoordinator};
 
 /// Rejects operations that need disk space if this node's disk is full.
 ///
@@ -75,6 +81,19 @@ pub(crate) fn check_result_size(
     if size > max { Err(RequestError::TooLarge { limit, max, got: size }) } else { Ok(()) }
 }
 
+/// Rejects a transaction across shards that has too many distinct keys.
+fn check_cross_shard_key_count(operations: &[TxnOp]) -> Result<(), RequestError> {
+    let keys = operations.iter().map(|operation| &operation.key).collect::<BTreeSet<_>>().len();
+    if keys <= MAX_CROSS_SHARD_KEYS {
+        return Ok(());
+    }
+    let problem = format!(
+        "a transaction across shards may have at most {MAX_CROSS_SHARD_KEYS} keys, got {keys}; \
+         split it, or keep its keys in one shard with a common hash tag, as in \"cart:{{42}}:items\""
+    );
+    Err(RequestError::invalid_field("operations", problem))
+}
+
 /// The record of a key, and the point in the group's history at which it was read.
 struct RecordRead {
     record: Option<Record>,
@@ -84,7 +103,10 @@ struct RecordRead {
 
 /// A write that has been validated and is ready to be proposed.
 struct PreparedWrite {
+    /// The group of the first key.
     group: GroupId,
+    /// Whether other keys belong to other groups.
+    spans_shards: bool,
     command: Command,
     deadline: Moment,
     /// Whether the client sent exactly one operation. A request-level condition does not count.
@@ -94,7 +116,7 @@ struct PreparedWrite {
 
 /// Serves requests in one strong keyspace.
 pub(crate) struct StrongKeyspaceCoordinator<'a> {
-    pub(crate) client: &'a GroupClient,
+    pub(crate) client: &'a Arc<GroupClient>,
     pub(crate) clock: &'a Clock,
     pub(crate) limits: &'a Limits,
     /// The timeout for requests that do not specify one.
@@ -103,7 +125,7 @@ pub(crate) struct StrongKeyspaceCoordinator<'a> {
 }
 
 impl StrongKeyspaceCoordinator<'_> {
-    /// Serves a request for one key, or for several keys in the same shard.
+    /// Serves a request for one key, or a transaction on several keys.
     ///
     /// # Errors
     /// Any [`RequestError`]. The error's outcome indicates whether the request may have taken
@@ -118,7 +140,7 @@ impl StrongKeyspaceCoordinator<'_> {
             }
             Operation::Put { value, ttl } => (Action::Put(value), ttl),
             Operation::Delete => (Action::Delete, None),
-            Operation::Increment { by } => (Action::Add(by), None),
+            Operation::Increment { by, bounds } => (Action::increment(by, bounds), None),
             Operation::UpdateSet(update) => (Action::UpdateSet(update), None),
         };
         let ttl_ms = ttl.map(ttl_to_ms).transpose();
@@ -162,7 +184,16 @@ impl StrongKeyspaceCoordinator<'_> {
                 return Err(RequestError::invalid_field("condition", problem));
             }
         }
-        let group = self.group_for_keys(operations.iter().map(|operation| &operation.key))?;
+        let Some(first) = operations.first() else {
+            let problem = "a transaction needs at least one operation";
+            return Err(RequestError::invalid_field("operations", problem));
+        };
+        let group = self.group_for_key(&first.key);
+        let spans_shards = !is_single_key
+            && operations.iter().any(|operation| self.group_for_key(&operation.key) != group);
+        if spans_shards {
+            check_cross_shard_key_count(&operations)?;
+        }
         let mut command = self.build_write_command(operations, session);
         // Bind the session to the user, so that no other user can use it.
         match self.client.gateway.system_state_if_auth_enabled() {
@@ -174,20 +205,21 @@ impl StrongKeyspaceCoordinator<'_> {
             None => command.set_fingerprint(""),
         }
         let deadline = self.request_deadline(options);
-        Ok(PreparedWrite { group, command, deadline, is_single, is_single_key })
+        Ok(PreparedWrite { group, spans_shards, command, deadline, is_single, is_single_key })
     }
 
     /// Proposes a write, whose operations are applied atomically, and builds the reply.
     async fn write(&self, write: &PreparedWrite) -> Result<Reply, RequestError> {
-        let PreparedWrite { group, ref command, deadline, is_single, is_single_key } = *write;
-        let call_result = self.propose(group, command, deadline, command.session.is_some()).await?;
-        let (revision, results) = decode_write_result(|| self.group_name(group), &call_result)
-            .map_err(|error| match error {
-                RequestError::WrongValue { problem, .. } if is_single => {
-                    RequestError::WrongValue { operation_index: None, problem }
-                }
-                error => error,
-            })?;
+        let PreparedWrite { group, ref command, is_single, is_single_key, .. } = *write;
+        if write.spans_shards {
+            return Box::pin(self.write_across_shards(write)).await;
+        }
+        let (revision, results) = self.propose_write(write).await.map_err(|error| match error {
+            RequestError::WrongValue { problem, .. } if is_single => {
+                RequestError::WrongValue { operation_index: None, problem }
+            }
+            error => error,
+        })?;
         let Write(operations) = &command.operation else {
             unreachable!("invariant: a prepared write has a write command")
         };
@@ -197,6 +229,77 @@ impl StrongKeyspaceCoordinator<'_> {
             results.last().filter(|_| is_single_key).and_then(|result| result.expires_at);
         let receipt = self.build_receipt(group, version, Consistency::Linearizable);
         Ok(Reply { results, receipt: Receipt { expires_at, ..receipt }, ..Reply::default() })
+    }
+
+    /// Proposes a write to one shard. Proposes it again while a transaction locks one of its keys.
+    async fn propose_write(
+        &self,
+        write: &PreparedWrite,
+    ) -> Result<(Revision, Vec<TxnOpResult>), RequestError> {
+        let PreparedWrite { group, ref command, deadline, .. } = *write;
+        let mut backoff = None;
+        let mut in_doubt = false;
+        loop {
+            let result = self.propose(group, command, deadline, command.session.is_some()).await;
+            let mut result = result.map_err(|error| self.unknown_if(in_doubt, write, error))?;
+            in_doubt |= result.earlier_attempt_in_doubt;
+            result.earlier_attempt_in_doubt = in_doubt;
+            match decode_write_result(|| self.group_name(group), &result) {
+                Err(RequestError::Conflict) => {}
+                result => return result,
+            }
+            let backoff =
+                backoff.get_or_insert_with(|| ConflictBackoff::new(self.client, deadline));
+            if !Box::pin(backoff.wait()).await {
+                return Err(self.unknown_if(in_doubt, write, RequestError::Conflict));
+            }
+        }
+    }
+
+    /// Commits a transaction across shards, and builds the reply. Its receipt has no version,
+    /// because each shard assigns its own.
+    async fn write_across_shards(&self, write: &PreparedWrite) -> Result<Reply, RequestError> {
+        let PreparedWrite { group, ref command, deadline, .. } = *write;
+        let plan =
+            TransactionPlan::new(command.operation.ops(), |key| self.group_for_key(key).shard);
+        let mut coordinator =
+            TransactionCoordinator::new(self.client, self.clock, group, command, plan, deadline);
+        let results = match coordinator.run().await {
+            Ok(Ok(results)) => results,
+            // The session has cached any other rejection, so no earlier attempt can commit.
+            Ok(Err(rejection @ (WriteRejection::Session(_) | WriteRejection::Conflict))) => {
+                let error = to_request_error(rejection);
+                return Err(self.unknown_if(coordinator.is_in_doubt(), write, error));
+            }
+            Ok(Err(rejection)) => return Err(to_request_error(rejection)),
+            Err(error) if error.outcome() == Outcome::Unknown => return Err(error),
+            Err(error) => {
+                let error = self.dropped_keyspace_error(group).unwrap_or(error);
+                return Err(self.unknown_if(coordinator.is_in_doubt(), write, error));
+            }
+        };
+        let receipt = self.build_receipt(group, None, Consistency::Linearizable);
+        Ok(Reply { results, receipt, ..Reply::default() })
+    }
+
+    /// Returns `error`, which states that the write had no effect, unless an earlier attempt of the
+    /// write may have been applied.
+    fn unknown_if(
+        &self,
+        in_doubt: bool,
+        write: &PreparedWrite,
+        error: RequestError,
+    ) -> RequestError {
+        if !in_doubt || error.outcome() == Outcome::Unknown {
+            return error;
+        }
+        let reason = format!(
+            "the write may have been applied: shard {} did not respond to one attempt, and a \
+             retry failed with the code {}",
+            self.group_name(write.group),
+            error.code()
+        );
+        RequestError::Unfinished { reason }
     }
 
     /// Rejects operations that need a newer protocol version than the cluster has activated,
@@ -219,7 +322,7 @@ impl StrongKeyspaceCoordinator<'_> {
 
     async fn read(&self, key: &Key, options: &RequestOptions) -> Result<Reply, RequestError> {
         let consistency = self.requested_read_consistency(options)?;
-        let group = self.group_for_keys(std::iter::once(key))?;
+        let group = self.group_for_key(key);
         let deadline = self.request_deadline(options);
         let RecordRead { mut record, mut revision, .. } =
             self.read_record(group, key, consistency, deadline).await?;
@@ -361,7 +464,36 @@ impl StrongKeyspaceCoordinator<'_> {
         }
     }
 
-    /// Returns the current position in the Raft log of a shard.
+    /// Deletes the first batch of a shard's values in the range `keys` with one command. Returns the
+    /// number of deleted keys and, if the range has more values, the last key of the batch. With
+    /// `atomic`, nothing is deleted in that case.
+    pub(crate) async fn delete_range(
+        &self,
+        shard: PartitionId,
+        keys: KeyRange,
+        atomic: bool,
+        deadline: Moment,
+    ) -> Result<(u32, Option<Key>), RequestError> {
+        let group = GroupId::new(self.keyspace.id, shard);
+        let command = Command::new(DeleteRange { keys: Box::new(keys), atomic });
+        let mut backoff = ConflictBackoff::new(self.client, deadline);
+        loop {
+            // A duplicate of the command could delete keys that were written in between.
+            let result = self.propose(group, &command, deadline, false).await?;
+            if let GroupResponse::Proposed(reply) = &result.response
+                && let Ok(GroupReply::RangeDeleted { deleted, reached }) = GroupReply::decode(reply)
+            {
+                return Ok((deleted, reached));
+            }
+            match decode_write_result(|| self.group_name(group), &result) {
+                Err(RequestError::Conflict) if backoff.wait().await => {}
+                Err(error) => return Err(error),
+                Ok(_) => return Err(unknown_response_error(self.group_name(group))),
+            }
+        }
+    }
+
+    /// Returns the current position in the Raft log of a shard, and its revision at that position.
     ///
     /// The returned index divides the writes. A write that was acknowledged before this method was
     /// called has at most that index. A write that starts after this method has returned has a
@@ -370,14 +502,14 @@ impl StrongKeyspaceCoordinator<'_> {
         &self,
         shard: PartitionId,
         options: &RequestOptions,
-    ) -> Result<LogIndex, RequestError> {
+    ) -> Result<(LogIndex, Revision), RequestError> {
         let group = GroupId::new(self.keyspace.id, shard);
         let deadline = self.request_deadline(options);
-        // Read the empty key, which never has a value. Only the applied log index in the response
-        // is needed.
+        // Read the empty key, which never has a value. Only the position in the response is needed.
         let key = Key::default();
         let consistency = Consistency::Linearizable;
-        Ok(self.read_record(group, &key, consistency, deadline).await?.applied)
+        let read = self.read_record(group, &key, consistency, deadline).await?;
+        Ok((read.applied, read.revision))
     }
 
     /// Commits an empty command in a shard and returns its revision. Every write that starts
@@ -443,30 +575,8 @@ impl StrongKeyspaceCoordinator<'_> {
         self.client.env.now() + timeout.min(self.limits.max_request_timeout)
     }
 
-    /// Returns the group that serves all of `keys`. Fails if they span shards.
-    fn group_for_keys<'k>(
-        &self,
-        keys: impl Iterator<Item = &'k Key>,
-    ) -> Result<GroupId, RequestError> {
-        let mut group = None;
-        for key in keys {
-            let key_group = self.keyspace.group_for_key(key);
-            let key_group = key_group.expect("invariant: the keyspace is strong");
-            let first_group: GroupId = *group.get_or_insert(key_group);
-            if first_group != key_group {
-                let shard = key_group.shard.0;
-                let first_shard = first_group.shard.0;
-                let problem = format!(
-                    "all keys of a transaction must be in the same shard, but {key} is in shard \
-                     {shard} and the first key is in shard {first_shard}; give them a common hash \
-                     tag, as in \"cart:{{42}}:items\" and \"cart:{{42}}:total\", or create the \
-                     keyspace with --shards 1"
-                );
-                return Err(RequestError::Invalid { field: "key", problem });
-            }
-        }
-        let problem = "a transaction needs at least one operation";
-        group.ok_or_else(|| RequestError::invalid_field("operations", problem))
+    fn group_for_key(&self, key: &Key) -> GroupId {
+        self.keyspace.group_for_key(key).expect("invariant: the keyspace is strong")
     }
 
     fn build_receipt(
@@ -526,6 +636,7 @@ fn decode_write_result(
     let GroupResponse::Proposed(reply) = &call_result.response else { return Err(unknown()) };
     match GroupReply::decode(reply).map_err(|_| unknown())? {
         GroupReply::Written { revision, results } => Ok((revision, results.into_vec())),
+        GroupReply::RangeDeleted { .. } => Err(unknown()),
         // The group rejected the client's session, but an earlier attempt of this write may have
         // been applied before the session expired. The outcome is therefore unknown.
         GroupReply::Rejected(WriteRejection::Session(_))
@@ -534,6 +645,7 @@ fn decode_write_result(
             Err(unknown())
         }
         GroupReply::Rejected(rejection) => Err(to_request_error(rejection)),
+        GroupReply::CrossShard(_) => Err(unknown()),
     }
 }
 
@@ -557,10 +669,10 @@ fn to_request_error(rejection: WriteRejection) -> RequestError {
             RequestError::ConditionFailed { operation_index: op_index, current }
         }
         WriteRejection::ValueTooLarge { bytes, max_bytes, .. } => RequestError::TooLarge {
-            limit: if max_bytes == MAX_TXN_RESULT_BYTES {
-                "the transaction size limit"
-            } else {
-                "--max-value-size"
+            limit: match max_bytes {
+                MAX_TXN_RESULT_BYTES => "the transaction size limit",
+                MAX_CROSS_SHARD_BYTES => "the size limit of a transaction across shards",
+                _ => "--max-value-size",
             },
             max: usize::try_from(max_bytes).unwrap_or(usize::MAX),
             got: usize::try_from(bytes).unwrap_or(usize::MAX),
@@ -568,6 +680,7 @@ fn to_request_error(rejection: WriteRejection) -> RequestError {
         WriteRejection::WrongValue { op_index, problem } => {
             RequestError::WrongValue { operation_index: Some(op_index), problem }
         }
+        WriteRejection::Conflict => RequestError::Conflict,
         WriteRejection::Session(error) => RequestError::Session(error),
         WriteRejection::Malformed { .. } => RequestError::invalid_field("request", rejection),
     }

@@ -2,8 +2,9 @@
 //! groups.
 //!
 //! Each poll waits until a matching change is applied or the poll times out. The watcher then polls
-//! again. A group never waits for a slow watcher. If a watcher falls behind the retained change
-//! history, it is notified that the changes after its position are no longer available.
+//! again. A group never waits for a slow watcher. If a watcher falls behind the in-memory
+//! history, its poll is served from the group's change feed. Without a feed, the watcher is notified
+//! that the changes after its position are no longer available.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +15,7 @@ use coterie_core::watch::history::HistoryLimits;
 use coterie_core::watch::history::WatchHistory;
 use coterie_core::watch::{WatchPage, WatchPoll, WatchTarget};
 
+use crate::raft::feed_read::FeedRead;
 use crate::raft::group::GroupReplica;
 use crate::raft::pending::{GroupResult, Requester};
 use crate::raft::timers::duration_to_ticks;
@@ -31,6 +33,19 @@ pub(crate) struct WatchPolls {
     queues: BTreeMap<GroupId, PollQueue>,
     /// The number of waiting polls across all groups.
     pub(super) waiting: usize,
+    /// The polls that [`WatchPolls::on_entries_applied`] has left to the group's change feed. The
+    /// caller must take them before it steps another group.
+    pub(super) feed_reads: Vec<FeedRead>,
+}
+
+/// The properties of a replica that determine how it serves polls.
+#[derive(Clone, Copy, Debug)]
+struct ReplicaCondition {
+    /// Whether the replica receives newly committed entries.
+    is_live: bool,
+    /// Whether the replica is waiting for a snapshot, which may bring a change feed.
+    is_installing: bool,
+    has_feed: bool,
 }
 
 /// The polls that wait on one group.
@@ -57,7 +72,8 @@ struct WaitingPoll {
 
 impl WatchPolls {
     pub(crate) fn new(limits: HistoryLimits) -> WatchPolls {
-        WatchPolls { history: WatchHistory::new(limits), queues: BTreeMap::new(), waiting: 0 }
+        let history = WatchHistory::new(limits);
+        WatchPolls { history, queues: BTreeMap::new(), waiting: 0, feed_reads: Vec::new() }
     }
 
     /// Queues a watch poll, which is checked in the group's next step. Returns a rejection if too
@@ -86,9 +102,8 @@ impl WatchPolls {
     /// group applies more entries.
     pub(crate) fn sync_history_before_apply(&mut self, group: &GroupReplica) {
         if group.id != GroupId::SYSTEM {
-            let applied = group.machine.applied_state().position.index;
-            let last_change = || group.raft.log().last_command_index(applied);
-            self.history.track_group(group.id, applied, last_change);
+            let applied = group.machine.applied_state();
+            self.history.track_group(group.id, applied.position.index, || applied.feed.last_change);
         }
     }
 
@@ -110,15 +125,19 @@ impl WatchPolls {
         // A replica that has no leader or is installing a snapshot does not receive new commits. It
         // must reject polls instead of reporting "no changes", because the rest of the group may
         // still be committing changes.
-        let is_live = group.raft.leader().is_some() && !group.installing;
-        self.resolve_polls(group.id, is_live, now)
+        let condition = ReplicaCondition {
+            is_live: group.raft.leader().is_some() && !group.installing,
+            is_installing: group.installing,
+            has_feed: group.machine.applied_state().feed.is_enabled,
+        };
+        self.resolve_polls(group.id, condition, now)
     }
 
     /// Checks the waiting polls of a group, and returns the responses to those that complete.
     fn resolve_polls(
         &mut self,
         group: GroupId,
-        is_live: bool,
+        condition: ReplicaCondition,
         now: u64,
     ) -> Vec<(Requester, GroupResult)> {
         let through = self.history.last_applied_index(group);
@@ -126,7 +145,7 @@ impl WatchPolls {
         // Skip checking each poll if no entry has been applied since the last check and no poll has
         // timed out.
         let is_unchanged = queue.checked_through.is_some() && queue.checked_through == through;
-        if is_unchanged && is_live && now < queue.deadline {
+        if is_unchanged && condition.is_live && now < queue.deadline {
             return Vec::new();
         }
         let mut responses = Vec::new();
@@ -134,7 +153,14 @@ impl WatchPolls {
         for poll in std::mem::take(&mut queue.polls) {
             self.waiting -= 1;
             let page = self.history.changes_after(group, poll.after, &poll.watched, poll.max_bytes);
-            match decide_poll_action(page, poll.deadline <= now, is_live) {
+            match decide_poll_action(page, poll.deadline <= now, condition) {
+                PollAction::ReadFeed { history_start } => self.feed_reads.push(FeedRead {
+                    selection: poll.watched.selection,
+                    after: poll.after,
+                    history_start,
+                    max_bytes: poll.max_bytes,
+                    requester: poll.requester,
+                }),
                 PollAction::Respond(response) => responses.push((poll.requester, response)),
                 PollAction::Wait { through } if !poll.requester.has_stopped_waiting() => {
                     still_waiting.push(WaitingPoll { after: through, ..poll });
@@ -166,20 +192,31 @@ impl WatchPolls {
     }
 }
 
-/// Whether a watch poll gets a response now or keeps waiting.
+/// Whether a watch poll gets a response now, keeps waiting, or needs the change feed.
 #[derive(Debug, PartialEq, Eq)]
 enum PollAction {
     Respond(GroupResult),
     Wait { through: LogIndex },
+    ReadFeed { history_start: LogIndex },
 }
 
-/// Decides whether a poll gets a response or keeps waiting.
+/// Decides how to serve a poll.
 ///
 /// `page` holds the changes since the poll's position, or is `None` if this node has no change
-/// history for the group. `is_live` is whether this replica is still receiving newly committed
-/// entries.
-fn decide_poll_action(page: Option<WatchPage>, timed_out: bool, is_live: bool) -> PollAction {
+/// history for the group.
+fn decide_poll_action(
+    page: Option<WatchPage>,
+    timed_out: bool,
+    condition: ReplicaCondition,
+) -> PollAction {
+    let ReplicaCondition { is_live, is_installing, has_feed } = condition;
     match page {
+        Some(WatchPage::Gone { .. }) if is_installing => {
+            PollAction::Respond(Err(ForwardRejection::NotLeader { leader: None }))
+        }
+        Some(WatchPage::Gone { oldest }) if has_feed => {
+            PollAction::ReadFeed { history_start: oldest }
+        }
         None => PollAction::Respond(Err(ForwardRejection::NotReplica)),
         Some(WatchPage::Changed { entries, through }) if entries.is_empty() => {
             match (is_live, timed_out) {
@@ -210,6 +247,10 @@ mod tests {
     use super::*;
 
     const GROUP: GroupId = GroupId::for_test(1);
+
+    fn without_feed(is_live: bool) -> ReplicaCondition {
+        ReplicaCondition { is_live, is_installing: false, has_feed: false }
+    }
 
     /// Test fixture: the watch polls and change history of a group that has applied ten entries.
     struct WatchFixture {
@@ -248,7 +289,7 @@ mod tests {
 
         /// Checks the waiting polls at tick `now` and returns the responses to those that complete.
         fn responses_at(&mut self, is_live: bool, now: u64) -> Vec<GroupResult> {
-            let responses = self.watches.resolve_polls(GROUP, is_live, now);
+            let responses = self.watches.resolve_polls(GROUP, without_feed(is_live), now);
             responses.into_iter().map(|(_, response)| response).collect()
         }
     }
@@ -336,8 +377,14 @@ mod tests {
             (None, false, true, reject(ForwardRejection::NotReplica)),
         ];
         for (page, timed_out, is_live, expected) in cases {
-            let action = decide_poll_action(page.cloned(), timed_out, is_live);
+            let action = decide_poll_action(page.cloned(), timed_out, without_feed(is_live));
             assert_eq!(action, expected, "{page:?} {timed_out} {is_live}");
         }
+        let with_feed = ReplicaCondition { has_feed: true, ..without_feed(false) };
+        let action = decide_poll_action(Some(history_gap.clone()), false, with_feed);
+        assert_eq!(action, PollAction::ReadFeed { history_start: through });
+        let installing = ReplicaCondition { is_installing: true, ..with_feed };
+        let action = decide_poll_action(Some(history_gap), false, installing);
+        assert_eq!(action, reject(ForwardRejection::NotLeader { leader: None }));
     }
 }

@@ -101,10 +101,11 @@ pub(crate) fn has_state_rows(group: GroupId, store: &Store) -> Result<bool, Stor
 
 /// Returns every location at which a replica of the group stores rows, with the install marker's
 /// last.
-pub(crate) fn all_locations(group: GroupId) -> [KeyspacePartition; 4] {
+pub(crate) fn all_locations(group: GroupId) -> [KeyspacePartition; 5] {
     [
         group.data_location(),
         group.sessions_location(),
+        group.feed_location(),
         group.state_location(),
         group.marker_location(),
     ]

@@ -241,15 +241,13 @@ impl OwnershipCheckedReplica {
     /// Checks that this node can serve a list request. The node must serve reads for the partition.
     /// If it has lost data, it must also have finished copying its rows back from other replicas.
     pub(crate) fn check_can_serve_list(&self, list: &List) -> Result<(), RejectReason> {
-        let List { keyspace, partition, epoch, .. } = *list;
+        let List { keyspace, epoch, .. } = *list;
         self.topology.with_current(|topology| {
             topology.check_keyspace_accessible(keyspace)?;
-            topology.check_can_serve_request(
-                self.local_id,
-                AccessKind::Read,
-                (keyspace, partition),
-                epoch,
-            )
+            list.partitions.iter().try_for_each(|partition| {
+                let location = (keyspace, *partition);
+                topology.check_can_serve_request(self.local_id, AccessKind::Read, location, epoch)
+            })
         })?;
         match self.replica.has_all_data() {
             true => Ok(()),

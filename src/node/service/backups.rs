@@ -12,6 +12,7 @@
 //! Failures are reported as [`RequestError::Unfinished`], whose message states what failed and why.
 
 mod coordinator;
+mod cut;
 mod error;
 mod restore;
 pub mod schedules;
@@ -242,7 +243,14 @@ impl BackupCoordinator<'_> {
             .into_iter()
             .map(|part_request| self.back_up_partition(files, part_request));
         let parts = self.run_concurrently(jobs.collect()).await?;
-        let manifest = self.build_manifest(started, parts.into_iter().flatten().collect()).await?;
+        let mut parts: Vec<BackupPart> = parts.into_iter().flatten().collect();
+        for BackupKeyspace { keyspace, .. } in &started.keyspaces {
+            let cut = cut::extend_to_consistent_cut(self, &name, keyspace, &mut parts).await;
+            if cut.is_err() && !self.is_keyspace_dropped(keyspace.id).await? {
+                return cut;
+            }
+        }
+        let manifest = self.build_manifest(started, parts).await?;
         self.store_document(
             object_name(&name, USERS_FILE),
             &users::snapshot_users_and_roles(state),

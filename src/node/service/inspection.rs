@@ -19,11 +19,10 @@ use coterie_core::message::{
     ForwardRejection, GroupRequest, GroupResponse, Message, Read, ReadMode, RecordOrVersion,
     ReplicaReadResult, ReplicaRejection, TrafficClass,
 };
-use coterie_core::ring::{tagged_token_of, token_of};
+use coterie_core::ring::token_of;
 use coterie_core::system::keyspace::{Keyspace, Mode};
 use coterie_core::types::{GroupId, Key, KeyspaceId, NodeId, PartitionId, Token};
 use futures_util::future::join_all;
-use serde::Serialize;
 
 use crate::dispatcher::ClusterComponents;
 use crate::raft::client::GroupRoute;
@@ -38,10 +37,10 @@ use crate::telemetry::OperationKind;
 use crate::topology::WriteRings;
 
 /// The token, partition and preference list of a key.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug)]
 pub struct KeyOwners {
-    /// The key, formatted as text for display.
-    pub key: String,
+    /// The key.
+    pub key: Key,
     /// The key's position on the hash ring.
     pub token: Token,
     /// The partition or shard that contains the key, or 0 if this node has not joined a cluster
@@ -56,7 +55,7 @@ pub struct KeyOwners {
 }
 
 /// One entry of a preference list.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PreferenceListEntryView {
     /// The ID of the cluster member that this entry describes.
     pub node_id: NodeId,
@@ -250,8 +249,8 @@ fn owners_in_strong_keyspace(
     let mut owners: Vec<(NodeId, &str)> = voters.map(|node| (*node, role(node))).collect();
     owners.sort_by_key(|(node, role)| (*role, *node));
     KeyOwners {
-        key: key.to_string(),
-        token: tagged_token_of(key),
+        key: key.clone(),
+        token: token_of(key),
         partition: group.shard,
         group: Some(format!("{}/{}", keyspace.name, group.shard.0)),
         owners: owner_views(attached, owners.into_iter()),
@@ -284,7 +283,7 @@ fn build_key_owners(
     partition: PartitionId,
     owners: Vec<PreferenceListEntryView>,
 ) -> KeyOwners {
-    KeyOwners { key: key.to_string(), token, partition, group: None, owners }
+    KeyOwners { key: key.clone(), token, partition, group: None, owners }
 }
 
 /// Returns the current owners of the key's partition in a quorum keyspace. While the partition

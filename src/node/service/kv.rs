@@ -93,8 +93,10 @@ impl KvService {
                 self.requests.strong_coordinator(attached, &keyspace).serve(request).await?
             }
         };
-        if let Some(value) = &reply.value {
-            self.requests.charge_read_bytes(id, value.len());
+        let previous = reply.results.iter().filter_map(|result| result.previous.as_ref());
+        let read_bytes: usize = reply.value.iter().chain(previous).map(|value| value.len()).sum();
+        if read_bytes > 0 {
+            self.requests.charge_read_bytes(id, read_bytes);
         }
         Ok(reply)
     }

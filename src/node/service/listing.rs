@@ -1,24 +1,28 @@
-//! Lists keys, one page at a time.
+//! Lists or counts the keys of a range, one page at a time.
 //!
-//! A list request scans the partitions in order of their IDs. Each partition is read from a quorum
-//! of its replicas. The partitions of a strong keyspace are its shards, each of which is read from
-//! its Raft group.
+//! In a quorum keyspace, the partitions of the range are read together from a quorum of their
+//! replicas. In a strong keyspace, each shard of the range is read from its Raft group, and the
+//! shards' rows are merged here.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use coterie_core::access::RequiredAccess;
 use coterie_core::kv::{RequestError, RequestOptions};
-use coterie_core::listing::page_builder::{PageBuilder, PageRow, PartitionRowsRequest};
+use coterie_core::listing::cursor::CursorScope;
+use coterie_core::listing::page_builder::PageBuilder;
 use coterie_core::listing::{
-    DEFAULT_LIST_ROWS, ListPosition, MAX_LIST_PAGE_BYTES, MAX_LIST_ROWS, cursor,
+    DEFAULT_LIST_ROWS, Direction, KeyRange, MAX_LIST_PAGE_BYTES, MAX_LIST_ROWS,
 };
-use coterie_core::message::ListRange;
-use coterie_core::types::{Expiry, Key, KeyspaceId, MergeStrategy, Moment, Record, Version};
+use coterie_core::message::{ListRange, Page};
+use coterie_core::types::{
+    Epoch, Expiry, Key, KeyspaceId, MergeStrategy, Moment, PartitionId, Record, Version,
+};
 use coterie_core::version::dvv::Siblings;
 use coterie_core::version::merging::CrdtContent;
 use futures_util::future::join_all;
+use tokio::sync::SemaphorePermit;
 
 use crate::context::tasks::NodeTasks;
 use crate::dispatcher::ClusterComponents;
@@ -30,17 +34,71 @@ use crate::service::cluster::ClusterService;
 use crate::service::requests::{RequestService, ResolvedKeyspace, operation_cost};
 use crate::telemetry;
 
-/// A request to list the keys of a keyspace.
+/// The maximum number of shards that one listing reads concurrently.
+const MAX_CONCURRENT_SHARDS: usize = 32;
+
+/// The keys that a client selects: those that satisfy all three bounds. An empty bound is absent.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyBounds {
+    /// The prefix of the keys.
+    pub prefix: Bytes,
+    /// The lowest key, inclusive.
+    pub start: Bytes,
+    /// The key at which the range ends, exclusive.
+    pub end: Bytes,
+}
+
+impl KeyBounds {
+    /// Returns the bounds that select the keys with a prefix.
+    pub fn with_prefix(prefix: Bytes) -> KeyBounds {
+        KeyBounds { prefix, ..KeyBounds::default() }
+    }
+
+    pub(super) fn to_range(&self) -> KeyRange {
+        let end = (!self.end.is_empty()).then(|| Key::new(&self.end));
+        let between = KeyRange { start: Key::new(&self.start), end };
+        KeyRange::with_prefix(&self.prefix).intersection(&between)
+    }
+
+    /// Returns the prefix on which the caller needs permissions.
+    pub(super) fn common_prefix(&self) -> Key {
+        let keys = self.to_range();
+        Key::new(if keys.is_empty() { &self.prefix } else { keys.common_prefix() })
+    }
+
+    /// Rejects bounds that are larger than a key, or in the wrong order.
+    fn check(&self, requests: &RequestService) -> Result<(), RequestError> {
+        let KeyBounds { prefix, start, end } = self;
+        let mut bounds = [prefix, start, end].into_iter().filter(|bound| !bound.is_empty());
+        bounds.try_for_each(|bound| requests.check_key_size(bound))?;
+        if !end.is_empty() && start > end {
+            let problem = format!(
+                "\"{}\" is above end \"{}\"; start is the lower bound, even in reverse",
+                start.escape_ascii(),
+                end.escape_ascii()
+            );
+            return Err(RequestError::invalid_field("start", problem));
+        }
+        Ok(())
+    }
+}
+
+/// A request to list or count the keys of a range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ListRequest {
-    /// Lists only keys with this prefix. Empty for all keys.
-    pub prefix: Bytes,
-    /// Maximum number of rows, from 1 to 1000. Defaults to 100.
+    /// The keys to list.
+    pub bounds: KeyBounds,
+    /// Whether to list the keys in descending order.
+    pub reverse: bool,
+    /// Maximum number of rows, from 1 to 1000. Defaults to 100. With `count_only`, the number at
+    /// which counting stops, which has no default and no maximum.
     pub limit: Option<u32>,
     /// The cursor returned with the previous page, or `None` for the first page.
     pub cursor: Option<String>,
     /// Whether to omit the values.
     pub keys_only: bool,
+    /// Whether to count the keys instead of returning them.
+    pub count_only: bool,
 }
 
 /// One page of a list response.
@@ -49,8 +107,10 @@ pub struct ListRequest {
 /// can therefore be short or even empty although more rows follow.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyPage {
-    /// The keys that have a value, ordered by partition and then by key.
+    /// The keys that have a value, in the requested order. Empty if only a count was requested.
     pub rows: Vec<ListedRow>,
+    /// The number of keys in the page, whether or not they are in `rows`.
+    pub count: u64,
     /// The cursor for the next page, or `None` if this is the last page.
     pub cursor: Option<String>,
 }
@@ -73,28 +133,27 @@ pub struct ListedRow {
     pub is_set: bool,
 }
 
-impl PageRow for ListedRow {
-    fn key(&self) -> &Key {
-        &self.key
-    }
-
-    fn cost_bytes(&self) -> usize {
+impl ListedRow {
+    /// Returns the size of the row in a response, without its key.
+    fn size_bytes(&self) -> usize {
         const ROW_OVERHEAD_BYTES: usize = 64;
-        self.key.0.len() + self.value.as_ref().map_or(0, Bytes::len) + ROW_OVERHEAD_BYTES
+        self.value.as_ref().map_or(0, Bytes::len) + ROW_OVERHEAD_BYTES
     }
 }
 
-/// The result of scanning one partition: the rows that were found, and the last key that was
-/// scanned. The key is `None` if the scan reached the end of the partition.
-type PartitionPage = Result<(Vec<ListedRow>, Option<Key>), RequestError>;
-
-/// The parameters shared by all partition scans of one page.
-struct ListScanContext<'r> {
-    attached: &'r ClusterComponents,
-    target: &'r ResolvedKeyspace,
-    request: &'r ListRequest,
-    options: &'r RequestOptions,
-    deadline: Moment,
+/// An authorized request for a range of keys.
+pub(super) struct RangeContext<'r> {
+    pub(super) attached: &'r ClusterComponents,
+    pub(super) target: ResolvedKeyspace,
+    pub(super) options: RequestOptions,
+    /// The partitions or shards that can hold keys of the range.
+    pub(super) partitions: Vec<PartitionId>,
+    /// The time after which the request starts no further reads or writes, and returns a cursor.
+    pub(super) soft_deadline: Moment,
+    pub(super) deadline: Moment,
+    /// Pins the ring epoch until the request completes.
+    _epoch: Arc<Epoch>,
+    _permit: SemaphorePermit<'r>,
 }
 
 /// Lists the keys of a keyspace.
@@ -127,9 +186,9 @@ impl ListingService {
     /// Returns one page of the keys that have a value.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] for a bad `limit`, `prefix` or `cursor`. A failure to read a
-    /// partition is returned only if no partition has been read yet for this page. Otherwise, the
-    /// page just ends early.
+    /// [`RequestError::Invalid`] for bad bounds, or a bad `limit` or `cursor`. A failure to read a
+    /// partition is returned only if the page could not advance at all. Otherwise, the page just
+    /// ends early.
     pub async fn list_keys(
         &self,
         request: ListRequest,
@@ -140,7 +199,7 @@ impl ListingService {
         let keyspace = options.keyspace.clone();
         let audit_event =
             self.audit.start_audit_event(operation, DataAccess::READ, &options, || {
-                vec![Key::new(&request.prefix)]
+                vec![request.bounds.common_prefix()]
             });
         let outcome = match self.requests.start_span(operation, &options) {
             None => self.list_page(&request, options, started).await,
@@ -151,153 +210,184 @@ impl ListingService {
         self.requests.record_finished_request(operation, keyspace, started, audit_event, outcome)
     }
 
-    /// Validates a list request and scans partitions to build one page of the response.
+    /// Validates a list request and builds one page of the response.
     async fn list_page(
         &self,
         request: &ListRequest,
-        mut options: RequestOptions,
+        options: RequestOptions,
         started: Moment,
     ) -> Result<KeyPage, RequestError> {
-        let attached = self.cluster.require_cluster_components()?;
-        let limit = check_row_limit(request.limit)?;
-        if !request.prefix.is_empty() {
-            self.requests.check_key_size(&request.prefix)?;
+        let limit = check_row_limit(request)?;
+        let context =
+            self.admit_request(&request.bounds, DataAccess::READ, options, started).await?;
+        let keyspace = context.target.keyspace_id();
+        let direction = if request.reverse { Direction::Reverse } else { Direction::Forward };
+        let keys = request.bounds.to_range();
+        let scope = CursorScope { keyspace, keys: &keys, direction };
+        let unread = scope.decode(request.cursor.as_deref());
+        let mut unread = unread.map_err(|error| RequestError::invalid_field("cursor", error))?;
+        let mut response = KeyPage::default();
+        // A count continues over many pages, because its response does not grow.
+        loop {
+            let range = ListRange {
+                keys: unread.clone(),
+                direction,
+                max_rows: (limit - response.count).min(MAX_LIST_ROWS.into()) as u32,
+                max_bytes: MAX_LIST_PAGE_BYTES,
+                keys_only: request.keys_only || request.count_only,
+            };
+            let page = match self.read_page(&context, range).await {
+                Ok(page) => page,
+                Err(_) if response.cursor.is_some() => return Ok(response),
+                Err(error) => return Err(error),
+            };
+            let bytes = page.rows.iter().map(|(key, row)| key.0.len() + row.size_bytes());
+            self.requests.charge_read_bytes(keyspace, bytes.sum());
+            response.count += page.rows.len() as u64;
+            if !request.count_only {
+                response.rows = page.rows.into_iter().map(|(_, row)| row).collect();
+            }
+            let Some(reached) = page.reached else {
+                return Ok(KeyPage { cursor: None, ..response });
+            };
+            unread = unread.after(&reached, direction);
+            response.cursor = Some(scope.encode(&unread));
+            let is_late = self.local.env.now() >= context.soft_deadline;
+            if !request.count_only || response.count == limit || is_late {
+                return Ok(response);
+            }
         }
+    }
+
+    /// Validates and authorizes a request for a range, and applies admission control to it.
+    pub(super) async fn admit_request(
+        &self,
+        bounds: &KeyBounds,
+        access: DataAccess,
+        mut options: RequestOptions,
+        started: Moment,
+    ) -> Result<RangeContext<'_>, RequestError> {
+        let attached = self.cluster.require_cluster_components()?;
+        bounds.check(&self.requests)?;
         // `resolve_keyspace` deducts the time that it waits from `options.timeout`. Restore the
         // original timeout afterward: the deadline below is measured from `started`, so the wait
         // would otherwise be deducted twice.
         let original_timeout = options.timeout;
-        let (target, _epoch) = self.requests.resolve_keyspace(attached, &mut options).await?;
+        let (target, epoch) = self.requests.resolve_keyspace(attached, &mut options).await?;
         options.timeout = original_timeout;
-        let name = options.keyspace_name();
-        let mode = target.mode();
-        if let Some(feature) = options.guarantee.find_unsupported_option(mode) {
-            return Err(RequestError::feature_not_available(
-                feature,
-                name,
-                target.keyspace_id().merge_strategy(),
-            ));
-        }
         let keyspace = target.keyspace_id();
-        let required =
-            RequiredAccess::Keys { keyspace, prefix: &request.prefix, reads: true, writes: false };
+        if let Some(feature) = options.guarantee.find_unsupported_option(target.mode()) {
+            let name = options.keyspace_name();
+            let merge = keyspace.merge_strategy();
+            return Err(RequestError::feature_not_available(feature, name, merge));
+        }
+        let prefix = bounds.common_prefix();
+        let DataAccess { reads, writes } = access;
+        let required = RequiredAccess::Keys { keyspace, prefix: prefix.as_bytes(), reads, writes };
         self.access.authorize(options.caller.as_deref(), required)?;
-        let _permit = attached.lists.acquire_list_permit()?;
-        let partitions = target.partitioning(attached).partition_count();
-        let start = match &request.cursor {
-            None => ListPosition::start_of_listing(),
-            Some(cursor) => cursor::decode_cursor(cursor, keyspace, &request.prefix, partitions)
-                .map_err(|error| RequestError::invalid_field("cursor", error))?,
-        };
-        let prefix = Key::new(&request.prefix);
-        self.requests.charge_request_to_rate_limits(
-            keyspace,
-            operation_cost(&prefix, 0),
-            &options,
-        )?;
+        let permit = attached.lists.acquire_list_permit()?;
+        let cost = operation_cost(&prefix, 0);
+        self.requests.charge_request_to_rate_limits(keyspace, cost, &options)?;
         let timeout = attached.coordinator.request_timeout(options.timeout);
-        let context = ListScanContext {
+        Ok(RangeContext {
             attached,
-            target: &target,
-            request,
-            options: &options,
+            partitions: target.partitioning(attached).partitions_for_range(&bounds.to_range()),
+            target,
+            options,
+            soft_deadline: started + timeout / 2,
             deadline: started + timeout,
-        };
-        let walk = PageBuilder::new(start, partitions, limit, MAX_LIST_PAGE_BYTES);
-        let (rows, next) = self.scan_partitions(walk, &context, started + timeout / 2).await?;
-        self.requests.charge_read_bytes(keyspace, rows.iter().map(PageRow::cost_bytes).sum());
-        let cursor = next.map(|next| cursor::encode_cursor(keyspace, &request.prefix, &next));
-        Ok(KeyPage { rows, cursor })
+            _epoch: epoch,
+            _permit: permit,
+        })
     }
 
-    /// Scans partitions until the page is full. Returns the rows and the position at which the next
-    /// page starts.
+    /// Returns the first page of the keys in `range` that have a value.
     ///
-    /// Once at least one partition has been read, the page ends early, without an error, if
-    /// `soft_deadline` passes or a partition cannot be read.
-    async fn scan_partitions(
+    /// Once every partition has been read, the page ends early, without an error, if the soft
+    /// deadline passes or a further read fails.
+    pub(super) async fn read_page(
         &self,
-        mut walk: PageBuilder<ListedRow>,
-        context: &ListScanContext<'_>,
-        soft_deadline: Moment,
-    ) -> Result<(Vec<ListedRow>, Option<ListPosition>), RequestError> {
-        let mut made_progress = false;
+        context: &RangeContext<'_>,
+        range: ListRange,
+    ) -> Result<Page<ListedRow>, RequestError> {
+        let sources: Vec<&[PartitionId]> = match context.target {
+            ResolvedKeyspace::Quorum(_) => vec![&context.partitions],
+            ResolvedKeyspace::Strong(_) => context.partitions.chunks(1).collect(),
+        };
+        let mut builder = PageBuilder::new(range, sources.len(), ListedRow::size_bytes);
+        let mut pending: VecDeque<usize> = (0..sources.len()).collect();
         loop {
-            let scans = walk.next_requests();
-            if scans.is_empty() || (made_progress && self.local.env.now() >= soft_deadline) {
-                return Ok(walk.finish());
+            let mut reads = Vec::new();
+            while reads.len() < MAX_CONCURRENT_SHARDS
+                && let Some(source) = pending.pop_front()
+            {
+                let Some(read) = builder.next_read(source) else { continue };
+                let partitions = sources[source];
+                reads.push(
+                    async move { (source, self.read_source(context, partitions, read).await) },
+                );
             }
-            // Scan several partitions concurrently, but add their rows to the page in partition
-            // order. If a partition still has rows left, discard the results of the partitions
-            // after it, so that the page has no gaps.
-            let pages = scans.into_iter().map(|scans| self.scan_partition_page(context, scans));
-            let mut is_exhausted = true;
-            for page in join_all(pages).await {
-                let (rows, last_key) = match page {
-                    Ok(page) => page,
-                    Err(_) if made_progress => return Ok(walk.finish()),
-                    Err(error) => return Err(error),
-                };
-                made_progress = true;
-                is_exhausted = walk.add_rows(rows, last_key);
-                if !is_exhausted {
-                    break;
+            let is_late = self.local.env.now() >= context.soft_deadline;
+            if reads.is_empty() || (is_late && builder.can_finish()) {
+                return Ok(builder.finish());
+            }
+            let mut failure = None;
+            for (source, page) in join_all(reads).await {
+                match page {
+                    Ok(page) => builder.add_page(source, page),
+                    Err(error) => failure = failure.or(Some(error)),
                 }
+                pending.push_back(source);
             }
-            if is_exhausted {
-                walk.double_concurrency();
+            if let Some(error) = failure {
+                return if builder.can_finish() { Ok(builder.finish()) } else { Err(error) };
             }
         }
     }
 
-    async fn scan_partition_page(
+    /// Reads one page from a set of partitions of a quorum keyspace, or from one shard. The page
+    /// has only the keys that have a value.
+    async fn read_source(
         &self,
-        context: &ListScanContext<'_>,
-        scan: PartitionRowsRequest,
-    ) -> PartitionPage {
-        let PartitionRowsRequest {
-            position: ListPosition { partition, after },
-            max_rows,
-            max_bytes,
-        } = scan;
-        let prefix = context.request.prefix.clone();
-        let keys_only = context.request.keys_only;
+        context: &RangeContext<'_>,
+        partitions: &[PartitionId],
+        mut range: ListRange,
+    ) -> Result<Page<ListedRow>, RequestError> {
+        let RangeContext { attached, ref options, deadline, .. } = *context;
+        let keys_only = range.keys_only;
         let merge = context.target.keyspace_id().merge_strategy();
         // In a CRDT keyspace, whether a key still exists is known only after merging the values
         // from its replicas. Values are therefore fetched even for a keys-only request.
-        let range_keys_only = keys_only && !merge.is_crdt();
-        let range = ListRange { prefix, after, max_rows, max_bytes, keys_only: range_keys_only };
-        let (rows, last_key, sets, wall_ms) = match context.target {
+        range.keys_only &= !merge.is_crdt();
+        let (rows, reached, sets, wall_ms) = match &context.target {
             ResolvedKeyspace::Quorum(keyspace) => {
-                let lists = &context.attached.lists;
-                let merged = context
-                    .attached
+                let lists = &attached.lists;
+                let merged = attached
                     .coordinator
-                    .list(lists, *keyspace, partition, range, context.options, context.deadline)
+                    .list(lists, *keyspace, partitions, range, options, deadline)
                     .await?;
                 self.repair_stale_keys(context, *keyspace, merged.stale);
                 (merged.rows, merged.complete_up_to, Vec::new(), self.local.clock.expiry_check_ms())
             }
             ResolvedKeyspace::Strong(keyspace) => {
-                let strong = self.requests.strong_coordinator(context.attached, keyspace);
-                let page = strong.list(partition, range, context.options, context.deadline);
-                let (page, sets) = page.await?;
+                let strong = self.requests.strong_coordinator(attached, keyspace);
+                let (page, sets) = strong.list(partitions[0], range, options, deadline).await?;
                 // The Raft group has already omitted expired values. Use 0 as the current time, so
                 // that `to_listed_row` treats no row as expired.
                 (page.rows, page.reached, sets, 0)
             }
         };
-        let row = |(key, record)| {
-            let row = to_listed_row(key, record, merge, keys_only, wall_ms)?;
-            Some(ListedRow { is_set: sets.binary_search(&row.key).is_ok(), ..row })
+        let row = |(key, record): (Key, Record)| {
+            let row = to_listed_row(key.clone(), record, merge, keys_only, wall_ms)?;
+            Some((key, ListedRow { is_set: sets.binary_search(&row.key).is_ok(), ..row }))
         };
-        Ok((rows.into_iter().filter_map(row).collect(), last_key))
+        Ok(Page { rows: rows.into_iter().filter_map(row).collect(), reached })
     }
 
     /// Starts a background read repair for the keys on which replicas disagreed.
     fn repair_stale_keys(
         &self,
-        context: &ListScanContext<'_>,
+        context: &RangeContext<'_>,
         keyspace: KeyspaceId,
         stale: BTreeSet<Key>,
     ) {
@@ -336,10 +426,12 @@ fn to_listed_row(
     Some(ListedRow { key, value, version, expires_at, siblings, is_set: false })
 }
 
-fn check_row_limit(limit: Option<u32>) -> Result<u32, RequestError> {
-    match limit {
-        None => Ok(DEFAULT_LIST_ROWS),
-        Some(limit) if (1..=MAX_LIST_ROWS).contains(&limit) => Ok(limit),
+/// Returns the maximum number of keys that the request lists or counts.
+fn check_row_limit(request: &ListRequest) -> Result<u64, RequestError> {
+    match request.limit {
+        None if request.count_only => Ok(u64::MAX),
+        None => Ok(DEFAULT_LIST_ROWS.into()),
+        Some(limit @ 1..) if request.count_only || limit <= MAX_LIST_ROWS => Ok(limit.into()),
         Some(limit) => {
             let problem = format!("must be between 1 and {MAX_LIST_ROWS}, got {limit}");
             Err(RequestError::invalid_field("limit", problem))
@@ -355,11 +447,11 @@ mod tests {
 
     #[test]
     fn row_limit_must_be_between_1_and_1000() {
-        assert_eq!(check_row_limit(None), Ok(100));
-        assert_eq!(check_row_limit(Some(1000)), Ok(1000));
+        let check = |limit| check_row_limit(&ListRequest { limit, ..ListRequest::default() });
+        assert_eq!(check(None), Ok(100));
+        assert_eq!(check(Some(1000)), Ok(1000));
         for limit in [0, 1001] {
-            let error =
-                check_row_limit(Some(limit)).expect_err("the limit is out of range").to_string();
+            let error = check(Some(limit)).expect_err("the limit is out of range").to_string();
             assert_eq!(error, format!("limit: must be between 1 and 1000, got {limit}"));
         }
     }

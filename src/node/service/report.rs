@@ -26,6 +26,7 @@ use coterie_proto::v1::{
     EngineReport, EventsResponse, HotKey, KeyspaceReport, NodeReport, Overview, OverviewRequest,
     Partition, Quorums, RingResponse, RingSummary,
 };
+use coterie_proto::{KeyFields, select_key};
 use parking_lot::Mutex;
 
 use self::collect::ReportScope;
@@ -140,7 +141,7 @@ impl ReportService {
             let target = attached.and_then(|attached| find_keyspace(attached, &hot.keyspace));
             target.is_ok_and(|target| {
                 let keyspace = target.keyspace_id();
-                let prefix = hot.key.as_bytes();
+                let prefix = select_key(&hot.key, &hot.key_bytes);
                 let required =
                     RequiredAccess::Keys { keyspace, prefix, reads: true, writes: false };
                 self.sources.access.authorize(caller, required).is_ok()
@@ -317,8 +318,8 @@ impl ReportService {
             report.into_iter().filter_map(|(keyspace, key, requests_per_second, share)| {
                 let share_percent = (share * 100.0).round() as u32;
                 let keyspace = name_of(keyspace)?;
-                let key = key.to_string();
-                Some(HotKey { keyspace, key, requests_per_second, share_percent })
+                let KeyFields { key, key_bytes } = KeyFields::new(key.as_bytes());
+                Some(HotKey { keyspace, key, key_bytes, requests_per_second, share_percent })
             });
         hot_keys.collect()
     }

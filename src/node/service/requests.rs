@@ -241,7 +241,7 @@ impl RequestService {
         attached: &'a ClusterComponents,
         keyspace: &'a Keyspace,
     ) -> StrongKeyspaceCoordinator<'a> {
-        let client = &*attached.groups.client;
+        let client = &attached.groups.client;
         let clock = &*self.local.clock;
         let limits = &self.config.limits;
         StrongKeyspaceCoordinator {

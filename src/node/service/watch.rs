@@ -7,6 +7,12 @@
 //! has consumed the previous response. A slow client therefore blocks no other client, and the node
 //! buffers at most one page of changes per shard for it. [`coterie_core::watch`] defines the
 //! requests and chooses the replica.
+//!
+//! A watch with an initial snapshot has three phases. It reads the snapshot, then delivers the
+//! changes that were made during the read, and then reports that the snapshot is complete and
+//! continues like any other watch.
+
+mod shard_reader;
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -18,19 +24,23 @@ use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::message::{GroupRequest, GroupResponse};
 use coterie_core::system::SystemState;
+use coterie_core::system::keyspace::Keyspace;
 use coterie_core::types::{GroupId, Key, KeyspaceId, LogIndex, Moment, PartitionId};
 use coterie_core::watch::selector::{ReplicaSelector, WatchAction};
-use coterie_core::watch::token::{self, WatchOrigin, WatchPositions};
+use coterie_core::watch::token::{
+    self, ResumePoint, SnapshotProgress, WatchOrigin, WatchPositions,
+};
 use coterie_core::watch::{
     KeySelection, WATCH_WAIT, WatchEntry, WatchPage, WatchPoll, WatchTarget,
 };
 use futures_util::future::FutureExt;
-use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use self::shard_reader::ShardReader;
+pub use self::shard_reader::SnapshotRow;
 use crate::config::live::Live;
-use crate::dispatcher::ClusterComponents;
 use crate::raft::client::{GroupClient, GroupRoute};
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
@@ -47,9 +57,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// size.
 const TARGET_MESSAGE_BYTES: usize = 1 << 20;
 
-/// Number of shards whose current Raft log position is fetched concurrently when a watch starts
-/// without a resume token.
-const START_CONCURRENCY: usize = 64;
+/// How long a poll waits for changes while the watch catches up after its snapshot. Even an empty
+/// response advances the position, which may complete the snapshot.
+const CATCH_UP_WAIT: Duration = Duration::from_millis(50);
 
 /// How long past the long-poll timeout to wait before a replica is considered unreachable.
 const RESPONSE_GRACE: Duration = Duration::from_secs(2);
@@ -72,6 +82,8 @@ pub struct WatchRequest {
     pub selection: KeySelection,
     /// A resume token from an earlier watch, or `None` to watch from now on.
     pub from: Option<String>,
+    /// Whether to deliver the current values first. Ignored if there is a resume token.
+    pub snapshot: bool,
 }
 
 /// A message in a watch stream.
@@ -88,10 +100,14 @@ pub struct WatchMessage {
 pub enum WatchUpdate {
     /// One or more keys changed.
     Changes(Vec<LogEntryChanges>),
+    /// A page of the initial snapshot.
+    Snapshot(Vec<SnapshotRow>),
+    /// The snapshot and the changes so far add up to the complete, current data.
+    SnapshotComplete,
     /// No watched key changed. The message only updates the client's resume token.
     Progress,
-    /// The changes after the watch's position are not available. The client must list the keys and
-    /// start a new watch. This is the last message.
+    /// The changes after the watch's position are not available. The client must start a new watch
+    /// with a snapshot. This is the last message.
     Lost(WatchLoss),
     /// The watch ended with an error. This is the last message.
     Ended(RequestError),
@@ -220,10 +236,15 @@ impl Drop for WatchPermit {
 /// An open watch. Call [`Watch::next`] for each message, and drop the watch to cancel it.
 pub struct Watch {
     context: Arc<WatchContext>,
-    positions: WatchPositions,
+    reader: ShardReader,
+    point: ResumePoint,
+    /// The positions of the shards after the last page of the snapshot was read. The snapshot is
+    /// complete once the watch has reached them. Empty until they are known.
+    snapshot_end: WatchPositions,
     /// The client's resume token, if it has another origin. The watch returns it unchanged, so that
     /// a client that resumes again is also notified of the loss.
     foreign_token: Option<String>,
+    /// One poll for each shard. Empty until the snapshot has been read.
     polls: FuturesUnordered<PollFuture>,
     /// The update that ends the watch. It is held back until the changes that were collected before
     /// it have been sent to the client.
@@ -341,23 +362,26 @@ impl WatchService {
         let user =
             requires_auth.then(|| self.access.caller_name(options.caller.as_deref())).flatten();
         let permit = self.registry.acquire_permit(user)?;
-        let positions = match &request.from {
+        let mut reader = ShardReader {
+            cluster: Arc::clone(&self.cluster),
+            requests: Arc::clone(&self.requests),
+            keyspace: Keyspace::clone(&keyspace),
+            options,
+        };
+        let point = match &request.from {
             Some(text) => token::decode(text, &context.watched, origin, partitioning)
                 .map_err(|error| RequestError::invalid_field("from", error))?,
-            None => {
-                Some(self.fetch_start_positions(attached, &context, partitions, &options).await?)
-            }
+            None => Some(fetch_start_point(&reader, partitions, request.snapshot).await?),
         };
-        let foreign_token = request.from.filter(|_| positions.is_none());
-        let positions = positions.unwrap_or_default();
-        let context = Arc::new(context);
-        let first = |(partition, position): (&PartitionId, &LogIndex)| {
-            poll_partition(Arc::clone(&context), *partition, *position, ReplicaSelector::default())
-        };
+        // The client's timeout applies only to opening the watch.
+        reader.options.timeout = None;
+        let foreign_token = request.from.filter(|_| point.is_none());
         Ok(Watch {
-            polls: positions.iter().map(first).collect(),
-            context: Arc::clone(&context),
-            positions,
+            context: Arc::new(context),
+            reader,
+            point: point.unwrap_or_default(),
+            snapshot_end: WatchPositions::new(),
+            polls: FuturesUnordered::new(),
             final_update: foreign_token
                 .is_some()
                 .then_some(WatchUpdate::Lost(WatchLoss::OtherOrigin)),
@@ -370,41 +394,34 @@ impl WatchService {
             _permit: permit,
         })
     }
+}
 
-    /// Reads the current Raft log position of each shard, which is where a new watch starts.
-    /// Every write acknowledged so far is at or before that position.
-    async fn fetch_start_positions(
-        &self,
-        attached: &ClusterComponents,
-        context: &WatchContext,
-        partitions: Vec<PartitionId>,
-        options: &RequestOptions,
-    ) -> Result<WatchPositions, RequestError> {
-        let state = attached.groups.gateway.durable_system_state();
-        let keyspace = state.as_ref().and_then(|state| state.keyspace(context.watched.keyspace));
-        let not_found = || RequestError::UnknownKeyspace { name: context.keyspace_name.clone() };
-        let keyspace = keyspace.ok_or_else(not_found)?;
-        let strong = self.requests.strong_coordinator(attached, keyspace);
-        let position = async |partition| {
-            let position = strong.current_log_position(partition, options).await?;
-            Ok::<_, RequestError>((partition, position))
-        };
-        let requests = stream::iter(partitions).map(position);
-        requests.buffer_unordered(START_CONCURRENCY).try_collect().await
-    }
+/// Returns the state of a watch that starts at the current position of each shard.
+async fn fetch_start_point(
+    reader: &ShardReader,
+    shards: Vec<PartitionId>,
+    has_snapshot: bool,
+) -> Result<ResumePoint, RequestError> {
+    let current = reader.current_positions(shards).await?;
+    let positions = current.iter().map(|(shard, (index, _))| (*shard, *index)).collect();
+    let snapshot = has_snapshot.then(|| SnapshotProgress {
+        pending: current.iter().map(|(shard, (_, revision))| (*shard, *revision)).collect(),
+        after: None,
+    });
+    Ok(ResumePoint { positions, snapshot })
 }
 
 impl Watch {
     /// Returns the resume token for the current position.
     pub fn resume_token(&self) -> String {
-        let encode = || token::encode(&self.context.watched, self.context.origin, &self.positions);
+        let encode = || token::encode(&self.context.watched, self.context.origin, &self.point);
         self.foreign_token.clone().unwrap_or_else(encode)
     }
 
     /// Returns, for each shard, the last log index that the watch has delivered or skipped as
     /// irrelevant.
     pub fn positions(&self) -> &WatchPositions {
-        &self.positions
+        &self.point.positions
     }
 
     /// Returns the next message, or `None` after the last one. A message arrives at least every ten
@@ -417,7 +434,11 @@ impl Watch {
         let update = match (self.final_update.take(), disabled_reason) {
             (Some(last), _) => last,
             (None, Some(reason)) => WatchUpdate::Ended(RequestError::NotServing { reason }),
-            (None, None) => self.wait_for_update().await,
+            (None, None) => match self.read_snapshot().await {
+                Ok(Some(update)) => update,
+                Ok(None) => self.wait_for_update().await,
+                Err(error) => WatchUpdate::Ended(error),
+            },
         };
         self.is_finished = matches!(update, WatchUpdate::Lost(_) | WatchUpdate::Ended(_));
         match &update {
@@ -425,18 +446,78 @@ impl Watch {
                 let events = changes.iter().map(|changes| changes.entry.events.len() as u64);
                 self.local.metrics.watch_events.inc_by(events.sum());
             }
+            WatchUpdate::Snapshot(rows) => {
+                self.local.metrics.watch_events.inc_by(rows.len() as u64);
+            }
             WatchUpdate::Lost(_) => {
                 self.local.metrics.watches_lost.inc();
             }
-            WatchUpdate::Progress | WatchUpdate::Ended(_) => {}
+            WatchUpdate::SnapshotComplete | WatchUpdate::Progress | WatchUpdate::Ended(_) => {}
         }
         self.last_message_at = self.local.env.now();
         Some(WatchMessage { update, token: self.resume_token() })
     }
 
+    /// Returns the next update of the initial snapshot, or `None` if there is nothing left to read.
+    async fn read_snapshot(&mut self) -> Result<Option<WatchUpdate>, RequestError> {
+        let env = &self.local.env;
+        let progress_deadline = self.last_message_at + PROGRESS_INTERVAL;
+        let Some(progress) = &mut self.point.snapshot else { return Ok(None) };
+        while !progress.pending.is_empty() {
+            if *self.closing.borrow() {
+                return Err(RequestError::not_serving(DRAINED_REASON));
+            }
+            self.context.check_keyspace_and_permission(&self.local)?;
+            if self.context.has_restore_started() {
+                return Ok(Some(WatchUpdate::Lost(WatchLoss::OtherOrigin)));
+            }
+            if env.now() >= progress_deadline {
+                return Ok(Some(WatchUpdate::Progress));
+            }
+            match self.reader.read_snapshot_page(&self.context.watched.selection, progress).await {
+                Ok(rows) if rows.is_empty() => {}
+                Ok(rows) => return Ok(Some(WatchUpdate::Snapshot(rows))),
+                Err(RequestError::RateLimited { .. }) => {
+                    env.sleep_until(env.now() + RETRY_BACKOFF).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        if self.snapshot_end.is_empty() {
+            let shards = self.point.positions.keys().copied().collect();
+            let current = self.reader.current_positions(shards).await?;
+            self.snapshot_end = current.into_iter().map(|(shard, (end, _))| (shard, end)).collect();
+        }
+        Ok(None)
+    }
+
+    /// Returns whether the watch has not yet delivered all changes that were made in a shard while
+    /// its snapshot was being read.
+    fn is_catching_up(&self, shard: PartitionId) -> bool {
+        self.point.positions.get(&shard) < self.snapshot_end.get(&shard)
+    }
+
+    /// Starts a poll for the changes after the watch's position in a shard.
+    fn start_poll(&self, shard: PartitionId, source: ReplicaSelector) {
+        let after = self.point.positions.get(&shard).copied().unwrap_or_default();
+        let wait = if self.is_catching_up(shard) { CATCH_UP_WAIT } else { WATCH_WAIT };
+        self.polls.push(poll_partition(Arc::clone(&self.context), shard, after, wait, source));
+    }
+
     async fn wait_for_update(&mut self) -> WatchUpdate {
+        if self.polls.is_empty() {
+            for shard in self.point.positions.keys() {
+                self.start_poll(*shard, ReplicaSelector::default());
+            }
+        }
         let progress_deadline = self.last_message_at + PROGRESS_INTERVAL;
         loop {
+            if self.point.snapshot.is_some()
+                && !self.snapshot_end.keys().any(|shard| self.is_catching_up(*shard))
+            {
+                self.point.snapshot = None;
+                return WatchUpdate::SnapshotComplete;
+            }
             let polled = tokio::select! { biased;
                 // End the watch when the node is drained. `wait_for` also returns, with an error,
                 // if the node has been dropped, which ends the watch too.
@@ -477,7 +558,7 @@ impl Watch {
         let mut bytes = 0;
         let mut polled = Some(first);
         while let Some(PollResult { partition, source, outcome }) = polled.take() {
-            let position = self.positions.get(&partition).copied().unwrap_or_default();
+            let position = self.point.positions.get(&partition).copied().unwrap_or_default();
             let (entries, through) = match outcome {
                 Ok(page) => page,
                 Err(oldest) => {
@@ -486,8 +567,8 @@ impl Watch {
                     return changes;
                 }
             };
-            self.positions.insert(partition, through);
-            self.polls.push(poll_partition(Arc::clone(&self.context), partition, through, source));
+            self.point.positions.insert(partition, through);
+            self.start_poll(partition, source);
             bytes += entries.iter().map(WatchEntry::estimated_size_bytes).sum::<usize>();
             changes.extend(entries.into_iter().map(|entry| LogEntryChanges { partition, entry }));
             if bytes < TARGET_MESSAGE_BYTES {
@@ -550,10 +631,10 @@ impl WatchContext {
         })
     }
 
-    fn build_poll_request(&self, after: LogIndex) -> GroupRequest {
+    fn build_poll_request(&self, after: LogIndex, wait: Duration) -> GroupRequest {
         let target = self.watched.clone();
         let max_bytes = self.page_bytes;
-        GroupRequest::Watch(Box::new(WatchPoll { target, after, max_bytes, wait: WATCH_WAIT }))
+        GroupRequest::Watch(Box::new(WatchPoll { target, after, max_bytes, wait }))
     }
 }
 
@@ -569,6 +650,7 @@ fn poll_partition(
     context: Arc<WatchContext>,
     partition: PartitionId,
     after: LogIndex,
+    wait: Duration,
     mut source: ReplicaSelector,
 ) -> PollFuture {
     Box::pin(async move {
@@ -586,12 +668,12 @@ fn poll_partition(
                     continue;
                 }
             };
-            let deadline = client.env.now() + WATCH_WAIT + RESPONSE_GRACE;
+            let deadline = client.env.now() + wait + RESPONSE_GRACE;
             match client
                 .send_once(
                     GroupRoute { node, relay: false },
                     group,
-                    context.build_poll_request(after),
+                    context.build_poll_request(after, wait),
                     deadline,
                 )
                 .await

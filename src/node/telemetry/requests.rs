@@ -46,13 +46,15 @@ pub(crate) enum OperationKind {
     Inspect,
     Put,
     Delete,
+    /// One batch of a range delete.
+    DeleteRange,
     Increment,
     UpdateSet,
     Transact,
 }
 
 /// The operation names, in the order of [`OperationKind`]: reads first, then writes.
-const OPERATIONS: [&str; 10] = [
+const OPERATIONS: [&str; 11] = [
     "get",
     "exists",
     "list",
@@ -60,6 +62,7 @@ const OPERATIONS: [&str; 10] = [
     "inspect",
     "put",
     "delete",
+    "delete_range",
     "increment",
     "update_set",
     "transact",

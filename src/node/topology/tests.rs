@@ -1,6 +1,7 @@
 //! Tests of placement for keyspaces with different replication settings.
 
 use coterie_core::quorum::level::Level;
+use coterie_core::system::feed::FeedOptions;
 use coterie_core::system::keyspace::ReplicationOptions;
 use coterie_core::system::limits::LimitOptions;
 use coterie_core::system::replication::PreviousReplication;
@@ -41,6 +42,7 @@ pub(crate) fn create_keyspace_command(
         replication: requested,
         limits,
         shards: None,
+        feed: FeedOptions::default(),
     }
 }
 
@@ -117,7 +119,7 @@ fn altered_replication_applies_to_the_next_topology() {
     let alter = |name: &str, replication| {
         let name = name.to_owned();
         let limits = LimitOptions::default();
-        SystemCommand::AlterKeyspace { name, replication, limits }
+        SystemCommand::AlterKeyspace { name, replication, limits, feed: FeedOptions::default() }
     };
     let keyspaces = state_after_commands(vec![
         create_keyspace_command("a", Mode::Quorum, Some(new_replication_options(3, 2, 2))),
@@ -141,6 +143,7 @@ fn each_ring_keeps_its_quorums_during_replication_factor_change() {
         name,
         replication: new_replication_options(5, 2, 4),
         limits,
+        feed: FeedOptions::default(),
     };
     cluster.apply(alter).unwrap();
     let command =

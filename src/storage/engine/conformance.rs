@@ -6,6 +6,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 
 use bytes::Bytes;
+use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::Page;
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 use rand::rngs::StdRng;
@@ -47,6 +48,7 @@ macro_rules! conformance_tests {
             scans_stay_within_their_partition_and_keyspace
             pages_have_no_gaps_or_overlaps
             page_has_at_least_one_row
+            random_ranges_match_model
             delete_partition_is_incremental_and_isolated
             recreated_keyspace_is_empty
             checkpoint_survives_crash
@@ -237,6 +239,54 @@ pub(crate) fn pages_have_no_gaps_or_overlaps<H: Harness>() {
     assert_eq!(key_strings(&page.rows), ["key-050", "key-051"]);
     let page = harness.engine().scan((A, FIRST), Some(&Key::from("key-099")), 2).unwrap();
     assert_eq!((page.rows.len(), page.reached), (0, None));
+}
+
+pub(crate) fn random_ranges_match_model<H: Harness>() {
+    let seed = RandomState::new().hash_one(0);
+    let mut rng = StdRng::seed_from_u64(seed);
+    let random_key = |rng: &mut StdRng| {
+        let length = rng.random_range(0..8);
+        let byte = |_| [0, 1, 0xff, 0xff][rng.random_range(0..4_usize)];
+        Key::new(&(0..length).map(byte).collect::<Vec<u8>>())
+    };
+    let harness = start_with_keyspaces::<H>(&[A]);
+    let engine = harness.engine();
+    let partitions = [FIRST, PartitionId(1), LAST];
+    let mut model = BTreeMap::new();
+    // A checkpoint follows only the first batch, so that scans merge older and newer changes.
+    for lsn in 1..=2 {
+        let mut batch = Vec::new();
+        for number in 0..900_usize {
+            let partition = partitions[number % 3];
+            let key = random_key(&mut rng);
+            let value = rng.random_bool(0.7).then(|| Bytes::from(format!("{lsn}:{number}")));
+            model.insert((partition, key.clone()), value.clone());
+            batch.push(RowChange { keyspace: A, partition, key, value });
+        }
+        engine.apply(&batch, Lsn(lsn)).unwrap();
+        if lsn == 1 {
+            engine.checkpoint().unwrap();
+        }
+    }
+    for number in 0..120_usize {
+        let partition = partitions[number % 3];
+        let direction = [Direction::Forward, Direction::Reverse][number % 2];
+        let start = random_key(&mut rng);
+        let range = KeyRange { start, end: rng.random_bool(0.7).then(|| random_key(&mut rng)) };
+        let in_range =
+            model.iter().filter(|((at, key), _)| *at == partition && range.contains(key));
+        let live = in_range.filter_map(|((_, key), value)| Some((key.clone(), value.clone()?)));
+        let expected: Vec<_> = direction.iterate(live).collect();
+        let mut scanned = Vec::new();
+        let mut unread = Some(range.clone());
+        while let Some(keys) = unread {
+            let max_rows = rng.random_range(1..40);
+            let page = engine.scan_range((A, partition), &keys, direction, max_rows).unwrap();
+            scanned.extend(page.rows);
+            unread = page.reached.map(|reached| keys.after(&reached, direction));
+        }
+        assert_eq!(scanned, expected, "seed {seed}: {direction:?} {range:?} in {partition:?}");
+    }
 }
 
 pub(crate) fn page_has_at_least_one_row<H: Harness>() {

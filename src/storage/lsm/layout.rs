@@ -13,8 +13,9 @@
 //! code) when it is created. Rows whose prefix belongs to no keyspace are garbage, so dropping a
 //! keyspace only needs to remove one key.
 
-use std::ops::{Bound, Range};
+use std::ops::Range;
 
+use coterie_core::listing::KeyRange;
 use coterie_core::types::{KeyspaceId, PartitionId};
 
 /// The key prefix under which the rows of one keyspace are stored.
@@ -54,20 +55,16 @@ pub(super) fn key_range_for_prefixes(areas: &Range<KeyspacePrefix>) -> Range<[u8
     areas.start.to_be_bytes()..areas.end.to_be_bytes()
 }
 
-/// Returns the LSM key range of the rows in `partition` whose user keys are greater than `after`,
-/// or of all its rows if `after` is `None`.
-pub(super) fn partition_key_range_after(
+/// Returns the LSM key range of the rows in `partition` whose user keys are in `keys`.
+pub(super) fn row_key_range(
     area: KeyspacePrefix,
     partition: PartitionId,
-    after: Option<&[u8]>,
-) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
-    let start = match after {
-        Some(after) => Bound::Excluded(row_key(area, partition, after)),
-        None => Bound::Included(row_key(area, partition, b"")),
+    keys: &KeyRange,
+) -> Range<Vec<u8>> {
+    let end = match (&keys.end, partition.0.checked_add(1)) {
+        (Some(end), _) => row_key(area, partition, end.as_bytes()),
+        (None, Some(next)) => row_key(area, PartitionId(next), b""),
+        (None, None) => (area + 1).to_be_bytes().to_vec(),
     };
-    let end = match partition.0.checked_add(1) {
-        Some(next) => row_key(area, PartitionId(next), b""),
-        None => (area + 1).to_be_bytes().to_vec(),
-    };
-    (start, Bound::Excluded(end))
+    row_key(area, partition, keys.start.as_bytes())..end
 }

@@ -25,6 +25,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
+use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::Page;
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn};
 use lsm_tree::{AbstractTree, Guard as _, SeqNo};
@@ -117,14 +118,18 @@ impl LsmEngine {
         &self,
         area: KeyspacePrefix,
         location: KeyspacePartition,
-        after: Option<&Key>,
+        keys: &KeyRange,
+        direction: Direction,
         max_rows: usize,
         map_value: impl Fn(&[u8]) -> T,
     ) -> Result<Page<T>, EngineError> {
-        let keys = layout::partition_key_range_after(area, location.1, after.map(Key::as_bytes));
         let mut page = Page { rows: Vec::<(Key, T)>::new(), reached: None };
+        if keys.is_empty() {
+            return Ok(page);
+        }
+        let keys = layout::row_key_range(area, location.1, keys);
         let mut bytes = 0;
-        for row in self.tree.lsm.range(keys, LATEST_SEQNO, None) {
+        for row in direction.iterate(self.tree.lsm.range(keys, LATEST_SEQNO, None)) {
             let (key, value) = row.into_inner().with_operation_context("scanning a partition")?;
             if page.rows.len() >= max_rows.max(1) || bytes >= MAX_PAGE_BYTES {
                 page.reached = page.rows.last().map(|(key, _)| key.clone());
@@ -223,14 +228,16 @@ impl Engine for LsmEngine {
         self.tree.guard.are_reads_slow() && !self.keyspace_prefix(location.0).is_none_or(is_cached)
     }
 
-    fn scan(
+    fn scan_range(
         &self,
         location: KeyspacePartition,
-        after: Option<&Key>,
+        keys: &KeyRange,
+        direction: Direction,
         max_rows: usize,
     ) -> Result<Page<Bytes>, EngineError> {
         let Some(area) = self.keyspace_prefix(location.0) else { return Ok(Page::default()) };
-        let scan = || self.read_page(area, location, after, max_rows, Bytes::copy_from_slice);
+        let scan =
+            || self.read_page(area, location, keys, direction, max_rows, Bytes::copy_from_slice);
         self.tree.guard.run_read_operation("scanning a partition", scan)
     }
 
@@ -246,7 +253,9 @@ impl Engine for LsmEngine {
                 .take()
                 .filter(|(cursor_location, _)| *cursor_location == location)
                 .map(|(_, key)| key);
-            let page = self.read_page(area, location, after.as_ref(), max_rows, |_| ())?;
+            let keys = KeyRange::above(after.as_ref());
+            let page =
+                self.read_page(area, location, &keys, Direction::Forward, max_rows, |_| ())?;
             for (key, ()) in &page.rows {
                 self.tree.put(&layout::row_key(area, location.1, key.as_bytes()), None)?;
             }

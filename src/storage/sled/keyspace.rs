@@ -12,8 +12,9 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use ::sled::{IVec, Tree};
 use bytes::{Bytes, BytesMut};
+use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::Page;
-use coterie_core::types::{Key, PartitionId};
+use coterie_core::types::PartitionId;
 
 use super::layout::{self, CHUNK_BYTES, ChunkManifest, MAX_INLINE_BYTES, StoredValue};
 use crate::engine::guard::ErrorContext;
@@ -95,12 +96,16 @@ impl KeyspaceTrees {
     pub(super) fn scan(
         &self,
         partition: PartitionId,
-        after: Option<&Key>,
+        keys: &KeyRange,
+        direction: Direction,
         max_rows: usize,
     ) -> Result<Page<Bytes>, EngineError> {
         let mut page = Page::default();
+        if keys.is_empty() {
+            return Ok(page);
+        }
         let mut bytes = 0;
-        for row in self.rows.range(layout::partition_key_range(partition, after)) {
+        for row in direction.iterate(self.rows.range(layout::row_key_range(partition, keys))) {
             if page.rows.len() >= max_rows.max(1) || bytes >= MAX_PAGE_BYTES {
                 page.reached = page.rows.last().map(|(key, _)| key.clone());
                 return Ok(page);
@@ -128,16 +133,13 @@ impl KeyspaceTrees {
         partition: PartitionId,
         max_rows: usize,
     ) -> Result<bool, EngineError> {
-        for row in
-            self.rows.range(layout::partition_key_range(partition, None)).keys().take(max_rows)
-        {
+        for row in self.rows.range(layout::partition_key_range(partition)).keys().take(max_rows) {
             self.replace_row(&row.with_operation_context("scanning a partition")?, None, None)?;
         }
         if !self.is_partition_empty(&self.rows, partition)? {
             return Ok(false);
         }
-        for chunk in
-            self.chunks.range(layout::partition_key_range(partition, None)).keys().take(max_rows)
+        for chunk in self.chunks.range(layout::partition_key_range(partition)).keys().take(max_rows)
         {
             let chunk = chunk.with_operation_context("scanning chunks")?;
             self.put_or_remove(&self.chunks, &chunk, None)
@@ -165,7 +167,7 @@ impl KeyspaceTrees {
     }
 
     fn is_partition_empty(&self, tree: &Tree, partition: PartitionId) -> Result<bool, EngineError> {
-        let first = tree.range(layout::partition_key_range(partition, None)).next().transpose();
+        let first = tree.range(layout::partition_key_range(partition)).next().transpose();
         Ok(first.with_operation_context("scanning a partition")?.is_none())
     }
 

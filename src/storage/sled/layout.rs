@@ -11,6 +11,7 @@ use std::ops::Bound;
 
 use ::sled::IVec;
 use bytes::Bytes;
+use coterie_core::listing::KeyRange;
 use coterie_core::types::{Key, KeyspaceId, PartitionId};
 use smallvec::SmallVec;
 
@@ -81,22 +82,25 @@ pub(super) fn user_key_from_row_key(row_key: &IVec) -> Key {
     Key::new(row_key.get(PARTITION_BYTES..).unwrap_or_default())
 }
 
-/// Returns the range of row keys in `partition` that come after the key `after`. If `after` is
-/// `None`, the range covers the whole partition.
+/// Returns the range of all row keys in `partition`.
 ///
 /// Large values are split into chunks that are stored in a second sled tree. Chunk keys have the
-/// same partition prefix, so the range of a whole partition also covers its chunks in that tree.
-pub(super) fn partition_key_range(
+/// same partition prefix, so the range also covers the partition's chunks in that tree.
+pub(super) fn partition_key_range(partition: PartitionId) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
+    row_key_range(partition, &KeyRange::default())
+}
+
+/// Returns the range of row keys in `partition` whose user keys are in `keys`.
+pub(super) fn row_key_range(
     partition: PartitionId,
-    after: Option<&Key>,
+    keys: &KeyRange,
 ) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
-    let from = match after {
-        Some(key) => Bound::Excluded(row_key(partition, key).into_vec()),
-        None => Bound::Included(partition.0.to_be_bytes().to_vec()),
+    let end = match &keys.end {
+        Some(end) => Some(row_key(partition, end).into_vec()),
+        None => partition.0.checked_add(1).map(|next| next.to_be_bytes().to_vec()),
     };
-    let next = partition.0.checked_add(1);
-    let to = next.map_or(Bound::Unbounded, |next| Bound::Excluded(next.to_be_bytes().to_vec()));
-    (from, to)
+    let start = row_key(partition, &keys.start).into_vec();
+    (Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded))
 }
 
 pub(super) fn chunk_prefix(row_key: &[u8]) -> Vec<u8> {
@@ -195,7 +199,7 @@ mod tests {
 
     #[test]
     fn key_range_of_last_partition_has_no_upper_bound() {
-        let (_, to) = partition_key_range(PartitionId(u16::MAX), None);
+        let (_, to) = partition_key_range(PartitionId(u16::MAX));
         assert_eq!(to, Bound::Unbounded);
     }
 }

@@ -36,6 +36,7 @@ use std::time::{Duration, Instant};
 
 use ::sled::{Db, Tree};
 use bytes::Bytes;
+use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::Page;
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn};
 use parking_lot::RwLock;
@@ -147,17 +148,19 @@ impl Engine for SledEngine {
         self.guard.is_dirty() || self.guard.are_reads_slow()
     }
 
-    fn scan(
+    fn scan_range(
         &self,
         location: KeyspacePartition,
-        after: Option<&Key>,
+        keys: &KeyRange,
+        direction: Direction,
         max_rows: usize,
     ) -> Result<Page<Bytes>, EngineError> {
         let keyspaces = self.keyspaces.read();
         let Some(trees) = keyspaces.get(&location.0) else { return Ok(Page::default()) };
         let _call = self.watchdog.track_call();
-        self.guard
-            .run_read_operation("scanning a partition", || trees.scan(location.1, after, max_rows))
+        self.guard.run_read_operation("scanning a partition", || {
+            trees.scan(location.1, keys, direction, max_rows)
+        })
     }
 
     fn delete_partition(

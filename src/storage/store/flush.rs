@@ -13,6 +13,7 @@
 
 use std::collections::BTreeSet;
 
+use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::types::{
     Incarnation, Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId, Record, Timestamp, Version,
 };
@@ -214,7 +215,8 @@ impl FlushCursor {
         while rows.len() < max_rows
             && let Some(&location) = self.locations.get(self.index)
         {
-            let page = frozen.scan_page(location, self.after.as_ref(), max_rows - rows.len());
+            let keys = KeyRange::above(self.after.as_ref());
+            let page = frozen.scan_page(location, &keys, Direction::Forward, max_rows - rows.len());
             for (key, record) in page.rows {
                 if bytes >= MAX_BATCH_BYTES {
                     return rows;

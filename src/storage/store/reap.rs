@@ -192,6 +192,32 @@ impl Store {
         })
     }
 
+    /// Deletes rows from the engine without a WAL record, so a crash may bring them back. Stops at
+    /// the first key that has a row in a memtable, and returns the number of keys before it.
+    ///
+    /// This is only for keys that are never written with different records, such as those of a
+    /// change feed. Blocks on disk I/O.
+    pub fn purge_flushed_rows(
+        &self,
+        location: KeyspacePartition,
+        keys: &[Key],
+    ) -> Result<usize, StoreError> {
+        let (keyspace, partition) = location;
+        let _flushes_blocked = self.flush_state.lock();
+        let tables = self.tables.read();
+        if tables.dropped.contains(&keyspace) {
+            return Ok(0);
+        }
+        let flushed = keys.iter().take_while(|key| tables.lookup(location, key).0.is_none());
+        let delete = |key: &Key| RowChange { keyspace, partition, key: key.clone(), value: None };
+        let deletes: Vec<RowChange> = flushed.map(delete).collect();
+        drop(tables);
+        if !deletes.is_empty() {
+            self.engine.apply(&deletes, self.engine.applied_lsn())?;
+        }
+        Ok(deletes.len())
+    }
+
     /// Scans the next `max_rows` engine rows of a partition, and deletes those that `can_purge`
     /// selects. The caller blocks flushes by holding the lock on `schedule`.
     fn reap_page(

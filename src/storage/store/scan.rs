@@ -1,18 +1,20 @@
-//! Scans a partition in key order by merging the memtables and the engine.
+//! Scans a partition in key order, or in reverse, by merging the memtables and the engine.
 //!
 //! Each of these sources returns a batch of rows, and the key up to which that batch is complete.
-//! The merged result is complete up to the smallest of those keys, and later rows are left for the
+//! The merged result is complete up to the first of those keys, and later rows are left for the
 //! next batch.
 //!
 //! If a row is corrupt in the engine, its key is reported even if a memtable has a record for it,
 //! because that record may be older than the corrupt one.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::IntoIter;
 use std::sync::Arc;
+use std::vec::IntoIter;
 
+use coterie_core::listing::page_builder::PageBuilder;
+use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::{ListRange, Page, ScanPage};
-use coterie_core::types::{Key, KeyspacePartition, Record, cost_bytes};
+use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, PartitionId, Record, cost_bytes};
 use coterie_core::version::lww::merge_optional_records;
 
 use super::{Store, StoreError};
@@ -26,6 +28,10 @@ const MAX_BATCH_ROWS: usize = 256;
 /// The number of rows that a scan reads in its first batch. Each further batch is twice as large.
 /// Starting small avoids reading hundreds of rows for a page that is full after a few large ones.
 const INITIAL_BATCH_ROWS: usize = 4;
+
+/// A list page of up to this many rows is read in a single batch. A listing of many partitions reads
+/// a few rows from each, so its cost depends mostly on the number of batches.
+const MAX_SINGLE_BATCH_ROWS: usize = 16;
 
 /// The maximum number of corrupt keys that one scan page reports. If there are more, the scan
 /// fails, because that much corruption indicates a larger problem than a few flipped bits.
@@ -42,7 +48,8 @@ impl Store {
         after: Option<&Key>,
         max_page_bytes: usize,
     ) -> Result<ScanPage, StoreError> {
-        let mut merge_iter = self.iter_merged_rows(location, after.cloned());
+        let mut merge_iter =
+            self.iter_merged_rows(location, KeyRange::above(after), Direction::Forward);
         let mut page = ScanPage::default();
         let mut bytes_left = max_page_bytes;
         for entry in merge_iter.by_ref() {
@@ -70,25 +77,42 @@ impl Store {
         location: KeyspacePartition,
         after: Option<Key>,
     ) -> impl Iterator<Item = Result<(Key, Record), StoreError>> {
-        let merge_iter = self.iter_merged_rows(location, after);
+        let keys = KeyRange::above(after.as_ref());
+        let merge_iter = self.iter_merged_rows(location, keys, Direction::Forward);
         merge_iter
             .filter_map(|entry| entry.map(|(key, merged)| Some((key, merged.record?))).transpose())
     }
 
-    /// Returns one page of a client's list request for a partition, including tombstones.
+    /// Returns one page of a client's list request, including tombstones. The page merges the rows
+    /// of `partitions`.
     ///
     /// Unlike [`Store::scan`], this fails on a corrupt row. The coordinator that merges pages from
     /// several replicas would otherwise assume that this replica does not have the row.
     pub fn list(
         &self,
-        location: KeyspacePartition,
+        keyspace: KeyspaceId,
+        partitions: &[PartitionId],
         range: &ListRange,
     ) -> Result<Page<Record>, StoreError> {
-        list_page(self, location, range, false)
+        // Keep the values until the page is complete, so that they count toward its size limit.
+        let with_values = ListRange { keys_only: false, ..range.clone() };
+        let mut builder = PageBuilder::new(with_values, partitions.len(), Record::value_len);
+        let mut is_complete = false;
+        while !is_complete {
+            is_complete = true;
+            for (source, partition) in partitions.iter().enumerate() {
+                let Some(read) = builder.next_read(source) else { continue };
+                builder.add_page(source, list_page(self, (keyspace, *partition), &read, false)?);
+                is_complete = false;
+            }
+        }
+        let Page { rows, reached } = builder.finish();
+        let strip = |(key, record)| (key, range.strip_value_if_keys_only(record));
+        Ok(Page { rows: rows.into_iter().map(strip).collect(), reached })
     }
 
-    /// Like [`Store::list`], for keys whose versions are written in increasing order, as in a Raft
-    /// group. See [`Store::read_monotonic`].
+    /// Like [`Store::list`], for one partition whose versions are written in increasing order, as in
+    /// a Raft group. See [`Store::read_monotonic`].
     pub fn list_monotonic(
         &self,
         location: KeyspacePartition,
@@ -97,13 +121,17 @@ impl Store {
         list_page(self, location, range, true)
     }
 
-    /// Returns an iterator that merges a partition's memtable and engine rows after the key
-    /// `after`.
-    fn iter_merged_rows(&self, location: KeyspacePartition, after: Option<Key>) -> MergeIter<'_> {
+    /// Returns an iterator that merges a partition's memtable and engine rows in the range `keys`.
+    fn iter_merged_rows(
+        &self,
+        location: KeyspacePartition,
+        keys: KeyRange,
+        direction: Direction,
+    ) -> MergeIter<'_> {
         let batch_rows = INITIAL_BATCH_ROWS;
         let batch = IntoIter::default();
         let is_last = false;
-        MergeIter { store: self, location, batch_rows, batch, after, is_last }
+        MergeIter { store: self, location, batch_rows, batch, keys, direction, is_last }
     }
 }
 
@@ -112,9 +140,10 @@ struct MergeIter<'s> {
     store: &'s Store,
     location: KeyspacePartition,
     batch_rows: usize,
-    batch: IntoIter<Key, MergedEntry>,
-    /// The key after which the next batch starts.
-    after: Option<Key>,
+    batch: IntoIter<(Key, MergedEntry)>,
+    /// The keys that no batch has covered yet.
+    keys: KeyRange,
+    direction: Direction,
     /// Whether the current batch is the last one.
     is_last: bool,
 }
@@ -157,20 +186,20 @@ impl MergeIter<'_> {
     /// batches can end at different keys, so only the keys up to the earliest of those ends are
     /// kept.
     fn load_batch(&mut self) -> Result<(), StoreError> {
-        let MergeIter { store, location, batch_rows, .. } = *self;
-        let after = self.after.as_ref();
+        let MergeIter { store, location, batch_rows, direction, .. } = *self;
+        let keys = &self.keys;
         let (tables, include_engine) = layers_to_scan(store, location);
         let mut merged = BTreeMap::<Key, MergedEntry>::new();
         let mut batch_ends = Vec::new();
         for table in tables {
-            let page = table.scan_page(location, after, batch_rows);
+            let page = table.scan_page(location, keys, direction, batch_rows);
             batch_ends.extend(page.reached);
             for (key, record) in page.rows {
                 merged.entry(key).or_default().merge_record(record);
             }
         }
         if include_engine {
-            let page = store.engine.scan(location, after, batch_rows)?;
+            let page = store.engine.scan_range(location, keys, direction, batch_rows)?;
             batch_ends.extend(page.reached);
             for (key, bytes) in page.rows {
                 match record_codec::decode(&key, &bytes) {
@@ -186,15 +215,17 @@ impl MergeIter<'_> {
         // source may have newer versions of them. The next batch reads them again. Also hide
         // tombstones and expired values that are old enough to be purged.
         let floor = store.reap_floor(location);
-        let reached = batch_ends.into_iter().min();
+        let reached = direction.first_of(batch_ends);
         merged.retain(|key, entry| {
             entry.record.take_if(|record| floor.can_purge_record(record));
-            let is_complete = reached.as_ref().is_none_or(|last| key <= last);
+            let is_complete = direction.is_within(key, reached.as_ref());
             is_complete && (entry.record.is_some() || entry.corruption.is_some())
         });
         self.is_last = reached.is_none();
-        self.after = reached;
-        self.batch = merged.into_iter();
+        if let Some(reached) = &reached {
+            self.keys = self.keys.after(reached, direction);
+        }
+        self.batch = direction.iterate(merged.into_iter()).collect::<Vec<_>>().into_iter();
         self.batch_rows = (2 * batch_rows).min(MAX_BATCH_ROWS);
         Ok(())
     }
@@ -219,11 +250,7 @@ fn layers_to_scan(store: &Store, location: KeyspacePartition) -> (Vec<Arc<Memtab
     (memtables, include_engine)
 }
 
-/// A list page ends after this many bytes have been read, including values that a keys-only request
-/// omits.
-const MAX_LIST_READ_BYTES: usize = 1 << 20;
-
-/// Builds one page for a list request. If `monotonic` is set and an engine row is corrupt, a
+/// Builds one page of a partition. If `monotonic` is set and an engine row is corrupt, a
 /// memtable record for the same key is returned instead of an error.
 fn list_page(
     store: &Store,
@@ -231,42 +258,27 @@ fn list_page(
     range: &ListRange,
     monotonic: bool,
 ) -> Result<Page<Record>, StoreError> {
-    let prefix = Key::new(&range.prefix);
-    let mut after = range.after.clone().filter(|after| *after >= prefix);
-    let mut first = None;
-    if after.is_none() && !prefix.0.is_empty() {
-        // The scan starts strictly after its start key, which is the prefix. A key that equals the
-        // prefix must therefore be looked up separately.
-        let read = if monotonic { Store::read_monotonic } else { Store::read };
-        let record = read(store, location, &prefix)?;
-        first = Some(Ok((prefix.clone(), MergedEntry { record, corruption: None })));
-        after = Some(prefix);
+    let max_rows = range.max_rows as usize;
+    let mut merge_iter = store.iter_merged_rows(location, range.keys.clone(), range.direction);
+    if max_rows <= MAX_SINGLE_BATCH_ROWS {
+        merge_iter.batch_rows = max_rows.max(1);
     }
     let mut page = Page::default();
     let mut bytes = 0;
-    let mut read_bytes = 0;
-    // Read one row past the end of the page to find out whether more rows follow.
-    for entry in first.into_iter().chain(store.iter_merged_rows(location, after)) {
+    for entry in merge_iter.by_ref() {
         let (key, MergedEntry { record, corruption }) = entry?;
-        let is_full = page.rows.len() >= range.max_rows as usize
-            || bytes >= range.max_bytes as usize
-            || read_bytes >= MAX_LIST_READ_BYTES;
-        // A page must contain at least one row, so that the next page makes progress.
-        if is_full && let Some((last, _)) = page.rows.last() {
-            page.reached = Some(last.clone());
-            break;
-        }
-        if !key.0.starts_with(&range.prefix) {
-            break;
-        }
         if let Some(error) = corruption.filter(|_| !monotonic || record.is_none()) {
             return Err(error);
         }
         let Some(record) = record else { continue };
-        read_bytes += record.value_len();
-        let record = range.strip_value_if_keys_only(record);
         bytes += key.0.len() + record.value_len();
-        page.rows.push((key, record));
+        page.rows.push((key, range.strip_value_if_keys_only(record)));
+        if page.rows.len() >= max_rows || bytes >= range.max_bytes as usize {
+            break;
+        }
+    }
+    if !merge_iter.is_done() {
+        page.reached = page.rows.last().map(|(key, _)| key.clone());
     }
     Ok(page)
 }

@@ -278,13 +278,7 @@ fn monotonic_read_falls_back_to_memtable_on_corruption() {
     let key = Key::from("b3");
     let partition = partition_of("b3");
     engine.corrupt_row(KEYSPACE, partition, &key);
-    let full_range = ListRange {
-        prefix: Bytes::new(),
-        after: None,
-        max_rows: 10,
-        max_bytes: 1000,
-        keys_only: false,
-    };
+    let full_range = ListRange { max_rows: 10, max_bytes: 1000, ..ListRange::default() };
     let read = || store.read_monotonic((KEYSPACE, partition), &key).is_ok();
     let listed = || store.list_monotonic((KEYSPACE, partition), &full_range).is_ok();
     let missed = || {
@@ -302,7 +296,7 @@ fn monotonic_read_falls_back_to_memtable_on_corruption() {
         store.read((KEYSPACE, partition), &key).is_err(),
         "a regular read must fail because the memtable row may be older"
     );
-    assert!(store.list((KEYSPACE, partition), &full_range).is_err());
+    assert!(store.list(KEYSPACE, &[partition], &full_range).is_err());
 }
 
 #[test]

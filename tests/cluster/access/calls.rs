@@ -68,8 +68,9 @@ macro_rules! kv_calls {
 fn kv_calls() -> Vec<AccessCase> {
     let key = || KEY.to_owned();
     let absent = || Some(v1::Condition { expect: Some(Expect::Absent(true)) });
-    let operations = |action| vec![v1::Operation { key: key(), action: Some(action) }];
-    let item = v1::BatchPutItem { key: key(), data: data(), ttl_ms: None };
+    let operations =
+        |action| vec![v1::Operation { key: key(), action: Some(action), ..Default::default() }];
+    let item = v1::BatchPutItem { key: key(), data: data(), ..Default::default() };
     let items = || vec![item.clone()];
     let prefix = || "user:".to_owned();
     let version = "0000000000000001-0000000000000001".to_owned();
@@ -88,6 +89,10 @@ fn kv_calls() -> Vec<AccessCase> {
         "BatchPut" READ_AND_WRITE SIBLINGS BatchPutRequest { items: items() }
         "List" READ QUORUM ListRequest { prefix: prefix() }
         "List" READ_ALL QUORUM ListRequest { prefix: "user".to_owned() }
+        "List" READ QUORUM ListRequest { start: "user:1".to_owned(), end: "user;".to_owned() }
+        "List" READ_ALL QUORUM ListRequest { start: "user:1".to_owned(), end: "users".to_owned() }
+        "DeleteRange" READ_AND_WRITE QUORUM DeleteRangeRequest { prefix: "user:none".to_owned() }
+        "DeleteRange" READ_AND_WRITE STRONG DeleteRangeRequest { prefix: "user:none".to_owned() }
         "Scan" READ STRONG ListRequest { prefix: prefix() }
         "Scan" READ_ALL STRONG ListRequest {}
         "Increment" READ_AND_WRITE QUORUM IncrementRequest { key: key() }
@@ -184,6 +189,7 @@ const HTTP_CASES: &[HttpCase] = &[
     ("/v1/{keyspace}", "GET", "/v1/visits?prefix=user:", "", READ),
     ("/v1/{keyspace}", "GET", "/v1/visits", "", READ_ALL),
     ("/v1/{keyspace}", "GET", "/v1/orders?watch=true", "", READ_ALL),
+    ("/v1/{keyspace}", "DELETE", "/v1/visits?prefix=user:none", "", READ_AND_WRITE),
     ("/v1/{keyspace}", "POST", "/v1/orders", TRANSACTION, READ_AND_WRITE),
     ("/v1/{keyspace}", "POST", "/v1/visits?op=batch", GETS, READ),
     ("/v1/{keyspace}", "POST", "/v1/visits?op=batch", GET_OUTSIDE_PREFIX, READ_ALL),
@@ -244,7 +250,11 @@ pub(super) fn all_access_cases() -> Vec<AccessCase> {
     cases.push(grpc("coterie.v1.Admin/AlterKeyspace", &altered, "keeper root"));
     cases.push(grpc("coterie.v1.Admin/DropKeyspace", &dropped, "keeper root"));
     cases.push(grpc("coterie.v1.Admin/DrainNode", &resumed, OPERATE));
-    let inspected = v1::InspectRequest { key: KEY.to_owned(), keyspace: STRONG.to_owned() };
+    let inspected = v1::InspectRequest {
+        key: KEY.to_owned(),
+        keyspace: STRONG.to_owned(),
+        ..Default::default()
+    };
     cases.push(grpc("coterie.v1.Admin/Inspect", &inspected, READ));
     cases.extend(GRPC_CASES.iter().map(|(method, allowed)| grpc(method, &(), allowed)));
     cases.extend(HTTP_CASES.iter().map(|(route, method, path, body, allowed)| {

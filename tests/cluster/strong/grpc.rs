@@ -30,7 +30,7 @@ fn compare_and_set(
         expect,
         data: new_value.map(|text| compare_and_set_request::Data::Value(text.to_owned())),
         keyspace: NAME.to_owned(),
-        session: None,
+        ..Default::default()
     };
     let reply = grpc.block_on(grpc.kv().compare_and_set(request))?.into_inner();
     Ok(reply.receipt.expect("a receipt"))
@@ -58,7 +58,7 @@ fn run_transaction(
 }
 
 fn transaction_operation(key: &str, action: operation::Action) -> v1::Operation {
-    v1::Operation { key: key.to_owned(), action: Some(action) }
+    v1::Operation { key: key.to_owned(), action: Some(action), ..Default::default() }
 }
 
 /// Asserts that `result` failed with the given gRPC code and Coterie error code.
@@ -217,7 +217,7 @@ fn check_transactions_are_atomic(cluster: &Cluster) {
     let results = run_transaction(&grpc, operations(absent)).expect("done").results;
     assert_eq!(results.iter().map(|result| result.value_bytes).collect::<Vec<_>>(), [1, 1, 0]);
     assert!(read_key(&grpc, "{t}b").is_ok());
-    let cross_shard = (0..32)
+    let cross_shard = (0..101)
         .map(|n| transaction_operation(&format!("apart-{n}"), operation::Action::Delete(true)))
         .collect();
     let status = assert_rejected(
@@ -225,13 +225,13 @@ fn check_transactions_are_atomic(cluster: &Cluster) {
         Code::InvalidArgument,
         "invalid_argument",
     );
-    assert!(status.message().contains("must be in the same shard"), "{status:?}");
+    assert!(status.message().contains("at most 100 keys"), "{status:?}");
 }
 
 fn check_batch_requests(cluster: &Cluster) {
     let grpc = cluster.nodes[1].grpc_clients();
     let data = Some(v1::batch_put_item::Data::Value("v".to_owned()));
-    let items = vec![v1::BatchPutItem { key: "batched".to_owned(), data, ttl_ms: None }];
+    let items = vec![v1::BatchPutItem { key: "batched".to_owned(), data, ..Default::default() }];
     let request = |keyspace: &str| v1::BatchPutRequest {
         items: items.clone(),
         keyspace: keyspace.to_owned(),

@@ -292,15 +292,15 @@ fn check_transactions_are_atomic(cluster: &Cluster) {
     assert_eq!(json!([again.json()["operation_index"], again.json()["value"]]), json!([1, "4"]));
     assert_eq!(read_value(third, "cart:%7B7%7D:items"), "tea,");
     let cross_shard: Vec<Value> =
-        (0..32).map(|n| json!({"key": format!("k{n}"), "put": "v"})).collect();
+        (0..101).map(|n| json!({"key": format!("k{n}"), "put": "v"})).collect();
     let reply = run_transaction(second, &json!(cross_shard));
     assert_rejected(&reply, 400, "invalid_argument");
-    assert!(reply.text().contains("must be in the same shard"), "{}", reply.text());
+    assert!(reply.text().contains("at most 100 keys"), "{}", reply.text());
     (0..32)
         .for_each(|n| assert_rejected(&third.get(&key_path(&format!("k{n}"))), 404, "not_found"));
     assert_rejected(&run_transaction(first, &json!([])), 400, "invalid_argument");
     let put = first.put(&format!("/v1/{NAME}"), "v").expect_status(405);
-    assert_eq!(put.header("allow"), "GET, HEAD, POST");
+    assert_eq!(put.header("allow"), "GET, HEAD, POST, DELETE");
 }
 
 fn check_stale_and_lease_reads(cluster: &Cluster) {

@@ -78,6 +78,8 @@ async fn check_renewal_and_revocation(keyspace: &Keyspace) {
         assert_eq!(expiries[0], expiries[1]);
         expiries[0].expect("the keys must exist")
     };
+    let error = lease.put("untagged", "ours").await.expect_err("the key is in another shard");
+    assert!(error.to_string().contains("must have the same hash tag"), "{error}");
     let mut extra_keys = 0;
     while lease.put(format!("web:{{7}}:{extra_keys}"), "ours").await.is_ok() {
         extra_keys += 1;

@@ -1,6 +1,8 @@
 //! Client-level tests of strong keyspaces: conditions, sessions, transactions and leader failures.
 
+mod conditions;
 mod crash;
+mod feed;
 mod grpc;
 mod http;
 mod lease;
@@ -9,6 +11,7 @@ mod placement;
 mod redis;
 mod sessions;
 mod shards;
+mod transactions;
 mod value_types;
 mod watch;
 

@@ -20,7 +20,7 @@ use crate::backups::{run_expecting_failure, run_expecting_success};
 use crate::expiry::unix_time_ms;
 use crate::redis::{RespConnection, RespReply};
 
-/// Keys without a hash tag. A keyspace with several shards rejects a transaction on them.
+/// Keys without a hash tag. In a keyspace with several shards, they span shards.
 const KEYS: [&str; 4] = ["account:alice", "account:bob", "account:carol", "account:dave"];
 
 /// The number of transactions that are written through each interface.
@@ -42,7 +42,11 @@ fn start_cluster_with_one_shard() -> Cluster {
 
 /// Applies `action` to all keys in one transaction.
 fn transact_over_grpc(grpc: &GrpcClients, action: &Action) -> Vec<v1::OperationResult> {
-    let operation = |key: &str| v1::Operation { key: key.to_owned(), action: Some(action.clone()) };
+    let operation = |key: &str| v1::Operation {
+        key: key.to_owned(),
+        action: Some(action.clone()),
+        ..Default::default()
+    };
     let request = v1::TransactRequest {
         keyspace: "one".to_owned(),
         operations: KEYS.map(operation).into(),
@@ -147,10 +151,10 @@ fn transactions_on_any_keys_are_atomic_with_one_shard() {
     let replies = run_multi(&mut redis, |key| format!("SET {key} watched"));
     assert_eq!(array_items(replies), ["+OK"; KEYS.len()]);
 
-    // The same transaction is rejected in a keyspace with several shards.
+    // In a keyspace with several shards, only the Redis protocol rejects the same transaction.
     run_expecting_success(first, "keyspace create many --mode strong --shards 4");
     let reply = first.http_request("POST", "/v1/many", &[], put_all_request("v").as_bytes());
-    assert!(reply.expect_status(400).text().contains("shard"));
+    reply.expect_status(200);
     assert_eq!(redis.call("SELECT many"), "+OK");
     let reply = run_multi(&mut redis, |key| format!("SET {key} v"));
     assert!(format!("{reply:?}").contains("CROSSSLOT"), "{reply:?}");
@@ -163,7 +167,8 @@ fn prefix_watch_has_one_order_with_one_shard() {
     let clients: Vec<GrpcClients> = cluster.nodes.iter().map(NodeProcess::grpc_clients).collect();
     let open = |grpc: &GrpcClients| {
         let selection = Some(v1::watch_request::Selection::Prefix("k".to_owned()));
-        let request = v1::WatchRequest { keyspace: "one".to_owned(), selection, from: "".into() };
+        let request =
+            v1::WatchRequest { keyspace: "one".to_owned(), selection, ..Default::default() };
         wait_for("the watch starts", WAIT_TIMEOUT, || {
             grpc.block_on(grpc.kv().watch(request.clone()))
         })

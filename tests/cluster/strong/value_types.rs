@@ -128,8 +128,11 @@ fn check_wrong_type_is_rejected(cluster: &Cluster) {
 
 fn check_transaction_with_mixed_operations(cluster: &Cluster) {
     let grpc = cluster.nodes[1].grpc_clients();
-    let operation =
-        |key: &str, action| v1::Operation { key: format!("{{s}}{key}"), action: Some(action) };
+    let operation = |key: &str, action| v1::Operation {
+        key: format!("{{s}}{key}"),
+        action: Some(action),
+        ..Default::default()
+    };
     let set = |add: &[&str]| {
         let add = add.iter().map(|element| (*element).to_owned()).collect();
         operation::Action::ChangeSet(v1::SetChange { add, ..Default::default() })

@@ -39,7 +39,7 @@ fn start_watch(
 ) -> Result<Streaming<v1::WatchResponse>, Status> {
     let keyspace = NAME.to_owned();
     let from = from.to_owned();
-    let request = v1::WatchRequest { keyspace, selection, from };
+    let request = v1::WatchRequest { keyspace, selection, from, snapshot: false };
     grpc.block_on(grpc.kv().watch(request)).map(tonic::Response::into_inner)
 }
 
@@ -182,6 +182,7 @@ fn check_transaction_is_one_batch(cluster: &Cluster) {
     let operation = |key: &str| v1::Operation {
         key: format!("t:{{a}}:{key}"),
         action: Some(Action::Put(key.to_owned().into())),
+        ..Default::default()
     };
     let operations = vec![operation("one"), operation("two"), operation("three")];
     let request = v1::TransactRequest { keyspace: NAME.to_owned(), operations, session: None };
@@ -203,7 +204,7 @@ fn check_expiry_produces_event(cluster: &Cluster) {
 }
 
 /// Starts a watch over HTTP and returns its JSON lines as they arrive.
-fn watch_over_http(
+pub(super) fn watch_over_http(
     node: &NodeProcess,
     path_and_query: &str,
 ) -> impl Iterator<Item = Value> + use<> {

@@ -95,7 +95,11 @@ fn find_hash_tags(grpc: &GrpcClients) -> Vec<String> {
     const MAX_CANDIDATES: u32 = 1000;
     let mut found: BTreeMap<u32, String> = BTreeMap::new();
     for tag in (0..MAX_CANDIDATES).map(|number| number.to_string()) {
-        let request = v1::OwnersRequest { key: tag.clone(), keyspace: KEYSPACE.to_owned() };
+        let request = v1::OwnersRequest {
+            key: tag.clone(),
+            keyspace: KEYSPACE.to_owned(),
+            ..Default::default()
+        };
         let owners = grpc.block_on(grpc.admin().owners(request)).expect("a formed cluster");
         found.entry(owners.into_inner().partition).or_insert(tag);
         if found.len() == SHARDS as usize {

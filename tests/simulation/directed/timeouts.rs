@@ -8,6 +8,7 @@ use bytes::Bytes;
 use coterie_core::planted::PlantedBug;
 use coterie_core::quorum::level::Level;
 use coterie_core::system::SystemCommand;
+use coterie_core::system::feed::FeedOptions;
 use coterie_core::system::keyspace::Mode;
 use coterie_core::system::limits::LimitOptions;
 use coterie_core::types::{Key, MergeStrategy};
@@ -58,6 +59,7 @@ fn keyspace_lookup_counts_toward_the_request_timeout() {
             shards: None,
             replication: None,
             limits: LimitOptions::default(),
+            feed: FeedOptions::default(),
         };
         retry(&cluster, || nodes[leader].cluster().propose(create.clone()))
             .await

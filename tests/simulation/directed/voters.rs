@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use coterie_core::planted::PlantedBug;
 use coterie_core::system::SystemCommand;
+use coterie_core::system::feed::FeedOptions;
 use coterie_core::system::keyspace::Mode;
 use coterie_core::system::limits::LimitOptions;
 use coterie_core::system::voters::MAX_VOTERS;
@@ -70,6 +71,7 @@ async fn system_group_can_commit(cluster: &Cluster, node: &Node) -> bool {
         shards: None,
         replication: None,
         limits: LimitOptions::default(),
+        feed: FeedOptions::default(),
     };
     retry(cluster, || node.cluster().propose(command.clone())).await.is_ok()
 }

@@ -122,9 +122,11 @@ impl GroupModel {
             // These actions always leave the key with a value, and do not change its expiry. A set
             // update could delete the key by removing the last element, but simulated clients never
             // do that.
-            Action::Replace(_) | Action::Append(_) | Action::Add(_) | Action::UpdateSet(_) => {
-                Some(before.flatten())
-            }
+            Action::Replace(_)
+            | Action::Append(_)
+            | Action::Add(_)
+            | Action::BoundedAdd { .. }
+            | Action::UpdateSet(_) => Some(before.flatten()),
         };
         let after = after.filter(is_live);
         self.expiries.extend(after.map(|expiry| (entry_key, expiry)));

@@ -1,6 +1,6 @@
 //! A listing at QUORUM is complete. If a write was acknowledged before the listing started, and its
 //! key has not been deleted since, the listing contains the key at that version or a newer one. The
-//! listing contains each key once, and only values that were written.
+//! listing contains each key once, in key order, and only values that were written.
 //!
 //! This holds because any two quorums overlap, and the replicas' pages are merged only up to the
 //! last key that all of those pages cover. Sloppy writes are exempt, as is any write whose quorum
@@ -18,8 +18,8 @@ use crate::listing::ListResult;
 
 pub(crate) const NAME: &str = "lists_are_complete";
 
-/// Reports listings in which a key is missing, stale or duplicated, or has a value that was never
-/// written.
+/// Reports listings in which a key is missing, stale, duplicated or out of order, or has a value
+/// that was never written.
 pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
     let in_default_keyspace =
         |operation: &&Operation| keyspaces::keyspace_of_key(&operation.key).is_none();
@@ -35,6 +35,9 @@ fn check_one_listing(
 ) -> Vec<String> {
     let mut rows: BTreeMap<&Key, &ListedRow> = BTreeMap::new();
     let mut violations = Vec::new();
+    if let Some(pair) = listed.rows.windows(2).find(|pair| pair[0].key > pair[1].key) {
+        violations.push(format!("{} and {} are listed out of order", pair[0].key, pair[1].key));
+    }
     for row in &listed.rows {
         if rows.insert(&row.key, row).is_some() {
             violations.push(format!("{} is listed twice", row.key));

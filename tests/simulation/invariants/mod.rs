@@ -21,6 +21,7 @@ pub(crate) mod groups_serve_after_healing;
 pub(crate) mod healthy_replicas_pass_verification;
 pub(crate) mod hints_drain_after_healing;
 pub(crate) mod increments_are_counted_once;
+pub(crate) mod increments_respect_bounds;
 pub(crate) mod later_writes_supersede;
 pub(crate) mod lists_are_complete;
 pub(crate) mod overwritten_values_never_reappear;
@@ -86,6 +87,7 @@ const POST_RUN_INVARIANTS: &[(&str, InvariantCheck)] = &[
     (sessions_execute_once::NAME, sessions_execute_once::check),
     (siblings_are_the_causal_maximum::NAME, siblings_are_the_causal_maximum::check),
     (increments_are_counted_once::NAME, increments_are_counted_once::check),
+    (increments_respect_bounds::NAME, increments_respect_bounds::check),
     (sets_are_add_wins::NAME, sets_are_add_wins::check),
     (stale_reads_are_fresh_enough::NAME, stale_reads_are_fresh_enough::check),
     (transactions_are_atomic::NAME, transactions_are_atomic::check),

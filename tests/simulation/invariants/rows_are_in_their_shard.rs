@@ -4,7 +4,7 @@
 //! Clients cannot detect a routing error that all nodes make alike. It would still leave shards
 //! unused, and hide rows from any code that computes the shard correctly.
 
-use coterie_core::ring::tagged_token_of;
+use coterie_core::ring::token_of;
 use coterie_core::types::Key;
 
 use crate::history::RecordedRun;
@@ -27,7 +27,7 @@ pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
 /// Computes a key's shard independently of the code under test. The shards divide the token space
 /// into equal ranges.
 fn shard_of(key: &Key, shards: u32) -> u16 {
-    ((u128::from(tagged_token_of(key).0) * u128::from(shards)) >> 64) as u16
+    ((u128::from(token_of(key).0) * u128::from(shards)) >> 64) as u16
 }
 
 #[cfg(test)]

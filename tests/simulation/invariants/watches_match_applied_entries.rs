@@ -2,7 +2,8 @@
 //! position and its current position.
 //!
 //! Each entry is delivered once, with all of its changes, and in log order. After the faults stop,
-//! the watch catches up with the end of every shard's log.
+//! the watch catches up with the end of every shard's log. If the keyspace has a change feed, whose
+//! retention exceeds the length of the run, the watch is never lost.
 //!
 //! This holds because all replicas apply the same committed entries (Ongaro 2014, section 3). A
 //! watch position therefore means the same on every replica, and any of them can continue the
@@ -31,6 +32,7 @@ enum ExpectedValue {
     /// The value is a set that contains this element.
     Contains(Bytes),
     Deleted,
+    Expired,
 }
 
 /// The revision and key changes that a watch must report for one applied Raft entry.
@@ -51,7 +53,11 @@ pub(crate) fn check(evidence: &RecordedRun) -> Vec<String> {
     let expected = expected_changes(&applied);
     let violations =
         strong.watch_segments.iter().flat_map(|segment| check_watch_segment(segment, &expected));
-    strong.lagging_watches.iter().cloned().chain(violations).collect()
+    let losses = strong.watch_segments.iter().filter_map(|segment| segment.loss);
+    let losses = losses
+        .filter(|_| strong.has_feed)
+        .map(|loss| format!("the watch was lost within the retention of the feed: {loss}"));
+    strong.lagging_watches.iter().cloned().chain(violations).chain(losses).collect()
 }
 
 /// Compares what a watch delivered during one uninterrupted period (a segment) with the applied
@@ -125,7 +131,8 @@ fn describe_mismatch(
             Some(ExpectedValue::Contains(expected_bytes)) => value.is_some_and(|value| {
                 value.windows(expected_bytes.len()).any(|part| part == expected_bytes)
             }),
-            Some(ExpectedValue::Deleted) => value.is_none(),
+            Some(ExpectedValue::Deleted) => value.is_none() && !event.is_expired,
+            Some(ExpectedValue::Expired) => value.is_none() && event.is_expired,
             None => false,
         }
     });
@@ -155,12 +162,12 @@ fn expected_changes(applied: &AppliedEntries) -> ExpectedChangesByPartition {
         for (TxnOp { key, action, .. }, result) in operations.into_iter().zip(results) {
             let group_key = (*group, key.clone());
             // The first operation that accesses an expired value replaces it with a tombstone,
-            // which a watch must report as a deletion.
+            // which a watch must report as an expiry.
             let has_expired = expiring.remove(&group_key) && !result.existed;
             if result.expires_at.is_some() {
                 expiring.insert(group_key);
             }
-            let tombstone = has_expired.then_some(ExpectedValue::Deleted);
+            let tombstone = has_expired.then_some(ExpectedValue::Expired);
             keys.extend(
                 expected_value(action, result).or(tombstone).map(|expected| (key, expected)),
             );
@@ -194,7 +201,9 @@ fn expected_value(action: Action, result: TxnOpResult) -> Option<ExpectedValue> 
         | Action::Replace(value)
         | Action::CompareAndSet { new_value: Some(value), .. } => Some(ExpectedValue::Value(value)),
         Action::Append(suffix) => Some(ExpectedValue::EndsWith(suffix)),
-        Action::Add(_) => Some(ExpectedValue::Value(result.count.to_string().into())),
+        Action::Add(_) | Action::BoundedAdd { .. } => {
+            Some(ExpectedValue::Value(result.count.to_string().into()))
+        }
         Action::UpdateSet(update) => update.add.into_iter().next().map(ExpectedValue::Contains),
         Action::Delete | Action::GetAndDelete | Action::CompareAndSet { new_value: None, .. } => {
             deleted
@@ -248,14 +257,14 @@ mod tests {
 
     fn delivered_changes(index: u64, value: &str) -> LogEntryChanges {
         let value = Some(Bytes::copy_from_slice(value.as_bytes()));
-        let events = vec![WatchEvent { key: Key::from("k"), value }];
+        let events = vec![WatchEvent { key: Key::from("k"), value, is_expired: false }];
         let entry = WatchEntry { index: LogIndex(index), revision: Revision(index), events };
         LogEntryChanges { partition: PARTITION, entry }
     }
 
     fn violation_count(changes: Vec<LogEntryChanges>, reached: u64) -> usize {
         let at = |index| [(PARTITION, LogIndex(index))].into();
-        let segment = WatchSegment { start: at(2), reached: at(reached), changes };
+        let segment = WatchSegment { start: at(2), reached: at(reached), changes, loss: None };
         // The applied entry at index 4 has the revision of the one at index 3. It is therefore a
         // deduplicated retry, which a watch must not deliver.
         let applied = [
@@ -310,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn expired_value_is_reported_deleted_on_first_access() {
+    fn expired_value_is_reported_on_first_access() {
         let unexpired = TxnOpResult {
             existed: true,
             created: Some(Revision(1)),
@@ -324,7 +333,7 @@ mod tests {
         assert_eq!(indexes, [3]);
         assert_eq!(
             expected[&PARTITION][&LogIndex(3)].keys[&Key::from("k")],
-            ExpectedValue::Deleted
+            ExpectedValue::Expired
         );
     }
 }

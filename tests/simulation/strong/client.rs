@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::consistency::Consistency;
 use coterie_core::group::command::{Action, Precondition, SessionTag, SetUpdate};
-use coterie_core::kv::Operation;
+use coterie_core::kv::{IntegerBounds, Operation};
 use coterie_core::types::{ClientId, Expiry, Key, Moment};
 use coterie_test_support::linearizability::appends;
 use coterie_test_support::rng::SimRng;
@@ -284,7 +284,16 @@ impl StrongClient {
             CommandTarget::Lease(key) => self.random_lease_operations(key, value),
             CommandTarget::Pair(left, right) => self.random_key_pair_operations(left, right, value),
             CommandTarget::Counter(key) => {
-                vec![(key.clone(), Action::Add(self.rng.between(1, 2).cast_signed()))]
+                let by = self.rng.between(1, 2).cast_signed();
+                // In runs that have lease keys, most writes are decrements with a lower bound, so
+                // the counter stays near that bound.
+                let mut rng = self.rng.fork(&format!("bounds {count}"));
+                let action = if self.workload.keys.leases > 0 && rng.chance(600) {
+                    Action::increment(-by, IntegerBounds { min: Some(0), max: None })
+                } else {
+                    Action::Add(by)
+                };
+                vec![(key.clone(), action)]
             }
             CommandTarget::Set(key) => {
                 let update = SetUpdate { add: [value].into(), ..SetUpdate::default() };

@@ -141,7 +141,7 @@ impl LinearizabilityHistories {
             Action::Check(expect) if returned.is_some() => {
                 Call::Read(value_required_by_precondition(expect))
             }
-            Action::Add(by) => {
+            Action::Add(by) | Action::BoundedAdd { by, .. } => {
                 let result_info =
                     result_info.map(|(_, result)| Value::from(result.count.to_string()));
                 Call::Update { change: Update::Add(*by), result: result_info }

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::system::SystemCommand;
+use coterie_core::system::feed::FeedOptions;
 use coterie_core::system::keyspace::{Keyspace, Mode, ReplicationOptions};
 use coterie_core::system::limits::LimitOptions;
 use coterie_core::types::{GroupId, Key, MergeStrategy};
@@ -57,6 +58,7 @@ impl KeyspaceSpec {
             shards: self.shards,
             replication: self.factor.map(replication_options),
             limits: LimitOptions::default(),
+            feed: FeedOptions::default(),
         }
     }
 }
@@ -153,7 +155,12 @@ pub(crate) async fn change_factor(cluster: Arc<Cluster>, name: &'static str, fac
     let _pending = cluster.pending_change_guard();
     let replication = replication_options(factor);
     let limits = LimitOptions::default();
-    let alter = SystemCommand::AlterKeyspace { name: name.to_owned(), replication, limits };
+    let alter = SystemCommand::AlterKeyspace {
+        name: name.to_owned(),
+        replication,
+        limits,
+        feed: FeedOptions::default(),
+    };
     for attempt in 0..MAX_ATTEMPTS {
         if propose(&cluster, attempt % cluster.spec.machines, alter.clone()).await {
             return true;
@@ -161,6 +168,25 @@ pub(crate) async fn change_factor(cluster: Arc<Cluster>, name: &'static str, fac
         cluster.scheduler.sleep(Duration::from_millis(500)).await;
     }
     false
+}
+
+/// Changes the feed settings of [`KEYSPACE`], and waits until all nodes know them.
+pub(crate) async fn alter_feed(cluster: &Cluster, feed: FeedOptions) {
+    let expected = feed.apply_to(keyspace(cluster, KEYSPACE).feed);
+    let alter = SystemCommand::AlterKeyspace {
+        name: KEYSPACE.to_owned(),
+        replication: ReplicationOptions::default(),
+        limits: LimitOptions::default(),
+        feed,
+    };
+    assert!(propose(cluster, 0, alter).await, "failed to set {feed:?}");
+    let is_known = || {
+        cluster.running_nodes().iter().all(|node| {
+            let state = node.cluster().system_state();
+            state.and_then(|state| Some(state.keyspace_named(KEYSPACE)?.feed)) == Some(expected)
+        })
+    };
+    assert!(wait_until(cluster, CREATE_TIMEOUT, is_known).await, "{feed:?} did not spread");
 }
 
 /// Proposes a system command through `machine`, and returns whether it was acknowledged.

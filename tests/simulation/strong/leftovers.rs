@@ -55,6 +55,7 @@ async fn find_on_node(cluster: &Cluster, session: Session) -> Vec<String> {
             (cluster.steps.has_durable_log(node_id, group), "the Raft log"),
             (has_rows(group.data_location()), "rows"),
             (has_rows(group.sessions_location()), "sessions"),
+            (has_rows(group.feed_location()), "the change feed"),
         ];
         let found = traces.into_iter().filter(|(is_present, _)| *is_present);
         let origin = if is_dropped { "dropped" } else { "moved" };

@@ -17,6 +17,7 @@ pub(crate) mod watcher;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use coterie_core::system::feed::FeedOptions;
 use coterie_core::types::{GroupId, KeyspaceId, LogIndex, NodeId, ReplicaId, Row};
 use coterie_test_support::rng::SimRng;
 
@@ -54,6 +55,8 @@ pub(crate) struct StrongObservations {
     pub(crate) leftovers: Vec<String>,
     /// The keyspace that the watch client watches, if the run has such a client.
     pub(crate) watched_keyspace: Option<KeyspaceId>,
+    /// Whether the watched keyspace has a change feed.
+    pub(crate) has_feed: bool,
     /// Every Raft log entry that was applied, in all groups.
     pub(crate) applied: AppliedEntries,
     /// The changes that the watch client received. A new segment starts wherever the client could
@@ -96,6 +99,15 @@ impl StrongRecorders {
             history: Arc::default(),
             monitor,
             watch_log: has_watcher.then(Arc::default),
+        }
+    }
+
+    /// Enables the change feed of the watched keyspace in half of the runs that have a watch client.
+    pub(crate) async fn maybe_enable_feed(&self, cluster: &Cluster, rng: &SimRng) {
+        if self.watch_log.is_some() && rng.fork("change feed").chance(500) {
+            // The retention must exceed any jump of the clocks.
+            let feed = FeedOptions { retention_ms: Some(u64::MAX), max_bytes: None };
+            keyspaces::alter_feed(cluster, feed).await;
         }
     }
 

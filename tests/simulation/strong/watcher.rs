@@ -10,7 +10,7 @@ use coterie_core::types::{GroupId, KeyspaceId, LogIndex};
 use coterie_core::watch::KeySelection;
 use coterie_core::watch::token::WatchPositions;
 use coterie_node::context::observer::AppliedEntry;
-use coterie_node::service::watch::{LogEntryChanges, Watch, WatchRequest, WatchUpdate};
+use coterie_node::service::watch::{LogEntryChanges, Watch, WatchLoss, WatchRequest, WatchUpdate};
 use coterie_test_support::rng::SimRng;
 use parking_lot::Mutex;
 
@@ -41,6 +41,8 @@ pub(crate) struct WatchSegment {
     pub(crate) reached: WatchPositions,
     /// The changes received, in order.
     pub(crate) changes: Vec<LogEntryChanges>,
+    /// Why the segment ended, if it has.
+    pub(crate) loss: Option<WatchLoss>,
 }
 
 /// Everything that the watch client has received. A new segment starts whenever a watch cannot
@@ -57,7 +59,8 @@ impl WatchLog {
 
     fn start_segment(&self, watch: &Watch) {
         let start = watch.positions().clone();
-        let segment = WatchSegment { reached: start.clone(), start, changes: Vec::new() };
+        let segment =
+            WatchSegment { reached: start.clone(), start, changes: Vec::new(), loss: None };
         self.segments.lock().push(segment);
     }
 
@@ -65,6 +68,12 @@ impl WatchLog {
         if let Some(segment) = self.segments.lock().last_mut() {
             segment.changes.extend(changes);
             segment.reached.clone_from(watch.positions());
+        }
+    }
+
+    fn record_loss(&self, loss: WatchLoss) {
+        if let Some(segment) = self.segments.lock().last_mut() {
+            segment.loss = Some(loss);
         }
     }
 
@@ -130,7 +139,7 @@ impl Watcher {
     async fn watch_on_node(&mut self, mut session: Session, machine: usize) {
         let options = RequestOptions { keyspace: Some(KEYSPACE.into()), ..Default::default() };
         let selection = KeySelection::Prefix(Bytes::new());
-        let request = WatchRequest { selection, from: self.token.clone() };
+        let request = WatchRequest { selection, from: self.token.clone(), snapshot: false };
         let node = session.node.clone();
         let started = tokio::select! { biased;
             () = session.wait_for_crash() => return,
@@ -159,11 +168,15 @@ impl Watcher {
             match message.update {
                 WatchUpdate::Changes(changes) => self.log.record_changes(changes, &watch),
                 WatchUpdate::Progress => self.log.record_changes(Vec::new(), &watch),
+                WatchUpdate::Snapshot(_) | WatchUpdate::SnapshotComplete => {
+                    panic!("the watch did not request a snapshot")
+                }
                 WatchUpdate::Ended(error) => {
                     return self.log_watch_event(machine, format_args!("ended: {error}"));
                 }
                 WatchUpdate::Lost(lost) => {
                     self.log_watch_event(machine, format_args!("was lost: {lost:?}"));
+                    self.log.record_loss(lost);
                     self.token = None;
                     return;
                 }

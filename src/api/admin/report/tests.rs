@@ -18,7 +18,7 @@ fn owners_convert_to_proto() {
         client_address: loopback_address(2),
     };
     let proto: v1::OwnersResponse = KeyOwners {
-        key: "k".to_owned(),
+        key: "k".into(),
         token: Token(u64::MAX),
         partition: PartitionId(7),
         group: None,

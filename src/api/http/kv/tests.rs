@@ -28,8 +28,12 @@ fn sample_read_reply_with_expiry(value: Option<&'static [u8]>) -> Reply {
 #[tokio::test]
 async fn read_reports_expiry_in_every_response_format() {
     let read = |value, request_headers: &[_]| {
-        build_read_response("k", sample_read_reply_with_expiry(value), &header_map(request_headers))
-            .expect("a response")
+        build_read_response(
+            &Key::from("k"),
+            sample_read_reply_with_expiry(value),
+            &header_map(request_headers),
+        )
+        .expect("a response")
     };
     let response = read(Some(b"bar"), &[]);
     assert_eq!(response.headers()["x-coterie-expires-at"], "99");
@@ -51,7 +55,7 @@ fn build_test_read_response(
     value: Option<&'static [u8]>,
     request_headers: &[(header::HeaderName, &'static str)],
 ) -> Response {
-    build_read_response("k", sample_read_reply(value), &header_map(request_headers))
+    build_read_response(&Key::from("k"), sample_read_reply(value), &header_map(request_headers))
         .unwrap_or_else(IntoResponse::into_response)
 }
 

@@ -89,7 +89,8 @@ fn head_operation(get: &Value) -> Value {
     head["summary"] = json!("Reads the metadata of a key.");
     head["description"] = json!("Returns the status and headers of a GET request, without a body.");
     if let Some(parameters) = head["parameters"].as_array_mut() {
-        parameters.retain(|parameter| !matches!(text(&parameter["name"]), "watch" | "from"));
+        parameters
+            .retain(|parameter| !matches!(text(&parameter["name"]), "watch" | "from" | "snapshot"));
     }
     head["responses"]["200"]["description"] = json!("The key has a value.");
     let shared = errors::error_responses();

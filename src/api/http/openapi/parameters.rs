@@ -1,6 +1,5 @@
 //! Describes the path parameters, query parameters and headers that several operations share.
 
-use coterie_core::listing::MAX_LIST_ROWS;
 use serde_json::{Value, json};
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::{KnownFormat, ObjectBuilder, Required, SchemaFormat, Type};
@@ -85,12 +84,14 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
     let one_of = |values: &[&str]| string().enum_values(Some(values.iter().copied()));
     let boolean = || ObjectBuilder::new().schema_type(Type::Boolean);
     let integer = || ObjectBuilder::new().schema_type(Type::Integer);
+    let int64 = || integer().format(Some(SchemaFormat::KnownFormat(KnownFormat::Int64)));
     let positive = || integer().minimum(Some(1));
     Some(match name {
         "keyspace" => (example("default").min_length(Some(1)), "The name of the keyspace."),
         "key" => (
             example("greeting").min_length(Some(1)),
-            "The key. It is the rest of the path, percent-decoded once, and may contain slashes.",
+            "The key. It is the rest of the path, percent-decoded once, and may contain slashes \
+             and any other bytes.",
         ),
         "level" => (
             one_of(&["one", "quorum", "all"]),
@@ -116,22 +117,46 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
         "ttl" => (example("30m"), "The time after which the value expires, such as `30m`."),
         "context" => (string(), "An alternative to the `X-Coterie-Context` header."),
         "one" => (boolean(), "Fail with `several_siblings` instead of returning several values."),
-        "by" => (
-            integer().format(Some(SchemaFormat::KnownFormat(KnownFormat::Int64))),
-            "The amount to add with `op=increment`. Defaults to 1.",
+        "by" => (int64(), "The amount to add with `op=increment`. Defaults to 1."),
+        "min" => (
+            int64(),
+            "With `op=increment`, change nothing and fail with 412 if the result would be lower. \
+             Strong keyspaces only.",
+        ),
+        "max" => (
+            int64(),
+            "With `op=increment`, change nothing and fail with 412 if the result would be higher. \
+             Strong keyspaces only.",
         ),
         "prefix" => (string(), "Select only the keys that start with this prefix."),
-        "limit" => {
-            (positive().maximum(Some(MAX_LIST_ROWS)), "The maximum number of keys in the page.")
-        }
-        "cursor" => (string(), "The `cursor` of the previous page."),
+        "start" => (string(), "The lowest key of the range, inclusive. It may be any bytes."),
+        "end" => (string(), "The key at which the range ends, exclusive. It may be any bytes."),
+        "reverse" => (boolean(), "List in descending order. `start` is still the lower bound."),
+        "count_only" => (boolean(), "Return only `count`, and no rows."),
+        "all" => (boolean(), "Allow a range without `prefix`, `start` and `end`."),
+        "atomic" => (
+            boolean(),
+            "Delete either the whole range or nothing. The range must be in one shard of a strong \
+             keyspace, and fit in one batch.",
+        ),
+        "limit" => (
+            positive(),
+            "The maximum number of keys in the page, up to 1000. With `count_only`, the number at \
+             which counting stops, which may be higher.",
+        ),
+        "cursor" => (string(), "The `cursor` of the previous response."),
         "keys_only" => (boolean(), "Omit the values."),
         "watch" => (
             boolean(),
             "If `true`, stream changes instead of reading once; `false` is rejected. A watch \
-             accepts only `from` and, on a keyspace, `prefix`. Strong keyspaces only.",
+             accepts only `from`, `snapshot` and, on a keyspace, `prefix`. Strong keyspaces only.",
         ),
         "from" => (string(), "Resume a watch after the line that had this `token`."),
+        "snapshot" => (
+            boolean(),
+            "Start a watch with the current values, and continue with their changes. Ignored if \
+             `from` is given.",
+        ),
         "X-Coterie-Context" => (
             string(),
             "The header of the same name from an earlier response for this key. A read returns \

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use coterie_proto::json::{NULL_IF_EMPTY, OMITTED_IF_EMPTY, SKIPPED};
+use coterie_proto::json::{KEY_HEX, NULL_IF_EMPTY, OMITTED_IF_EMPTY, SKIPPED};
 use coterie_proto::v1::DESCRIPTORS;
 use prost::Message;
 use prost_types::field_descriptor_proto::{Label, Type as FieldType};
@@ -75,6 +75,12 @@ fn message_schema(
         let qualified_name = format!("{}.{}", message.name(), field.name());
         let is_in = |fields: &[&str]| fields.contains(&qualified_name.as_str());
         if is_in(SKIPPED) {
+            continue;
+        }
+        if is_in(KEY_HEX) {
+            let description = Some("The key in hexadecimal, if it is not UTF-8.");
+            let schema = ObjectBuilder::new().schema_type(Type::String).description(description);
+            object = object.property("key_hex", schema);
             continue;
         }
         if let Some(oneof) = field.oneof_index.filter(|_| !field.proto3_optional()) {

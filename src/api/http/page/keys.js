@@ -60,21 +60,22 @@ class KeyList {
 
   #summary() {
     const count = plural(this.#rows.length, "key");
-    // The node lists keys by partition, so the sorted list has gaps until it is complete.
-    if (this.#cursor) return h("p", { class: "note" }, `A sample of ${count}`);
+    if (this.#cursor) return h("p", { class: "note" }, `The first ${count}`);
     if (this.#rows.length) return h("p", { class: "note" }, count);
     return placeholder(this.prefix ? "No key starts with this prefix." : "This keyspace is empty.");
   }
 
   #draw() {
     const { keyspace, prefix } = this;
+    // A page URL holds text, so a key that is not UTF-8 has no link.
+    const binaryItem = ({ key_hex }) => h("li", {}, h("span", { class: "key grow" }, `0x${key_hex}`));
     const item = ({ key, expires_at_ms, siblings, is_set }) => h("li", {},
       h("a", { href: pageUrl("keys", { keyspace, prefix, key }), "aria-current": key === this.#selectedKey },
         h("span", { class: "key grow" }, formatKey(key)),
         expires_at_ms && badge("neutral", "TTL"),
         is_set && badge("neutral", "set"),
         siblings && badge("warning", plural(siblings, "sibling"))));
-    setContent(this.#list, this.#rows.toSorted((a, b) => (a.key < b.key ? -1 : 1)).map(item));
+    setContent(this.#list, this.#rows.map((row) => (row.key_hex ? binaryItem(row) : item(row))));
   }
 }
 

@@ -56,7 +56,9 @@ function peerCard(report) {
 function localCards({ hot_keys, activities }) {
   return [
     hot_keys.length > 0 && card("Hot keys", table(hot_keys, {
-      Key: ({ keyspace, key }) => h("a", { class: "key", href: pageUrl("keys", { keyspace, key }) }, formatKey(key)),
+      Key: ({ keyspace, key, key_hex }) => key_hex
+        ? h("span", { class: "key" }, `0x${key_hex}`)
+        : h("a", { class: "key", href: pageUrl("keys", { keyspace, key }) }, formatKey(key)),
       Keyspace: ({ keyspace }) => keyspace,
       ">Requests/s": ({ requests_per_second }) => formatCount(requests_per_second),
       ">Share": ({ share_percent }) => `${share_percent}%`,

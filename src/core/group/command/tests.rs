@@ -13,6 +13,8 @@ fn any_precondition() -> impl Strategy<Value = Precondition> {
         Just(Precondition::Present),
         any::<u64>().prop_map(|revision| Precondition::Revision(Revision(revision))),
         any_bytes().prop_map(Precondition::Value),
+        (proptest::sample::select(&Comparison::ALL[..]), any::<i64>())
+            .prop_map(|(comparison, number)| Precondition::Compare(comparison, number)),
         any::<u64>().prop_map(|revision| Precondition::UnmodifiedSince(Revision(revision))),
         any::<u64>().prop_map(|revision| Precondition::AbsentSince(Revision(revision))),
     ]
@@ -35,6 +37,10 @@ fn any_txn_op() -> impl Strategy<Value = TxnOp> {
         Just(Action::GetAndDelete),
         any_bytes().prop_map(Action::Replace),
         any::<i64>().prop_map(Action::Add),
+        any::<(i64, Option<i64>, Option<i64>)>().prop_map(|(by, min, max)| Action::BoundedAdd {
+            by,
+            bounds: IntegerBounds { min, max }
+        }),
         (any_set_elements(), any_set_elements())
             .prop_map(|(add, remove)| Action::UpdateSet(SetUpdate { add, remove })),
         any::<Option<u64>>().prop_map(|expiry| Action::SetExpiry(expiry.map(Expiry))),
@@ -60,7 +66,13 @@ fn any_command() -> impl Strategy<Value = Command> {
         1 => any::<[u64; 2]>().prop_map(|[timestamp, max_bytes]| {
             Operation::ExpireSessions { idle_since: Timestamp(timestamp), max_bytes }
         }),
+        1 => any::<(String, Option<String>, bool)>().prop_map(|(start, end, atomic)| {
+            let keys = Box::new(KeyRange { start: Key::from(start), end: end.map(Key::from) });
+            Operation::DeleteRange { keys, atomic }
+        }),
         1 => Just(Operation::ResetTime),
+        1 => any::<(u64, bool)>()
+            .prop_map(|(generation, is_enabled)| Operation::SetFeed { generation, is_enabled }),
         1 => any::<u64>().prop_map(|at| Operation::RaiseRevision { floor: Revision(at) }),
         1 => any::<u64>().prop_map(|at| Operation::RaiseWatermark { watermark: Revision(at) }),
         1 => any::<(u64, u64)>()

@@ -7,12 +7,14 @@ use std::convert::Infallible;
 use bytes::Bytes;
 
 use super::*;
-use crate::group::ValueError;
 use crate::group::apply_batch::ApplyBatch;
 use crate::group::command::{SESSION_WINDOW, SessionTag};
+use crate::group::integer::Comparison;
+use crate::group::range_delete::RangeBatch;
 use crate::group::rejection::SessionError;
 use crate::group::session_watermarks::MAX_START_LEAD_MS;
 use crate::group::sessions::SESSION_OVERHEAD_BYTES;
+use crate::listing::KeyRange;
 use crate::types::{ClientId, Expiry, Record, Term};
 use crate::version::lww;
 
@@ -33,6 +35,11 @@ impl RowSource for RowTable {
     ) -> Result<Option<StoredValue>, Infallible> {
         let record = self.0.get(&(keyspace, key.clone()));
         Ok(record.map(|record| StoredValue::from_record(record).unwrap()))
+    }
+
+    fn range_batch(&self, keyspace: KeyspaceId, keys: &KeyRange) -> Result<RangeBatch, Infallible> {
+        let rows = self.rows().filter(|row| row.keyspace == keyspace && keys.contains(&row.key));
+        Ok(rows.map(|row| (row.key, StoredValue::from_record(&row.record).unwrap())).collect())
     }
 }
 
@@ -62,8 +69,11 @@ impl RowTable {
             AppliedState::from_row(&row).unwrap().unwrap()
         });
         let rows = self.rows().filter(|row| row.keyspace == KeyspaceId::SESSIONS);
-        let sessions = rows.filter_map(|row| Session::from_row(&row).unwrap());
-        StateMachine::new(KEYSPACE, applied, sessions, limits)
+        let (transactions, sessions): (Vec<_>, Vec<_>) = rows.partition(TransactionTable::owns_row);
+        let sessions = sessions.iter().filter_map(|row| Session::from_row(row).unwrap());
+        let mut table = TransactionTable::default();
+        transactions.iter().for_each(|row| table.load_row(row).unwrap());
+        StateMachine::new(KEYSPACE, applied, sessions, limits).with_transactions(table)
     }
 }
 
@@ -243,7 +253,9 @@ impl ReferenceModel {
                     self.expire_sessions(|session| session.last_used == oldest);
                 }
             }
-            Operation::Write(_) => {}
+            Operation::Write(_) | Operation::SetFeed { .. } => {}
+            Operation::CrossShard(_) => unreachable!("the model has a single shard"),
+            Operation::DeleteRange { .. } => unreachable!("the model has only single-key writes"),
             Operation::RaiseWatermark { .. } | Operation::HoldTombstones { .. } => {
                 unreachable!("the model keeps all tombstones")
             }
@@ -366,12 +378,19 @@ impl ReferenceModel {
     ) -> Result<TxnOpResult, WriteRejection> {
         let row_key = (op.keyspace, op.key.clone());
         let current = self.values.get(&row_key).cloned();
-        let expect = match &op.action {
-            Action::CompareAndSet { expect, .. } | Action::Check(expect) => Some(expect),
-            _ => None,
-        };
         let changed = self.last_changed_at.get(&row_key).copied().unwrap_or_default();
-        if expect.is_some_and(|expect| !condition_holds(expect, current.as_ref(), changed)) {
+        let is_allowed = match &op.action {
+            Action::CompareAndSet { expect, .. } | Action::Check(expect) => {
+                condition_holds(expect, current.as_ref(), changed)
+            }
+            // The generated numbers are small, so the sum cannot overflow.
+            Action::BoundedAdd { by, bounds } => integer_value(current.as_ref()).map(|number| {
+                let allowed = bounds.min.unwrap_or(i64::MIN)..=bounds.max.unwrap_or(i64::MAX);
+                allowed.contains(&(number + by))
+            }),
+            _ => Ok(true),
+        };
+        if !is_allowed.map_err(|problem| WriteRejection::WrongValue { op_index, problem })? {
             let current = current.map(|ModelValue { created, modified, content }| {
                 let (bytes, is_set, expires_at) = content;
                 StoredValue { created, modified, value: Some(bytes.into()), is_set, expires_at }
@@ -449,7 +468,7 @@ fn action_outcome(
         Action::Check(_) | Action::Read => current,
         Action::SetExpiry(expiry) => current.map(|(bytes, is_set, _)| (bytes, is_set, *expiry)),
         Action::SetTtl(_) => unreachable!("TTLs are resolved to expiry times first"),
-        Action::Add(delta) => {
+        Action::Add(delta) | Action::BoundedAdd { by: delta, .. } => {
             let digits = bytes.map_or("0".to_owned(), |raw| String::from_utf8(raw).unwrap());
             let number: i64 = digits.parse().map_err(|_| ValueError::NotAnInteger)?;
             let sum = number.checked_add(*delta).ok_or(ValueError::Overflow)?;
@@ -472,13 +491,36 @@ fn action_outcome(
     Ok((content, 0, 0))
 }
 
-fn condition_holds(expect: &Precondition, value: Option<&ModelValue>, changed: Revision) -> bool {
-    match expect {
+fn integer_value(value: Option<&ModelValue>) -> Result<i64, ValueError> {
+    match value.map(|value| &value.content) {
+        None => Ok(0),
+        Some((_, true, _)) => Err(ValueError::IsSet),
+        Some((bytes, ..)) => {
+            String::from_utf8_lossy(bytes).parse().map_err(|_| ValueError::NotAnInteger)
+        }
+    }
+}
+
+fn condition_holds(
+    expect: &Precondition,
+    value: Option<&ModelValue>,
+    changed: Revision,
+) -> Result<bool, ValueError> {
+    Ok(match expect {
+        Precondition::Compare(comparison, number) => {
+            let order = integer_value(value)?.cmp(number);
+            match comparison {
+                Comparison::LessThan => order.is_lt(),
+                Comparison::AtMost => order.is_le(),
+                Comparison::GreaterThan => order.is_gt(),
+                Comparison::AtLeast => order.is_ge(),
+            }
+        }
         Precondition::Absent => value.is_none(),
         Precondition::AbsentSince(revision) => value.is_none() && changed <= *revision,
         Precondition::UnmodifiedSince(revision) => changed <= *revision,
         Precondition::Present => value.is_some(),
         Precondition::Revision(revision) => value.is_some_and(|value| value.modified == *revision),
         Precondition::Value(bytes) => value.is_some_and(|value| value.content.0 == *bytes),
-    }
+    })
 }

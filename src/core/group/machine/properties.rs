@@ -12,9 +12,12 @@ use proptest::sample::{Index, select};
 use super::model::{InMemoryReplica, KEYSPACE, ReferenceModel, RowTable, live_user_values};
 use super::*;
 use crate::group::command::{SessionTag, SetUpdate};
+use crate::group::integer::{Comparison, IntegerBounds};
+use crate::group::range_delete::RangeBatch;
 use crate::group::rejection::SessionError;
 use crate::group::session_watermarks::MAX_START_LEAD_MS;
 use crate::group::verification::RowCondition;
+use crate::listing::KeyRange;
 use crate::raft::membership::Membership;
 use crate::types::{ClientId, Expiry, ReplicaId, Term};
 
@@ -32,6 +35,8 @@ fn any_precondition() -> impl Strategy<Value = Precondition> {
         Just(Precondition::Present),
         (0..60_u64).prop_map(|revision| Precondition::Revision(Revision(revision))),
         any_value().prop_map(Precondition::Value),
+        (select(&Comparison::ALL[..]), -2..3_i64)
+            .prop_map(|(comparison, number)| Precondition::Compare(comparison, number)),
         (0..60_u64).prop_map(|revision| Precondition::UnmodifiedSince(Revision(revision))),
         prop_oneof![Just(0), 0..60_u64]
             .prop_map(|revision| Precondition::AbsentSince(Revision(revision))),
@@ -55,6 +60,8 @@ fn any_txn_op() -> impl Strategy<Value = TxnOp> {
         1 => select(vec![Action::Read, Action::GetAndDelete]),
         1 => any_value().prop_map(Action::Replace),
         2 => (-2..3_i64).prop_map(Action::Add),
+        3 => (-2..3_i64, option::of(-2..2_i64), option::of(-1..3_i64))
+            .prop_map(|(by, min, max)| Action::increment(by, IntegerBounds { min, max })),
         2 => any_set_update().prop_map(Action::UpdateSet),
         2 => option::of((0..4_u64).prop_map(Expiry)).prop_map(Action::SetExpiry),
         1 => (0..3_u64).prop_map(Action::SetTtl),
@@ -410,5 +417,9 @@ impl RowSource for FailingRowSource<'_> {
         self.remaining_reads.set(remaining);
         let Ok(stored) = self.table.stored_value(keyspace, key);
         Ok(stored)
+    }
+
+    fn range_batch(&self, _: KeyspaceId, _: &KeyRange) -> Result<RangeBatch, &'static str> {
+        Err("unreadable")
     }
 }

@@ -32,6 +32,20 @@ fn parse_page(text: &str) -> ListPage {
     ListPage { rows: rows.split_whitespace().map(row).collect(), reached }
 }
 
+/// Merges the pages of the replicas of one partition.
+fn merge_forward(pages: Vec<ListPage>) -> MergedPage {
+    let copies = pages.len() as u32;
+    merge_pages(MergeStrategy::Lww, Direction::Forward, pages, copies)
+}
+
+#[test]
+fn reverse_page_ends_at_highest_key_covered_by_all_pages() {
+    let pages = vec![parse_page("d1 b2 | b"), parse_page("d1 c5 | c")];
+    let merged = merge_pages(MergeStrategy::Lww, Direction::Reverse, pages, 2);
+    assert_eq!(merged.rows, parse_page("d1 c5").rows);
+    assert_eq!(merged.complete_up_to, Some(Key::from("c")));
+}
+
 #[test]
 fn merged_page_ends_at_last_key_covered_by_all_pages() {
     let cases: [(&[&str], &str, &str); 8] = [
@@ -45,8 +59,7 @@ fn merged_page_ends_at_last_key_covered_by_all_pages() {
         (&["a1", "a2", "a2"], "a2", "a"),
     ];
     for (pages, merged, stale) in cases {
-        let actual =
-            merge_pages(MergeStrategy::Lww, pages.iter().map(|text| parse_page(text)).collect());
+        let actual = merge_forward(pages.iter().map(|text| parse_page(text)).collect());
         let ListPage { rows, reached: complete_up_to } = parse_page(merged);
         let stale = stale.split_whitespace().map(Key::from).collect();
         assert_eq!(actual, MergedPage { rows, complete_up_to, stale }, "{pages:?}");
@@ -56,8 +69,7 @@ fn merged_page_ends_at_last_key_covered_by_all_pages() {
 #[test]
 fn planted_bug_merges_past_complete_key() {
     PlantedBug::set(Some(PlantedBug::ListedBeyondComplete));
-    let merged =
-        merge_pages(MergeStrategy::Lww, vec![parse_page("a1 b2 | b"), parse_page("a1 c5 | c")]);
+    let merged = merge_forward(vec![parse_page("a1 b2 | b"), parse_page("a1 c5 | c")]);
     PlantedBug::set(None);
     assert_eq!(merged.complete_up_to, Some(Key::from("c")));
 }
@@ -67,10 +79,11 @@ fn list_params(reachable: &[bool], required: u32) -> ListParams {
         node: NodeId(index as u64 + 1),
         reachable: *reachable,
     };
+    let primaries = reachable.iter().enumerate().map(primary).collect();
     ListParams {
-        primaries: reachable.iter().enumerate().map(primary).collect(),
+        partitions: vec![PartitionQuorum { partition: PartitionId(0), primaries, required }],
+        range: page_range(),
         merge: MergeStrategy::Lww,
-        required,
         hedge_after: Some(Duration::from_millis(10)),
         deadline: DEADLINE,
     }
@@ -80,19 +93,62 @@ fn drain_effects(list: &mut ListQuorum) -> Vec<ListEffect> {
     std::iter::from_fn(|| list.poll()).collect()
 }
 
+fn page_range() -> ListRange {
+    ListRange { max_rows: 100, max_bytes: 1 << 20, ..ListRange::default() }
+}
+
+/// Returns the request for the only partition. Nodes are contacted in order, starting with node 1.
 fn send_request_effect(node: u64) -> ListEffect {
-    ListEffect::SendRequest(NodeId(node))
+    let id = node as usize - 1;
+    let partitions = vec![PartitionId(0)];
+    ListEffect::SendRequest(PageRequest { id, node: NodeId(node), partitions, range: page_range() })
+}
+
+#[test]
+fn each_node_gets_one_request_for_all_of_its_partitions() {
+    let quorum = |(partition, nodes): (u16, [u64; 3])| PartitionQuorum {
+        partition: PartitionId(partition),
+        primaries: nodes.map(|node| PrimaryReplica { node: NodeId(node), reachable: true }).into(),
+        required: 2,
+    };
+    let partitions = [(0, [1, 2, 3]), (1, [1, 2, 4]), (2, [1, 3, 4]), (3, [3, 4, 2])];
+    let params = ListParams { partitions: partitions.map(quorum).into(), ..list_params(&[], 2) };
+    let mut list = ListQuorum::new(params, Moment(0));
+    let requests = |list: &mut ListQuorum| -> Vec<(u64, Vec<u16>, u32)> {
+        let describe = |effect| match effect {
+            ListEffect::SendRequest(PageRequest { node, partitions, range, .. }) => {
+                (node.0, partitions.iter().map(|partition| partition.0).collect(), range.max_rows)
+            }
+            ListEffect::Respond(result) => panic!("responded early: {result:?}"),
+        };
+        drain_effects(list).into_iter().map(describe).collect()
+    };
+    let expected =
+        [(1, vec![0, 1, 2], 100), (2, vec![0, 1], 70), (3, vec![2, 3], 70), (4, vec![3], 39)];
+    assert_eq!(requests(&mut list), expected);
+
+    // Node 2 fails, so each of its partitions is requested from its next replica.
+    list.on_request_lost(1, Moment(1));
+    assert_eq!(requests(&mut list), [(3, vec![0], 39), (4, vec![1], 39)]);
+    for (id, page) in [(0, "a1 b1 c1"), (2, "c1 d1"), (3, "d1"), (4, "a1")] {
+        list.on_page(id, parse_page(page), Moment(2));
+        assert_eq!(requests(&mut list), []);
+    }
+    list.on_page(5, parse_page(""), Moment(2));
+    let rows = parse_page("a1 b1 c1 d1").rows;
+    let merged = MergedPage { rows, complete_up_to: None, stale: [Key::from("b")].into() };
+    assert_eq!(drain_effects(&mut list), [ListEffect::Respond(Ok(merged))]);
 }
 
 #[test]
 fn listing_contacts_only_required_replicas() {
     let mut list = ListQuorum::new(list_params(&[true; 3], 2), Moment(0));
     assert_eq!(drain_effects(&mut list), [send_request_effect(1), send_request_effect(2)]);
-    list.on_page(NodeId(1), parse_page("a1"), Moment(1));
-    list.on_page(NodeId(1), parse_page("a2"), Moment(1));
-    list.on_page(NodeId(3), parse_page("a2"), Moment(1));
+    list.on_page(0, parse_page("a1"), Moment(1));
+    list.on_page(0, parse_page("a2"), Moment(1));
+    list.on_page(2, parse_page("a2"), Moment(1));
     assert_eq!(drain_effects(&mut list), [], "duplicate and unsolicited pages must be ignored");
-    list.on_page(NodeId(2), parse_page("a1"), Moment(2));
+    list.on_page(1, parse_page("a1"), Moment(2));
     let merged = MergedPage { rows: parse_page("a1").rows, ..MergedPage::default() };
     assert_eq!(drain_effects(&mut list), [ListEffect::Respond(Ok(merged))]);
     list.on_tick(DEADLINE);
@@ -102,19 +158,19 @@ fn listing_contacts_only_required_replicas() {
 #[test]
 fn failed_or_slow_replica_is_replaced() {
     let events: [fn(&mut ListQuorum); 3] = [
-        |list| list.on_rejection(NodeId(2), ReplicaRejection::Corrupt, Moment(5)),
-        |list| list.on_request_lost(NodeId(2), Moment(5)),
+        |list| list.on_rejection(1, ReplicaRejection::Corrupt, Moment(5)),
+        |list| list.on_request_lost(1, Moment(5)),
         |list| list.on_tick(Moment(10_000)),
     ];
     for event in events {
         let mut list = ListQuorum::new(list_params(&[true; 3], 2), Moment(0));
-        list.on_page(NodeId(1), parse_page("a1"), Moment(1));
+        list.on_page(0, parse_page("a1"), Moment(1));
         drain_effects(&mut list);
         assert_eq!(list.next_deadline(), Moment(10_000));
         event(&mut list);
         assert_eq!(drain_effects(&mut list), [send_request_effect(3)]);
         assert_eq!(list.next_deadline(), DEADLINE, "no replica is left to hedge to");
-        list.on_page(NodeId(3), parse_page("b1"), Moment(6));
+        list.on_page(2, parse_page("b1"), Moment(6));
         let [ListEffect::Respond(Ok(merged))] = &drain_effects(&mut list)[..] else {
             panic!("expected a successful response")
         };
@@ -125,7 +181,7 @@ fn failed_or_slow_replica_is_replaced() {
 #[test]
 fn slow_replica_triggers_only_one_hedged_request() {
     let mut list = ListQuorum::new(list_params(&[true; 4], 2), Moment(0));
-    list.on_page(NodeId(1), parse_page("a1"), Moment(1));
+    list.on_page(0, parse_page("a1"), Moment(1));
     list.on_tick(Moment(10_000));
     assert_eq!(list.next_deadline(), Moment(20_000), "the third replica gets its own hedge delay");
 }
@@ -140,7 +196,7 @@ fn unreachable_quorum_is_an_error() {
     // A rejection leaves too few replicas.
     let mut list = ListQuorum::new(list_params(&[true, true, false], 2), Moment(0));
     drain_effects(&mut list);
-    list.on_rejection(NodeId(1), ReplicaRejection::StaleRing, Moment(1));
+    list.on_rejection(0, ReplicaRejection::StaleRing, Moment(1));
     let rejections = vec![(NodeId(1), ReplicaRejection::StaleRing)];
     let required = 2;
     let received = 0;
@@ -152,7 +208,7 @@ fn unreachable_quorum_is_an_error() {
     // The second page does not arrive before the deadline.
     let mut list = ListQuorum::new(list_params(&[true; 2], 2), Moment(0));
     drain_effects(&mut list);
-    list.on_page(NodeId(2), parse_page(""), Moment(1));
+    list.on_page(1, parse_page(""), Moment(1));
     list.on_tick(DEADLINE);
     let timeout = timeout_error(required, 1, outcome);
     assert_eq!(drain_effects(&mut list), [ListEffect::Respond(Err(timeout))]);
@@ -199,7 +255,7 @@ proptest! {
         let mut stale = BTreeSet::new();
         loop {
             let pages = replicas.iter().map(|(rows, max)| list_page(rows, after.as_ref(), *max));
-            let merged = merge_pages(MergeStrategy::Lww, pages.collect());
+            let merged = merge_forward(pages.collect());
             all.extend(merged.rows);
             stale.extend(merged.stale);
             match merged.complete_up_to {

@@ -420,20 +420,3 @@ fn reset_keeps_entries_after_matching_snapshot() {
     log.reset_to_snapshot(log_start(2, 1));
     assert_eq!(log.start_position(), position(3, 1), "an older snapshot changes nothing");
 }
-
-#[test]
-fn last_command_index_skips_no_op_and_membership_entries() {
-    let empty = |index| Entry { payload: Payload::Empty, ..command_entry(index, 3) };
-    let entries =
-        vec![command_entry(5, 2), command_entry(6, 2), membership_entry(7, 2, &[1]), empty(8)];
-    let mut log = RaftLog::new(log_start(4, 2), entries);
-    let last =
-        |log: &RaftLog| [4, 5, 7, 8].map(|through| log.last_command_index(LogIndex(through)).0);
-    assert_eq!(last(&log), [4, 5, 6, 6]);
-    log.commit_to(LogIndex(8));
-    log.mark_durable_through(position(8, 3));
-    log.compact(LogIndex(6));
-    assert_eq!(last(&log)[2..], [6, 6]);
-    log.compact(LogIndex(7));
-    assert_eq!(last(&log)[3], 7, "the payloads of compacted entries are unknown");
-}

@@ -78,6 +78,7 @@ impl SystemState {
             shards,
             replication,
             limits,
+            feed,
             overwrite,
             reinstate_grants,
         } = target;
@@ -88,6 +89,7 @@ impl SystemState {
                 shards: *shards,
                 replication: *replication,
                 limits: *limits,
+                feed: *feed,
             };
             self.create_keyspace(index, request_id, name, options)?;
             let id = self.keyspace_id_by_name(name)?;

@@ -171,6 +171,10 @@ impl SystemState {
         state.next_replica.0 += RECOVERY_ID_GAP;
         state.next_keyspace.0 += RECOVERY_KEYSPACE_GAP;
         state.epoch.0 += RECOVERY_ID_GAP;
+        // The shards may have applied feed settings that only the lost replicas knew.
+        for keyspace in state.keyspaces.values_mut().filter(|keyspace| keyspace.shards.is_some()) {
+            keyspace.feed.generation += RECOVERY_ID_GAP;
+        }
         state.invalidate_sync_marks();
         let replica = allocate_replica_id(&mut state.next_replica);
         state.members.get_mut(&local_id)?.system_replica = replica;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use crate::access::AccessCommand;
 use crate::plant;
 use crate::system::command::{ApplyResult, SystemReply};
+use crate::system::feed::FeedOptions;
 use crate::system::keyspace::{
     Keyspace, MAX_DROPPED_KEYSPACES, MAX_KEYSPACES, MAX_TOTAL_SHARDS, Mode,
     RESERVED_KEYSPACE_NAMES, ReplicationOptions, SystemLogEntryRef, check_replication,
@@ -28,6 +29,7 @@ pub(super) struct KeyspaceOptions {
     pub(super) shards: Option<u32>,
     pub(super) replication: ReplicationOptions,
     pub(super) limits: LimitOptions,
+    pub(super) feed: FeedOptions,
 }
 
 impl SystemState {
@@ -40,7 +42,7 @@ impl SystemState {
         name: &str,
         options: KeyspaceOptions,
     ) -> ApplyResult {
-        let KeyspaceOptions { mode, merge, shards, replication: requested, limits } = options;
+        let KeyspaceOptions { mode, merge, shards, replication: requested, limits, feed } = options;
         if let Some(existing) =
             self.find_keyspace_id(|keyspace| keyspace.created.is_from_request(request_id))
         {
@@ -56,12 +58,14 @@ impl SystemState {
             Mode::Strong => strong_replication(requested, self.default_replication())?,
         };
         check_replication(replication)?;
+        feed.validate(mode == Mode::Strong)?;
         let shards = self.shard_count_for_new_keyspace(mode, shards)?;
         let id = KeyspaceId::from_parts(self.next_keyspace.number(), merge);
         self.next_keyspace = KeyspaceId(id.number() + 1);
         let created = SystemLogEntryRef { index, request_id };
         let mut keyspace = Keyspace::new(id, name.to_owned(), mode, replication, created);
         keyspace.limits = limits.apply_to(keyspace.limits);
+        keyspace.feed = feed.apply_to(keyspace.feed);
         keyspace.shards = shards;
         self.keyspaces.insert(id, keyspace);
         if mode == Mode::Strong {
@@ -109,13 +113,14 @@ impl SystemState {
         Ok(Some(requested))
     }
 
-    /// Changes the replication settings or rate limits of a keyspace. A retry has no effect.
+    /// Changes the settings of a keyspace. A retry has no effect.
     pub(super) fn alter_keyspace(
         &mut self,
         request_id: u64,
         name: &str,
         requested: ReplicationOptions,
         limits: LimitOptions,
+        feed: FeedOptions,
     ) -> ApplyResult {
         if let Some(existing) =
             self.find_keyspace_id(|candidate| candidate.altered_by.contains(&request_id))
@@ -131,6 +136,7 @@ impl SystemState {
                 Mode::Strong => strong_replication(requested, keyspace.replication)?,
             };
             check_replication(replication)?;
+            feed.validate(mode == Mode::Strong)?;
             let factor_changes = replication.factor != keyspace.replication.factor;
             let moves_partitions = factor_changes && mode == Mode::Quorum;
             if moves_partitions && !settled {
@@ -150,6 +156,7 @@ impl SystemState {
             }
             keyspace.replication = replication;
             keyspace.limits = limits.apply_to(keyspace.limits);
+            keyspace.feed = feed.apply_to(keyspace.feed);
             keyspace.altered_by.push(request_id);
             let excess = keyspace.altered_by.len().saturating_sub(MAX_RECENT_ALTERS);
             keyspace.altered_by.drain(..excess);

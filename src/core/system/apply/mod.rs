@@ -63,7 +63,15 @@ impl SystemState {
             SystemCommand::Remove { node, expected_epoch, abandon_shards } => {
                 self.remove_member(index, *node, *expected_epoch, *abandon_shards)
             }
-            SystemCommand::CreateKeyspace { name, mode, merge, shards, replication, limits } => {
+            SystemCommand::CreateKeyspace {
+                name,
+                mode,
+                merge,
+                shards,
+                replication,
+                limits,
+                feed,
+            } => {
                 let requested = replication.unwrap_or_default();
                 let options = KeyspaceOptions {
                     mode: *mode,
@@ -71,11 +79,12 @@ impl SystemState {
                     shards: *shards,
                     replication: requested,
                     limits: *limits,
+                    feed: *feed,
                 };
                 self.create_keyspace(index, id, name, options)
             }
-            SystemCommand::AlterKeyspace { name, replication, limits } => {
-                self.alter_keyspace(id, name, *replication, *limits)
+            SystemCommand::AlterKeyspace { name, replication, limits, feed } => {
+                self.alter_keyspace(id, name, *replication, *limits, *feed)
             }
             SystemCommand::DropKeyspace { name } => self.drop_keyspace(index, id, name),
             SystemCommand::ReportConverged { groups } => {

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::system::backups::RestoreTarget;
+use crate::system::feed::FeedOptions;
 use crate::system::fixtures::{
     create_keyspace_command, drop_keyspace_command, node_id_set, register_node_command,
     replication_options,
@@ -51,6 +52,7 @@ fn sample_of_every_command() -> Vec<SystemCommand> {
             name,
             replication: replication_options(None, Some(1), None),
             limits,
+            feed: FeedOptions::default(),
         },
         drop_keyspace_command("orders"),
         SystemCommand::ReportConverged { groups: BTreeMap::from([(GroupId::for_test(7), 12)]) },
@@ -94,6 +96,7 @@ fn system_command_encoding_is_stable() {
             name: "orders".to_owned(),
             replication: replication_options(Some(3), None, None),
             limits: LimitOptions::default(),
+            feed: FeedOptions::default(),
         },
     };
     let text = concat!(
@@ -113,6 +116,7 @@ fn restore_command_encoding_is_stable() {
         shards: None,
         replication: replication_options(Some(3), Some(2), Some(2)),
         limits: LimitOptions::default(),
+        feed: FeedOptions::default(),
         overwrite: false,
         reinstate_grants: false,
     };

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 
 use super::*;
+use crate::system::feed::FeedOptions;
 use crate::system::fixtures::{
     ClusterFixture, create_keyspace_command, register_node_command, remove_node_command,
     replication_options,
@@ -115,7 +116,7 @@ fn alter_replication_factor_command(name: &str, factor: u32) -> SystemCommand {
     let limits = LimitOptions::default();
     let Replication { read_quorum, write_quorum, .. } = Replication::with_majority_quorums(factor);
     let replication = replication_options(Some(factor), Some(read_quorum), Some(write_quorum));
-    SystemCommand::AlterKeyspace { name, replication, limits }
+    SystemCommand::AlterKeyspace { name, replication, limits, feed: FeedOptions::default() }
 }
 
 /// Regression test: after a change of N, new owners served reads before they had any data.

@@ -1,13 +1,14 @@
+use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::{List, ListPage, ListRange, ListReply};
 
 use super::*;
 
 pub(super) fn list_range_strategy() -> impl Strategy<Value = ListRange> {
     let bounds = (bytes_strategy(), prop::option::of(bytes_strategy()));
-    (bounds, any::<(u32, u32, bool)>()).prop_map(
-        |((prefix, after), (max_rows, max_bytes, keys_only))| ListRange {
-            prefix,
-            after: after.map(Key::from),
+    (bounds, any::<(u32, u32, bool, bool)>()).prop_map(
+        |((start, end), (max_rows, max_bytes, keys_only, is_reverse))| ListRange {
+            keys: KeyRange { start: Key::from(start), end: end.map(Key::from) },
+            direction: if is_reverse { Direction::Reverse } else { Direction::Forward },
             max_rows,
             max_bytes,
             keys_only,
@@ -28,7 +29,7 @@ pub(super) fn list_request_strategy() -> impl Strategy<Value = Message> {
             Message::List(List {
                 request: RequestId(request),
                 keyspace: KeyspaceId(keyspace),
-                partition: PartitionId(partition),
+                partitions: vec![PartitionId(partition), PartitionId(partition / 2)],
                 range,
                 epoch: Epoch(request ^ 1),
                 time_left: Duration::from_micros(u64::from(time_left_us)),
@@ -47,7 +48,10 @@ pub(super) fn list_reply_strategy() -> impl Strategy<Value = Message> {
 #[test]
 fn error_for_malformed_list_message_includes_the_field_name() {
     let error = |rest: &[u8]| decode_error(&[&[13], &ID, &[0], rest]);
-    assert_eq!(error(&varint(70_000)), "List.partition has unknown value 70000");
-    assert_eq!(error(&[0]), "ListRange.prefix is missing");
+    assert_eq!(
+        error(&[&[1], &varint(70_000)[..]].concat()),
+        "List.partitions has unknown value 70000"
+    );
+    assert_eq!(error(&[0]), "KeyRange.start is missing");
     assert_eq!(decode_error(&[&[14], &ID]), "ListReply.outcome is missing");
 }

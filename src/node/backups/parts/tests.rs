@@ -3,10 +3,12 @@ use std::future::{pending, ready};
 use std::os::unix::fs::PermissionsExt;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
+use bytes::Bytes;
 use coterie_core::kv::{Reply, SetUpdate};
 use coterie_core::ring::Partitioning;
 use coterie_core::system::SystemCommand;
 use coterie_core::system::backups::{BackupCommand, RestoreTarget};
+use coterie_core::system::feed::FeedOptions;
 use coterie_core::system::limits::LimitOptions;
 use coterie_core::system::replication::Replication;
 use coterie_core::types::{Incarnation, MergeStrategy, Version};
@@ -76,6 +78,7 @@ impl BackupFixture {
             replication,
             limits,
             shards,
+            feed: FeedOptions::default(),
         };
         let created =
             self.node.cluster().propose_and_wait_until_applied(command, None, |_, state| {
@@ -106,7 +109,10 @@ impl BackupFixture {
                 .unwrap()
                 .fingerprint(),
         };
-        self.backup_worker().write_partition_backup(&destination, &request).await.unwrap()
+        self.backup_worker()
+            .write_partition_backup(&destination, &request, super::CopyMode::Close)
+            .await
+            .unwrap()
     }
 
     async fn restore_partition(&self, backup: &str, part: &BackupPart, into: KeyspaceId) -> u64 {
@@ -192,7 +198,7 @@ async fn restore_of_strong_keyspace_keeps_set_values_and_expiry_times() {
         execute_operation(node, "kinds", key, put).await;
     }
     let partitioning = Partitioning::new(SHARDS).unwrap();
-    let target = partitioning.partition_for_tagged_key(&Key::from("{t}")).0;
+    let target = partitioning.partition_for_key(&Key::from("{t}")).0;
     let part = fixture.back_up_partition("whole", "kinds", target, None).await;
     let copy = fixture.create_keyspace("copy", Mode::Strong, MergeStrategy::Lww).await;
     fixture.restore_partition("whole", &part, copy).await;
@@ -219,7 +225,7 @@ async fn strong_keyspace_backup_never_contains_a_partial_transaction() {
         write_key_pair_atomically(node, number, Some(1)).await;
     }
     let partitioning = Partitioning::new(SHARDS).unwrap();
-    let target = partitioning.partition_for_tagged_key(&Key::from("{t}")).0;
+    let target = partitioning.partition_for_key(&Key::from("{t}")).0;
 
     // Take a full and an incremental backup while another task keeps writing.
     let stop = Arc::new(AtomicBool::new(false));
@@ -273,7 +279,7 @@ async fn forced_recovery_makes_next_backup_non_incremental() {
     execute_operation(node, "strong", "k", Operation::Put { value: Bytes::from("v"), ttl: None })
         .await;
     let partitioning = Partitioning::new(SHARDS).unwrap();
-    let partition = partitioning.partition_for_tagged_key(&Key::from("k"));
+    let partition = partitioning.partition_for_key(&Key::from("k"));
     let target = partition.0;
     let group = GroupId::new(id, partition);
     let before = fixture.back_up_partition("before", "strong", target, None).await;
@@ -362,8 +368,13 @@ async fn quorum_rows_are_restored_with_version_and_expiry() {
     for number in 1..=40 {
         let ttl = (number == 5).then_some(Duration::from_secs(3600));
         execute_operation(node, "default", &number.to_string(), put("first", ttl)).await;
-        execute_operation(node, "counts", &number.to_string(), Operation::Increment { by: number })
-            .await;
+        execute_operation(
+            node,
+            "counts",
+            &number.to_string(),
+            Operation::Increment { by: number, bounds: Default::default() },
+        )
+        .await;
     }
     execute_operation(node, "default", "1", Operation::Delete).await;
     let mut parts = Vec::new();
@@ -457,7 +468,7 @@ async fn rows_dated_in_the_future_are_backdated_and_keep_their_order() {
     let put = || Operation::Put { value: Bytes::from("new"), ttl: None };
     let add = SetUpdate { add: [Bytes::from("new")].into(), ..SetUpdate::default() };
     let add = Operation::UpdateSet(add);
-    let increment = Operation::Increment { by: 1 };
+    let increment = Operation::Increment { by: 1, bounds: Default::default() };
     // Each case has two stored values, a later write, and what is read before and after that write.
     let cases: [(_, _, [&'static [u8]; 2], _, _); 4] = [
         ("lww", MergeStrategy::Lww, [b"a", b"b"], put(), ["b", "new"]),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use coterie_core::group::applied_state::AppliedState;
 use coterie_core::group::apply_batch::ApplyBatch;
 use coterie_core::message::{ForwardRejection, GroupResponse, ListPage};
-use coterie_core::types::{GroupId, LogIndex, Record, Row};
+use coterie_core::types::{GroupId, LogIndex, Record, Revision, Row};
 use coterie_storage::store::Store;
 
 use crate::context::observer::AppliedEntry;
@@ -16,6 +16,7 @@ use crate::raft::fetch::{FetchRequest, FetchedData, KeysToFetch, RowFetch, read_
 use crate::raft::group::{GroupReplica, StepEffects};
 use crate::raft::overlay::GroupRows;
 use crate::raft::pending::{GroupResult, PendingRead, ReadTarget, Requester};
+use crate::raft::range_fetch::RangeToFetch;
 use crate::replica::group_rows::GroupError;
 use crate::replica::value_budget::ValueBudget;
 
@@ -65,6 +66,10 @@ impl GroupReplica {
                         effects.applied.push((self.id, entry.index, rows.clone()));
                     }
                     self.overlay.insert_rows(&rows);
+                    if rows.is_empty() && self.machine.pending_transactions().is_some() {
+                        // If the entry removes expired values, a lock may have prevented that.
+                        self.expiry_index.retry_deletions_in(entry.position());
+                    }
                     self.expiry_index.on_applied(entry.position(), &rows);
                     let bytes = rows.iter().map(Row::cost_bytes).sum::<usize>();
                     changes_bytes += bytes;
@@ -75,7 +80,10 @@ impl GroupReplica {
                     self.pending.on_entry_applied(position, response, &mut effects.responses);
                     self.backlog.pop();
                     self.is_apply_blocked = false;
-                    if self.fetches.is_last_fetch_truncated() {
+                    // A fetched range is valid only for the command that was just applied.
+                    if self.fetches.is_last_fetch_truncated()
+                        || self.fetches.fetched_range().is_some()
+                    {
                         self.fetches.clear_fetched_rows();
                     }
                 }
@@ -144,6 +152,12 @@ impl GroupReplica {
                 .filter(|(keyspace, key)| matches!(rows.try_read_record(*keyspace, key), Ok(None)));
             if index == 0 { &mut missing.next } else { &mut missing.later }.extend(keys);
         }
+        let next = self.backlog.entries.front();
+        missing.range = next.and_then(|entry| self.machine.range_read_by(entry)).map(|keys| {
+            let overlay = self.overlay.rows_in(self.id.keyspace, &keys);
+            let overlay = overlay.map(|(key, record)| (key.clone(), record.clone())).collect();
+            Box::new(RangeToFetch { keys, overlay })
+        });
         if let Some(start) = self.fetches.start_command_fetch(self.overlay.published) {
             let group = self.id;
             let replica = self.replica;
@@ -182,9 +196,11 @@ impl GroupReplica {
         store: &Store,
         effects: &mut StepEffects,
     ) -> Result<(), GroupError> {
-        let applied_index = self.machine.applied_state().position.index;
         let mut result = Ok(());
-        while let Some(read) = self.pending.pop_ready_read(applied_index) {
+        let transactions = self.machine.pending_transactions();
+        let time_ms = self.machine.applied_state().time_ms;
+        let mut unblocked = self.pending.take_unblocked_reads(transactions, time_ms).into_iter();
+        while let Some(read) = unblocked.next().or_else(|| self.next_servable_read(effects)) {
             let applied = self.machine.applied_state();
             let response = try_serve_read(&self.row_view(store), &read, applied, &effects.values);
             match response.or_else(|error| self.serve_from_memory(&read.target, error)) {
@@ -209,6 +225,29 @@ impl GroupReplica {
         result
     }
 
+    /// Returns the next read whose read index has been applied. Sets aside the reads that must wait
+    /// for a prepared transaction, which may have committed already.
+    fn next_servable_read(&mut self, effects: &mut StepEffects) -> Option<PendingRead> {
+        let applied = self.machine.applied_state();
+        loop {
+            let read = self.pending.pop_ready_read(applied.position.index)?;
+            if !self.is_read_blocked(&read, applied.revision) {
+                return Some(read);
+            }
+            if let Some(oldest) = self.pending.block_read(applied.revision, read) {
+                effects.responses.push((oldest.requester, Err(ForwardRejection::Overloaded)));
+            }
+        }
+    }
+
+    /// Returns whether a read must wait for a prepared transaction. `ready_at` is the shard's
+    /// revision when it had applied the read index.
+    fn is_read_blocked(&self, read: &PendingRead, ready_at: Revision) -> bool {
+        let time_ms = self.machine.applied_state().time_ms;
+        let transactions = self.machine.pending_transactions();
+        transactions.is_some_and(|table| read.target.is_blocked_by(table, ready_at, time_ms))
+    }
+
     /// Handles a completed fetch. Returns the response if the fetch was for a client read.
     pub(crate) fn on_fetch_completed(
         &mut self,
@@ -226,12 +265,18 @@ impl GroupReplica {
                 self.fetches.finish_command_fetch(start, fetched.ok().filter(|_| is_usable));
                 None
             }
+            FetchedData::Feed(start, requester, page) => {
+                Some((requester, self.finish_feed_read(start, page)))
+            }
             FetchedData::Read(start, read, page) => {
-                if self.fetches.finish_fetch(start) && !self.installing {
+                // Transactions that were prepared during the fetch are concurrent with the read.
+                // They block it only if a value that they have locked has expired since.
+                let is_blocked = self.is_read_blocked(&read, Revision::default());
+                if self.fetches.finish_fetch(start) && !self.installing && !is_blocked {
                     Some(self.complete_read(read, page))
                 } else {
-                    // A snapshot was or is being installed, so the fetched rows may be
-                    // inconsistent. Queue the read again.
+                    // The fetched rows may also be inconsistent because a snapshot was or is being
+                    // installed. Queue the read again.
                     self.pending.queue_read_until_applied(LogIndex(0), read);
                     None
                 }
@@ -305,6 +350,8 @@ impl GroupReplica {
 fn build_point_read_response(record: Option<Record>, state: &AppliedState) -> GroupResponse {
     let record = record.filter(|record| !state.tombstones.is_removed(record));
     let record = record.map(|record| match record.is_expired(state.time_ms) {
+        // A tombstone's expiry time is only for watches. A reader would try to commit the expiry.
+        _ if record.value.is_none() => record.with_expiry(None),
         true => Record { value: None, ..record },
         false => record,
     });

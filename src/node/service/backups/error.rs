@@ -20,6 +20,12 @@ pub(super) enum BackupError {
     NoReachableNode,
     #[error("partition {partition} of keyspace {keyspace:?}: {cause}")]
     Partition { keyspace: String, partition: u16, cause: Box<BackupError> },
+    #[error(
+        "cannot back up keyspace {0:?} without splitting a transaction across shards: its \
+         transactions did not finish while they were paused; check `coterie status`, and run the \
+         backup again"
+    )]
+    NoConsistentCut(String),
     #[error("shard {keyspace}/{shard}: {cause}")]
     Shard { keyspace: String, shard: u16, cause: Box<BackupError> },
     #[error(

@@ -95,6 +95,7 @@ impl UsersSnapshot {
 mod tests {
     use coterie_core::access::Permission;
     use coterie_core::system::SystemCommand;
+    use coterie_core::system::feed::FeedOptions;
     use coterie_core::system::fixtures;
     use coterie_core::system::keyspace::Mode;
     use coterie_core::types::MergeStrategy;
@@ -109,6 +110,7 @@ mod tests {
             replication: None,
             limits: Default::default(),
             shards: None,
+            feed: FeedOptions::default(),
         }
     }
 

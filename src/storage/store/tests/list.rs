@@ -1,5 +1,6 @@
 //! Tests of paginated list requests.
 
+use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::Page;
 
 use super::*;
@@ -7,14 +8,14 @@ use super::*;
 const PARTITION: PartitionId = PartitionId(1);
 
 fn prefix_range(prefix: &'static str, max_rows: u32) -> ListRange {
-    let prefix = Bytes::from_static(prefix.as_bytes());
-    ListRange { prefix, max_rows, max_bytes: 1 << 20, ..ListRange::default() }
+    let keys = KeyRange::with_prefix(prefix.as_bytes());
+    ListRange { keys, max_rows, max_bytes: 1 << 20, ..ListRange::default() }
 }
 
 /// Lists `range` and formats the resulting page as its keys. If more rows follow, appends `|` and
 /// the key after which the next page starts.
 fn format_listed_page(store: &Store, range: &ListRange) -> String {
-    let Page { rows, reached } = store.list((KEYSPACE, PARTITION), range).unwrap();
+    let Page { rows, reached } = store.list(KEYSPACE, &[PARTITION], range).unwrap();
     let keys: Vec<String> = rows.iter().map(|(key, _)| key.to_string()).collect();
     let reached = reached.map(|key| format!(" | {key}"));
     keys.join(" ") + &reached.unwrap_or_default()
@@ -54,20 +55,60 @@ fn page_matches_prefix_and_reports_continuation_key() {
         ("d", None, 10, ""),
     ];
     for (prefix, after, max_rows, expected) in cases {
-        let range = ListRange { after: after.map(Key::from), ..prefix_range(prefix, max_rows) };
+        let mut range = prefix_range(prefix, max_rows);
+        range.keys = range.keys.intersection(&KeyRange::above(after.map(Key::from).as_ref()));
         assert_eq!(format_listed_page(&store, &range), expected, "{range:?}");
     }
 }
 
 #[test]
-fn omitted_values_do_not_count_toward_page_byte_limit() {
+fn reverse_page_starts_at_the_end_of_the_range() {
+    let (_engine, store) = populated_store();
+    let cases = [("", 10, "c bc b/3 b/2 b/1 b a"), ("b", 3, "bc b/3 b/2 | b/2"), ("d", 1, "")];
+    for (prefix, max_rows, expected) in cases {
+        let range = ListRange { direction: Direction::Reverse, ..prefix_range(prefix, max_rows) };
+        assert_eq!(format_listed_page(&store, &range), expected, "{range:?}");
+    }
+}
+
+#[test]
+fn listing_of_many_partitions_is_sorted_and_reads_few_extra_rows() {
+    const ROWS: usize = 8000;
+    let (engine, store) = store_with_instrumented_engine();
+    let key = |number: usize| Key::from(format!("{number:05}"));
+    let row = |number: usize| {
+        let partition = PartitionId(coterie_core::merkle::bucket_for_key(&key(number)) % 256);
+        (partition, Row { keyspace: KEYSPACE, key: key(number), record: record(5, 1, Some("v")) })
+    };
+    publish_rows(&store, 1, &(0..ROWS).map(row).collect::<Vec<_>>());
+    store.freeze_memtable();
+    flush_all(&store);
+    let partitions: Vec<PartitionId> = (0..256).map(PartitionId).collect();
+    for direction in [Direction::Forward, Direction::Reverse] {
+        engine.take_rows_scanned();
+        let mut range = ListRange { direction, ..prefix_range("", 1000) };
+        let mut listed = Vec::new();
+        loop {
+            let page = store.list(KEYSPACE, &partitions, &range).unwrap();
+            listed.extend(page.rows.into_iter().map(|(key, _)| key));
+            let Some(reached) = page.reached else { break };
+            range.keys = range.keys.after(&reached, direction);
+        }
+        assert!(listed.into_iter().eq(direction.iterate(0..ROWS).map(key)));
+        let scanned = engine.take_rows_scanned();
+        assert!(scanned <= 2 * ROWS as u64, "{scanned} rows were read");
+    }
+}
+
+#[test]
+fn omitted_values_count_toward_page_byte_limit() {
     let (_engine, store) = populated_store();
     let small = ListRange { max_bytes: 8, ..prefix_range("", 10) };
     assert_eq!(format_listed_page(&store, &small), "a b | b");
     let keys_only = ListRange { keys_only: true, ..small };
-    assert_eq!(format_listed_page(&store, &keys_only), "a b b/1 b/2 | b/2");
+    assert_eq!(format_listed_page(&store, &keys_only), "a b | b");
     let listed =
-        store.list((KEYSPACE, PARTITION), &ListRange { keys_only: true, ..prefix_range("b/", 9) });
+        store.list(KEYSPACE, &[PARTITION], &ListRange { keys_only: true, ..prefix_range("b/", 9) });
     let values: Vec<_> = listed.unwrap().rows.into_iter().map(|(_, record)| record.value).collect();
     assert_eq!(
         values,
@@ -92,8 +133,9 @@ fn page_of_large_rows_has_bounded_read_ahead() {
     for rows in [1, 8, 64] {
         let max_bytes = rows * 4096;
         let max_read = u64::from(2 * rows + 4);
-        let listed =
-            store.list(location, &ListRange { max_bytes, ..prefix_range("", 2000) }).unwrap();
+        let listed = store
+            .list(KEYSPACE, &[PARTITION], &ListRange { max_bytes, ..prefix_range("", 2000) })
+            .unwrap();
         assert_eq!(listed.rows.len(), rows as usize);
         assert!(engine.take_rows_scanned() <= max_read, "listing {rows} rows read too many");
         let scanned = store.scan(location, None, max_bytes as usize).unwrap();
@@ -106,7 +148,7 @@ fn page_of_large_rows_has_bounded_read_ahead() {
 fn list_fails_on_corrupt_row() {
     let (engine, store) = populated_store();
     engine.corrupt_row(KEYSPACE, PARTITION, &Key::from("b/2"));
-    let listed = store.list((KEYSPACE, PARTITION), &prefix_range("b", 10));
+    let listed = store.list(KEYSPACE, &[PARTITION], &prefix_range("b", 10));
     assert!(matches!(listed, Err(StoreError::Corrupt { .. })), "{listed:?}");
     assert_eq!(
         format_listed_page(&store, &prefix_range("bc", 10)),
@@ -116,7 +158,7 @@ fn list_fails_on_corrupt_row() {
     assert_eq!(
         format_listed_page(
             &store,
-            &ListRange { after: Some(Key::from("b/2")), ..prefix_range("", 9) }
+            &ListRange { keys: KeyRange::above(Some(&Key::from("b/2"))), ..prefix_range("", 9) }
         ),
         "b/3 bc c"
     );

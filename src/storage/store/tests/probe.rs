@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
+use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::Page;
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 
@@ -87,13 +88,14 @@ impl Engine for InstrumentedEngine {
         self.inner.lookup_may_block(location, key)
     }
 
-    fn scan(
+    fn scan_range(
         &self,
         location: KeyspacePartition,
-        after: Option<&Key>,
+        keys: &KeyRange,
+        direction: Direction,
         max_rows: usize,
     ) -> Result<Page<Bytes>, EngineError> {
-        let page = self.inner.scan(location, after, max_rows)?;
+        let page = self.inner.scan_range(location, keys, direction, max_rows)?;
         self.rows_scanned.fetch_add(page.rows.len() as u64, Ordering::Relaxed);
         Ok(page)
     }

@@ -1,8 +1,8 @@
 //! Tests of integers, sets and expiring values.
 
 use super::*;
-use crate::group::ValueError;
 use crate::group::command::SetUpdate;
+use crate::group::integer::{Comparison, IntegerBounds};
 use crate::group::value::decode_set_elements;
 use crate::types::Expiry;
 
@@ -92,10 +92,45 @@ fn unchanged_set_keeps_its_revision() {
     assert_eq!(read_from_replica(&replica, "k"), original);
 }
 
+fn bounded_add(by: i64, min: Option<i64>, max: Option<i64>) -> Action {
+    Action::BoundedAdd { by, bounds: IntegerBounds { min, max } }
+}
+
+#[test]
+fn increment_outside_its_bounds_fails_and_rolls_back_the_transaction() {
+    // The initial value, the increment, and the total if it is allowed.
+    let cases = [
+        (None, bounded_add(-1, Some(0), None), None),
+        (None, bounded_add(2, Some(2), Some(2)), Some("2")),
+        (Some("1"), bounded_add(-1, Some(0), None), Some("0")),
+        (Some("1"), bounded_add(-2, Some(0), None), None),
+        (Some("1"), bounded_add(2, None, Some(2)), None),
+        (Some("-5"), bounded_add(1, Some(0), None), None),
+        (Some("-5"), bounded_add(5, Some(0), None), Some("0")),
+        (Some("1"), bounded_add(i64::MAX, None, Some(i64::MAX)), None),
+        (Some("-1"), bounded_add(i64::MIN, Some(0), None), None),
+    ];
+    for (initial, action, total) in cases {
+        let mut replica = new_replica();
+        if let Some(initial) = initial {
+            apply_action(&mut replica, 1, Action::Put(bytes(initial))).unwrap();
+        }
+        let current = read_from_replica(&replica, "k");
+        let ops = vec![put_op("other", "v"), txn_op("k", action.clone())];
+        let reply = replica.apply_command(&write_command(2, ops));
+        let failed =
+            CommandReply::Rejected(WriteRejection::ConditionFailed { op_index: 1, current });
+        assert_eq!(reply == failed, total.is_none(), "{initial:?} {action:?}: {reply:?}");
+        assert_eq!(current_value(&replica).as_deref(), total.or(initial), "{action:?}");
+        assert_eq!(read_from_replica(&replica, "other").is_some(), total.is_some(), "{action:?}");
+    }
+}
+
 #[test]
 fn action_on_wrong_type_is_rejected() {
     let text = |text| Action::Put(bytes(text));
     let set = || update_set_action(&["a"], &[]);
+    let is_positive = || Action::Check(Precondition::Compare(Comparison::GreaterThan, 0));
     let cases = [
         (set(), Action::Add(1), ValueError::IsSet),
         (set(), Action::Append(bytes("a")), ValueError::IsSet),
@@ -105,6 +140,11 @@ fn action_on_wrong_type_is_rejected() {
         (text("+1"), Action::Add(1), ValueError::NotAnInteger),
         (text("01"), Action::Add(1), ValueError::NotAnInteger),
         (text("1 "), Action::Add(1), ValueError::NotAnInteger),
+        (set(), bounded_add(1, Some(0), None), ValueError::IsSet),
+        (set(), is_positive(), ValueError::IsSet),
+        (text("01"), bounded_add(1, Some(0), None), ValueError::NotAnInteger),
+        (text("01"), is_positive(), ValueError::NotAnInteger),
+        (text("1"), bounded_add(i64::MAX, Some(0), None), ValueError::Overflow),
         (text("1"), Action::Add(i64::MAX), ValueError::Overflow),
         (text("-2"), Action::Add(i64::MIN), ValueError::Overflow),
     ];
@@ -187,17 +227,15 @@ fn value_expires_when_revision_timestamp_reaches_its_expiry_time() {
     let revision = timestamp_at_ms(7) + 1;
     let reply = replica.apply_command(&write_command(timestamp_at_ms(1), absent()));
     assert_eq!(reply, written_reply(revision, vec![txn_op_result(false, None, 0)]));
+    let tombstone = expected_tombstone(revision)
+        .map(|tombstone| StoredValue { expires_at: Some(Expiry(7)), ..tombstone });
     assert_eq!(
         read_from_replica(&replica, "k"),
-        expected_tombstone(revision),
-        "the first access writes a tombstone"
+        tombstone,
+        "the first access writes a tombstone that keeps the expiry time"
     );
     replica.apply_command(&write_command(timestamp_at_ms(1), absent()));
-    assert_eq!(
-        read_from_replica(&replica, "k"),
-        expected_tombstone(revision),
-        "the tombstone is written only once"
-    );
+    assert_eq!(read_from_replica(&replica, "k"), tombstone, "the tombstone is written only once");
     let mut replica = replica_with_expiring_value();
     assert_eq!(
         apply_action(&mut replica, timestamp_at_ms(7), Action::Add(1)).unwrap(),

@@ -1,5 +1,6 @@
 //! Tests of creating, altering and dropping keyspaces.
 
+use crate::system::feed::FeedOptions;
 use crate::system::fixtures::{
     ClusterFixture, create_keyspace_command, create_sharded_keyspace_command,
     create_strong_keyspace_command, drop_keyspace_command, replication_options,
@@ -21,6 +22,7 @@ fn alter_keyspace_command(name: &str, replication: ReplicationOptions) -> System
         name: name.to_owned(),
         replication,
         limits: LimitOptions::default(),
+        feed: FeedOptions::default(),
     }
 }
 
@@ -339,11 +341,17 @@ fn rate_limits_can_be_set_changed_and_removed_in_any_keyspace_mode() {
             shards: None,
             replication,
             limits,
+            feed: FeedOptions::default(),
         };
         cluster.apply(created).unwrap();
         let mut alter_limits = |limits| {
             let replication = UNSPECIFIED_REPLICATION;
-            let altered = SystemCommand::AlterKeyspace { name: name(), replication, limits };
+            let altered = SystemCommand::AlterKeyspace {
+                name: name(),
+                replication,
+                limits,
+                feed: FeedOptions::default(),
+            };
             cluster.apply(altered).unwrap();
             let KeyspaceLimits { operations_per_second, bytes_per_second } =
                 cluster.state.keyspace_named("k").unwrap().limits;
@@ -365,6 +373,7 @@ fn keyspace_id_encodes_merge_strategy() {
         shards: None,
         replication: Some(UNSPECIFIED_REPLICATION),
         limits: LimitOptions::default(),
+        feed: FeedOptions::default(),
     };
     let error = cluster.expect_rejected(create("s", Mode::Strong, MergeStrategy::Siblings));
     assert!(error.contains("merge") && error.contains("no conflicts to merge"), "{error}");

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::reaping::{ReapFloor, SyncMark};
 use crate::system::SystemCommand;
+use crate::system::feed::FeedOptions;
 use crate::system::fixtures::{ClusterFixture, register_node_command, replication_options};
 use crate::system::limits::LimitOptions;
 use crate::types::{Epoch, Incarnation, NodeId, PartitionId, Timestamp};
@@ -136,7 +137,14 @@ fn raising_replication_factor_invalidates_sync_reports() {
     let replication = replication_options(Some(4), None, None);
     let name = "default".to_owned();
     let limits = LimitOptions::default();
-    cluster.apply(SystemCommand::AlterKeyspace { name, replication, limits }).unwrap();
+    cluster
+        .apply(SystemCommand::AlterKeyspace {
+            name,
+            replication,
+            limits,
+            feed: FeedOptions::default(),
+        })
+        .unwrap();
     for node in 1..=4 {
         apply_sync_report(&mut cluster, node, 50, initial_epoch);
     }

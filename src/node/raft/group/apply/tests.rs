@@ -9,6 +9,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coterie_core::group::command::{Action, Command, Operation, Precondition, TxnOp};
 use coterie_core::group::expiry::ExpiryScanEvent;
+use coterie_core::group::reply::CommandReply;
+use coterie_core::listing::KeyRange;
 use coterie_core::message::ListRange;
 use coterie_core::raft::RaftOptions;
 use coterie_core::raft::membership::Membership;
@@ -206,12 +208,42 @@ fn response_key_values(response: GroupResult) -> Vec<(String, Bytes)> {
 
 fn read_target_for_all_keys() -> ReadTarget {
     ReadTarget::Range(Box::new(ListRange {
-        prefix: Bytes::new(),
-        after: None,
         max_rows: 100,
         max_bytes: 1 << 20,
-        keys_only: false,
+        ..ListRange::default()
     }))
+}
+
+#[test]
+fn range_delete_sees_stored_and_recently_applied_rows() {
+    let mut replica = TestReplica::new();
+    let put = |key| (key, Action::Put(Bytes::from_static(b"v")));
+    replica.propose_transaction(&["a", "b/1", "b/2", "c"].map(put));
+    replica.step_and_write_changes();
+    let delete_range =
+        || Operation::DeleteRange { keys: Box::new(KeyRange::with_prefix(b"b/")), atomic: true };
+    // None of these changes reaches the store, so each command finds them only in the overlay.
+    replica.propose_transaction(&[("b/1", Action::Delete), put("b/3"), put("b/4")]);
+    replica.propose_operation(delete_range());
+    replica.propose_transaction(&[put("b/5")]);
+    replica.propose_operation(delete_range());
+    replica.step_until_idle();
+    while !replica.fetches.is_empty() {
+        let fetched = replica.run_fetches();
+        replica.deliver_fetches(fetched);
+    }
+    let deleted = |response: &GroupResult| match response {
+        Ok(GroupResponse::Proposed(reply)) => match CommandReply::decode(reply).unwrap() {
+            CommandReply::RangeDeleted { deleted, reached: None } => Some(deleted),
+            _ => None,
+        },
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(replica.responses.iter().filter_map(deleted).collect::<Vec<_>>(), [3, 1]);
+    let keys = ["a", "b/1", "b/2", "b/3", "b/4", "b/5", "c"].into_iter();
+    let remaining: Vec<_> = keys.filter(|key| replica.stored_value(key).is_some()).collect();
+    assert_eq!(remaining, ["a", "c"]);
+    assert_eq!(replica.group.machine.applied_state().digest.rows, 2);
 }
 
 #[test]

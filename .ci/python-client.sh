@@ -1,0 +1,20 @@
+#!/usr/bin/env bash
+# Installs the Python client, checks its style and types, and runs its tests and those of the shop
+# against three nodes. Arguments are passed to pytest.
+source "$(dirname "$0")/lib.sh"
+
+python3 -m venv "$dir/env"
+PATH="$dir/env/bin:$PATH"
+COTERIE_TEST_BINARY=$(realpath "$coterie")
+export COTERIE_TEST_BINARY COTERIE_TEST_PORT="$port" PYTHONDONTWRITEBYTECODE=1 RUFF_NO_CACHE=true
+
+cd clients/python
+# Installing also generates the protobuf modules and the synchronous client in this directory.
+pip install -q --no-compile '.[dev]'
+ruff check --config pyproject.toml . ../../examples/shop
+ruff format --config pyproject.toml --check . ../../examples/shop
+mypy --cache-dir "$dir/mypy"
+timeout --verbose 600 pytest -q -p no:cacheprovider --basetemp "$dir/tests" "$@" || {
+    tail -n 30 "$dir"/tests/*0/*.log
+    exit 1
+}

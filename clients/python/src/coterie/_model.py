@@ -1,0 +1,213 @@
+"""Keys, values, conditions and results, and their conversion to and from protobuf messages."""
+
+import json
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from coterie.v1 import kv_pb2, receipt_pb2, transaction_pb2, watch_pb2
+
+Key = str | bytes
+"""A key. Text is encoded as UTF-8."""
+Value = str | bytes
+"""A value. Text is encoded as UTF-8."""
+Level = Literal["one", "quorum", "all"]
+"""How many replicas must respond in a quorum keyspace."""
+Consistency = Literal["linearizable", "lease", "stale"]
+"""The freshness of a read in a strong keyspace."""
+
+Receipt = receipt_pb2.Receipt
+
+
+def to_bytes(data: str | bytes) -> bytes:
+    if isinstance(data, str):
+        return data.encode(errors="surrogateescape")
+    if isinstance(data, bytes):
+        return data
+    raise TypeError(f"keys and values must be str or bytes, not {type(data).__name__}")
+
+
+def to_milliseconds(seconds: float | None) -> int | None:
+    return None if seconds is None else round(seconds * 1000)
+
+
+@dataclass(frozen=True)
+class Condition:
+    """A condition on a key in a strong keyspace. Create one with the static methods.
+
+    In the numeric comparisons, a missing key counts as 0, and a value that is not an integer fails
+    with the code `wrong_value`.
+    """
+
+    message: transaction_pb2.Condition
+
+    @staticmethod
+    def absent() -> "Condition":
+        """The key has no value."""
+        return Condition(transaction_pb2.Condition(absent=True))
+
+    @staticmethod
+    def present() -> "Condition":
+        """The key has a value."""
+        return Condition(transaction_pb2.Condition(present=True))
+
+    @staticmethod
+    def version(version: str) -> "Condition":
+        """The key was last modified at this version, taken from an `Entry` or a `Receipt`."""
+        return Condition(transaction_pb2.Condition(version=version))
+
+    @staticmethod
+    def equals(value: Value) -> "Condition":
+        """The key has exactly this value."""
+        return Condition(transaction_pb2.Condition(value_bytes=to_bytes(value)))
+
+    @staticmethod
+    def less_than(number: int) -> "Condition":
+        """The value is an integer below `number`."""
+        return Condition(transaction_pb2.Condition(less_than=number))
+
+    @staticmethod
+    def at_most(number: int) -> "Condition":
+        """The value is an integer below or equal to `number`."""
+        return Condition(transaction_pb2.Condition(at_most=number))
+
+    @staticmethod
+    def greater_than(number: int) -> "Condition":
+        """The value is an integer above `number`."""
+        return Condition(transaction_pb2.Condition(greater_than=number))
+
+    @staticmethod
+    def at_least(number: int) -> "Condition":
+        """The value is an integer above or equal to `number`."""
+        return Condition(transaction_pb2.Condition(at_least=number))
+
+
+@dataclass(frozen=True)
+class KeyValue:
+    """The fields that entries and watch events share."""
+
+    key_bytes: bytes
+    value: bytes
+    version: str
+
+    @property
+    def key(self) -> str:
+        """The key as text. Invalid UTF-8 is escaped, so the result is always usable as a key."""
+        return self.key_bytes.decode(errors="surrogateescape")
+
+    @property
+    def text(self) -> str:
+        """The value, decoded as UTF-8."""
+        return self.value.decode()
+
+    def json(self) -> Any:
+        """Parses the value as JSON. A counter is a number, and a set is a list."""
+        return json.loads(self.value)
+
+
+@dataclass(frozen=True)
+class Entry(KeyValue):
+    """A key and its value."""
+
+    expires_at_ms: int | None = None
+    """The expiry time in Unix milliseconds, if the value has a TTL."""
+    siblings: tuple[bytes, ...] = ()
+    """All values, if `get` found several concurrent ones in a siblings keyspace."""
+    receipt: Receipt | None = None
+    """How `get` was served, and the causal `context`. `None` in a scan."""
+
+
+@dataclass(frozen=True)
+class WatchEvent(KeyValue):
+    """A change to one key."""
+
+    deleted: bool
+    """Whether the key was deleted or has expired. `value` is then empty."""
+    expired: bool
+    """Whether the key was removed because its TTL expired."""
+    snapshot: bool
+    """Whether the value was written before the watch started."""
+
+
+@dataclass(frozen=True)
+class ChangeBatch:
+    """The changes in one message of a watch."""
+
+    events: list[WatchEvent]
+    """The changes. Empty if only the position of the watch has advanced."""
+    token: str
+    """Pass this as `resume_from` to continue after this batch."""
+    snapshot_complete: bool
+    """Whether the events so far add up to the current data. True once in a snapshot watch."""
+
+
+@dataclass(frozen=True)
+class OperationResult:
+    """The result of one operation in a transaction."""
+
+    existed: bool
+    """Whether the key had a value before the operation."""
+    value: bytes | None
+    """The value that `get` or `get_and_delete` read. A retry may omit a large value."""
+    count: int
+    """The total after `increment`, or the number of elements that `update_set` changed."""
+
+
+@dataclass(frozen=True)
+class TransactionResult:
+    """The result of a transaction."""
+
+    results: list[OperationResult]
+    """One result per operation. Empty after a retry if the response was too large to cache."""
+    receipt: Receipt
+    """The receipt, which has no version if the transaction spanned several shards."""
+
+
+def value_of(
+    message: kv_pb2.GetResponse | kv_pb2.ListedRow | receipt_pb2.Sibling | watch_pb2.WatchEvent,
+) -> bytes:
+    return message.value_bytes or message.value.encode()
+
+
+def entry_from_get(key: bytes, response: kv_pb2.GetResponse) -> Entry:
+    receipt = response.receipt
+    siblings = tuple(value_of(sibling) for sibling in response.siblings)
+    expires_at_ms = receipt.expires_at_ms or None
+    return Entry(key, value_of(response), receipt.version, expires_at_ms, siblings, receipt)
+
+
+def entry_from_row(row: kv_pb2.ListedRow) -> Entry:
+    key = row.key_bytes or row.key.encode()
+    return Entry(key, value_of(row), row.version, row.expires_at_ms or None)
+
+
+def batch_from_response(response: watch_pb2.WatchResponse) -> ChangeBatch:
+    events = [
+        WatchEvent(
+            key_bytes=event.key_bytes or event.key.encode(),
+            value=value_of(event),
+            version=event.version,
+            deleted=not event.HasField("data"),
+            expired=event.expired,
+            snapshot=event.snapshot,
+        )
+        for event in response.changes.events
+    ]
+    return ChangeBatch(events, response.token, response.HasField("snapshot_complete"))
+
+
+def transaction_result(response: kv_pb2.TransactResponse) -> TransactionResult:
+    results = [
+        OperationResult(
+            result.existed, result.previous if result.HasField("previous") else None, result.count
+        )
+        for result in response.results
+    ]
+    return TransactionResult(results, response.receipt)
+
+
+def set_elements(elements: Iterable[str]) -> list[str]:
+    # A string is iterable, so without this check it would be split into characters.
+    if isinstance(elements, str):
+        raise TypeError(f"set elements must be a collection, such as [{elements!r}]")
+    return sorted(set(elements))

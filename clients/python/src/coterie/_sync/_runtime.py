@@ -1,0 +1,100 @@
+"""The I/O and concurrency primitives of the synchronous client.
+
+`coterie.aio._runtime` implements the same interface with asyncio.
+"""
+
+import contextlib
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import grpc
+
+from coterie._retry import AttemptError
+from coterie._transport import TransportSettings
+
+Event = threading.Event
+Mutex = threading.Lock
+sleep = time.sleep
+
+
+class Task:
+    """Runs a function in the background."""
+
+    def __init__(self, function: Callable[[], None]) -> None:
+        self._thread = threading.Thread(target=function, name="coterie", daemon=True)
+        self._thread.start()
+
+    def join(self) -> None:
+        self._thread.join()
+
+
+class Stream:
+    """The responses of a streaming call."""
+
+    def __init__(self, address: str, call: Any) -> None:
+        self._address = address
+        self._call = call
+
+    def read(self, timeout: float) -> bytes:
+        """Returns the next message. Any error, including a timeout, ends the stream."""
+        # gRPC has no timeout for a single message, so a timer cancels the whole call.
+        timer = threading.Timer(timeout, self.cancel)
+        timer.daemon = True
+        if timeout < math.inf:
+            timer.start()
+        try:
+            with attempt_errors(self._address):
+                message: bytes | None = next(self._call, None)
+        finally:
+            timer.cancel()
+        if message is None:
+            raise AttemptError.no_response(self._address, "the stream ended")
+        return message
+
+    def cancel(self) -> None:
+        self._call.cancel()
+
+
+class Channel:
+    """The connection to one node. Failed calls raise `AttemptError`."""
+
+    def __init__(self, address: str, settings: TransportSettings) -> None:
+        self.address = address
+        self._metadata = settings.metadata(address)
+        if settings.credentials is None:
+            self._channel = grpc.insecure_channel(address, settings.options)
+        else:
+            self._channel = grpc.secure_channel(address, settings.credentials, settings.options)
+
+    def call(self, method: str, request: bytes, timeout: float) -> tuple[bytes, str | None]:
+        """Returns the response, and the address of the shard's leader if the node reported it."""
+        with attempt_errors(self.address):
+            send: grpc.UnaryUnaryMultiCallable[bytes, bytes] = self._channel.unary_unary(method)
+            response, call = send.with_call(request, timeout=timeout, metadata=self._metadata)
+        leader = dict(call.initial_metadata()).get("coterie-leader")
+        return response, leader if isinstance(leader, str) else None
+
+    def open_stream(self, method: str, request: bytes) -> Stream:
+        with attempt_errors(self.address):
+            send: grpc.UnaryStreamMultiCallable[bytes, bytes] = self._channel.unary_stream(method)
+            return Stream(self.address, send(request, metadata=self._metadata))
+
+    def close(self) -> None:
+        self._channel.close()
+
+
+@contextlib.contextmanager
+def attempt_errors(address: str) -> Iterator[None]:
+    """Converts gRPC's exceptions to `AttemptError`."""
+    try:
+        yield
+    except grpc.RpcError as error:
+        trailers: Any = error.trailing_metadata() or ()
+        message = error.details() or ""
+        raise AttemptError.from_status(address, error.code(), message, dict(trailers)) from None
+    except ValueError as error:
+        # gRPC raises this if another thread has closed the channel.
+        raise AttemptError.no_response(address, str(error)) from None

@@ -1,0 +1,73 @@
+"""The settings of the gRPC channels: TLS, the bearer token, and the detection of dead nodes."""
+
+from os import PathLike
+from pathlib import Path
+
+import grpc
+
+from coterie._routing import is_loopback
+
+FilePath = str | PathLike[str]
+Metadata = tuple[tuple[str, str], ...]
+
+# The DNS name in every node's certificate. Nodes are verified by this name, because discovered
+# nodes are known only by their IP addresses. Client certificates do not contain it.
+NODE_NAME = "coterie-node"
+
+CHANNEL_OPTIONS: dict[str, int | str] = {
+    # Despite its name, this is the timeout of a connection attempt.
+    "grpc.min_reconnect_backoff_ms": 2000,
+    # Reconnect soon after a node has restarted. gRPC's default backoff grows to two minutes.
+    "grpc.initial_reconnect_backoff_ms": 100,
+    "grpc.max_reconnect_backoff_ms": 1000,
+    # Detect a frozen or partitioned node while a call or a watch is waiting for it.
+    "grpc.keepalive_time_ms": 1000,
+    "grpc.keepalive_timeout_ms": 4000,
+    "grpc.http2.ping_timeout_ms": 4000,
+    "grpc.http2.max_pings_without_data": 0,
+    # Nodes limit the size of their responses, and operators can raise that limit.
+    "grpc.max_receive_message_length": -1,
+    # Do not inherit the connections, and their backoff, from other clients in this process.
+    "grpc.use_local_subchannel_pool": 1,
+    # A proxy from the environment would see the token of a plaintext loopback connection.
+    "grpc.enable_http_proxy": 0,
+}
+
+
+class TransportSettings:
+    """How a client connects and authenticates to every node."""
+
+    def __init__(
+        self, ca: FilePath | None, cert: FilePath | None, key: FilePath | None, token: str | None
+    ) -> None:
+        if (cert is None) != (key is None):
+            raise ValueError("cert and key must be set together")
+        if cert is not None and ca is None:
+            raise ValueError("a client certificate requires TLS; set ca to the cluster's CA file")
+        self._token = token.strip() if token else None
+        if self._token and not (self._token.isascii() and self._token.isprintable()):
+            raise ValueError("token must contain only printable ASCII characters")
+        self.options = list(CHANNEL_OPTIONS.items())
+        self.credentials: grpc.ChannelCredentials | None = None
+        if ca is not None:
+            self.options.append(("grpc.ssl_target_name_override", NODE_NAME))
+            self.credentials = grpc.ssl_channel_credentials(
+                read_pem(ca), read_pem(key) if key else None, read_pem(cert) if cert else None
+            )
+
+    def is_private(self, address: str) -> bool:
+        """Returns whether a token can be sent to `address` without exposing it to the network."""
+        return self.credentials is not None or is_loopback(address)
+
+    def metadata(self, address: str) -> Metadata:
+        if self._token and self.is_private(address):
+            return (("authorization", f"Bearer {self._token}"),)
+        return ()
+
+
+def read_pem(path: FilePath) -> bytes:
+    contents = Path(path).read_bytes()
+    # gRPC would replace an empty CA file with the system's public CAs.
+    if b"-----BEGIN " not in contents:
+        raise ValueError(f"{path} is not a PEM file")
+    return contents

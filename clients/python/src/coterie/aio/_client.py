@@ -1,0 +1,139 @@
+"""The entry point of the client."""
+
+from collections.abc import Iterable
+from typing import Literal, Self
+
+from coterie._errors import CoterieError
+from coterie._model import Consistency, Level, to_milliseconds
+from coterie._retry import Deadline, Idempotency, RetryState
+from coterie._routing import RoutingTable
+from coterie._transport import FilePath, TransportSettings
+from coterie.aio._core import ClientCore
+from coterie.aio._keyspace import Keyspace, KeyspaceOptions
+from coterie.v1 import keyspace_pb2
+
+
+class Client:
+    """A client for one cluster. Create one per process, and share it between threads or tasks.
+
+    Connections are opened on first use. Call `close`, or use the client as a context manager.
+
+    Args:
+        nodes: One or more `host:port` addresses, as a list or separated by commas.
+        timeout: The time limit of a call in seconds, including all its retries.
+        ca: The cluster's CA certificate, as a PEM file. Enables TLS.
+        token: A user's token. It is sent only over TLS or to a loopback address.
+        cert: A client certificate, as a PEM file.
+        key: The private key of `cert`, as a PEM file.
+        discovery: Whether to also use the addresses that the cluster's members advertise. Disable
+            it if the cluster is reachable only through a proxy or load balancer.
+    """
+
+    def __init__(
+        self,
+        nodes: str | Iterable[str] = "127.0.0.1:7400",
+        *,
+        timeout: float = 5,
+        ca: FilePath | None = None,
+        token: str | None = None,
+        cert: FilePath | None = None,
+        key: FilePath | None = None,
+        discovery: bool = True,
+    ) -> None:
+        seeds = [node.strip() for node in (nodes.split(",") if isinstance(nodes, str) else nodes)]
+        if not seeds:
+            raise ValueError("nodes must contain at least one address")
+        settings = TransportSettings(ca, cert, key, token)
+        for seed in seeds:
+            host, _, port = seed.rpartition(":")
+            if not host or "/" in host or not port.isdecimal():
+                raise ValueError(f"invalid node address {seed!r}; use host:port")
+            if token and not settings.is_private(seed):
+                raise ValueError(f"the token would be sent to {seed} in plaintext; set ca")
+        self._options = KeyspaceOptions(timeout)
+        self._core = ClientCore(RoutingTable(seeds, discovery), settings)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Closes all connections. Calls in flight and later calls fail."""
+        await self._core.close()
+
+    @property
+    def nodes(self) -> list[str]:
+        """The addresses of the configured nodes, followed by those discovered so far."""
+        return self._core.routing.addresses()
+
+    def keyspace(
+        self,
+        name: str = "default",
+        *,
+        timeout: float | None = None,
+        level: Level | None = None,
+        idempotent: bool = False,
+        consistency: Consistency | None = None,
+        max_staleness: float | None = None,
+    ) -> Keyspace:
+        """Returns a handle whose calls use these options. Does not contact the cluster.
+
+        Args:
+            name: The name of the keyspace.
+            timeout: Overrides the client's timeout.
+            level: How many replicas must respond. Quorum keyspaces only.
+            idempotent: Retries `put`, `delete` and `update_set` in a quorum keyspace even after an
+                unknown outcome. Such a retry can overwrite another client's write.
+            consistency: The freshness of reads. Strong keyspaces only.
+            max_staleness: The maximum age of the data in seconds, for `stale` reads.
+        """
+        timeout = self._options.timeout if timeout is None else timeout
+        options = KeyspaceOptions(timeout, level, idempotent, consistency, max_staleness)
+        return Keyspace(self._core, name, options)
+
+    async def create_keyspace(
+        self,
+        name: str,
+        *,
+        mode: Literal["quorum", "strong"] = "quorum",
+        merge: Literal["lww", "siblings", "counter", "set"] | None = None,
+        replication_factor: int | None = None,
+        shards: int | None = None,
+        feed_retention: float | None = None,
+        exist_ok: bool = False,
+    ) -> Keyspace:
+        """Creates a keyspace, and returns a handle with the default options.
+
+        `feed_retention` enables the change feed of a strong keyspace, and keeps changes for that
+        many seconds. With `exist_ok`, an existing keyspace with the same mode is used as it is.
+        """
+        request = keyspace_pb2.CreateKeyspaceRequest(
+            name=name,
+            mode=mode,
+            merge=merge,
+            replication_factor=replication_factor,
+            shards=shards,
+            feed_retention_ms=to_milliseconds(feed_retention),
+        )
+        deadline = Deadline(self._options.timeout)
+        idempotency = Idempotency.IDEMPOTENT if exist_ok else Idempotency.NON_IDEMPOTENT
+        retry = RetryState(idempotency, deadline)
+        try:
+            response = await self._core.call(
+                "Admin/CreateKeyspace", request, keyspace_pb2.KeyspaceResponse, retry
+            )
+            self._core.cache_keyspace(response.keyspace)
+        except CoterieError as error:
+            if not (exist_ok and error.code == "rejected"):
+                raise
+            # The request may also have been rejected for another reason than its name.
+            self._core.evict_keyspace(name)
+            try:
+                existing = await self._core.lookup_keyspace(name, deadline)
+            except CoterieError:
+                raise error from None
+            if (existing.shard_count > 0) != (mode == "strong"):
+                raise
+        return self.keyspace(name)

@@ -1,0 +1,175 @@
+"""The retry loop of a call, and the state that all handles of a client share."""
+
+import contextlib
+import logging
+import threading
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import TypeVar
+
+from google.protobuf.message import Message
+
+from coterie._errors import CoterieError, Outcome
+from coterie._retry import AttemptError, Deadline, Failure, Idempotency, RetryState
+from coterie._routing import RoutingTable, Shard, shard_number
+from coterie._session import Sessions
+from coterie._transport import TransportSettings
+from coterie.aio._runtime import Channel, sleep
+from coterie.v1 import keyspace_pb2, status_pb2
+
+# The maximum time that a call spends on refreshing the member list, in seconds.
+REFRESH_TIMEOUT = 2.0
+# All nodes are expected to learn of a new keyspace within this many seconds.
+KEYSPACE_PROPAGATION_TIME = 5.0
+# The number of nodes to query before reporting that a keyspace does not exist.
+MAX_KEYSPACE_LOOKUPS = 3
+
+T = TypeVar("T")
+Response = TypeVar("Response", bound=Message)
+
+logger = logging.getLogger("coterie")
+
+
+@dataclass(frozen=True)
+class KeyspaceInfo:
+    """The properties of a keyspace that determine how its requests are routed and retried."""
+
+    id: int
+    # 0 in a quorum keyspace.
+    shard_count: int
+    known_everywhere_at: Deadline
+
+    def shard_of(self, key: bytes) -> Shard | None:
+        return Shard(self.id, shard_number(key, self.shard_count)) if self.shard_count else None
+
+    def is_new(self) -> bool:
+        return self.known_everywhere_at.remaining() > 0
+
+
+class ClientCore:
+    """The connections, routing table, sessions and keyspace cache of a client."""
+
+    def __init__(self, routing: RoutingTable, settings: TransportSettings) -> None:
+        self.routing = routing
+        self._settings = settings
+        self._sessions = Sessions()
+        self._keyspaces: dict[str, KeyspaceInfo] = {}
+        # Protects `_channels` and `_is_closed`. It is never held during I/O.
+        self._lock = threading.Lock()
+        self._channels: dict[str, Channel] = {}
+        self._is_closed = False
+
+    async def close(self) -> None:
+        with self._lock:
+            self._is_closed = True
+            channels = list(self._channels.values())
+            self._channels.clear()
+        for channel in channels:
+            await channel.close()
+
+    async def call(
+        self,
+        method: str,
+        request: Message,
+        response_type: type[Response],
+        retry: RetryState,
+        shard: Shard | None = None,
+    ) -> Response:
+        """Sends a unary call with retries. `method` has the form `Service/Method`."""
+        # Every attempt has the same sequence number, so that the shard can discard duplicates.
+        session_shard = shard if retry.idempotency is Idempotency.SESSION else None
+        session = self._sessions.begin(session_shard) if session_shard else None
+
+        async def attempt(channel: Channel, timeout: float) -> Response:
+            nonlocal session
+            if session_shard:
+                session = session or self._sessions.begin(session_shard)
+                getattr(request, "session").CopyFrom(session)  # noqa: B009
+            path = f"/coterie.v1.{method}"
+            try:
+                response, leader = await channel.call(path, request.SerializeToString(), timeout)
+            except AttemptError as error:
+                failure = retry.classify(error)
+                is_rejected = failure in (Failure.SESSION_EXPIRED, Failure.SESSION_INVALID)
+                if session_shard and session and is_rejected:
+                    # `RetryState` allows another attempt, which then starts a new session, only if
+                    # no attempt in this session can have been applied.
+                    self._sessions.abandon(session_shard, session, error.session_start_ms)
+                    session = None
+                raise
+            self.routing.on_response(channel.address, shard, leader)
+            return response_type.FromString(response)
+
+        try:
+            return await self.with_retries(attempt, retry, shard)
+        finally:
+            if session_shard and session:
+                self._sessions.finish(session_shard, session)
+
+    async def with_retries(
+        self,
+        attempt: Callable[[Channel, float], Awaitable[T]],
+        retry: RetryState,
+        shard: Shard | None = None,
+    ) -> T:
+        """Calls `attempt` with a node and a timeout until it succeeds or `retry` gives up."""
+        if self.routing.claim_refresh():
+            await self._refresh_members(min(REFRESH_TIMEOUT, retry.attempt_timeout() / 2))
+        while True:
+            address = self.routing.choose_node(shard, retry.attempts_by_node)
+            channel = self._channel(address)
+            if channel is None:
+                raise CoterieError("the client is closed", "closed", retry.outcome())
+            try:
+                return await attempt(channel, retry.attempt_timeout())
+            except AttemptError as error:
+                logger.debug("attempt on %s failed: %s", address, error.message)
+                self.routing.on_failure(address, shard, error)
+                delay = retry.on_failure(address, error, len(self.routing.addresses()))
+            await sleep(delay)
+
+    def _channel(self, address: str) -> Channel | None:
+        """Returns the channel to a node, or `None` if the client is closed."""
+        with self._lock:
+            if not self._is_closed and address not in self._channels:
+                self._channels[address] = Channel(address, self._settings)
+            return self._channels.get(address)
+
+    async def _refresh_members(self, timeout: float) -> None:
+        retry = RetryState(Idempotency.READ_ONLY, Deadline(timeout))
+        request = status_pb2.StatusRequest()
+        # The known nodes remain usable after a failure, and a later call tries again.
+        with contextlib.suppress(CoterieError):
+            report = await self.call("Admin/Status", request, status_pb2.NodeReport, retry)
+            # A node that has not joined a cluster yet has no ring, and knows no other members.
+            if report.ring.partitions:
+                self.routing.update_members(member.client_address for member in report.members)
+
+    async def lookup_keyspace(self, name: str, deadline: Deadline) -> KeyspaceInfo:
+        """Returns a keyspace from the cache, or fetches the list of keyspaces."""
+        if info := self._keyspaces.get(name):
+            return info
+        for _ in range(MAX_KEYSPACE_LOOKUPS):
+            retry = RetryState(Idempotency.READ_ONLY, deadline)
+            request = keyspace_pb2.ListKeyspacesRequest()
+            try:
+                response = await self.call(
+                    "Admin/ListKeyspaces", request, keyspace_pb2.ListKeyspacesResponse, retry
+                )
+            except CoterieError as error:
+                # The caller's own request has not been sent.
+                error.outcome = Outcome.NOT_ATTEMPTED
+                raise
+            for keyspace in response.keyspaces:
+                if keyspace.name == name:
+                    return self.cache_keyspace(keyspace)
+        message = f'keyspace "{name}" does not exist'
+        raise CoterieError(message, "unknown_keyspace", Outcome.NOT_ATTEMPTED)
+
+    def cache_keyspace(self, keyspace: keyspace_pb2.Keyspace) -> KeyspaceInfo:
+        info = KeyspaceInfo(keyspace.id, keyspace.shards, Deadline(KEYSPACE_PROPAGATION_TIME))
+        self._keyspaces[keyspace.name] = info
+        return info
+
+    def evict_keyspace(self, name: str) -> None:
+        self._keyspaces.pop(name, None)

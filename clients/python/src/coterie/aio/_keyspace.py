@@ -1,0 +1,403 @@
+"""The calls on a keyspace."""
+
+import dataclasses
+import math
+from collections.abc import AsyncIterator, Iterable
+from typing import Any, get_args
+
+from google.protobuf.message import Message
+
+from coterie._errors import CoterieError
+from coterie._model import (
+    Condition,
+    Consistency,
+    Entry,
+    Key,
+    Level,
+    Receipt,
+    TransactionResult,
+    Value,
+    entry_from_get,
+    entry_from_row,
+    set_elements,
+    to_bytes,
+    to_milliseconds,
+    transaction_result,
+)
+from coterie._retry import Deadline, Idempotency, RetryState
+from coterie.aio._core import ClientCore, Response
+from coterie.aio._locks import Lease, Lock
+from coterie.aio._watch import Watch
+from coterie.op import Operation
+from coterie.v1 import kv_pb2, watch_pb2
+
+# The largest page that a node returns.
+MAX_PAGE_ROWS = 1000
+# These errors suggest that the keyspace was dropped, or recreated with another mode or shard count.
+STALE_KEYSPACE_ERRORS = ("unknown_keyspace", "not_available", "session_window_exceeded")
+
+
+@dataclasses.dataclass(frozen=True)
+class KeyspaceOptions:
+    """The options of a handle. See `Client.keyspace`."""
+
+    timeout: float
+    level: Level | None = None
+    idempotent: bool = False
+    consistency: Consistency | None = None
+    max_staleness: float | None = None
+
+    def __post_init__(self) -> None:
+        if not 0 < self.timeout < math.inf:
+            raise ValueError(f"timeout must be a positive number of seconds, not {self.timeout}")
+        if self.level not in (None, *get_args(Level)):
+            raise ValueError(f"invalid level {self.level!r}; use one, quorum or all")
+        if self.consistency not in (None, *get_args(Consistency)):
+            problem = f"invalid consistency {self.consistency!r}"
+            raise ValueError(f"{problem}; use linearizable, lease or stale")
+
+    def level_name(self) -> str | None:
+        return self.level and f"LEVEL_{self.level.upper()}"
+
+    def read_fields(self) -> dict[str, Any]:
+        """Returns the fields that all read requests share."""
+        return {
+            "level": self.level_name(),
+            "consistency": self.consistency and f"CONSISTENCY_{self.consistency.upper()}",
+            "max_staleness_ms": to_milliseconds(self.max_staleness),
+        }
+
+
+class Keyspace:
+    """A handle to a keyspace, returned by `Client.keyspace`.
+
+    A write to a strong keyspace is applied at most once, however often the client retries it. Every
+    call can raise `CoterieError`, whose `outcome` reports whether a write may have been applied.
+
+    These arguments have the same meaning in all methods:
+
+    * `condition`: the write raises `ConditionFailedError` unless it holds. Strong keyspaces only.
+    * `context`: the `version` or `context` of an earlier receipt for the key. A read returns
+      nothing older, and a write supersedes what the context covers. Quorum keyspaces only.
+    * `prefix`, `start` and `end`: a range contains the keys that have the prefix, are at least
+      `start`, and are below `end`.
+    """
+
+    def __init__(self, core: ClientCore, name: str, options: KeyspaceOptions) -> None:
+        self.name = name
+        self._core = core
+        self._options = options
+
+    def with_timeout(self, timeout: float) -> "Keyspace":
+        """Returns a copy of this handle whose calls time out after `timeout` seconds."""
+        return Keyspace(self._core, self.name, dataclasses.replace(self._options, timeout=timeout))
+
+    async def get(self, key: Key, *, context: str | None = None) -> Entry | None:
+        """Returns the entry of a key, or `None` if the key has no value."""
+        request = kv_pb2.GetRequest(
+            keyspace=self.name,
+            key_bytes=to_bytes(key),
+            context=context,
+            **self._options.read_fields(),
+        )
+        try:
+            response = await self._read("Get", request, kv_pb2.GetResponse, request.key_bytes)
+        except CoterieError as error:
+            if error.code == "not_found":
+                return None
+            raise
+        return entry_from_get(request.key_bytes, response)
+
+    async def exists(self, key: Key) -> bool:
+        """Returns whether a key has a value."""
+        request = kv_pb2.ExistsRequest(
+            keyspace=self.name, key_bytes=to_bytes(key), **self._options.read_fields()
+        )
+        response = await self._read("Exists", request, kv_pb2.ExistsResponse, request.key_bytes)
+        return response.exists
+
+    async def put(
+        self,
+        key: Key,
+        value: Value,
+        *,
+        ttl: float | None = None,
+        condition: Condition | None = None,
+        context: str | None = None,
+    ) -> Receipt:
+        """Sets the value of a key. With a `ttl`, the value expires after that many seconds."""
+        request = kv_pb2.PutRequest(
+            keyspace=self.name,
+            key_bytes=to_bytes(key),
+            value_bytes=to_bytes(value),
+            ttl_ms=to_milliseconds(ttl),
+            condition=condition.message if condition else None,
+            context=context,
+            level=self._options.level_name(),
+        )
+        return (await self._write("Put", request, kv_pb2.PutResponse, request.key_bytes)).receipt
+
+    async def delete(
+        self, key: Key, *, condition: Condition | None = None, context: str | None = None
+    ) -> Receipt:
+        """Deletes a key. Deleting a key that has no value succeeds."""
+        request = kv_pb2.DeleteRequest(
+            keyspace=self.name,
+            key_bytes=to_bytes(key),
+            condition=condition.message if condition else None,
+            context=context,
+            level=self._options.level_name(),
+        )
+        response = await self._write("Delete", request, kv_pb2.DeleteResponse, request.key_bytes)
+        return response.receipt
+
+    async def increment(
+        self,
+        key: Key,
+        by: int = 1,
+        *,
+        min: int | None = None,
+        max: int | None = None,
+        condition: Condition | None = None,
+    ) -> int:
+        """Adds to an integer and returns the total. Requires a counter or strong keyspace.
+
+        A missing key counts as 0. In a strong keyspace, the call raises `ConditionFailedError` if
+        the total would be below `min` or above `max`.
+        """
+        request = kv_pb2.IncrementRequest(
+            keyspace=self.name,
+            key_bytes=to_bytes(key),
+            by=by,
+            min=min,
+            max=max,
+            condition=condition.message if condition else None,
+            level=self._options.level_name(),
+        )
+        # Without a session, a retry could count twice even on an `idempotent` handle.
+        response = await self._call(
+            "Increment",
+            request,
+            kv_pb2.IncrementResponse,
+            Idempotency.NON_IDEMPOTENT,
+            request.key_bytes,
+        )
+        return response.total
+
+    async def update_set(
+        self,
+        key: Key,
+        *,
+        add: Iterable[str] = (),
+        remove: Iterable[str] = (),
+        condition: Condition | None = None,
+        context: str | None = None,
+    ) -> int:
+        """Changes a set and returns its new size. Requires a set or strong keyspace."""
+        request = kv_pb2.UpdateSetRequest(
+            keyspace=self.name,
+            key_bytes=to_bytes(key),
+            add=set_elements(add),
+            remove=set_elements(remove),
+            condition=condition.message if condition else None,
+            context=context,
+            level=self._options.level_name(),
+        )
+        key = request.key_bytes
+        return (await self._write("UpdateSet", request, kv_pb2.UpdateSetResponse, key)).size
+
+    async def append(self, key: Key, value: Value, *, condition: Condition | None = None) -> int:
+        """Appends to a value and returns its new size in bytes. Strong keyspaces only."""
+        request = kv_pb2.AppendRequest(
+            keyspace=self.name,
+            key_bytes=to_bytes(key),
+            value_bytes=to_bytes(value),
+            condition=condition.message if condition else None,
+        )
+        response = await self._write("Append", request, kv_pb2.AppendResponse, request.key_bytes)
+        return response.value_bytes
+
+    async def transact(self, *operations: Operation) -> TransactionResult:
+        """Applies operations from `coterie.op` atomically and in order. Strong keyspaces only.
+
+        A transaction can use up to 100 keys in any shards. The shard of the first operation takes
+        no locks, so start with the most contended key. The client retries conflicts.
+
+        Raises:
+            ConditionFailedError: A check or the bound of an increment did not hold.
+        """
+        if not operations:
+            raise ValueError("a transaction must have at least one operation")
+        request = kv_pb2.TransactRequest(keyspace=self.name, operations=operations)
+        # A transaction that only reads needs no session. A retry then reads again, instead of
+        # receiving a cached response that may omit large values.
+        only_reads = all(each.WhichOneof("action") in ("read", "check") for each in operations)
+        idempotency = Idempotency.READ_ONLY if only_reads else Idempotency.NON_IDEMPOTENT
+        key = operations[0].key_bytes or operations[0].key.encode()
+        response = await self._call("Transact", request, kv_pb2.TransactResponse, idempotency, key)
+        return transaction_result(response)
+
+    async def scan(
+        self,
+        prefix: Key = "",
+        *,
+        start: Key = "",
+        end: Key = "",
+        reverse: bool = False,
+        limit: int | None = None,
+        keys_only: bool = False,
+    ) -> AsyncIterator[Entry]:
+        """Yields up to `limit` entries of a range, in bytewise key order or in reverse.
+
+        Pages are fetched as needed, and the timeout applies to each page. A scan is not a snapshot,
+        but a key that exists throughout it appears exactly once. With `keys_only`, all values are
+        empty.
+        """
+        if limit is not None and limit < 0:
+            raise ValueError(f"limit must not be negative, but is {limit}")
+        request = self._list_request(prefix, start, end)
+        request.reverse = reverse
+        request.keys_only = keys_only
+        remaining = math.inf if limit is None else limit
+        while remaining > 0:
+            request.limit = int(min(remaining, MAX_PAGE_ROWS))
+            page = await self._read("List", request, kv_pb2.ListResponse)
+            for row in page.rows:
+                yield entry_from_row(row)
+            if not page.cursor:
+                return
+            request.cursor = page.cursor
+            remaining -= len(page.rows)
+
+    async def count(self, prefix: Key = "", *, start: Key = "", end: Key = "") -> int:
+        """Returns the number of keys in a range. Like a scan, a count is not a snapshot."""
+        request = self._list_request(prefix, start, end)
+        request.count_only = True
+        total = 0
+        while True:
+            page = await self._read("List", request, kv_pb2.ListResponse)
+            total += page.count
+            if not page.cursor:
+                return total
+            request.cursor = page.cursor
+
+    async def delete_range(
+        self,
+        prefix: Key = "",
+        *,
+        start: Key = "",
+        end: Key = "",
+        all: bool = False,
+        atomic: bool = False,
+    ) -> int:
+        """Deletes the keys in a range in batches, and returns their number.
+
+        After an error, some batches may have been deleted; call the method again to finish. With
+        `atomic`, the call deletes the whole range or nothing, and fails unless the range is in one
+        shard of a strong keyspace and fits in one batch. An unbounded range requires `all`.
+        """
+        request = kv_pb2.DeleteRangeRequest(
+            keyspace=self.name,
+            prefix_bytes=to_bytes(prefix),
+            start_bytes=to_bytes(start),
+            end_bytes=to_bytes(end),
+            all=all,
+            atomic=atomic,
+            level=self._options.level_name(),
+        )
+        total = 0
+        while True:
+            batch = await self._write("DeleteRange", request, kv_pb2.DeleteRangeResponse)
+            total += batch.deleted
+            if not batch.cursor:
+                return total
+            request.cursor = batch.cursor
+
+    def watch(
+        self,
+        prefix: Key = "",
+        *,
+        key: Key | None = None,
+        resume_from: str | None = None,
+        snapshot: bool = False,
+    ) -> Watch:
+        """Returns a watch on the keys with a prefix, or on one key. Strong keyspaces only.
+
+        Args:
+            prefix: The prefix of the keys. By default, all keys are watched.
+            key: The only key to watch.
+            resume_from: The token of an earlier watch on the same keys. The watch continues there.
+            snapshot: Delivers the current values first. Ignored if `resume_from` is set.
+        """
+        if key is not None and prefix:
+            raise ValueError("a watch has either a key or a prefix, not both")
+        request = watch_pb2.WatchRequest(keyspace=self.name, snapshot=snapshot)
+        if key is not None:
+            request.key_bytes = to_bytes(key)
+        elif prefix:
+            request.prefix_bytes = to_bytes(prefix)
+        return Watch(self._core, request, resume_from or "", self._options.timeout)
+
+    def lock(self, key: Key, *, ttl: float = 10, wait: float | None = 60, holder: str = "") -> Lock:
+        """Returns a lock, which its `with` block acquires and releases. Strong keyspaces only.
+
+        Args:
+            key: The key of the lock. It must not be used for anything else.
+            ttl: How many seconds the lock remains held if this process dies or is cut off.
+            wait: How many seconds to wait for the lock, or `None` to wait indefinitely.
+            holder: A name for other clients to see.
+        """
+        return Lock(self, to_bytes(key), ttl, math.inf if wait is None else wait, holder)
+
+    def lease(self, name: str, *, ttl: float = 10) -> Lease:
+        """Returns a lease, which its `with` block creates and revokes. Strong keyspaces only.
+
+        The keys of a lease must have the same hash tag as its `name`, such as `web:{7}:address` and
+        `web:{7}`. They expire `ttl` seconds after this process dies or is cut off.
+        """
+        return Lease(self, self._core, name, ttl)
+
+    def _list_request(self, prefix: Key, start: Key, end: Key) -> kv_pb2.ListRequest:
+        return kv_pb2.ListRequest(
+            keyspace=self.name,
+            prefix_bytes=to_bytes(prefix),
+            start_bytes=to_bytes(start),
+            end_bytes=to_bytes(end),
+            **self._options.read_fields(),
+        )
+
+    async def _read(
+        self, method: str, request: Message, response_type: type[Response], key: bytes | None = None
+    ) -> Response:
+        # Any replica can serve a stale read, so it is not routed to the leader.
+        key = None if self._options.consistency == "stale" else key
+        return await self._call(method, request, response_type, Idempotency.READ_ONLY, key)
+
+    async def _write(
+        self, method: str, request: Message, response_type: type[Response], key: bytes | None = None
+    ) -> Response:
+        is_idempotent = self._options.idempotent
+        idempotency = Idempotency.IDEMPOTENT if is_idempotent else Idempotency.NON_IDEMPOTENT
+        return await self._call(method, request, response_type, idempotency, key)
+
+    async def _call(
+        self,
+        method: str,
+        request: Message,
+        response_type: type[Response],
+        idempotency: Idempotency,
+        key: bytes | None,
+    ) -> Response:
+        """Sends a call. In a strong keyspace, `key` selects the leader and a write's session."""
+        deadline = Deadline(self._options.timeout)
+        info = await self._core.lookup_keyspace(self.name, deadline)
+        shard = None if key is None else info.shard_of(key)
+        if shard and idempotency is not Idempotency.READ_ONLY:
+            idempotency = Idempotency.SESSION
+        retry = RetryState(idempotency, deadline, info.is_new())
+        try:
+            return await self._core.call(f"Kv/{method}", request, response_type, retry, shard)
+        except CoterieError as error:
+            if error.code in STALE_KEYSPACE_ERRORS:
+                self._core.evict_keyspace(self.name)
+            raise

@@ -1,0 +1,118 @@
+"""The I/O and concurrency primitives of the asyncio client.
+
+`coterie._sync._runtime` implements the same interface with threads.
+"""
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable, Coroutine, Iterator
+from typing import Any
+
+import grpc
+
+from coterie._retry import AttemptError
+from coterie._transport import TransportSettings
+
+Mutex = asyncio.Lock
+sleep = asyncio.sleep
+
+
+class Event:
+    """A flag that tasks can wait for."""
+
+    def __init__(self) -> None:
+        self._event = asyncio.Event()
+
+    def set(self) -> None:
+        self._event.set()
+
+    def is_set(self) -> bool:
+        return self._event.is_set()
+
+    async def wait(self, timeout: float | None) -> bool:
+        """Waits up to `timeout` seconds, and returns whether the flag is set."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                await self._event.wait()
+        return self._event.is_set()
+
+
+class Task:
+    """Runs a function in the background."""
+
+    def __init__(self, function: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        self._task = asyncio.create_task(function())
+
+    async def join(self) -> None:
+        await self._task
+
+
+class Stream:
+    """The responses of a streaming call."""
+
+    def __init__(self, address: str, call: "grpc.aio.UnaryStreamCall[bytes, bytes]") -> None:
+        self._address = address
+        self._call = call
+
+    async def read(self, timeout: float) -> bytes:
+        """Returns the next message. Any error, including a timeout, ends the stream."""
+        with attempt_errors(self._address):
+            async with asyncio.timeout(timeout if timeout < math.inf else None):
+                message = await self._call.read()
+        if not isinstance(message, bytes):
+            raise AttemptError.no_response(self._address, "the stream ended")
+        return message
+
+    def cancel(self) -> None:
+        self._call.cancel()
+
+
+class Channel:
+    """The connection to one node. Failed calls raise `AttemptError`."""
+
+    def __init__(self, address: str, settings: TransportSettings) -> None:
+        self.address = address
+        self._metadata = settings.metadata(address)
+        if settings.credentials is None:
+            self._channel = grpc.aio.insecure_channel(address, settings.options)
+        else:
+            self._channel = grpc.aio.secure_channel(address, settings.credentials, settings.options)
+
+    async def call(self, method: str, request: bytes, timeout: float) -> tuple[bytes, str | None]:
+        """Returns the response, and the address of the shard's leader if the node reported it."""
+        send: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = self._channel.unary_unary(method)
+        with attempt_errors(self.address):
+            call = send(request, timeout=timeout, metadata=self._metadata)
+            response = await call
+            leader = (await call.initial_metadata()).get("coterie-leader")
+        return response, leader if isinstance(leader, str) else None
+
+    def open_stream(self, method: str, request: bytes) -> Stream:
+        send: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = self._channel.unary_stream(method)
+        with attempt_errors(self.address):
+            return Stream(self.address, send(request, metadata=self._metadata))
+
+    async def close(self) -> None:
+        await self._channel.close(None)
+
+
+@contextlib.contextmanager
+def attempt_errors(address: str) -> Iterator[None]:
+    """Converts gRPC's exceptions to `AttemptError`."""
+    try:
+        yield
+    except grpc.aio.AioRpcError as error:
+        trailers = {name: value for name, value in tuple(error.trailing_metadata() or ())}
+        message = error.details() or ""
+        raise AttemptError.from_status(address, error.code(), message, trailers) from None
+    except TimeoutError:
+        raise AttemptError.no_response(address, "timed out") from None
+    except grpc.aio.UsageError as error:
+        raise AttemptError.no_response(address, str(error)) from None
+    except asyncio.CancelledError:
+        # gRPC also raises this in a task that was not canceled, if its call or channel was closed.
+        task = asyncio.current_task()
+        if task is None or task.cancelling():
+            raise
+        raise AttemptError.no_response(address, "the call was canceled") from None

@@ -1,0 +1,109 @@
+"""Watches on strong keyspaces, which resume after a node or connection fails."""
+
+import math
+from typing import Self
+
+from coterie._errors import UnavailableError, WatchLostError
+from coterie._model import ChangeBatch, batch_from_response
+from coterie._retry import AttemptError, Deadline, Idempotency, RetryState
+from coterie.aio._core import ClientCore, logger
+from coterie.aio._runtime import Channel, Stream, sleep
+from coterie.v1.watch_pb2 import WatchRequest, WatchResponse
+
+# The delay before a failed stream is reopened, in seconds.
+RECONNECT_DELAY = 0.1
+
+
+class Watch:
+    """An iterator over batches of changes, returned by `Keyspace.watch`.
+
+    Entering its `with` block establishes the watch, so every write that starts inside the block is
+    reported. Each change is delivered once, and the changes to one shard are in order. If the
+    connection fails, the watch waits for the cluster indefinitely and then resumes. It raises
+    `WatchLostError` if the changes that it has missed are no longer retained.
+
+    Attributes:
+        token: The position after the batches returned so far. Pass it as `resume_from`.
+    """
+
+    def __init__(self, core: ClientCore, request: WatchRequest, token: str, timeout: float) -> None:
+        self.token = token
+        self._core = core
+        self._request = request
+        self._timeout = timeout
+        self._stream: Stream | None = None
+        self._is_closed = False
+
+    async def __aenter__(self) -> Self:
+        # The first message has no events. It only confirms the watch and reports its position.
+        self._accept(await self._open(Deadline(self._timeout)))
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        self.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> ChangeBatch:
+        batch = await self.next_batch()
+        if batch is None:
+            raise StopAsyncIteration
+        return batch
+
+    def close(self) -> None:
+        """Ends the watch and its iteration. Another thread or task may call this."""
+        self._is_closed = True
+        self._cancel_stream()
+
+    async def next_batch(self, timeout: float = math.inf) -> ChangeBatch | None:
+        """Returns the next batch, or `None` after `timeout` seconds or if the watch is closed."""
+        deadline = Deadline(timeout)
+        while not self._is_closed and deadline.remaining():
+            try:
+                if stream := self._stream:
+                    return self._accept(await stream.read(deadline.remaining()))
+                open_deadline = Deadline(min(self._timeout, deadline.remaining()))
+                return self._accept(await self._open(open_deadline))
+            except AttemptError:
+                # If the cause is permanent, reopening the stream raises it.
+                self._cancel_stream()
+            except UnavailableError as error:
+                logger.warning("cannot resume the watch on %s: %s", self._request.keyspace, error)
+            await sleep(min(RECONNECT_DELAY, deadline.remaining()))
+        return None
+
+    async def _open(self, deadline: Deadline) -> bytes:
+        """Opens a stream at `token` on any node, and returns its first message."""
+        # The name of the field is a Python keyword.
+        setattr(self._request, "from", self.token)
+
+        async def attempt(channel: Channel, timeout: float) -> bytes:
+            stream = channel.open_stream("/coterie.v1.Kv/Watch", self._request.SerializeToString())
+            try:
+                message = await stream.read(timeout)
+            except BaseException:
+                stream.cancel()
+                raise
+            self._stream = stream
+            if self._is_closed:
+                self._cancel_stream()
+            return message
+
+        info = await self._core.lookup_keyspace(self._request.keyspace, deadline)
+        retry = RetryState(Idempotency.READ_ONLY, deadline, info.is_new())
+        return await self._core.with_retries(attempt, retry)
+
+    def _accept(self, message: bytes) -> ChangeBatch:
+        response = WatchResponse.FromString(message)
+        if response.HasField("lost"):
+            self._cancel_stream()
+            remedy = "start a new watch with snapshot=True and without a token"
+            raise WatchLostError(f"the watch cannot resume: {response.lost.reason}; {remedy}")
+        self.token = response.token
+        return batch_from_response(response)
+
+    def _cancel_stream(self) -> None:
+        if stream := self._stream:
+            self._stream = None
+            stream.cancel()

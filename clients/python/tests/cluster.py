@@ -1,0 +1,165 @@
+"""A cluster of real `coterie serve` processes, and a proxy that injects faults."""
+
+import os
+import subprocess
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, TypeVar
+
+import grpc
+
+from coterie.v1.admin_pb2 import OwnersRequest, OwnersResponse
+from coterie.v1.kv_pb2 import ExistsRequest
+
+REPOSITORY = Path(__file__).parents[3]
+BINARY = os.environ.get("COTERIE_TEST_BINARY", str(REPOSITORY / "target/debug/coterie"))
+# Fixed ports must be outside the range that tests/support/ports.rs allocates from.
+BASE_PORT = int(os.environ.get("COTERIE_TEST_PORT", "17400"))
+# The limit in seconds for anything that is expected to happen. Only a failing test reaches it.
+TIMEOUT = 60
+# Settings and saved logins of the user who runs the tests must not affect the binary.
+ENVIRONMENT = {"PATH": os.environ["PATH"]}
+
+T = TypeVar("T")
+
+
+def eventually(check: Callable[[], T | None]) -> T:
+    """Polls until `check` returns a true value, and returns that value."""
+    deadline = time.monotonic() + TIMEOUT
+    while not (result := check()):
+        assert time.monotonic() < deadline, "timed out waiting for a condition"
+        time.sleep(0.05)
+    return result
+
+
+class Node:
+    def __init__(self, directory: Path, port: int, *arguments: str) -> None:
+        self.address = f"127.0.0.1:{port}"
+        self.data_dir = directory / str(port)
+        self.log = directory / f"{port}.log"
+        self._command = [BINARY, "serve", f"--name=node-{port}", f"--data-dir={self.data_dir}"]
+        self._command += [f"--listen={self.address}", f"--peer-listen=127.0.0.1:{port + 1}"]
+        self._command += ["--memory=512MiB", "--worker-threads=1", *arguments]
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def start(self) -> None:
+        """Starts the node, unless it is running."""
+        if self._process is None:
+            with self.log.open("ab") as log:
+                self._process = subprocess.Popen(
+                    self._command, env=ENVIRONMENT, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                )
+
+    def kill(self) -> None:
+        if process := self._process:
+            process.kill()
+            process.wait()
+            self._process = None
+
+    def cli(self, *arguments: str) -> str | None:
+        """Runs a command against this node. Returns its output, or `None` if it failed."""
+        command = [BINARY, "--node", self.address, *arguments]
+        result = subprocess.run(
+            command, env=ENVIRONMENT, stdout=subprocess.PIPE, text=True, timeout=TIMEOUT
+        )
+        return result.stdout if result.returncode == 0 else None
+
+
+class Cluster:
+    def __init__(self, directory: Path) -> None:
+        first = Node(directory, BASE_PORT, "--expected-nodes=3")
+        seeds = f"--seeds=127.0.0.1:{BASE_PORT + 1}"
+        self.nodes = [first, *(Node(directory, BASE_PORT + offset, seeds) for offset in (10, 20))]
+        self.addresses = [node.address for node in self.nodes]
+
+    def start(self) -> None:
+        """Starts the nodes that are not running, and waits until every node can reach all."""
+        for node in self.nodes:
+            node.start()
+        for node in self.nodes:
+            eventually(lambda: node.cli("put", "ready", "yes", "--level=all", "--sloppy=false"))  # noqa: B023
+
+    def kill(self) -> None:
+        for node in self.nodes:
+            node.kill()
+
+    def leader_of(self, keyspace: str, key: str) -> Node:
+        def find() -> Node | None:
+            with grpc.insecure_channel(self.addresses[0]) as channel:
+                request = ExistsRequest(keyspace=keyspace, key=key).SerializeToString()
+                send: Any = channel.unary_unary("/coterie.v1.Kv/Exists")
+                try:
+                    _, call = send.with_call(request, timeout=TIMEOUT)
+                except grpc.RpcError:
+                    return None
+            leader = dict(call.initial_metadata()).get("coterie-leader")
+            return next((node for node in self.nodes if node.address == leader), None)
+
+        return eventually(find)
+
+    def shard_of(self, keyspace: str, key: bytes) -> int:
+        """Returns the shard of a key according to the cluster."""
+        with grpc.insecure_channel(self.addresses[0]) as channel:
+            request = OwnersRequest(keyspace=keyspace, key_bytes=key).SerializeToString()
+            send: Any = channel.unary_unary("/coterie.v1.Admin/Owners")
+            response = OwnersResponse.FromString(send(request, timeout=TIMEOUT))
+        return int(response.group.rpartition("/")[2])
+
+
+# Handles one request. It receives a function that forwards the request and returns the response.
+Fault = Callable[[Callable[[], bytes], grpc.ServicerContext], bytes]
+
+
+def lose_response(forward: Callable[[], bytes], context: grpc.ServicerContext) -> bytes:
+    """Lets the cluster apply the request, and reports a broken connection."""
+    forward()
+    context.abort(grpc.StatusCode.UNAVAILABLE, "connection reset")
+
+
+def reject(status: grpc.StatusCode, code: str, outcome: str) -> Fault:
+    """Returns a fault that responds with a node's error instead of forwarding the request."""
+
+    def fault(forward: Callable[[], bytes], context: grpc.ServicerContext) -> bytes:
+        context.set_trailing_metadata((("coterie-code", code), ("coterie-outcome", outcome)))
+        context.abort(status, "injected error")
+
+    return fault
+
+
+class Proxy(grpc.GenericRpcHandler):
+    """Forwards unary calls to a node. Each `Kv` call consumes the first of `faults`, if any."""
+
+    def __init__(self, target: str) -> None:
+        self.faults: list[Fault] = []
+        self.kv_requests: list[bytes] = []
+        self._channel = grpc.insecure_channel(target)
+        self._server = grpc.server(ThreadPoolExecutor(4), handlers=[self])
+        self.address = f"127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
+        self._server.start()
+
+    def close(self) -> None:
+        self._server.stop(None).wait()
+        self._channel.close()
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
+        method = handler_call_details.method
+
+        def handle(request: bytes, context: grpc.ServicerContext) -> bytes:
+            def forward() -> bytes:
+                send: grpc.UnaryUnaryMultiCallable[bytes, bytes] = self._channel.unary_unary(method)
+                try:
+                    return send(request, timeout=TIMEOUT)
+                except grpc.RpcError as error:
+                    trailers: Any = error.trailing_metadata()
+                    context.set_trailing_metadata(trailers)
+                    context.abort(error.code(), error.details() or "")
+
+            if method.startswith("/coterie.v1.Kv/"):
+                self.kv_requests.append(request)
+                if self.faults:
+                    return self.faults.pop(0)(forward, context)
+            return forward()
+
+        return grpc.unary_unary_rpc_method_handler(handle)

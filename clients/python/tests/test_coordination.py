@@ -1,0 +1,173 @@
+"""Watches, locks and leases."""
+
+import itertools
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from grpc import StatusCode
+
+from cluster import TIMEOUT, Proxy, eventually, lose_response, reject
+from coterie import (
+    Client,
+    ConditionFailedError,
+    CoterieError,
+    Keyspace,
+    LockLostError,
+    LockTimeoutError,
+    Watch,
+    WatchEvent,
+    op,
+)
+
+
+def take(watch: Watch, count: int) -> list[WatchEvent]:
+    return list(itertools.islice((event for batch in watch for event in batch.events), count))
+
+
+def test_watch_reports_writes_deletes_and_expiries(strong: Keyspace) -> None:
+    with strong.watch("{w}") as watch:
+        strong.put("{w}a", "")
+        strong.put("unwatched", "1")
+        strong.delete("{w}a")
+        strong.put(b"{w}\xff", "1", ttl=0.01)
+        assert [(e.key_bytes, e.value, e.deleted, e.expired) for e in take(watch, 4)] == [
+            (b"{w}a", b"", False, False),
+            (b"{w}a", b"", True, False),
+            (b"{w}\xff", b"1", False, False),
+            (b"{w}\xff", b"", True, True),
+        ]
+
+
+def test_watch_resumes_from_its_token(strong: Keyspace) -> None:
+    with strong.watch(key="resumed") as first:
+        strong.put("resumed", "1")
+        take(first, 1)
+    strong.put("resumed", "2")
+    with strong.watch(key="resumed", resume_from=first.token) as second:
+        assert take(second, 1)[0].text == "2"
+
+
+def test_snapshot_is_followed_by_changes(strong: Keyspace) -> None:
+    strong.put("snapshot/old", "1")
+    with strong.watch("snapshot/", snapshot=True) as watch:
+        events = []
+        for batch in watch:
+            events += batch.events
+            if batch.snapshot_complete:
+                break
+        strong.put("snapshot/new", "2")
+        events += take(watch, 1)
+    assert [(e.key, e.snapshot) for e in events] == [
+        ("snapshot/old", True),
+        ("snapshot/new", False),
+    ]
+
+
+def test_watch_continues_after_a_timeout_and_ends_when_closed(strong: Keyspace) -> None:
+    with strong.watch(key="quiet") as watch, ThreadPoolExecutor(1) as pool:
+        eventually(lambda: watch.next_batch(timeout=0.05) is None)
+        strong.put("quiet", "1")
+        assert take(watch, 1)[0].text == "1"
+        rest = pool.submit(take, watch, 1)
+        watch.close()
+        assert rest.result(TIMEOUT) == []
+
+
+def test_watch_in_a_quorum_keyspace_is_rejected(quorum: Keyspace) -> None:
+    with pytest.raises(CoterieError) as raised, quorum.watch():
+        pass
+    assert raised.value.code == "not_available"
+
+
+def test_lock_excludes_other_holders_and_its_token_increases(strong: Keyspace) -> None:
+    def critical_section(_: int) -> tuple[int, int]:
+        with strong.lock("mutex", ttl=TIMEOUT, wait=TIMEOUT) as lock:
+            entry = strong.get("protected")
+            turn = entry.json() + 1 if entry else 1
+            strong.put("protected", str(turn))
+            return lock.token, turn
+
+    with ThreadPoolExecutor(4) as pool:
+        by_token = sorted(pool.map(critical_section, range(8)))
+    assert [turn for _, turn in by_token] == list(range(1, 9))
+    assert len({token for token, _ in by_token}) == 8
+
+
+def test_waiting_for_a_held_lock_times_out(strong: Keyspace) -> None:
+    with strong.lock("held", ttl=TIMEOUT, holder="first"), pytest.raises(LockTimeoutError):
+        strong.lock("held", wait=0.1).acquire()
+    assert not strong.exists("held")
+
+
+def test_former_holder_is_fenced_and_does_not_release_the_next_one(strong: Keyspace) -> None:
+    second = strong.lock("fenced", ttl=TIMEOUT)
+    with pytest.raises(LockLostError), strong.lock("fenced", ttl=TIMEOUT) as first:
+        strong.transact(first.check(), op.get("fenced"))
+        strong.delete("fenced")
+        second.acquire()
+        with pytest.raises(ConditionFailedError):
+            strong.transact(first.check(), op.get("fenced"))
+    assert second.release()
+
+
+@pytest.fixture
+def frequent_renewals(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Renews often even with a long TTL. A short TTL could expire on a busy machine."""
+    monkeypatch.setattr("coterie._sync._locks.RENEWALS_PER_TTL", TIMEOUT * 20)
+
+
+@pytest.mark.usefixtures("frequent_renewals")
+def test_lock_is_renewed_until_it_is_deleted(strong: Keyspace) -> None:
+    lock = strong.lock("renewed-lock", ttl=TIMEOUT)
+    with strong.watch(key="renewed-lock") as watch:
+        lock.acquire()
+        assert not any(event.deleted for event in take(watch, 3))
+    assert lock.is_held
+    strong.delete("renewed-lock")
+    assert lock.wait_lost(TIMEOUT / 2)
+    assert not lock.is_held
+    assert not lock.release()
+
+
+def test_lock_is_lost_if_it_cannot_be_renewed(proxy: Proxy, proxied: Client) -> None:
+    lock = proxied.keyspace("strong").lock("cut-off", ttl=3)
+    lock.acquire()
+    proxy.faults = [reject(StatusCode.UNAVAILABLE, "no_leader", "not-attempted")] * 10_000
+    assert lock.wait_lost(TIMEOUT)
+    assert not lock.release()
+
+
+@pytest.mark.usefixtures("frequent_renewals")
+def test_lease_renews_and_deletes_only_its_own_keys(strong: Keyspace) -> None:
+    with strong.lease("{web}", ttl=TIMEOUT) as lease:
+        lease.put("{web}own", "1")
+        lease.put("{web}taken", "1")
+        strong.put("{web}taken", "2")
+        with strong.watch(key="{web}own") as watch:
+            assert [event.text for event in take(watch, 2)] == ["1", "1"]
+        with pytest.raises(ValueError, match="hash tag"):
+            for number in range(20):
+                lease.put(f"untagged/{number}", "1")
+    assert not strong.exists("{web}own")
+    taken = strong.get("{web}taken")
+    assert taken is not None
+    assert (taken.text, taken.expires_at_ms) == ("2", None)
+
+
+def test_lease_survives_a_write_with_an_unknown_outcome(proxy: Proxy, proxied: Client) -> None:
+    keyspace = proxied.keyspace("strong")
+    with keyspace.lease("{unknown}", ttl=TIMEOUT) as lease:
+        expired = reject(StatusCode.FAILED_PRECONDITION, "session_unknown", "failed")
+        proxy.faults = [lose_response, expired]
+        with pytest.raises(CoterieError):
+            lease.put("{unknown}key", "1")
+        lease.put("{unknown}key", "1")
+    assert not keyspace.exists("{unknown}key")
+
+
+def test_revoked_lease_cannot_write(strong: Keyspace) -> None:
+    with pytest.raises(LockLostError), strong.lease("{revoked}", ttl=TIMEOUT) as lease:
+        [marker] = strong.scan("{revoked}#")
+        strong.delete(marker.key)
+        lease.put("{revoked}key", "1")
+    assert not strong.exists("{revoked}key")

@@ -1,0 +1,184 @@
+"""Single keys, conditions, ranges and transactions."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from cluster import Cluster, eventually
+from coterie import Client, Condition, ConditionFailedError, CoterieError, Keyspace, Outcome, op
+from coterie._routing import shard_number
+
+
+def value_of(keyspace: Keyspace, key: str | bytes) -> bytes | None:
+    entry = keyspace.get(key)
+    return entry.value if entry else None
+
+
+@pytest.mark.parametrize(
+    ("key", "value"), [("grüße", "héllo".encode()), (b"\xff\x00key", b"\xfe\x00"), ("empty", b"")]
+)
+def test_value_is_written_read_and_deleted(
+    keyspace: Keyspace, key: str | bytes, value: bytes
+) -> None:
+    receipt = keyspace.put(key, value)
+    entry = keyspace.get(key)
+    assert entry is not None
+    assert (entry.value, entry.version) == (value, receipt.version)
+    assert keyspace.exists(entry.key)
+    keyspace.delete(key)
+    assert keyspace.get(key) is None
+    assert not keyspace.exists(key)
+
+
+def test_value_expires_after_its_ttl(keyspace: Keyspace) -> None:
+    assert keyspace.put("expiring", "soon", ttl=0.05).expires_at_ms
+    eventually(lambda: keyspace.get("expiring") is None)
+
+
+def test_handle_options_reach_the_node(client: Client, strong: Keyspace) -> None:
+    assert client.keyspace(level="one", idempotent=True).put("level", "1").required == 1
+    strong.put("freshness", "1")
+    stale = client.keyspace("strong", consistency="stale", max_staleness=30)
+    entry = eventually(lambda: stale.get("freshness"))
+    assert entry.receipt is not None
+    assert entry.receipt.consistency == "stale"
+
+
+def test_siblings_are_merged_with_the_context_of_a_read(client: Client) -> None:
+    drafts = client.create_keyspace("drafts", merge="siblings", exist_ok=True)
+    drafts.put("draft", "a")
+    drafts.put("draft", "b")
+    entry = drafts.get("draft")
+    assert entry is not None and entry.receipt is not None
+    assert set(entry.siblings) == {b"a", b"b"}
+    drafts.put("draft", "ab", context=entry.receipt.context)
+    merged = drafts.get("draft")
+    assert merged is not None
+    assert (merged.text, merged.siblings) == ("ab", ())
+
+
+def test_existing_keyspace_is_accepted_only_on_request(client: Client, strong: Keyspace) -> None:
+    client.create_keyspace("strong", mode="strong", exist_ok=True)
+    with pytest.raises(CoterieError):
+        client.create_keyspace("strong", mode="strong")
+    with pytest.raises(CoterieError):
+        client.create_keyspace("strong", mode="quorum", exist_ok=True)
+
+
+def test_unknown_keyspace_is_an_error_and_not_a_missing_key(client: Client) -> None:
+    with pytest.raises(CoterieError) as raised:
+        client.keyspace("missing").get("key")
+    assert (raised.value.code, raised.value.outcome) == ("unknown_keyspace", Outcome.NOT_ATTEMPTED)
+
+
+def test_client_and_cluster_agree_on_shards(cluster: Cluster, strong: Keyspace) -> None:
+    keys = [b"cart:{42}:items", b"{42}{43}", b"{}{42}", b"{42", b"}{42}", b"\xff"]
+    keys += [b"k" * length for length in range(1, 35)]
+    assert [shard_number(key, 4) for key in keys] == [cluster.shard_of("strong", k) for k in keys]
+
+
+def test_append_and_sets_return_the_new_size(strong: Keyspace) -> None:
+    assert [strong.append("log", "ab"), strong.append("log", "c")] == [2, 3]
+    assert strong.update_set("set", add=["tea", "milk"]) == 2
+    assert strong.update_set("set", remove=["milk"]) == 1
+    assert value_of(strong, "set") == b'["tea"]'
+    with pytest.raises(TypeError):
+        strong.update_set("set", add="tea")
+
+
+def test_failed_condition_reports_the_current_value(strong: Keyspace) -> None:
+    version = strong.put("cas", "first", condition=Condition.absent()).version
+    with pytest.raises(ConditionFailedError) as raised:
+        strong.put("cas", "second", condition=Condition.absent())
+    assert (raised.value.value, raised.value.version) == (b"first", version)
+    strong.put("cas", "second", condition=Condition.version(version))
+    strong.delete("cas", condition=Condition.equals("second"))
+    with pytest.raises(ConditionFailedError) as raised:
+        strong.delete("cas", condition=Condition.present())
+    assert raised.value.version is None
+
+
+def test_numeric_conditions_compare_at_their_boundary(strong: Keyspace) -> None:
+    strong.put("five", "5")
+    for holds, fails in [
+        (Condition.less_than(6), Condition.less_than(5)),
+        (Condition.at_most(5), Condition.at_most(4)),
+        (Condition.greater_than(4), Condition.greater_than(5)),
+        (Condition.at_least(5), Condition.at_least(6)),
+    ]:
+        with pytest.raises(ConditionFailedError) as raised:
+            strong.transact(op.check("five", holds), op.check("five", fails))
+        assert raised.value.operation_index == 1
+
+
+def test_increment_stays_within_its_bounds(strong: Keyspace) -> None:
+    assert strong.increment("bounded", 2, max=2) == 2
+    with pytest.raises(ConditionFailedError):
+        strong.increment("bounded", max=2)
+    with pytest.raises(ConditionFailedError):
+        strong.increment("bounded", -3, min=0)
+    assert strong.increment("bounded", -2, min=0) == 0
+
+
+@pytest.mark.parametrize("prefix", ["range/", "{range}/"])
+def test_range_is_scanned_counted_and_deleted_in_key_order(
+    keyspace: Keyspace, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coterie._sync._keyspace.MAX_PAGE_ROWS", 3)
+    keys = [prefix.encode() + bytes([byte]) for byte in b"\x00abcdef\xff"]
+    for key in reversed(keys):
+        keyspace.put(key, key)
+
+    assert [(e.key_bytes, e.value) for e in keyspace.scan(prefix)] == [(key, key) for key in keys]
+    assert [e.key_bytes for e in keyspace.scan(prefix, reverse=True, limit=4)] == keys[:3:-1]
+    assert [e.key_bytes for e in keyspace.scan(start=keys[1], end=keys[5])] == keys[1:5]
+    assert {e.value for e in keyspace.scan(prefix, keys_only=True)} == {b""}
+    assert list(keyspace.scan(prefix, limit=0)) == []
+    assert keyspace.count(prefix, start=keys[2]) == 6
+
+    assert keyspace.delete_range(prefix, end=keys[6]) == 6
+    assert [e.key_bytes for e in keyspace.scan(prefix)] == keys[6:]
+
+
+def test_unbounded_range_delete_is_rejected(keyspace: Keyspace) -> None:
+    with pytest.raises(CoterieError) as raised:
+        keyspace.delete_range()
+    assert raised.value.code == "invalid_argument"
+
+
+def test_transaction_returns_one_result_per_operation(strong: Keyspace) -> None:
+    results = strong.transact(
+        op.put("{t}a", "x"),
+        op.append("{t}a", "y"),
+        op.get_and_delete("{t}a"),
+        op.get("{t}a"),
+        op.increment("{t}b", 7),
+        op.update_set("{t}c", add=["1", "2"]),
+    ).results
+    assert [(result.existed, result.value) for result in results[2:4]] == [
+        (True, b"xy"),
+        (False, None),
+    ]
+    assert [result.count for result in results[4:]] == [7, 2]
+
+
+def test_transfers_across_shards_keep_the_total(strong: Keyspace) -> None:
+    accounts = [f"account/{number}" for number in range(6)]
+    assert len({shard_number(account.encode(), 4) for account in accounts}) > 1
+    strong.transact(*(op.put(account, "100") for account in accounts))
+
+    def transfer_and_audit(number: int) -> int:
+        source = accounts[number % 6]
+        target = accounts[(number * 5 + 1) % 6]
+        strong.transact(op.increment(source, -number), op.increment(target, number))
+        audit = strong.transact(*map(op.get, accounts))
+        return sum(int(result.value or 0) for result in audit.results)
+
+    with ThreadPoolExecutor(4) as pool:
+        assert set(pool.map(transfer_and_audit, range(24))) == {600}
+
+    before = [value_of(strong, account) for account in accounts]
+    with pytest.raises(ConditionFailedError) as raised:
+        strong.transact(*map(op.delete, accounts[:5]), op.increment(accounts[5], -601, min=0))
+    assert raised.value.operation_index == 5
+    assert [value_of(strong, account) for account in accounts] == before

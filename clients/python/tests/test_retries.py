@@ -1,0 +1,183 @@
+"""Retries, sessions, discovery and failover."""
+
+import os
+import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from grpc import StatusCode
+
+from cluster import TIMEOUT, Cluster, Proxy, eventually, lose_response, reject
+from coterie import Client, CoterieError, Keyspace, Outcome, UnavailableError, op
+from coterie._retry import AttemptError, Deadline, Idempotency, RetryState
+from coterie._routing import Shard
+from coterie._session import SESSION_WINDOW, Sessions
+from coterie.v1.kv_pb2 import IncrementRequest, TransactRequest
+
+SESSION_UNKNOWN = reject(StatusCode.FAILED_PRECONDITION, "session_unknown", "failed")
+NO_LEADER = reject(StatusCode.UNAVAILABLE, "no_leader", "not-attempted")
+SHARD = Shard(1, 0)
+
+
+def test_strong_write_is_applied_once_if_responses_are_lost(proxy: Proxy, proxied: Client) -> None:
+    proxy.faults = [lose_response, lose_response]
+    assert proxied.keyspace("strong").increment("once") == 1
+    assert not proxy.faults
+    assert proxied.keyspace("strong").increment("once") == 2
+
+
+def test_transaction_across_shards_is_applied_once_if_its_response_is_lost(
+    proxy: Proxy, proxied: Client
+) -> None:
+    proxy.faults = [lose_response]
+    keys = [f"once/{number}" for number in range(8)]
+    proxied.keyspace("strong").transact(*(op.increment(key, max=1) for key in keys))
+    results = proxied.keyspace("strong").transact(*map(op.get, keys)).results
+    assert [result.value for result in results] == [b"1"] * 8
+
+
+def test_conflict_is_retried_with_the_same_sequence_number(proxy: Proxy, proxied: Client) -> None:
+    proxy.faults = [reject(StatusCode.ABORTED, "transaction_conflict", "not-attempted")] * 2
+    proxied.keyspace("strong").transact(op.put("conflict", "1"))
+    assert len(proxy.kv_requests) >= 3
+    assert len(set(proxy.kv_requests)) == 1
+    assert TransactRequest.FromString(proxy.kv_requests[0]).session.sequence == 1
+
+
+def test_quorum_write_is_retried_only_if_that_is_safe(proxy: Proxy, proxied: Client) -> None:
+    proxy.faults = [NO_LEADER, lose_response]
+    with pytest.raises(UnavailableError) as raised:
+        proxied.keyspace().put("unsafe", "1")
+    assert raised.value.outcome is Outcome.UNKNOWN
+    assert not proxy.faults
+
+    proxy.faults = [lose_response]
+    proxied.keyspace(idempotent=True).put("unsafe", "2")
+
+
+def test_counter_increment_is_never_retried_after_an_unknown_outcome(
+    proxy: Proxy, proxied: Client
+) -> None:
+    proxied.create_keyspace("counters", merge="counter", exist_ok=True)
+    proxy.faults = [lose_response]
+    with pytest.raises(UnavailableError) as raised:
+        proxied.keyspace("counters", idempotent=True).increment("views")
+    assert raised.value.outcome is Outcome.UNKNOWN
+    assert len(proxy.kv_requests) == 1
+
+
+def test_expired_session_is_replaced_if_the_write_was_not_applied(
+    proxy: Proxy, proxied: Client
+) -> None:
+    proxy.faults = [SESSION_UNKNOWN]
+    assert proxied.keyspace("strong").increment("renewed") == 1
+    sessions = [IncrementRequest.FromString(request).session for request in proxy.kv_requests]
+    assert sessions[0].client != sessions[1].client
+
+
+def test_expired_session_is_an_error_if_the_write_may_have_been_applied(
+    proxy: Proxy, proxied: Client
+) -> None:
+    proxy.faults = [lose_response, SESSION_UNKNOWN]
+    with pytest.raises(CoterieError) as raised:
+        proxied.keyspace("strong").increment("ambiguous")
+    assert (raised.value.code, raised.value.outcome) == ("session_unknown", Outcome.UNKNOWN)
+    assert len(proxy.kv_requests) == 2
+
+
+def test_wrong_clock_is_corrected_by_the_shard(
+    proxy: Proxy, proxied: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coterie._session.wall_clock_ms", lambda: int(time.time() + 3600) * 1000)
+    assert proxied.keyspace("strong").increment("clock") == 1
+    sessions = [IncrementRequest.FromString(request).session for request in proxy.kv_requests]
+    assert sessions[-1].started_ms < sessions[0].started_ms
+
+
+@pytest.mark.parametrize(
+    ("idempotency", "outcome"),
+    [(Idempotency.SESSION, Outcome.UNKNOWN), (Idempotency.READ_ONLY, Outcome.FAILED)],
+)
+def test_later_rejection_does_not_hide_an_unknown_outcome(
+    idempotency: Idempotency, outcome: Outcome
+) -> None:
+    retry = RetryState(idempotency, Deadline(TIMEOUT))
+    retry.on_failure("node", AttemptError.no_response("node", "timed out"), 1)
+    denied = AttemptError(
+        StatusCode.PERMISSION_DENIED, "", "permission_denied", Outcome.NOT_ATTEMPTED
+    )
+    with pytest.raises(CoterieError) as raised:
+        retry.on_failure("node", denied, 1)
+    assert raised.value.outcome is outcome
+
+
+def test_requested_retry_delay_is_respected() -> None:
+    trailers: dict[str, str | bytes] = {"coterie-code": "rate_limited", "retry-after-ms": "2000"}
+    trailers["coterie-outcome"] = "not-attempted"
+    error = AttemptError.from_status("node", StatusCode.RESOURCE_EXHAUSTED, "", trailers)
+    retry = RetryState(Idempotency.NON_IDEMPOTENT, Deadline(TIMEOUT))
+    assert 2 <= retry.on_failure("node", error, 3) <= 3
+
+
+def test_unfinished_write_is_not_acknowledged_and_does_not_block_others() -> None:
+    sessions = Sessions()
+    slow = sessions.begin(SHARD)
+    for _ in range(SESSION_WINDOW - 1):
+        fast = sessions.begin(SHARD)
+        assert (fast.client, fast.acknowledged) == (slow.client, 0)
+        sessions.finish(SHARD, fast)
+    assert sessions.begin(SHARD).client != slow.client
+    sessions.finish(SHARD, slow)
+    resumed = sessions.begin(SHARD)
+    assert (resumed.client, resumed.acknowledged) == (slow.client, SESSION_WINDOW)
+
+
+def test_forked_process_starts_its_own_sessions(monkeypatch: pytest.MonkeyPatch) -> None:
+    sessions = Sessions()
+    parent = sessions.begin(SHARD)
+    child_id = os.getpid() + 1
+    monkeypatch.setattr("os.getpid", lambda: child_id)
+    assert sessions.begin(SHARD).client != parent.client
+
+
+def test_write_fails_over_from_a_node_that_refuses_connections(cluster: Cluster) -> None:
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        nodes = [f"127.0.0.1:{unused.getsockname()[1]}", cluster.addresses[0]]
+        # A quorum write is not idempotent, so it fails over only if it was certainly not sent.
+        with Client(nodes, timeout=TIMEOUT, discovery=False) as client:
+            client.keyspace().exists("refused")
+            for _ in nodes:
+                # End the backoff, so that one of the writes is sent to the unreachable node.
+                client._core.routing.on_response(nodes[0], None, None)
+                client.keyspace().put("refused", "1")
+
+
+def test_closed_client_rejects_calls(cluster: Cluster) -> None:
+    client = Client(cluster.addresses)
+    client.close()
+    with pytest.raises(CoterieError) as raised:
+        client.keyspace().get("key")
+    assert raised.value.code == "closed"
+
+
+@pytest.mark.usefixtures("disposable_nodes")
+def test_writes_and_watches_continue_when_the_only_configured_node_is_killed(
+    cluster: Cluster, strong: Keyspace
+) -> None:
+    leader = cluster.leader_of("strong", "failover")
+    with Client(leader.address, timeout=TIMEOUT) as client:
+        keyspace = client.keyspace("strong")
+        eventually(lambda: not keyspace.exists("failover") and len(client.nodes) == 3)
+
+        def increment(_: int) -> int:
+            total = keyspace.increment("failover")
+            if total == 20:
+                leader.kill()
+            return total
+
+        with keyspace.watch(key="failover") as watch, ThreadPoolExecutor(8) as pool:
+            assert sorted(pool.map(increment, range(100))) == list(range(1, 101))
+            events = (event for batch in watch for event in batch.events)
+            assert [next(events).json() for _ in range(100)] == list(range(1, 101))

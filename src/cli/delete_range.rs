@@ -1,0 +1,84 @@
+//! The `delete-range` command, which deletes a range of keys one batch at a time.
+
+use std::time::Duration;
+
+use coterie_client::ClientError;
+use coterie_client::Level;
+use coterie_node::config::units::parse_duration;
+use coterie_primitives::error_code::TRANSACTION_CONFLICT;
+use serde_json::json;
+
+use crate::cli::bulk::{DEFAULT_RETRY_TIME, StallBackoff, is_back_pressure};
+use crate::cli::connection::ClusterEndpoints;
+use crate::cli::data::KeyspaceArg;
+use crate::cli::failure::{Failure, RequestKind, Result};
+use crate::cli::output::{self, OutputFormat, format_count};
+use crate::cli::range_args::{RangeArgs, RangeBounds};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct DeleteRangeArgs {
+    #[command(flatten)]
+    keyspace: KeyspaceArg,
+    #[command(flatten)]
+    range: RangeArgs,
+    /// Delete every key of the keyspace.
+    #[arg(long, conflicts_with_all = ["prefix", "start", "end"])]
+    #[arg(required_unless_present_any = ["prefix", "start", "end"])]
+    all: bool,
+    /// Delete either the whole range or nothing. Requires a range of up to 1000 keys in one shard
+    /// of a strong keyspace.
+    #[arg(long)]
+    atomic: bool,
+    /// Resume from the cursor printed by an interrupted delete.
+    #[arg(long, value_name = "CURSOR")]
+    cursor: Option<String>,
+    /// Consistency level, for quorum keyspaces only: one, quorum or all.
+    #[arg(long)]
+    level: Option<Level>,
+    /// Give up if the cluster is overloaded or rate-limited, and deletes no key for this long.
+    #[arg(long, value_name = "DURATION", default_value = DEFAULT_RETRY_TIME)]
+    #[arg(value_parser = parse_duration)]
+    retry_for: Duration,
+}
+
+/// Runs `coterie delete-range`.
+pub(crate) async fn run(
+    cluster: &ClusterEndpoints,
+    args: DeleteRangeArgs,
+    out: OutputFormat,
+) -> Result<()> {
+    let RangeBounds { prefix, start, end } = args.range.decode()?;
+    let keyspace = cluster.client()?.keyspace(args.keyspace.name);
+    let request = keyspace.delete_range().all(args.all).atomic(args.atomic).level(args.level);
+    let request = request.prefix(prefix.as_bytes()).start(start.as_bytes()).end(end.as_bytes());
+    let mut cursor = args.cursor;
+    let mut backoff = StallBackoff::new(args.retry_for);
+    let mut deleted = 0;
+    loop {
+        let batch = match request.clone().cursor(cursor.clone()).send_batch().await {
+            Ok(batch) => batch,
+            Err(error) if is_transient(&error) && backoff.wait().await => continue,
+            Err(error) => {
+                if let Some(cursor) = &cursor {
+                    output::print_diagnostic(format_args!(
+                        "interrupted after deleting {}; resume with --cursor {cursor}",
+                        format_count(deleted, "key")
+                    ));
+                }
+                return Err(Failure::from_client_error(error, RequestKind::Write));
+            }
+        };
+        backoff.reset();
+        deleted += batch.deleted;
+        cursor = batch.cursor;
+        if cursor.is_none() {
+            let text = || format!("deleted {}", format_count(deleted, "key"));
+            return out.print_result(|| json!({ "deleted": deleted }), text);
+        }
+    }
+}
+
+/// Returns whether a batch had no effect, and is likely to succeed after a backoff.
+fn is_transient(error: &ClientError) -> bool {
+    is_back_pressure(error) || error.code() == TRANSACTION_CONFLICT
+}

@@ -1,0 +1,190 @@
+//! `coterie transact`: applies several operations atomically.
+//!
+//! The operations follow each other on the command line. Each has a fixed number of arguments, so
+//! they need no separator, and keys and values need no quoting beyond that of the shell.
+
+use std::iter::Peekable;
+use std::slice::Iter;
+
+use coterie_client::{ClientError, Condition, OperationResult, Transaction};
+use coterie_core::types::Key;
+use serde_json::{Value, json};
+
+use crate::cli::connection::ClusterEndpoints;
+use crate::cli::data::{KeyspaceArg, conditional_write_failure, replace_node_ids_with_names};
+use crate::cli::failure::{Failure, Result};
+use crate::cli::key_arg::decode_key;
+use crate::cli::output::{OutputFormat, format_receipt, value_json_field};
+use crate::cli::positive_duration;
+use crate::cli::row_format::format_row;
+
+const OPERATIONS: &str = "put, append, replace, delete, read, get-and-delete, add, insert, remove, \
+                          ttl or check";
+const CONDITIONS: &str =
+    "absent, present, version, value, less-than, at-most, greater-than or at-least";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct TransactArgs {
+    /// The operations, one after another: `put KEY VALUE`, `append KEY VALUE`, `replace KEY VALUE`
+    /// (keeps the TTL), `delete KEY`, `read KEY`, `get-and-delete KEY`, `add KEY N [min N] [max N]`,
+    /// `insert KEY ELEMENT`, `remove KEY ELEMENT`, `ttl KEY DURATION` or `check KEY CONDITION`. A
+    /// condition is `absent`, `present`, `version VERSION`, `value VALUE`, `less-than N`,
+    /// `at-most N`, `greater-than N` or `at-least N`. Put `--` before the operations if a key or
+    /// value starts with `-` and is not a number.
+    #[arg(required = true, value_name = "OPERATION", allow_negative_numbers = true)]
+    operations: Vec<String>,
+    /// Decode all keys from hexadecimal, such as ff00.
+    #[arg(long)]
+    hex_keys: bool,
+    #[command(flatten)]
+    keyspace: KeyspaceArg,
+}
+
+/// Runs `coterie transact`. Prints the key and the value of each `read`, `get-and-delete` and
+/// `add`, followed by the receipt.
+pub(crate) async fn run(
+    cluster: &ClusterEndpoints,
+    args: TransactArgs,
+    out: OutputFormat,
+) -> Result<()> {
+    let mut transaction = cluster.client()?.keyspace(args.keyspace.name).transact();
+    let mut words = Words(args.operations.iter().peekable());
+    let mut operations = Vec::new();
+    while let Some(name) = words.0.next() {
+        let key = decode_key(words.take(name, "a key")?, args.hex_keys)?;
+        transaction = push_operation(transaction, name, &key, &mut words)?;
+        operations.push(OperationLabel { name, key });
+    }
+    let committed = transaction.await.map_err(|mut error| {
+        if let ClientError::ConditionFailed { operation_index, message, .. } = &mut error
+            && let Some(OperationLabel { name, key }) = operations.get(*operation_index as usize)
+        {
+            *message = format!("{name} {}: {message}", key.quoted());
+        }
+        conditional_write_failure(error)
+    })?;
+    let receipt = replace_node_ids_with_names(cluster, out, committed.receipt).await;
+    let json = || {
+        let mut body = json!(receipt);
+        body["results"] = committed.results.iter().map(result_to_json).collect();
+        body
+    };
+    out.print_result(json, || {
+        let results = operations.iter().zip(&committed.results);
+        let mut lines: Vec<String> =
+            results.filter_map(|(label, result)| label.format_result(result)).collect();
+        lines.push(format_receipt("committed", &receipt));
+        lines.join("\n")
+    })
+}
+
+/// Identifies an operation in the output.
+struct OperationLabel<'a> {
+    name: &'a str,
+    key: Key,
+}
+
+impl OperationLabel<'_> {
+    /// Formats the value that the operation returned, if it is one that returns a value.
+    fn format_result(&self, result: &OperationResult) -> Option<String> {
+        let key = self.key.as_bytes();
+        match self.name {
+            "add" => Some(format_row(key, Some(result.count.to_string().as_bytes()))),
+            "read" | "get-and-delete" => Some(format_row(key, result.previous.as_deref())),
+            _ => None,
+        }
+    }
+}
+
+/// Converts a result to a JSON object with the same fields as the HTTP API uses.
+fn result_to_json(result: &OperationResult) -> Value {
+    let mut body = json!({ "existed": result.existed, "value_bytes": result.value_bytes });
+    let optional_fields = [
+        result.previous.as_deref().map(value_json_field).map(|(name, text)| (name, json!(text))),
+        result.is_set.then_some(("is_set", json!(true))),
+        (result.count != 0).then(|| ("count", json!(result.count))),
+        (result.elements != 0).then(|| ("elements", json!(result.elements))),
+        result.expires_at_ms.map(|expiry| ("expires_at_ms", json!(expiry))),
+    ];
+    for (name, value) in optional_fields.into_iter().flatten() {
+        body[name] = value;
+    }
+    body
+}
+
+/// Adds the operation `name` to `transaction`, and consumes the arguments that follow its key.
+fn push_operation(
+    transaction: Transaction,
+    name: &str,
+    key: &Key,
+    words: &mut Words<'_>,
+) -> Result<Transaction> {
+    Ok(match name {
+        "put" => transaction.put(key, words.take(name, "a value")?.to_owned()),
+        "append" => transaction.append(key, words.take(name, "a value")?.to_owned()),
+        "replace" => transaction.replace(key, words.take(name, "a value")?.to_owned()),
+        "delete" => transaction.delete(key),
+        "read" => transaction.read(key),
+        "get-and-delete" => transaction.get_and_delete(key),
+        "add" => {
+            let by = words.take_integer(name)?;
+            let mut min = None;
+            let mut max = None;
+            while let Some(bound) = words.0.next_if(|word| *word == "min" || *word == "max") {
+                *(if bound == "min" { &mut min } else { &mut max }) =
+                    Some(words.take_integer(bound)?);
+            }
+            transaction.bounded_increment(key, by, min, max)
+        }
+        "insert" => transaction.insert(key, [words.take(name, "an element")?]),
+        "remove" => transaction.remove(key, [words.take(name, "an element")?]),
+        "ttl" => {
+            let text = words.take(name, "a duration")?;
+            let invalid = |error| Failure::invalid_usage(format!("invalid TTL {text:?}: {error}"));
+            transaction.ttl(key, positive_duration(text).map_err(invalid)?)
+        }
+        "check" => transaction.check(key, parse_condition(words)?),
+        _ => {
+            let message = format!("unknown operation {name:?}; use {OPERATIONS}");
+            return Err(Failure::invalid_usage(message));
+        }
+    })
+}
+
+fn parse_condition(words: &mut Words<'_>) -> Result<Condition> {
+    let name = words.take("check", "a condition")?;
+    Ok(match name {
+        "absent" => Condition::Absent,
+        "present" => Condition::Present,
+        "version" => Condition::Version(words.take(name, "a version")?.to_owned()),
+        "value" => Condition::Value(words.take(name, "a value")?.to_owned().into()),
+        "less-than" => Condition::LessThan(words.take_integer(name)?),
+        "at-most" => Condition::AtMost(words.take_integer(name)?),
+        "greater-than" => Condition::GreaterThan(words.take_integer(name)?),
+        "at-least" => Condition::AtLeast(words.take_integer(name)?),
+        _ => {
+            let message = format!("unknown condition {name:?}; use {CONDITIONS}");
+            return Err(Failure::invalid_usage(message));
+        }
+    })
+}
+
+/// The arguments that have not been parsed yet.
+struct Words<'a>(Peekable<Iter<'a, String>>);
+
+impl<'a> Words<'a> {
+    /// Returns the next argument of `keyword`. `expected` describes it if it is missing.
+    fn take(&mut self, keyword: &str, expected: &str) -> Result<&'a str> {
+        self.0.next().map(String::as_str).ok_or_else(|| {
+            let hint = "see `coterie transact --help`";
+            Failure::invalid_usage(format!("{keyword:?} is missing {expected}; {hint}"))
+        })
+    }
+
+    fn take_integer(&mut self, keyword: &str) -> Result<i64> {
+        let word = self.take(keyword, "a number")?;
+        word.parse().map_err(|_| {
+            Failure::invalid_usage(format!("{keyword:?} requires a 64-bit integer, not {word:?}"))
+        })
+    }
+}

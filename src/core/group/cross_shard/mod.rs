@@ -1,0 +1,78 @@
+//! Transactions across the shards of a strong keyspace.
+//!
+//! The protocol is two-phase commit with a replicated decision, without multiple versions of a key,
+//! and with cancellation instead of waiting (Idziorek et al., "Distributed Transactions at Scale in
+//! Amazon DynamoDB", USENIX ATC 2023). The shard of the first operation is the transaction's *home
+//! shard*. Its other shards are the *participants*.
+//!
+//! 1. **Prepare.** Each participant evaluates its operations, stores the resulting writes without
+//!    applying them, and locks the keys. It rejects the transaction if a key is already locked.
+//! 2. **Commit.** The home shard executes its own operations and records the decision, in one log
+//!    entry. That entry is the commit point, so the home shard needs no locks.
+//! 3. **Resolve.** Each participant applies or discards the stored writes, and releases the locks.
+//! 4. **Forget.** Once all participants have resolved the transaction, the decision is removed.
+//!
+//! All locks are held at the commit point, which makes transactions strictly serializable.
+//!
+//! The node that receives the request performs steps 1 to 3. It stores nothing, so if it fails, the
+//! leader of each participant asks the home shard for the decision ([`CrossShardCommand::Recover`]).
+//! Without a decision, the home shard raises its *fence* to the transaction's start time, and from
+//! then on rejects every commit with a start time at or below the fence. Forgetting a decision
+//! raises the fence too. A transaction is therefore decided at most once, whatever the clocks show.
+//!
+//! See `docs/internals/transactions.md` and decision 0069 in `docs/decisions`.
+
+mod command;
+mod plan;
+mod table;
+
+use std::fmt;
+
+pub use self::command::{CrossShardCommand, CrossShardReply, Participant, Resolution};
+pub use self::plan::{PreparedParts, TransactionPlan};
+pub(super) use self::table::{KeyLock, PreparedTransaction};
+pub use self::table::{PendingTransaction, TransactionRole, TransactionTable};
+use crate::types::{Revision, Timestamp};
+
+/// The maximum number of distinct keys in a transaction across shards.
+pub const MAX_CROSS_SHARD_KEYS: usize = 100;
+
+/// The maximum size of the values that a transaction writes to one participant, and of the values
+/// that it reads from all participants. It must be the same on all replicas.
+pub const MAX_CROSS_SHARD_BYTES: u64 = 4_000_000;
+
+/// Identifies one attempt to commit a transaction. A retry after a cancellation gets a new ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TransactionId {
+    /// When the attempt started. The home shard compares it with its fence.
+    pub started: Timestamp,
+    /// A random number that distinguishes attempts with the same start time.
+    pub nonce: u64,
+}
+
+impl fmt::Display for TransactionId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}{:016x}", self.started.0, self.nonce)
+    }
+}
+
+/// What a shard has done for transactions across shards, as far as a backup needs to know.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TransactionActivity {
+    /// The revision at which the shard last applied its part of a transaction, or 0.
+    pub last_commit: Revision,
+    /// The number of prepared transactions.
+    pub prepared: u64,
+}
+
+impl TransactionActivity {
+    /// Returns whether a copy of the shard as of the revision `through` has the shard's part of
+    /// every transaction that had committed when this activity was read.
+    ///
+    /// If this holds for all shards, and all copies were complete before any activity was read,
+    /// then the copies contain no partial transaction. A transaction in one copy had committed, so
+    /// each of its other shards either had applied it or still had it prepared.
+    pub fn is_covered_by(self, through: Revision) -> bool {
+        self.prepared == 0 && self.last_commit <= through
+    }
+}

@@ -1,0 +1,151 @@
+//! Deletes the rows of this node's [change feeds](coterie_core::group::feed) that exceed their
+//! retention.
+//!
+//! Each replica trims its own rows, oldest first. That needs neither a Raft command nor a WAL
+//! record, so it wakes no idle group and works without a leader and on a full disk. If a crash
+//! brings some rows back, they are deleted again.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_core::group::feed::FeedRow;
+use coterie_core::system::feed::{FeedRetention, FeedSettings};
+use coterie_core::types::{GroupId, Key};
+use coterie_storage::store::{Store, StoreError};
+
+use crate::context::env::run_blocking;
+use crate::raft::gateway::RaftGateway;
+use crate::replica::LocalNode;
+use crate::replica::group_rows::read_applied_state;
+
+/// How often the feeds are trimmed.
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
+
+/// How often a feed is scanned from its start. Other scans start after the last deleted row,
+/// because skipping deleted rows is slow in an LSM tree. They miss older rows that a Raft snapshot
+/// has brought back.
+const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The size of the rows that are deleted at a time. Memtable flushes wait in the meantime.
+const PAGE_BYTES: usize = 64 << 10;
+
+/// The change feed of one local replica.
+#[derive(Clone, Debug)]
+struct ShardFeed {
+    group: GroupId,
+    /// The keyspace's settings, with the size limit reduced to this shard's share.
+    settings: FeedSettings,
+    /// The key of the last deleted row.
+    trimmed_through: Option<Key>,
+    /// The size of the rows that were left after the last deletion.
+    bytes: u64,
+}
+
+/// Trims the feeds, one at a time, until the storage engine fails.
+pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>) {
+    let env = &local.env;
+    let mut cursors = BTreeMap::new();
+    let mut last_full_scan = env.now();
+    loop {
+        env.sleep_until(env.now() + POLL_INTERVAL).await;
+        let mut previous = std::mem::take(&mut cursors);
+        if env.now().since(last_full_scan) >= FULL_SCAN_INTERVAL {
+            last_full_scan = env.now();
+            previous.clear();
+        }
+        let mut total_bytes = 0;
+        for (group, settings) in local_feeds(&local, &gateway) {
+            let trimmed_through = previous.remove(&group);
+            match trim(&local, ShardFeed { group, settings, trimmed_through, bytes: 0 }).await {
+                Ok(feed) => {
+                    total_bytes += feed.bytes;
+                    cursors.extend(feed.trimmed_through.map(|key| (group, key)));
+                }
+                Err(error) if error.is_corruption() => {
+                    tracing::error!(%group, %error, "cannot trim the change feed; will retry");
+                }
+                Err(error) => {
+                    return local.health.mark_failed(format!("the storage engine failed: {error}"));
+                }
+            }
+        }
+        local.metrics.feed_bytes.set(total_bytes);
+    }
+}
+
+/// Returns the local replicas that have or had a feed, each with the settings for its shard.
+fn local_feeds(local: &LocalNode, gateway: &RaftGateway) -> Vec<(GroupId, FeedSettings)> {
+    let Some(state) = gateway.durable_system_state() else { return Vec::new() };
+    let mut feeds = Vec::new();
+    for keyspace in state.keyspaces().filter(|keyspace| !keyspace.feed.is_unset()) {
+        let shards = u64::from(keyspace.shards.unwrap_or(1));
+        let share = |all: FeedRetention| FeedRetention { max_bytes: all.max_bytes / shards, ..all };
+        let retention = keyspace.feed.retention.map(share);
+        let settings = FeedSettings { retention, ..keyspace.feed };
+        let logs = local.committer.group_logs.lock();
+        let groups = keyspace.groups().filter(|group| logs.get(*group).is_some());
+        feeds.extend(groups.map(|group| (group, settings)));
+    }
+    feeds
+}
+
+/// Deletes all flushed rows of a feed that exceed its retention.
+async fn trim(local: &LocalNode, mut feed: ShardFeed) -> Result<ShardFeed, StoreError> {
+    // Without a confirmed time, this is 0 and only the size limit applies. One wrong clock therefore
+    // cannot delete rows early.
+    let now_ms = local.clock.confirmed_reached_ms();
+    // Usually no row is due, so the first page has only the oldest row.
+    let mut page_bytes = 1;
+    loop {
+        let store = Arc::clone(&local.store);
+        let trim_page = move || (feed.trim_page(&store, page_bytes, now_ms), feed);
+        let has_more;
+        (has_more, feed) = run_blocking(&*local.env, trim_page).await;
+        if !has_more? {
+            return Ok(feed);
+        }
+        page_bytes = PAGE_BYTES;
+    }
+}
+
+impl ShardFeed {
+    /// Deletes the rows of the next page that exceed the retention at the Unix time `now_ms`.
+    /// Returns whether the following page may have such rows too. Blocks on disk I/O.
+    fn trim_page(
+        &mut self,
+        store: &Store,
+        page_bytes: usize,
+        now_ms: u64,
+    ) -> Result<bool, StoreError> {
+        let location = self.group.feed_location();
+        let page = store.scan(location, self.trimmed_through.as_ref(), page_bytes)?;
+        // The state is read after the rows, so that it is at least as new. If it is unreadable, the
+        // group itself reports the error.
+        let Ok(Some(applied)) = read_applied_state(self.group, store) else { return Ok(false) };
+        let bytes_from = |row: &FeedRow| applied.feed.recorded_bytes.saturating_sub(row.offset);
+        // The shard may have newer settings than this node, with a longer retention.
+        let are_settings_outdated = self.settings.generation < applied.feed.generation;
+        let is_retained = |row: &FeedRow| {
+            are_settings_outdated
+                || self.settings.retention.is_some_and(|retention| {
+                    now_ms.saturating_sub(row.time_ms) <= retention.max_age_ms
+                        && bytes_from(row) <= retention.max_bytes
+                })
+        };
+        let rows = || page.rows.iter().filter_map(|(key, record)| FeedRow::decode(key, record));
+        let oldest_retained = rows().find(is_retained);
+        let end = oldest_retained.map(|row| FeedRow::key_for(row.index));
+        let keys = page.rows.iter().map(|(key, _)| key).chain(&page.corrupt_keys);
+        let is_due = |key: &&Key| end.as_ref().is_none_or(|end| *key < end);
+        let mut due: Vec<Key> = keys.filter(is_due).cloned().collect();
+        due.sort_unstable();
+        let deleted = if due.is_empty() { 0 } else { store.purge_flushed_rows(location, &due)? };
+        if let Some(last) = due[..deleted].last() {
+            self.trimmed_through = Some(last.clone());
+        }
+        let is_left = |row: &FeedRow| Some(FeedRow::key_for(row.index)) > self.trimmed_through;
+        self.bytes = rows().find(is_left).as_ref().map_or(0, bytes_from);
+        Ok(deleted == due.len() && end.is_none() && !page.done)
+    }
+}

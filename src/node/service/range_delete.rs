@@ -1,0 +1,287 @@
+//! Deletes the keys of a range, one batch per request.
+//!
+//! A range in one shard of a strong keyspace is deleted by a single Raft command, which selects its
+//! batch atomically. For any other range, the request lists one page of keys and deletes them: key
+//! by key in a quorum keyspace, and with one command per shard in a strong one. The client then
+//! continues from the returned cursor, so the node keeps no state between requests.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use coterie_core::group::range_delete::{MAX_BATCH_BYTES, MAX_BATCH_KEYS};
+use coterie_core::kv::{CausalToken, Operation, Request, RequestError, RequestOptions};
+use coterie_core::listing::cursor::CursorScope;
+use coterie_core::listing::{Direction, KeyRange, MAX_LIST_PAGE_BYTES};
+use coterie_core::message::{ListRange, Page};
+use coterie_core::plant;
+use coterie_core::quorum::Outcome;
+use coterie_core::rate_limit::RequestCost;
+use coterie_core::system::keyspace::Keyspace;
+use coterie_core::types::{Key, Moment};
+use futures_util::future::join_all;
+
+use crate::replica::LocalNode;
+use crate::service::SharedComponents;
+use crate::service::audit::{AuditService, DataAccess};
+use crate::service::listing::{KeyBounds, ListedRow, ListingService, RangeContext};
+use crate::service::requests::{RequestService, ResolvedKeyspace};
+use crate::telemetry::OperationKind;
+
+/// The maximum number of keys or shards that one request deletes concurrently.
+const MAX_CONCURRENT_DELETES: usize = 64;
+
+/// A range delete also needs permission to read, because its count and its cursor reveal keys.
+const ACCESS: DataAccess = DataAccess { reads: true, writes: true };
+
+/// A request to delete the next batch of keys in a range.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DeleteRangeRequest {
+    /// The keys to delete.
+    pub bounds: KeyBounds,
+    /// Whether the range may be the whole keyspace.
+    pub all: bool,
+    /// Whether to fail unless one Raft command can delete the whole range.
+    pub atomic: bool,
+    /// The cursor returned by the previous request, or `None` for the first request.
+    pub cursor: Option<String>,
+}
+
+/// The result of deleting one batch of a range.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DeletedBatch {
+    /// The number of keys that were deleted.
+    pub deleted: u64,
+    /// The cursor for the next request, or `None` if the whole range has been deleted.
+    pub cursor: Option<String>,
+}
+
+/// How far a delete has got.
+#[derive(Default)]
+struct DeleteProgress {
+    deleted: u64,
+    /// The lowest key that may remain to be deleted, or `None` if no key remains.
+    resume_at: Option<Key>,
+}
+
+impl DeleteProgress {
+    /// Creates the progress of a delete that has covered all keys up to `reached`. `None` is the end
+    /// of the range.
+    fn through(reached: Option<&Key>, deleted: u64) -> DeleteProgress {
+        DeleteProgress { deleted, resume_at: reached.map(|key| KeyRange::above(Some(key)).start) }
+    }
+
+    /// Adds the progress of a concurrent delete of other keys.
+    fn merge(&mut self, other: DeleteProgress) {
+        self.deleted += other.deleted;
+        self.resume_at = self.resume_at.take().into_iter().chain(other.resume_at).min();
+    }
+
+    /// Records that the key of `row` has not been deleted.
+    fn skip(&mut self, row: &ListedRow) {
+        self.merge(DeleteProgress { deleted: 0, resume_at: Some(row.key.clone()) });
+    }
+}
+
+/// Deletes ranges of keys.
+pub struct RangeDeleteService {
+    local: Arc<LocalNode>,
+    audit: Arc<AuditService>,
+    requests: Arc<RequestService>,
+    listing: Arc<ListingService>,
+}
+
+impl RangeDeleteService {
+    pub(super) fn new(
+        shared: &SharedComponents,
+        audit: &Arc<AuditService>,
+        requests: &Arc<RequestService>,
+        listing: &Arc<ListingService>,
+    ) -> Self {
+        RangeDeleteService {
+            local: Arc::clone(&shared.local),
+            audit: Arc::clone(audit),
+            requests: Arc::clone(requests),
+            listing: Arc::clone(listing),
+        }
+    }
+
+    /// Deletes the next batch of keys in a range.
+    ///
+    /// # Errors
+    /// [`RequestError::Invalid`] for bad bounds or a bad cursor, and if an atomic delete is not
+    /// possible. After any other error, the outcome indicates whether keys may have been deleted.
+    pub async fn delete_range(
+        &self,
+        request: DeleteRangeRequest,
+        options: RequestOptions,
+    ) -> Result<DeletedBatch, RequestError> {
+        let started = self.local.env.now();
+        let operation = OperationKind::DeleteRange;
+        let keyspace = options.keyspace.clone();
+        let audit_event = self.audit.start_audit_event(operation, ACCESS, &options, || {
+            let KeyRange { start, end } = request.bounds.to_range();
+            std::iter::once(start).chain(end).collect()
+        });
+        let span = self.requests.start_span(operation, &options);
+        let delete = Box::pin(self.delete_batch(&request, options, started));
+        let outcome = match span {
+            None => delete.await,
+            Some(span) => span.instrument(delete).await,
+        };
+        self.requests.record_finished_request(operation, keyspace, started, audit_event, outcome)
+    }
+
+    async fn delete_batch(
+        &self,
+        request: &DeleteRangeRequest,
+        options: RequestOptions,
+        started: Moment,
+    ) -> Result<DeletedBatch, RequestError> {
+        let context = self.listing.admit_request(&request.bounds, ACCESS, options, started).await?;
+        if request.bounds == KeyBounds::default() && !request.all {
+            let problem = "the range is the whole keyspace; set prefix, start or end, or set all to \
+                           delete every key";
+            return Err(RequestError::invalid_field("all", problem));
+        }
+        let keyspace = context.target.keyspace_id();
+        let keys = request.bounds.to_range();
+        let scope = CursorScope { keyspace, keys: &keys, direction: Direction::Forward };
+        let remaining = scope.decode(request.cursor.as_deref());
+        let remaining = remaining.map_err(|error| RequestError::invalid_field("cursor", error))?;
+        let DeleteProgress { deleted, resume_at } = match &context.target {
+            ResolvedKeyspace::Strong(strong) if context.partitions.len() == 1 => {
+                self.delete_in_one_shard(&context, strong, remaining, request.atomic).await?
+            }
+            _ if request.atomic => {
+                let problem = "the range must be in one shard of a strong keyspace; use a prefix \
+                               with a complete hash tag, as in \"cart:{42}:\", or omit atomic";
+                return Err(RequestError::invalid_field("atomic", problem));
+            }
+            _ => self.delete_listed_keys(&context, remaining).await?,
+        };
+        // Admission has already charged one operation.
+        let cost = RequestCost { operations: deleted.saturating_sub(1), bytes: 0 };
+        self.local.meters.charge_completed_work(keyspace, cost, || self.local.env.now());
+        let cursor = resume_at.map(|start| scope.encode(&KeyRange { start, end: None }));
+        Ok(DeletedBatch { deleted, cursor })
+    }
+
+    async fn delete_in_one_shard(
+        &self,
+        context: &RangeContext<'_>,
+        keyspace: &Keyspace,
+        keys: KeyRange,
+        atomic: bool,
+    ) -> Result<DeleteProgress, RequestError> {
+        plant!(RangeDeleteEndsAtListedKey, let keys = {
+            let page = self.list_batch(context, &keys).await?;
+            page.rows.last().map_or(keys.clone(), |(last, _)| keys.through(last, Direction::Forward))
+        });
+        let strong = self.requests.strong_coordinator(context.attached, keyspace);
+        let shard = context.partitions[0];
+        let (deleted, reached) = strong.delete_range(shard, keys, atomic, context.deadline).await?;
+        if atomic && reached.is_some() {
+            let problem = format!(
+                "the range has more than {MAX_BATCH_KEYS} keys or {} MiB, so nothing was deleted; \
+                 narrow the range, or omit atomic to delete it in batches",
+                MAX_BATCH_BYTES >> 20
+            );
+            return Err(RequestError::invalid_field("atomic", problem));
+        }
+        Ok(DeleteProgress::through(reached.as_ref(), deleted.into()))
+    }
+
+    async fn list_batch(
+        &self,
+        context: &RangeContext<'_>,
+        keys: &KeyRange,
+    ) -> Result<Page<ListedRow>, RequestError> {
+        let range = ListRange {
+            keys: keys.clone(),
+            direction: Direction::Forward,
+            max_rows: MAX_BATCH_KEYS as u32,
+            max_bytes: MAX_LIST_PAGE_BYTES,
+            keys_only: true,
+        };
+        let page = self.listing.read_page(context, range).await;
+        page.map_err(RequestError::marked_as_having_no_effect)
+    }
+
+    /// Lists the first page of `keys` and deletes it.
+    ///
+    /// Stops early at the soft deadline, or if a delete fails. The error is returned unless that
+    /// would falsely report that the request had no effect.
+    async fn delete_listed_keys(
+        &self,
+        context: &RangeContext<'_>,
+        keys: KeyRange,
+    ) -> Result<DeleteProgress, RequestError> {
+        let Page { mut rows, reached } = self.list_batch(context, &keys).await?;
+        let listed = match &reached {
+            Some(reached) => keys.through(reached, Direction::Forward),
+            None => keys,
+        };
+        // One command deletes all listed keys of a shard, so keep only each shard's first key.
+        if let ResolvedKeyspace::Strong(keyspace) = &context.target {
+            let mut shards = BTreeSet::new();
+            rows.retain(|(key, _)| shards.insert(keyspace.group_for_key(key)));
+        }
+        let mut progress = DeleteProgress::through(reached.as_ref(), 0);
+        let mut failure = None;
+        for (index, chunk) in rows.chunks(MAX_CONCURRENT_DELETES).enumerate() {
+            if failure.is_some() || (index > 0 && self.local.env.now() >= context.soft_deadline) {
+                progress.skip(&chunk[0].1);
+                break;
+            }
+            let deletes = chunk.iter().map(|(_, row)| self.delete_from(context, row, &listed));
+            for ((_, row), result) in chunk.iter().zip(join_all(deletes).await) {
+                match result {
+                    Ok(done) => progress.merge(done),
+                    Err(error) if error.outcome() == Outcome::Unknown => return Err(error),
+                    Err(error) => {
+                        progress.skip(row);
+                        failure = Some(error);
+                    }
+                }
+            }
+        }
+        match failure {
+            Some(error) if progress.deleted == 0 => Err(error),
+            _ => Ok(progress),
+        }
+    }
+
+    /// Deletes the key of `row`. In a strong keyspace, also deletes the other keys of its shard that
+    /// are in the range `listed`.
+    async fn delete_from(
+        &self,
+        context: &RangeContext<'_>,
+        row: &ListedRow,
+        listed: &KeyRange,
+    ) -> Result<DeleteProgress, RequestError> {
+        let RangeContext { attached, deadline, .. } = *context;
+        match &context.target {
+            ResolvedKeyspace::Quorum(keyspace) => {
+                // Order the tombstone after the listed version. In a CRDT keyspace, a delete without
+                // a context reads the key itself.
+                let is_crdt = keyspace.merge_strategy().is_crdt();
+                let options = RequestOptions {
+                    causal_token: (!is_crdt).then_some(CausalToken::Version(row.version)),
+                    timeout: Some(deadline.since(self.local.env.now())),
+                    ..context.options.clone()
+                };
+                let request =
+                    Request { key: row.key.clone(), operation: Operation::Delete, options };
+                attached.coordinator.serve_request(*keyspace, &request).await?;
+                Ok(DeleteProgress { deleted: 1, resume_at: None })
+            }
+            ResolvedKeyspace::Strong(keyspace) => {
+                let shard = context.target.partitioning(attached).partition_for_key(&row.key);
+                let strong = self.requests.strong_coordinator(attached, keyspace);
+                let (deleted, reached) =
+                    strong.delete_range(shard, listed.clone(), false, deadline).await?;
+                Ok(DeleteProgress::through(reached.as_ref(), deleted.into()))
+            }
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! The linearizable reads that a watch needs: the current positions of its shards, and the pages of
+//! its initial snapshot.
+//!
+//! A snapshot is read while writes continue. It includes only the values that are unchanged since
+//! the watch's start position, because the watch delivers every later change afterward. A client
+//! thus receives no version of a key twice or out of order, and the replicas need not keep old
+//! versions.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coterie_core::kv::{RequestError, RequestOptions};
+use coterie_core::listing::{Direction, KeyRange};
+use coterie_core::message::{ListPage, ListRange};
+use coterie_core::plant;
+use coterie_core::system::keyspace::Keyspace;
+use coterie_core::types::{Key, LogIndex, PartitionId, Revision, Version, cost_bytes};
+use coterie_core::watch::KeySelection;
+use coterie_core::watch::token::SnapshotProgress;
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+
+use crate::service::cluster::ClusterService;
+use crate::service::requests::{RequestService, operation_cost};
+
+/// Number of shards whose current position is fetched concurrently.
+const MAX_CONCURRENT_SHARDS: usize = 64;
+
+/// Maximum number of rows in a page of a snapshot. The shard's leader may return fewer.
+const MAX_PAGE_ROWS: u32 = 1024;
+
+/// The size at which a page of a snapshot ends.
+const MAX_PAGE_BYTES: u32 = 256 << 10;
+
+/// A value in the initial snapshot of a watch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SnapshotRow {
+    /// The key.
+    pub key: Key,
+    /// The value.
+    pub value: Bytes,
+    /// The version of the value.
+    pub version: Version,
+}
+
+/// Reads from the leaders of a watched keyspace.
+pub(super) struct ShardReader {
+    pub(super) cluster: Arc<ClusterService>,
+    pub(super) requests: Arc<RequestService>,
+    pub(super) keyspace: Keyspace,
+    pub(super) options: RequestOptions,
+}
+
+impl ShardReader {
+    /// Returns the current log index and revision of each shard. Every write acknowledged so far is
+    /// at or before that index.
+    pub(super) async fn current_positions(
+        &self,
+        shards: Vec<PartitionId>,
+    ) -> Result<BTreeMap<PartitionId, (LogIndex, Revision)>, RequestError> {
+        let attached = self.cluster.require_cluster_components()?;
+        let strong = self.requests.strong_coordinator(attached, &self.keyspace);
+        let position = async |shard| {
+            let position = strong.current_log_position(shard, &self.options).await?;
+            Ok::<_, RequestError>((shard, position))
+        };
+        let requests = stream::iter(shards).map(position);
+        requests.buffer_unordered(MAX_CONCURRENT_SHARDS).try_collect().await
+    }
+
+    /// Reads the next page of a snapshot, and advances `progress` past it. The page may be empty.
+    /// If the read fails or is canceled, `progress` is unchanged.
+    pub(super) async fn read_snapshot_page(
+        &self,
+        selection: &KeySelection,
+        progress: &mut SnapshotProgress,
+    ) -> Result<Vec<SnapshotRow>, RequestError> {
+        let Some((&shard, &start)) = progress.pending.first_key_value() else {
+            return Ok(Vec::new());
+        };
+        plant!(WatchSnapshotIncludesLaterWrites, let start = Revision(u64::MAX));
+        let ListPage { rows, reached } =
+            self.list(shard, selection, progress.after.as_ref()).await?;
+        // A single key is the first one that has itself as a prefix.
+        progress.after = reached.filter(|_| matches!(selection, KeySelection::Prefix(_)));
+        if progress.after.is_none() {
+            progress.pending.remove(&shard);
+        }
+        let unchanged = rows.into_iter().filter_map(|(key, record)| {
+            let row = SnapshotRow { key, value: record.value?, version: record.version };
+            (selection.contains(&row.key) && row.version <= start.into()).then_some(row)
+        });
+        Ok(unchanged.collect())
+    }
+
+    /// Lists the next keys of a shard, and charges them to the keyspace's rate limits.
+    async fn list(
+        &self,
+        shard: PartitionId,
+        selection: &KeySelection,
+        after: Option<&Key>,
+    ) -> Result<ListPage, RequestError> {
+        let attached = self.cluster.require_cluster_components()?;
+        let prefix = Key::new(selection.key_or_prefix());
+        let cost = operation_cost(&prefix, 0);
+        self.requests.charge_request_to_rate_limits(self.keyspace.id, cost, &self.options)?;
+        let range = ListRange {
+            keys: KeyRange::with_prefix(prefix.as_bytes()).intersection(&KeyRange::above(after)),
+            direction: Direction::Forward,
+            max_rows: if matches!(selection, KeySelection::Key(_)) { 1 } else { MAX_PAGE_ROWS },
+            max_bytes: MAX_PAGE_BYTES,
+            keys_only: false,
+        };
+        let strong = self.requests.strong_coordinator(attached, &self.keyspace);
+        let deadline = strong.client.env.now() + strong.timeout;
+        let (page, _sets) = strong.list(shard, range, &self.options, deadline).await?;
+        let bytes = page.rows.iter().map(|(key, record)| cost_bytes(key, record)).sum();
+        self.requests.charge_read_bytes(self.keyspace.id, bytes);
+        Ok(page)
+    }
+}

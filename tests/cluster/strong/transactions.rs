@@ -1,0 +1,101 @@
+//! Tests of transactions across shards, through the Rust client, HTTP and the CLI.
+
+use std::collections::BTreeSet;
+
+use coterie_client::{Client, ClientError, Condition, Keyspace};
+use coterie_test_support::harness::{NodeProcess, WAIT_TIMEOUT, run_coterie_cli};
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+
+use super::{NAME, key_path, start_cluster_with_strong_keyspace};
+
+/// Enough keys without a hash tag that they span several of the 8 shards.
+const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
+
+#[test]
+fn transactions_across_shards_work_through_every_interface() {
+    let cluster = start_cluster_with_strong_keyspace();
+    Runtime::new().expect("a runtime").block_on(async {
+        let nodes = cluster.nodes.iter().map(|node| node.spec.client_address.to_string());
+        let client = Client::builder().nodes(nodes).timeout(WAIT_TIMEOUT).connect();
+        let keyspace = client.expect("a client").keyspace(NAME);
+        check_failed_condition_changes_nothing(&keyspace).await;
+        check_watch_reports_each_write_once(&keyspace).await;
+        check_conflicts_are_retried(&keyspace).await;
+    });
+    check_http(&cluster.nodes[1]);
+    check_cli(&cluster.nodes[2]);
+    let metrics: String = cluster.nodes.iter().map(|node| node.get("/metrics").text()).collect();
+    let is_counted = |line: &str| {
+        line.strip_prefix("coterie_transactions_committed_total ").is_some_and(|count| count != "0")
+    };
+    assert!(metrics.lines().any(is_counted), "no transaction spanned shards");
+}
+
+async fn check_failed_condition_changes_nothing(keyspace: &Keyspace) {
+    for checked in KEYS {
+        let puts = KEYS.iter().fold(keyspace.transact(), |puts, key| puts.put(key, "1"));
+        let error = puts.check(checked, Condition::Absent).await.expect_err("the put came first");
+        assert!(
+            matches!(error, ClientError::ConditionFailed { operation_index: 6, .. }),
+            "{error:?}"
+        );
+    }
+    for key in KEYS {
+        assert_eq!(keyspace.exists(key).await, Ok(false), "{key}");
+    }
+}
+
+async fn check_watch_reports_each_write_once(keyspace: &Keyspace) {
+    let mut watch = keyspace.watch().await.expect("a watch");
+    for value in ["1", "0"] {
+        let puts = KEYS.iter().fold(keyspace.transact(), |puts, key| puts.put(key, value));
+        puts.await.expect("committed");
+    }
+    let mut events = Vec::new();
+    while events.len() < 2 * KEYS.len() {
+        let batch = tokio::time::timeout(WAIT_TIMEOUT, watch.next()).await.expect("in time");
+        let batch = batch.expect("the watch continues");
+        events.extend(batch.events.into_iter().map(|event| (event.key, event.value)));
+    }
+    assert_eq!(BTreeSet::from_iter(&events).len(), 2 * KEYS.len(), "{events:?}");
+}
+
+/// Increments all keys concurrently, each time in another order. All transactions must commit, and
+/// each must see the same number in every key.
+async fn check_conflicts_are_retried(keyspace: &Keyspace) {
+    let increment_all = async |first: usize| {
+        let keys = KEYS.iter().cycle().skip(first).take(KEYS.len());
+        let transaction = keys.fold(keyspace.transact(), |all, key| all.increment(key, 1));
+        let results = transaction.await.expect("committed").results;
+        assert!(results.iter().all(|result| result.count == results[0].count), "{results:?}");
+        results[0].count
+    };
+    let totals = BTreeSet::from_iter(join_all((0..12).map(increment_all)).await);
+    assert_eq!(totals, (1..=12).collect());
+}
+
+fn check_http(node: &NodeProcess) {
+    let post = |operations: Vec<Value>| {
+        let body = json!({ "operations": operations }).to_string();
+        node.http_request("POST", &format!("/v1/{NAME}"), &[], body.as_bytes())
+    };
+    let take = |by: i64| KEYS.map(|key| json!({ "key": key, "add": by, "min": 0 })).to_vec();
+    post(take(-10)).expect_status(200);
+    post(take(-10)).expect_status(412);
+    for key in KEYS {
+        assert_eq!(node.get(&key_path(key)).expect_status(200).json()["value"], "2", "{key}");
+    }
+}
+
+fn check_cli(node: &NodeProcess) {
+    let mut arguments = vec!["transact", "-k", NAME];
+    arguments.extend(KEYS.iter().flat_map(|key| ["get-and-delete", key]));
+    let (code, out, error) = run_coterie_cli(node, &arguments);
+    let expected: String = KEYS.iter().map(|key| format!("{key}\t2\n")).collect();
+    assert!(code == 0 && out.starts_with(&expected), "{out} {error}");
+    for key in KEYS {
+        node.get(&key_path(key)).expect_status(404);
+    }
+}
