@@ -216,6 +216,7 @@ mod tests {
             (not_available, Code::FailedPrecondition, 400, "not_available"),
             (RequestError::Rejected { reason }, Code::FailedPrecondition, 409, "rejected"),
             (no_leader, Code::Unavailable, 503, "no_leader"),
+            (RequestError::Conflict, Code::Aborted, 409, "transaction_conflict"),
         ]
     }
 
@@ -244,7 +245,6 @@ mod tests {
         vec![
             (condition_failed_error(), Code::FailedPrecondition, 412, "condition_failed"),
             (wrong_value, Code::FailedPrecondition, 409, "wrong_value"),
-            (RequestError::Conflict, Code::Aborted, 409, "transaction_conflict"),
             session(unknown, "session_unknown"),
             session(acknowledged, "session_acknowledged"),
             session(exceeded, "session_window_exceeded"),
@@ -369,7 +369,7 @@ mod tests {
             errors.iter().map(|(error, ..)| error.outcome()).collect()
         };
         use Outcome::{Failed, NotAttempted, Unknown};
-        assert_eq!(outcomes(access_and_routing_errors()), [NotAttempted; 7]);
+        assert_eq!(outcomes(access_and_routing_errors()), [NotAttempted; 8]);
         assert_eq!(
             outcomes(raft_group_errors()),
             [Failed, Failed, Failed, Failed, Failed, Failed, Unknown]
