@@ -44,7 +44,7 @@ pub struct WatchOrigin {
 pub struct ResumePoint {
     /// The position in each watched partition.
     pub positions: WatchPositions,
-    /// What is left of the initial snapshot, or `None` if it is complete or was not requested.
+    /// The unsent part of the initial snapshot. `None` if it is complete or was not requested.
     pub snapshot: Option<SnapshotProgress>,
 }
 

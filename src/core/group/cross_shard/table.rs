@@ -22,7 +22,7 @@ use crate::group::stored::{StoredValue, encode_internal_record};
 use crate::plant;
 use crate::types::{Expiry, Key, KeyspaceId, PartitionId, Record, Revision, Row, Timestamp};
 
-/// The size of a shard's prepared transactions at which it rejects further ones.
+/// The maximum total size of a shard's prepared transactions. Further prepares are rejected.
 const MAX_PREPARED_BYTES: usize = 8 << 20;
 
 /// The estimated memory use of a lock, excluding its key.
@@ -46,7 +46,7 @@ pub(in crate::group) struct KeyLock {
     /// Whether the transaction writes the key. Otherwise, others may read the key too.
     pub(in crate::group) is_exclusive: bool,
     /// The expiry time of the value that the transaction saw. The transaction depends on that value,
-    /// so nobody may see it expire before the transaction is resolved.
+    /// so no request may observe its expiry before the transaction is resolved.
     pub(in crate::group) expires_at: Option<Expiry>,
 }
 
