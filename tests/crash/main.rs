@@ -7,8 +7,8 @@
 //! serving the affected data.
 //!
 //! Each test prints its seed and a command to reproduce it. `COTERIE_CRASH_ROUNDS` sets the number
-//! of rounds (`full` or a number); the default is a short run. `COTERIE_TEST_ENGINE` selects the
-//! storage engine, and every test must pass with both.
+//! of rounds (`medium`, `full` or a number); the default is a short run. `COTERIE_TEST_ENGINE`
+//! selects the storage engine, and every test must pass with both.
 //!
 //! The fault injection library ([`disk`]) requires Linux and a C compiler named `cc`.
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests print their diagnostics")]

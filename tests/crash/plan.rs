@@ -16,12 +16,13 @@ impl TestPlan {
     /// the command that reproduces the run.
     ///
     /// `fast` is the default number of rounds. `full` is the number that is used with
-    /// `COTERIE_CRASH_ROUNDS=full`.
+    /// `COTERIE_CRASH_ROUNDS=full`, and `COTERIE_CRASH_ROUNDS=medium` selects a third of it.
     pub(crate) fn new(test: &str, fast: usize, full: usize) -> Self {
         let rounds = match std::env::var("COTERIE_CRASH_ROUNDS").as_deref() {
             Err(_) => fast,
+            Ok("medium") => fast.max(full / 3),
             Ok("full") => full,
-            Ok(text) => text.parse().expect("COTERIE_CRASH_ROUNDS is `full` or a number"),
+            Ok(text) => text.parse().expect("COTERIE_CRASH_ROUNDS is `medium`, `full` or a number"),
         };
         let seed = match std::env::var("COTERIE_CRASH_SEED") {
             Err(_) => random_seed(),
