@@ -12,6 +12,14 @@ use protox::prost_reflect::prost::Message;
 /// The client API. Imported files are compiled too.
 const PUBLIC: [&str; 2] = ["coterie/v1/kv.proto", "coterie/v1/admin.proto"];
 
+/// The fields that map regions to replica counts.
+const REGION_MAPS: [&str; 4] = [
+    "Keyspace.replicas",
+    "CreateKeyspaceRequest.replicas",
+    "AlterKeyspaceRequest.replicas",
+    "KeyspaceReport.region_replicas",
+];
+
 /// The fields whose JSON form differs from the default. Each entry has the name of the constant that
 /// exports the list from `coterie_proto::json`, a serde attribute, and the fields.
 const JSON_ATTRIBUTES: [(&str, &str, &[&str]); 4] = [
@@ -42,12 +50,32 @@ const JSON_ATTRIBUTES: [(&str, &str, &[&str]); 4] = [
             "OwnersResponse.key_bytes",
             "Member.report",
             "NodeReport.history",
+            "NodeReport.replication_lag",
+            "Overview.replication_lag",
             "Receipt.consistency",
             "Receipt.leader",
             "Receipt.expires_at_ms",
             "Receipt.unseen",
             "Receipt.siblings",
             "Receipt.context",
+            "Receipt.level",
+            "Receipt.region",
+            "Member.region",
+            "Owner.region",
+            "InspectedReplica.region",
+            "KeyspaceReport.region_replicas",
+            "Keyspace.replicas",
+            "Keyspace.leader_region",
+            "Keyspace.read_level",
+            "Keyspace.write_level",
+            "CreateKeyspaceRequest.replicas",
+            "CreateKeyspaceRequest.leader_region",
+            "CreateKeyspaceRequest.read_level",
+            "CreateKeyspaceRequest.write_level",
+            "AlterKeyspaceRequest.replicas",
+            "AlterKeyspaceRequest.leader_region",
+            "AlterKeyspaceRequest.read_level",
+            "AlterKeyspaceRequest.write_level",
         ],
     ),
 ];
@@ -62,6 +90,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     // they need.
     let mut code = tonic_prost_build::configure().generate_default_stubs(true).bytes(".");
     code = code.type_attribute(".coterie.v1", "#[derive(serde::Serialize)]");
+    // Regions are listed in order of their names.
+    for field in REGION_MAPS {
+        code = code.btree_map(format!(".coterie.v1.{field}"));
+    }
     // Without boxing, a message full of empty calls would decode to hundreds of times its size.
     code = code.boxed(".coterie.v1.PipelinedCall.request");
     // Backup manifests embed this message, so it must be deserializable too.

@@ -19,6 +19,8 @@ toolchain)
     ;;
 redis) install_debian redis-server redis-server redis-tools python3-venv ;;
 venv) python3 -c 'import ensurepip' 2>/dev/null || install_debian python3-venv python3-venv ;;
+iproute) install_debian ip iproute2 ;;
+nftables) install_debian nft nftables ;;
 systemd) install_debian systemd-analyze systemd ;;
 debootstrap) install_debian debootstrap debootstrap debian-archive-keyring ;;
 chromium) install_debian chromedriver --no-install-recommends chromium chromium-driver ;;

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::message::{ReadMode, RecordOrVersion, ReplicaReadResult, VersionRank};
+use coterie_core::quorum::owners::{OwnerQuorum, OwnerQuorums, OwnerRole};
 use coterie_core::quorum::read::{ReadEffect, ReadParams, ReadQuorum};
 use coterie_core::quorum::write::{WriteEffect, WriteParams, WriteQuorum};
 use coterie_core::quorum::{PrimaryReplica, ReplicaList};
@@ -82,14 +83,17 @@ fn three_reachable_primaries() -> ReplicaList<PrimaryReplica> {
     (1..=3).map(|number| PrimaryReplica { node: NodeId(number), reachable: true }).collect()
 }
 
+fn two_of_three() -> OwnerQuorums {
+    OwnerQuorums::from_elem(OwnerQuorum::new((0..3).collect(), 2, OwnerRole::Authoritative), 1)
+}
+
 /// Runs one write state machine to completion and returns the number of client responses that it
 /// produced.
 fn run_quorum_write() -> usize {
     let setup = WriteParams {
-        next_owners: None,
         primaries: three_reachable_primaries(),
         fallbacks: Vec::new(),
-        required: 2,
+        quorums: two_of_three(),
         sloppy: false,
         is_version_fetched: false,
         deadline: DEADLINE,
@@ -116,13 +120,12 @@ fn run_quorum_write() -> usize {
 fn run_quorum_read() -> usize {
     let setup = ReadParams {
         primaries: three_reachable_primaries(),
-        required: 2,
+        quorums: two_of_three(),
         merge: MergeStrategy::Lww,
         seen: None,
         at_least: None,
         blocking_repair: true,
         version_only: false,
-        second_owners: None,
         hedge_after: Some(Duration::from_millis(20)),
         deadline: DEADLINE,
     };

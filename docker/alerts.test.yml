@@ -30,6 +30,7 @@ tests:
       - { series: 'coterie_hints_rejected_total{job="coterie"}', values: 4x70 }
       - { series: 'coterie_hints_expired_total{job="coterie"}', values: 4x70 }
       - { series: 'coterie_partitions_moving{job="coterie"}', values: 99-1x70 }
+      - { series: 'coterie_replication_lag_seconds{job="coterie",region="us"}', values: 0.08x63 60+60x6 }
       - { series: 'coterie_client_connections{job="coterie"}', values: 50x70 }
       - { series: 'coterie_client_connections_limit{job="coterie"}', values: 100x70 }
       - { series: 'coterie_backup_failures_total{job="coterie"}', values: 4x70 }
@@ -66,6 +67,7 @@ tests:
       - { series: 'coterie_hints_rejected_total{job="coterie"}', values: 0x70 }
       - { series: 'coterie_hints_expired_total{job="coterie"}', values: 0+1x70 }
       - { series: 'coterie_partitions_moving{job="coterie"}', values: 9x70 }
+      - { series: 'coterie_replication_lag_seconds{job="coterie",region="us"}', values: 0+60x70 }
       - { series: 'coterie_client_connections{job="coterie"}', values: 95x70 }
       - { series: 'coterie_client_connections_limit{job="coterie"}', values: 100x70 }
       - { series: 'coterie_backup_failures_total{job="coterie"}', values: 0x60 1x10 }
@@ -91,6 +93,7 @@ tests:
           - { labels: '{alertname="CoterieReplicaCorrupt"}', value: 1 }
           - { labels: '{alertname="CoterieClockSkew"}', value: 1 }
           - { labels: '{alertname="CoterieHintsLost"}', value: 1 }
+          - { labels: '{alertname="CoterieReplicationLag"}', value: 1 }
           - { labels: '{alertname="CoterieTransfersStalled"}', value: 1 }
           - { labels: '{alertname="CoterieConnectionsNearLimit"}', value: 1 }
           - { labels: '{alertname="CoterieBackupFailing"}', value: 1 }
@@ -106,3 +109,19 @@ tests:
         eval_time: 69m
         exp_samples:
           - { labels: '{alertname="CoteriePeerDisconnected"}', value: 1 }
+  - name: between distant regions, only latency above 2 s fires CoterieHighLatency
+    interval: 1m
+    input_series:
+      - { series: 'coterie_peer_baseline_round_trip_seconds{job="coterie",peer_name="n3"}', values: 0.3x70 }
+      - { series: 'coterie_request_latency_seconds_bucket{job="coterie",keyspace="a",le="0.5"}', values: 0+100x70 }
+      - { series: 'coterie_request_latency_seconds_bucket{job="coterie",keyspace="a",le="2.0"}', values: 0+1000x70 }
+      - { series: 'coterie_request_latency_seconds_bucket{job="coterie",keyspace="a",le="10.0"}', values: 0+1000x70 }
+      - { series: 'coterie_request_latency_seconds_bucket{job="coterie",keyspace="a",le="+Inf"}', values: 0+1000x70 }
+      - { series: 'coterie_request_latency_seconds_bucket{job="coterie",keyspace="b",le="2.0"}', values: 0+900x70 }
+      - { series: 'coterie_request_latency_seconds_bucket{job="coterie",keyspace="b",le="10.0"}', values: 0+1000x70 }
+      - { series: 'coterie_request_latency_seconds_bucket{job="coterie",keyspace="b",le="+Inf"}', values: 0+1000x70 }
+    promql_expr_test:
+      - expr: count by (alertname, keyspace) (ALERTS{alertstate="firing"})
+        eval_time: 69m
+        exp_samples:
+          - { labels: '{alertname="CoterieHighLatency",keyspace="b"}', value: 1 }

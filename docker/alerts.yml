@@ -42,15 +42,20 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests to keyspace {{ $labels.keyspace }} fail with a server error."
           runbook_url: docs/how-to/runbooks.md#requests-fail-or-are-slow
+      # A healthy request can take several round trips, so the threshold rises from 500 ms to 2 s if
+      # any zones or regions are more than 50 ms apart.
       - alert: CoterieHighLatency
         expr: |
           histogram_quantile(0.99, sum by (job, keyspace, le) (
             rate(coterie_request_latency_seconds_bucket{operation!~"list|watch"}[5m])
-          )) > 0.5
+          )) > on (job) group_left () (
+            0.5 + 1.5 * (max by (job) (coterie_peer_baseline_round_trip_seconds) > bool 0.05)
+            or 0.5 * group by (job) (coterie_members)
+          )
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "The p99 latency of keyspace {{ $labels.keyspace }} is above 500 ms."
+          summary: "The p99 latency of keyspace {{ $labels.keyspace }} is {{ $value | humanizeDuration }}."
           runbook_url: docs/how-to/runbooks.md#requests-fail-or-are-slow
       - alert: CoteriePeerDisconnected
         expr: |
@@ -136,6 +141,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has dropped hints. Run a repair once the target node is back."
           runbook_url: docs/how-to/runbooks.md#hints-were-dropped
+      - alert: CoterieReplicationLag
+        expr: max by (job, region) (coterie_replication_lag_seconds) > 60
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Replicas in region {{ $labels.region }} lack writes from {{ $value | humanizeDuration }} ago."
+          runbook_url: docs/how-to/runbooks.md#a-region-is-behind
       - alert: CoterieTransfersStalled
         expr: coterie_partitions_moving > 0 and changes(coterie_partitions_moving[30m]) == 0
         for: 30m

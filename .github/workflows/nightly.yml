@@ -16,6 +16,7 @@ env:
   COTERIE_SIM_SEEDS: 5000
   COTERIE_SIM_STRONG_SEEDS: 3000
   COTERIE_SIM_RING_SEEDS: 2000
+  COTERIE_SIM_REGIONS_SEEDS: 1000
   COTERIE_RAFT_SEEDS: 5000
   # The package is built on Ubuntu 24.04, whose C library is newer than that of Debian 12.
   COTERIE_DEBIAN_SUITE: trixie
@@ -35,6 +36,8 @@ jobs:
           - ci --only cluster,integration
           - nightly --only advisories,install
           - nightly --only fuzz
+          - nightly --only large-cluster
+          - nightly --only sim-scale
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/setup

@@ -12,6 +12,8 @@ write_files:
       SHA256=''
       # `bootstrap` on the first machine, to bootstrap the cluster. On the others, a join token.
       JOIN=''
+      # The machine's region. Leave it empty unless the cluster spans several regions.
+      REGION=''
       # The machine's zone. If empty, it is read from the instance metadata.
       ZONE=''
       # The number of machines in the new cluster. It serves no keys until all of them have joined.
@@ -35,6 +37,7 @@ write_files:
       umask 077
       cat >/etc/coterie/coterie.env <<SETTINGS
       COTERIE_NAME=$(uname -n | cut -d . -f 1)
+      COTERIE_REGION=$REGION
       COTERIE_ZONE=$ZONE
       COTERIE_EXPECTED_NODES=$NODES
       COTERIE_LISTEN=0.0.0.0:7400

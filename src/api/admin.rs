@@ -8,16 +8,18 @@
 mod report;
 pub(crate) mod users;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::access::{AccessCommand, Permission, RequiredAccess};
 use coterie_core::kv::Guarantee;
+use coterie_core::quorum::level::Level;
 use coterie_core::system::backups::BackupSchedule;
 use coterie_core::system::feed::FeedOptions;
 use coterie_core::system::keyspace::{Keyspace, Mode, ReplicationOptions};
 use coterie_core::system::limits::LimitOptions;
+use coterie_core::system::regions::{RegionOptions, RegionReplicas};
 use coterie_core::system::replication::Replication;
 use coterie_core::system::{SystemCommand, SystemReply, SystemState};
 use coterie_core::types::{GroupId, MergeStrategy, NodeId, ReplicaId};
@@ -145,8 +147,14 @@ grpc_service! { Admin for AdminService as (node, origin):
         let name = request.name;
         let shards = request.shards;
         let feed = FeedOptions { retention_ms: request.feed_retention_ms, max_bytes: request.feed_max_bytes };
+        let regions = RegionOptions {
+            replicas: to_region_replicas(request.replicas),
+            leader_region: request.leader_region,
+            read_level: parse_default_level("read_level", request.read_level)?,
+            write_level: parse_default_level("write_level", request.write_level)?,
+        };
         let command =
-            SystemCommand::CreateKeyspace { name, mode, merge, replication, limits, shards, feed };
+            SystemCommand::CreateKeyspace { name, mode, merge, replication, limits, shards, regions, feed };
         let applied = |reply: &_, state: &_| keyspace_from_reply(reply, state).map(ToProto::to_proto);
         let keyspace = Some(node.cluster().propose_and_wait_until_applied(command, origin.timeout, applied).await?);
         v1::KeyspaceResponse { keyspace }
@@ -157,15 +165,24 @@ grpc_service! { Admin for AdminService as (node, origin):
             to_replication_options(request.replication_factor, request.read_quorum, request.write_quorum);
         let limits = to_limit_options(request.limit_operations_per_second, request.limit_bytes_per_second);
         let feed = FeedOptions { retention_ms: request.feed_retention_ms, max_bytes: request.feed_max_bytes };
-        if replication == ReplicationOptions::default() && limits == LimitOptions::default() && feed.is_empty() {
-            let problem = "nothing to change; set the replication factor, a quorum, a rate limit \
-                           or the change feed's retention";
+        let regions = RegionOptions {
+            replicas: to_region_replicas(request.replicas),
+            leader_region: request.leader_region,
+            read_level: parse_default_level("read_level", request.read_level)?,
+            write_level: parse_default_level("write_level", request.write_level)?,
+        };
+        let keeps_replication = replication == ReplicationOptions::default() && regions.is_empty();
+        if keeps_replication && limits == LimitOptions::default() && feed.is_empty() {
+            let problem = "nothing to change; set the replication factor, a quorum, a level, the \
+                           replicas per region, the leader region, a rate limit or the change \
+                           feed's retention";
             return Err(codec::invalid("replication_factor", problem).into());
         }
         check_keyspace_admin(node, &request.name, &origin)?;
-        let command = SystemCommand::AlterKeyspace { name: request.name, replication, limits, feed };
+        let command = SystemCommand::AlterKeyspace { name: request.name, replication, limits, regions: regions.clone(), feed };
         let is_altered = |keyspace: &&Keyspace| {
             replication_matches_request(keyspace.replication, replication)
+                && regions.apply_to(&keyspace.regions, replication) == keyspace.regions
                 && limits.apply_to(keyspace.limits) == keyspace.limits
                 && feed.apply_to(keyspace.feed) == keyspace.feed
         };
@@ -443,6 +460,17 @@ fn to_replication_options(n: u32, r: u32, w: u32) -> ReplicationOptions {
     ReplicationOptions { factor: non_zero(n), read_quorum: non_zero(r), write_quorum: non_zero(w) }
 }
 
+/// Converts the replicas per region of a request. An empty map means unset.
+fn to_region_replicas(replicas: BTreeMap<String, u32>) -> Option<RegionReplicas> {
+    (!replicas.is_empty()).then(|| replicas.into_iter().collect())
+}
+
+/// Parses the default level of a keyspace from the request field `field`.
+fn parse_default_level(field: &'static str, name: Option<String>) -> Result<Option<Level>> {
+    let level = name.map(|name| name.parse::<Level>()).transpose();
+    level.map_err(|error| codec::invalid(field, error.to_string()))
+}
+
 /// Builds the requested rate limits. `Some(0)` removes a limit, and `None` leaves it unchanged.
 fn to_limit_options(
     operations_per_second: Option<u64>,
@@ -477,6 +505,10 @@ impl ToProto<v1::Keyspace> for &Keyspace {
             shards: self.shards,
             feed_retention_ms: self.feed.retention.map(|retention| retention.max_age_ms),
             feed_max_bytes: self.feed.retention.map(|retention| retention.max_bytes),
+            replicas: self.regions.replicas.clone().into(),
+            leader_region: self.regions.leader_region.clone(),
+            read_level: self.regions.read_level.to_proto(),
+            write_level: self.regions.write_level.to_proto(),
         }
     }
 }
@@ -545,6 +577,7 @@ mod tests {
     use coterie_core::system::feed::FeedSettings;
     use coterie_core::system::keyspace::SystemLogEntryRef;
     use coterie_core::system::limits::KeyspaceLimits;
+    use coterie_core::system::regions::RegionSettings;
     use coterie_core::types::{KeyspaceId, LogIndex, Term};
 
     use super::*;
@@ -557,6 +590,7 @@ mod tests {
             name: "orders".to_owned(),
             mode: Mode::Quorum,
             replication,
+            regions: RegionSettings::default(),
             shards: None,
             previous: None,
             created: SystemLogEntryRef { index: LogIndex(1), request_id: 2 },
@@ -580,6 +614,7 @@ mod tests {
             shards: None,
             feed_retention_ms: None,
             feed_max_bytes: None,
+            ..v1::Keyspace::default()
         };
         assert_eq!(proto, expected);
     }

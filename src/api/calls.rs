@@ -11,6 +11,7 @@ use coterie_core::group::command::Action;
 use coterie_core::group::reply::TxnOpResult;
 use coterie_core::kv::{Operation, Reply, Request, RequestError, RequestOptions};
 use coterie_core::types::{Key, NodeId};
+use coterie_net::bodies::ReadOnlyMarker;
 use coterie_node::config::Limits;
 use coterie_node::frontend::admission::check_item_count;
 use coterie_node::service::Node;
@@ -77,6 +78,10 @@ impl ParsedCall {
         ParsedCall::new(key, key_bytes, operation, options)
     }
 
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.request.operation.is_read_only()
+    }
+
     /// Executes the call and builds its response with `respond`. An error status names the leader
     /// in its metadata, if there is one.
     pub(crate) async fn execute<T>(
@@ -84,6 +89,8 @@ impl ParsedCall {
         node: &Node,
         respond: fn(KeyFields, Reply) -> Result<T, Status>,
     ) -> Result<CallReply<T>, Status> {
+        codec::check_expiry_times(&self.request, || node.local.env.wall_ms())
+            .map_err(error_to_status)?;
         let key = self.request.key.clone();
         let keyspace = self.request.options.keyspace.clone();
         let (response, leader) = match node.kv().call(self.request).await {
@@ -110,8 +117,14 @@ pub(crate) async fn serve_unary<C: KeyCall>(
     origin: RequestOrigin,
 ) -> Result<Response<C::Response>, Status> {
     let call = call.parse(origin, node.limits()).map_err(error_to_status)?;
+    // The server recognizes other reads by their method, which saves an allocation.
+    let is_read_only_transaction =
+        matches!(call.request.operation, Operation::Transact(_)) && call.is_read_only();
     let CallReply { message, leader } = call.execute(node, C::respond).await?;
     let mut response = Response::new(message);
+    if is_read_only_transaction {
+        response.extensions_mut().insert(ReadOnlyMarker);
+    }
     insert_leader_address(response.metadata_mut(), leader);
     Ok(response)
 }

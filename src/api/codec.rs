@@ -21,6 +21,7 @@ use coterie_core::kv::{
 };
 use coterie_core::quorum::level::{Level, ReplicaList};
 use coterie_core::raft::Role;
+use coterie_core::ttl::MAX_TTL;
 use coterie_core::types::{
     ClientId, Epoch, Expiry, Key, LogIndex, NodeId, PartitionId, ReplicaId, Revision, Term, Token,
     Version,
@@ -82,6 +83,7 @@ impl_to_proto! {
     Term => u64: |term| term.0;
     Token => u64: |token| token.0;
     String, &str, NodeId, Key, Role, SocketAddr => String: |value| value.to_string();
+    Level => String: |level| level.name().to_owned();
     // Every receipt has a version. `to_string` would grow its buffer several times.
     Version => String: |version| {
         let mut text = String::with_capacity(VERSION_TEXT_BYTES);
@@ -214,8 +216,12 @@ pub(crate) fn quorum_guarantee(
         Ok(v1::Level::One) => Some(Level::One),
         Ok(v1::Level::Quorum) => Some(Level::Quorum),
         Ok(v1::Level::All) => Some(Level::All),
+        Ok(v1::Level::LocalOne) => Some(Level::LocalOne),
+        Ok(v1::Level::LocalQuorum) => Some(Level::LocalQuorum),
+        Ok(v1::Level::EachQuorum) => Some(Level::EachQuorum),
         Err(_) => {
-            let hint = "LEVEL_ONE (1), LEVEL_QUORUM (2) or LEVEL_ALL (3)";
+            let hint = "LEVEL_ONE (1), LEVEL_QUORUM (2), LEVEL_ALL (3), LEVEL_LOCAL_ONE (4), \
+                        LEVEL_LOCAL_QUORUM (5) or LEVEL_EACH_QUORUM (6)";
             return Err(invalid("level", format!("unknown level {level}; use {hint}")));
         }
     };
@@ -357,6 +363,27 @@ pub(crate) fn parse_transaction(
     Ok(Request { key: key.clone(), operation: Operation::Transact(operations), options })
 }
 
+/// Applies the limit on TTLs to the expiry times in a transaction. Only calls `now_ms`, which
+/// returns the Unix time, if there are any.
+///
+/// This is not part of the node's request path, because Redis commands may set any expiry time.
+pub(crate) fn check_expiry_times(request: &Request, now_ms: impl Fn() -> u64) -> Result<()> {
+    let Operation::Transact(operations) = &request.operation else { return Ok(()) };
+    for (key, action) in operations {
+        if let Action::SetExpiry(Some(Expiry(expiry_ms))) = *action
+            && Duration::from_millis(expiry_ms.saturating_sub(now_ms())) > MAX_TTL
+        {
+            let problem = format!(
+                "must be at most ten years from now, got {expiry_ms} for key {}; use Unix \
+                 milliseconds, or 0 for a value that never expires",
+                key.quoted()
+            );
+            return Err(invalid("expires_at_ms", problem));
+        }
+    }
+    Ok(())
+}
+
 /// Parses one operation of a transaction into its key and action.
 fn parse_operation(operation: v1::Operation) -> Result<(Key, Action)> {
     let key = parse_key_fields(&operation.key, &operation.key_bytes)?;
@@ -447,7 +474,7 @@ impl ToProto<v1::Receipt> for Receipt {
         let receipt = self;
         same_fields!(v1::Receipt, receipt =>
             version required replicas acknowledged hinted fallbacks repaired under_replicated
-            consistency leader unseen siblings context,
+            consistency leader unseen siblings context level region,
             expires_at_ms: receipt.expires_at.to_proto(),
         )
     }

@@ -90,7 +90,7 @@ pub(crate) fn error_to_status(error: RequestError) -> Status {
         trailers.insert(SESSION_START_TRAILER, AsciiMetadataValue::from(start_ms));
     }
     let condition = match &error {
-        RequestError::ConditionFailed { operation_index, current } => {
+        RequestError::ConditionFailed { operation_index, current, .. } => {
             Some(codec::condition_failed_details(*operation_index, current.as_ref()))
         }
         _ => None,
@@ -225,7 +225,11 @@ mod tests {
         let modified = Revision(7);
         let value = Some(Bytes::from_static(b"v"));
         let current = StoredValue { value, created, modified, ..StoredValue::default() };
-        RequestError::ConditionFailed { operation_index: 1, current: Some(current) }
+        RequestError::ConditionFailed {
+            operation_index: 1,
+            current: Some(current),
+            violated_bound: None,
+        }
     }
 
     /// Returns test cases for requests that a Raft group either rejected or left with an unknown

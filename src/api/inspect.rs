@@ -40,6 +40,7 @@ pub(crate) async fn inspect(
 fn replica_to_proto(owner: PreferenceListEntryView, copy: KeyCopyView) -> v1::InspectedReplica {
     same_fields!(v1::InspectedReplica, copy => version size_bytes age_ms expires_in_ms newest note,
         name: owner.name,
+        region: owner.region,
         node_id: owner.node_id.to_proto(),
         role: owner.role.to_proto(),
         state: copy.state.name().to_proto())

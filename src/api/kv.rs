@@ -133,7 +133,7 @@ grpc_service! { Kv for KvService as (node, origin):
         let from = (!from.is_empty()).then_some(from);
         let watch = node.watches().watch(WatchRequest { selection, from, snapshot }, options).await?;
         let kind = Some(WatchResponseKind::Created(v1::WatchCreated {}));
-        let created = v1::WatchResponse { kind, token: watch.resume_token() };
+        let created = v1::WatchResponse { kind, token: watch.resume_token(), partial: watch.is_partial() };
         Box::pin(watch_stream(watch, created)) as BoxStream<v1::WatchResponse>
     }
 }
@@ -254,7 +254,7 @@ fn watch_stream(
 
 /// Converts a watch message to its protobuf response.
 fn watch_response(message: WatchMessage) -> Result<v1::WatchResponse, Status> {
-    let WatchMessage { update: kind, token } = message;
+    let WatchMessage { update: kind, token, is_partial } = message;
     let kind = match kind {
         WatchUpdate::Changes(changes) => changes_to_proto(FlatEvent::from_changes(changes)),
         WatchUpdate::Snapshot(rows) => changes_to_proto(FlatEvent::from_snapshot(rows)),
@@ -273,7 +273,7 @@ fn watch_response(message: WatchMessage) -> Result<v1::WatchResponse, Status> {
         }
         WatchUpdate::Ended(error) => return Err(error_to_status(error)),
     };
-    Ok(v1::WatchResponse { kind: Some(kind), token })
+    Ok(v1::WatchResponse { kind: Some(kind), token, partial: is_partial })
 }
 
 fn changes_to_proto(events: Vec<FlatEvent>) -> WatchResponseKind {

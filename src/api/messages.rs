@@ -11,13 +11,16 @@ use std::future::poll_fn;
 use std::mem;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
 use axum::body::{Body, HttpBody};
 use bytes::{Buf, Bytes};
+use coterie_core::kv::RequestError;
 use coterie_net::bodies::LimitedBody;
 use coterie_node::config::Limits;
 use coterie_proto::v1;
 use futures_util::stream::try_unfold;
+use hyper::body::{Frame, SizeHint};
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 use prost::{DecodeError, Message, decode_length_delimiter};
 use prost_types::field_descriptor_proto::{Label, Type};
@@ -154,23 +157,6 @@ impl MessageLimits {
         Ok(by_path)
     }
 
-    /// Returns the length of the message that starts with `prefix`, if it is acceptable.
-    fn check_prefix(&self, mut prefix: &[u8]) -> Result<usize, Status> {
-        if prefix.get_u8() != 0 {
-            return Err(Status::unimplemented(
-                "compressed messages are not supported; disable compression in the client",
-            ));
-        }
-        let length = prefix.get_u32() as usize;
-        if length > self.max_encoded_bytes {
-            return Err(Status::out_of_range(format!(
-                "message is too large: the limit is {} bytes, got {length}; split the request",
-                self.max_encoded_bytes
-            )));
-        }
-        Ok(length)
-    }
-
     /// Returns the estimated size of a message after decoding, if it is acceptable.
     fn check_decoded_size(&self, encoded: &[u8]) -> Result<usize, Status> {
         let max = self.max_element_bytes;
@@ -185,6 +171,75 @@ impl MessageLimits {
             None => "not a valid Protobuf message; check the client's generated code".to_owned(),
         };
         Err(error_to_status(invalid("body", problem)))
+    }
+}
+
+/// Returns the length of the message that starts with `prefix`, if it is acceptable.
+fn check_prefix(mut prefix: &[u8], max: usize) -> Result<usize, Status> {
+    if prefix.get_u8() != 0 {
+        return Err(Status::unimplemented(
+            "compressed messages are not supported; disable compression in the client",
+        ));
+    }
+    let length = prefix.get_u32() as usize;
+    if length > max {
+        let limit = "the request size limit";
+        return Err(error_to_status(RequestError::TooLarge { limit, max, got: length }));
+    }
+    Ok(length)
+}
+
+/// The body of a gRPC request that has a single message without repeated fields. It checks the
+/// message's prefix and passes the data through.
+///
+/// The decoder of `tonic` enforces the same size limit, but its error has no code and no outcome.
+pub(crate) struct PrefixCheckedBody {
+    body: LimitedBody,
+    max_bytes: usize,
+    prefix: [u8; PREFIX_BYTES],
+    /// The number of bytes of `prefix` that have been received.
+    received: usize,
+}
+
+impl PrefixCheckedBody {
+    pub(crate) fn new(body: LimitedBody, limits: &Limits) -> PrefixCheckedBody {
+        let max_bytes = batch::max_request_bytes(limits);
+        PrefixCheckedBody { body, max_bytes, prefix: [0; PREFIX_BYTES], received: 0 }
+    }
+
+    fn inspect(&mut self, data: &[u8]) -> Result<(), Status> {
+        let count = data.len().min(PREFIX_BYTES - self.received);
+        self.prefix[self.received..][..count].copy_from_slice(&data[..count]);
+        self.received += count;
+        if count > 0 && self.received == PREFIX_BYTES {
+            check_prefix(&self.prefix, self.max_bytes)?;
+        }
+        Ok(())
+    }
+}
+
+impl HttpBody for PrefixCheckedBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        Poll::Ready(frame.map(|frame| {
+            let frame = frame?;
+            frame.data_ref().map_or(Ok(()), |data| self.inspect(data))?;
+            Ok(frame)
+        }))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
     }
 }
 
@@ -225,7 +280,7 @@ impl MessageReader {
     pub(crate) async fn next(&mut self) -> Result<Option<CheckedMessage>, Status> {
         loop {
             if self.fill_to(PREFIX_BYTES) {
-                let length = self.limits.check_prefix(&self.message)?;
+                let length = check_prefix(&self.message, self.limits.max_encoded_bytes)?;
                 if self.fill_to(PREFIX_BYTES + length) {
                     let framed = Bytes::from(mem::take(&mut self.message));
                     let decoded_bytes = self.limits.check_decoded_size(&framed[PREFIX_BYTES..])?;

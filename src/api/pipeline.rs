@@ -423,10 +423,12 @@ async fn run_call(accepted: AcceptedCall) -> FinishedCall {
     let AcceptedCall { node, caller, call, request_bytes, received_at, .. } = accepted;
     drop((accepted.message_memory, accepted.waiting_share));
     let number = call.number;
-    let request = call.request.as_ref().and_then(|any| any.request.as_ref());
-    let is_read_only = matches!(request, Some(CallRequest::Get(_) | CallRequest::Exists(_)));
+    let mut is_read_only = false;
     let outcome = match parse_call(&node, call, caller, received_at) {
-        Ok((call, respond)) => call.execute(&node, respond).await,
+        Ok((call, respond)) => {
+            is_read_only = call.is_read_only();
+            call.execute(&node, respond).await
+        }
         Err(status) => Err(status),
     };
     FinishedCall { number, request_bytes, is_read_only, outcome }

@@ -25,8 +25,8 @@ use axum::response::{IntoResponse, Response};
 use coterie_core::kv::RequestError;
 use coterie_core::trace::TraceParent;
 use coterie_net::bodies::{
-    BodyLimits, LimitExceeded, LimitedBody, MessageConsumedSignal, ResponseFuture, ServiceFuture,
-    is_grpc,
+    BodyLimits, DroppedResponse, LimitExceeded, LimitedBody, MessageConsumedSignal, ReadOnlyMarker,
+    ResponseFuture, ServiceFuture, is_grpc,
 };
 use coterie_net::budget::ByteBudget;
 use coterie_net::connections::ConnectionState;
@@ -67,7 +67,7 @@ use crate::health::{self, HealthService};
 use crate::hosts::find_disallowed_host;
 use crate::http::HttpError;
 use crate::kv::KvService;
-use crate::messages::{MessageLimits, MessageReader, STREAM_WINDOW_BYTES};
+use crate::messages::{MessageLimits, MessageReader, PrefixCheckedBody, STREAM_WINDOW_BYTES};
 use crate::{audit, auth, batch, http, pipeline, relay};
 
 /// Grace period for open connections at shutdown. It is longer than the default request timeout and
@@ -224,7 +224,11 @@ impl RequestRouter {
     fn limit_body(&self, request: Request<Incoming>, limits: &Arc<BodyLimits>) -> Request<Body> {
         let (head, body) = LimitedBody::wrap(request, limits, None).into_parts();
         let Some(message_limits) = self.message_limits.get(head.uri.path()) else {
-            return Request::from_parts(head, Body::new(body));
+            let body = match is_service_path(KvServer::<KvService>::NAME, head.uri.path()) {
+                true => Body::new(PrefixCheckedBody::new(body, self.node.limits())),
+                false => Body::new(body),
+            };
+            return Request::from_parts(head, body);
         };
         let reader = MessageReader::new(body, message_limits);
         Request::from_parts(head, Body::new(reader.into_body()))
@@ -243,10 +247,16 @@ impl RequestRouter {
         Box::pin(async move {
             let response = pending.await?;
             let bytes = response.body().size_hint().exact().unwrap_or(0);
-            if budget.admit_message(usize::try_from(bytes).unwrap_or(usize::MAX)) {
+            let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
+            if budget.admit_message(bytes) {
                 return Ok(response.map(Body::new));
             }
-            let rejection = response_dropped_error(is_read_only, budget.max_bytes);
+            let rejection = response_dropped_error(DroppedResponse {
+                bytes,
+                max_bytes: budget.max_bytes,
+                is_read_only: is_read_only
+                    || response.extensions().get::<ReadOnlyMarker>().is_some(),
+            });
             Ok(HttpError::from(rejection).into_response().map(Body::new))
         })
     }
@@ -428,21 +438,25 @@ fn status_for_exceeded_body_limit(excess: LimitExceeded) -> Status {
 const READ_METHODS: [&str; 6] = ["BatchGet", "Exists", "Get", "List", "Scan", "Watch"];
 
 /// Returns the function that creates the error for an oversized response of the gRPC method `path`.
-/// A response is oversized if it does not fit in the memory budget. The function's argument is the
-/// size of that budget in bytes.
+/// A response is oversized if it does not fit in the memory budget.
 ///
 /// Returns `None` for the pipeline method, which carries many requests on one stream. Each result
 /// on that stream is checked against the budget separately, so that one oversized result does not
 /// cause the others to be lost.
-fn oversized_response_error_builder(path: &str) -> Option<fn(usize) -> Status> {
+fn oversized_response_error_builder(path: &str) -> Option<fn(DroppedResponse) -> Status> {
     let method = path.rsplit('/').next().unwrap_or_default();
     if path == pipeline::PATH {
         None
     } else if is_service_path(KvServer::<KvService>::NAME, path) && !READ_METHODS.contains(&method)
     {
-        Some(|max| error_to_status(response_dropped_error(false, max)))
+        Some(|dropped| error_to_status(response_dropped_error(dropped)))
     } else {
-        Some(|max| error_to_status(response_dropped_error(true, max)))
+        Some(|dropped| {
+            error_to_status(response_dropped_error(DroppedResponse {
+                is_read_only: true,
+                ..dropped
+            }))
+        })
     }
 }
 
@@ -532,7 +546,8 @@ mod tests {
     fn write_with_dropped_response_has_unknown_outcome() {
         let outcome = |method: &str| {
             let to_status = oversized_response_error_builder(&format!("/coterie.v1.Kv/{method}"))?;
-            let outcome = to_status(7).metadata().get(OUTCOME_TRAILER)?.to_str().ok()?.to_owned();
+            let status = to_status(DroppedResponse { bytes: 5, max_bytes: 7, is_read_only: false });
+            let outcome = status.metadata().get(OUTCOME_TRAILER)?.to_str().ok()?.to_owned();
             Some(outcome)
         };
         for method in ["Put", "BatchPut", "GetAndSet", "Transact"] {

@@ -109,7 +109,8 @@ pub(crate) struct KeyspaceArg {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct WriteArgs {
-    /// Wait until the write is durable on this many replicas: one, quorum or all.
+    /// Wait until the write is durable on these replicas: one, quorum, all, local_one,
+    /// local_quorum or each_quorum [default: the keyspace's setting].
     #[arg(long, conflicts_with = "w")]
     pub(crate) level: Option<Level>,
     /// Wait until the write is durable on this number of replicas (W).
@@ -145,7 +146,8 @@ pub(crate) struct GetArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ReadArgs {
-    /// Wait for responses from this many replicas: one, quorum or all.
+    /// Wait for responses from these replicas: one, quorum, all, local_one, local_quorum or
+    /// each_quorum [default: the keyspace's setting].
     #[arg(long, conflicts_with = "r")]
     level: Option<Level>,
     /// Wait for responses from this number of replicas (R).

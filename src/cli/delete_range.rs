@@ -32,7 +32,8 @@ pub(crate) struct DeleteRangeArgs {
     /// Resume from the cursor printed by an interrupted delete.
     #[arg(long, value_name = "CURSOR")]
     cursor: Option<String>,
-    /// Consistency level, for quorum keyspaces only: one, quorum or all.
+    /// Consistency level, for quorum keyspaces only: one, quorum, all, local_one, local_quorum or
+    /// each_quorum.
     #[arg(long)]
     level: Option<Level>,
     /// Give up if the cluster is overloaded or rate-limited, and deletes no key for this long.
@@ -51,7 +52,7 @@ pub(crate) async fn run(
     let keyspace = cluster.client()?.keyspace(args.keyspace.name);
     let request = keyspace.delete_range().all(args.all).atomic(args.atomic).level(args.level);
     let request = request.prefix(prefix.as_bytes()).start(start.as_bytes()).end(end.as_bytes());
-    let mut cursor = args.cursor;
+    let mut cursor = args.cursor.clone();
     let mut backoff = StallBackoff::new(args.retry_for);
     let mut deleted = 0;
     loop {
@@ -59,7 +60,8 @@ pub(crate) async fn run(
             Ok(batch) => batch,
             Err(error) if is_transient(&error) && backoff.wait().await => continue,
             Err(error) => {
-                if let Some(cursor) = &cursor {
+                // The error may be about the cursor that the user passed, so never suggest that one.
+                if let Some(cursor) = cursor.as_ref().filter(|_| cursor != args.cursor) {
                     output::print_diagnostic(format_args!(
                         "interrupted after deleting {}; resume with --cursor {cursor}",
                         format_count(deleted, "key")

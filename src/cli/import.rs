@@ -11,7 +11,8 @@ use std::io::{self, BufRead};
 use std::mem;
 use std::time::Duration;
 
-use coterie_client::{ClientError, Keyspace, Outcome, StatusCode};
+use coterie_client::{ClientError, Keyspace, Level, Outcome, StatusCode};
+use coterie_core::ttl::MAX_TTL;
 use coterie_node::config::units::parse_duration;
 use coterie_node::context::env::{Env, SystemEnv};
 use futures_util::future::join_all;
@@ -23,7 +24,7 @@ use crate::cli::bulk::{DEFAULT_RETRY_TIME, Progress, StallBackoff, is_back_press
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::data::KeyspaceArg;
 use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
-use crate::cli::output::{OutputFormat, format_count};
+use crate::cli::output::{OutputFormat, format_count, print_diagnostic};
 use crate::cli::signal::StopSignals;
 
 /// Maximum number of rows in a batch, which is also the maximum number of writes in flight.
@@ -35,6 +36,10 @@ const MAX_BATCH_BYTES: usize = 4 << 20;
 pub(crate) struct ImportArgs {
     #[command(flatten)]
     keyspace: KeyspaceArg,
+    /// Consistency level, for quorum keyspaces only: one, quorum, all, local_one, local_quorum or
+    /// each_quorum.
+    #[arg(long)]
+    level: Option<Level>,
     /// Skip the lines before this one, to resume an interrupted import.
     #[arg(long, value_name = "LINE", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
@@ -60,14 +65,18 @@ pub(crate) async fn run_import(
     let existing = all.into_iter().find(|keyspace| keyspace.name == name);
     let missing =
         || Failure::invalid_usage(format!("keyspace {name:?} not found; create it first"));
+    let existing = existing.ok_or_else(missing)?;
     let mut importer = Importer {
-        merge: existing.ok_or_else(missing)?.merge,
+        kind: if existing.mode == "strong" { existing.mode } else { existing.merge },
         keyspace: client.keyspace(name),
+        level: args.level,
         concurrency: MAX_BATCH_ROWS,
         backoff: StallBackoff::new(args.retry_for),
         progress: Progress::new("imported"),
         next_line: args.from_line,
         has_unknown_writes: false,
+        expired: 0,
+        shortened: 0,
     };
     let mut signals = StopSignals::new()?;
     // Read on a separate thread, so that a stalled input does not delay signals.
@@ -86,8 +95,20 @@ pub(crate) async fn run_import(
     });
     result.map_err(|failure| importer.describe_partial_import(&failure))?;
     let keys = importer.progress.keys();
+    let expired = importer.expired;
+    let shortened = importer.shortened;
     drop(importer);
-    out.print_result(|| json!({ "keys": keys }), || format!("imported {keys} keys"))
+    if shortened > 0 {
+        print_diagnostic(format_args!(
+            "note: the TTL of {} was shortened to the maximum of ten years",
+            format_count(shortened, "key")
+        ));
+    }
+    let summary = || match expired {
+        0 => format!("imported {keys} keys"),
+        _ => format!("imported {keys} keys, skipped {}", format_count(expired, "expired key")),
+    };
+    out.print_result(|| json!({ "keys": keys, "expired": expired }), summary)
 }
 
 /// Rows with distinct keys, or the number and the error of a line that cannot be decoded.
@@ -124,8 +145,9 @@ fn read_batches(mut decoder: RowDecoder<impl BufRead>, batches: &mpsc::Sender<Ba
 /// Writes rows to a keyspace, and tracks how far the import has come.
 struct Importer {
     keyspace: Keyspace,
-    /// The name of the keyspace's merge strategy.
-    merge: String,
+    level: Option<Level>,
+    /// `strong`, or the name of the merge strategy of a quorum keyspace.
+    kind: String,
     /// The number of rows to write at once. It halves after a failure and grows after a success.
     concurrency: usize,
     backoff: StallBackoff,
@@ -134,6 +156,21 @@ struct Importer {
     next_line: u64,
     /// Whether a write that was not acknowledged may have been applied.
     has_unknown_writes: bool,
+    /// The number of rows that were skipped because they had expired.
+    expired: u64,
+    /// The number of rows whose TTL was shortened.
+    shortened: u64,
+}
+
+/// What was done with a row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RowOutcome {
+    Imported,
+    /// The row was imported with the maximum TTL, because it expires even later. Redis commands can
+    /// set such an expiry time, and an export that contains one must remain importable.
+    Shortened,
+    /// The row was skipped, because it has already expired.
+    Expired,
 }
 
 impl Importer {
@@ -168,7 +205,7 @@ impl Importer {
             // A bad row is reported only when it is the first unfinished row, so that the import
             // can be resumed exactly at its line. An increment with an unknown outcome must not be
             // sent again, so it stops the import immediately.
-            let is_counter = self.merge == "counter";
+            let is_counter = self.kind == "counter";
             let is_fatal = |(row, error): &(Row, ClientError)| {
                 (is_counter && error.outcome() == Outcome::Unknown)
                     || (row.line == self.next_line && !is_temporary(error))
@@ -190,13 +227,15 @@ impl Importer {
     /// failed, in the order of the input.
     async fn write_next_rows(&mut self, pending: &mut VecDeque<Row>) -> Vec<(Row, ClientError)> {
         let rows: Vec<Row> = pending.drain(..self.concurrency.min(pending.len())).collect();
-        let writes = rows.iter().map(|row| import_row(&self.keyspace, &self.merge, row));
+        let writes = rows.iter().map(|row| import_row(&self.keyspace, &self.kind, self.level, row));
         let results = join_all(writes).await;
         let mut failed = Vec::new();
         for (row, result) in rows.into_iter().zip(results) {
             match result {
-                Ok(()) => {
+                Ok(RowOutcome::Expired) => self.expired += 1,
+                Ok(outcome) => {
                     self.backoff.reset();
+                    self.shortened += u64::from(outcome == RowOutcome::Shortened);
                     self.progress.record_key(row.key.as_bytes().len() + row.value.len());
                 }
                 Err(error) => {
@@ -239,8 +278,50 @@ fn is_temporary(error: &ClientError) -> bool {
         )
 }
 
-/// Writes one exported row. Rows that have already expired are skipped.
-async fn import_row(keyspace: &Keyspace, merge: &str, row: &Row) -> Result<(), ClientError> {
+/// Rejects a row whose expiry time or type a keyspace of the given `kind` cannot store.
+fn check_row_is_supported(kind: &str, row: &Row) -> Result<(), ClientError> {
+    let unsupported = |field, feature: &str, supported: &str| {
+        let kind = if kind == "lww" { "last-write-wins" } else { kind };
+        let problem = format!(
+            "a {kind} keyspace does not support {feature}; remove the field, or import into a \
+             {supported} or strong keyspace"
+        );
+        Err(ClientError::invalid_argument(field, problem))
+    };
+    if row.expires_at_ms.is_some() && !matches!(kind, "lww" | "strong") {
+        return unsupported("expires_at_ms", "TTLs", "last-write-wins");
+    }
+    if row.is_set && !matches!(kind, "set" | "strong") {
+        return unsupported("is_set", "sets", "set");
+    }
+    Ok(())
+}
+
+/// Imports one exported row, unless it has already expired.
+async fn import_row(
+    keyspace: &Keyspace,
+    kind: &str,
+    level: Option<Level>,
+    row: &Row,
+) -> Result<RowOutcome, ClientError> {
+    let remaining = |expiry_ms: u64| expiry_ms.saturating_sub(SystemEnv::new().wall_ms());
+    let ttl = row.expires_at_ms.map(remaining).map(Duration::from_millis);
+    if ttl == Some(Duration::ZERO) {
+        return Ok(RowOutcome::Expired);
+    }
+    check_row_is_supported(kind, row)?;
+    write_row(keyspace, kind, level, row, ttl.map(|ttl| ttl.min(MAX_TTL))).await?;
+    Ok(if ttl > Some(MAX_TTL) { RowOutcome::Shortened } else { RowOutcome::Imported })
+}
+
+/// Writes a row with the operation that fits the `kind` of keyspace.
+async fn write_row(
+    keyspace: &Keyspace,
+    kind: &str,
+    level: Option<Level>,
+    row: &Row,
+    ttl: Option<Duration>,
+) -> Result<(), ClientError> {
     let Row { key, value, expires_at_ms, is_set, .. } = row;
     let invalid = |expected: &str| {
         ClientError::invalid_argument(
@@ -252,42 +333,44 @@ async fn import_row(keyspace: &Keyspace, merge: &str, row: &Row) -> Result<(), C
         let expected = r#"a JSON array of strings, such as "value":"[\"a\",\"b\"]""#;
         row.set_elements().ok_or_else(|| invalid(expected))
     };
-    let ttl_ms =
-        expires_at_ms.map(|expiry_ms| expiry_ms.saturating_sub(SystemEnv::new().wall_ms()));
-    if ttl_ms == Some(0) {
-        return Ok(());
-    }
-    match merge {
+    match kind {
         "counter" => {
             // A counter cannot be set directly, so add the difference from its current value.
             let number = |value: &[u8]| std::str::from_utf8(value).ok()?.parse::<i64>().ok();
             let total = number(value).ok_or_else(|| invalid("an integer"))?;
-            let current = keyspace.get(key).await?.and_then(|found| number(&found.bytes));
+            let current =
+                keyspace.get(key).level(level).await?.and_then(|found| number(&found.bytes));
             if current == Some(total) {
                 return Ok(());
             }
             let delta = total
                 .checked_sub(current.unwrap_or(0))
                 .ok_or_else(|| invalid("reachable from the current total without overflow"))?;
-            keyspace.increment(key, delta).await.map(drop)
+            keyspace.increment(key, delta).level(level).await.map(drop)
         }
-        "set" => keyspace.update_set(key).insert(elements()?).await.map(drop),
+        "set" => keyspace.update_set(key).insert(elements()?).level(level).await.map(drop),
         _ if *is_set => {
             // Delete the key and insert the elements in one transaction, so that the imported set
             // replaces any existing elements.
             let replace = keyspace.transact().delete(key).insert(key, elements()?);
-            replace.expires_at_ms(key, *expires_at_ms).await.map(drop)
+            let replace = match ttl {
+                Some(MAX_TTL) => replace.ttl(key, MAX_TTL),
+                _ => replace.expires_at_ms(key, *expires_at_ms),
+            };
+            replace.await.map(drop)
         }
         _ => {
             // In a siblings keyspace, read the key's context first and pass it to the put. The
             // imported value then replaces the existing siblings instead of becoming another
             // sibling.
-            let context = match merge {
-                "siblings" => keyspace.get(key).await?.and_then(|found| found.receipt.context),
+            let context = match kind {
+                "siblings" => {
+                    keyspace.get(key).level(level).await?.and_then(|found| found.receipt.context)
+                }
                 _ => None,
             };
-            let put = keyspace.put(key, value.clone()).ttl(ttl_ms.map(Duration::from_millis));
-            put.context(context.unwrap_or_default()).await.map(drop)
+            let put = keyspace.put(key, value.clone()).ttl(ttl);
+            put.context(context.unwrap_or_default()).level(level).await.map(drop)
         }
     }
 }

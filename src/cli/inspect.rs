@@ -10,6 +10,7 @@ use serde_json::json;
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::Result;
 use crate::cli::key_arg::KeyArg;
+use crate::cli::operator::or_dash;
 use crate::cli::output::{OutputFormat, columns};
 
 /// Maximum width, in characters, of the summary line at the top of the `coterie inspect` output. A
@@ -43,7 +44,8 @@ fn format_inspect_response(response: &v1::InspectResponse) -> String {
     let key = Key::new(select_key(key, &response.key_bytes)).quoted();
     let time = |ms| human_duration(Duration::from_millis(ms));
     let cell = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
-    let table = columns!(replicas, replica => "NODE" name, "ROLE" role, "STATE" state,
+    let table = columns!(replicas, replica => "NODE" name,
+        "?REGION" (or_dash(&replica.region)), "ROLE" role, "STATE" state,
         "VERSION" (cell(replica.version.clone())),
         ">SIZE" (cell(replica.size_bytes.map(human_size))),
         ">WRITTEN" (cell(replica.age_ms.map(|ms| format!("{} ago", time(ms))))),

@@ -1,8 +1,11 @@
 //! `coterie keyspace`: list, describe, create, alter and drop.
 
+use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::time::Duration;
 
+use coterie_client::Level;
+use coterie_core::system::regions::RegionReplicas;
 use coterie_node::config::units::{format_duration, format_size, parse_duration, parse_size};
 use coterie_proto::v1;
 use serde_json::json;
@@ -44,7 +47,7 @@ pub(crate) enum KeyspaceCommand {
     List,
     /// Show a keyspace's settings and consistency guarantee.
     Describe(NameArg),
-    /// Change a keyspace's N, rate limits or change feed, or R and W of a quorum keyspace.
+    /// Change a keyspace's replicas, default quorums, leader region, rate limits or change feed.
     Alter {
         /// The keyspace name.
         name: String,
@@ -89,12 +92,21 @@ pub(crate) enum MergeArg {
     Set,
 }
 
-#[derive(Clone, Copy, Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 pub(crate) struct KeyspaceSettingArgs {
     /// Number of replicas of each key (N).
     #[arg(short, long = "replication-factor", value_name = "COUNT")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     n: Option<u32>,
+    /// Store this many replicas in each region, such as eu=3,us=3, and none in other regions
+    /// [default: N replicas, spread over all regions].
+    #[arg(long, value_name = "REGION=COUNT,...", conflicts_with = "n")]
+    #[arg(value_parser = parse_region_replicas)]
+    replicas: Option<RegionReplicas>,
+    /// Keep the leaders of a strong keyspace in this region while it is available. An empty name
+    /// removes the preference.
+    #[arg(long, value_name = "REGION")]
+    leader_region: Option<String>,
     /// Default number of replicas that must respond to a read (R).
     #[arg(short, long = "read-quorum", value_name = "COUNT")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
@@ -103,6 +115,13 @@ pub(crate) struct KeyspaceSettingArgs {
     #[arg(short, long = "write-quorum", value_name = "COUNT")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     w: Option<u32>,
+    /// Default level of reads, instead of R: one, quorum, all, local_one, local_quorum or
+    /// each_quorum.
+    #[arg(long, value_name = "LEVEL", conflicts_with = "r")]
+    read_level: Option<Level>,
+    /// Default level of writes, instead of W. Takes the same values as --read-level.
+    #[arg(long, value_name = "LEVEL", conflicts_with = "w")]
+    write_level: Option<Level>,
     /// Limit reads and writes per second on each node. 0 means unlimited.
     #[arg(long = "limit-operations", value_name = "COUNT")]
     operations: Option<u64>,
@@ -119,7 +138,18 @@ pub(crate) struct KeyspaceSettingArgs {
     feed_max_size: Option<u64>,
 }
 
+/// Parses the value of `--replicas`, which must list a region.
+fn parse_region_replicas(text: &str) -> anyhow::Result<RegionReplicas> {
+    let replicas: RegionReplicas = text.parse()?;
+    anyhow::ensure!(!replicas.is_empty(), "list at least one region, as in eu=3,us=3, or use -n");
+    Ok(replicas)
+}
+
 impl KeyspaceSettingArgs {
+    fn replicas_by_region(&self) -> BTreeMap<String, u32> {
+        self.replicas.clone().unwrap_or_default().into()
+    }
+
     fn feed_retention_ms(&self) -> Option<u64> {
         self.feed_retention.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
     }
@@ -143,6 +173,10 @@ pub(crate) async fn run(
                 limit_bytes_per_second: settings.bytes,
                 feed_retention_ms: settings.feed_retention_ms(),
                 feed_max_bytes: settings.feed_max_size,
+                replicas: settings.replicas_by_region(),
+                leader_region: settings.leader_region.clone(),
+                read_level: settings.read_level.map(|level| level.to_string()),
+                write_level: settings.write_level.map(|level| level.to_string()),
                 merge: value_name(&merge),
                 shards,
             };
@@ -173,9 +207,14 @@ pub(crate) async fn run(
                 limit_bytes_per_second: settings.bytes,
                 feed_retention_ms: settings.feed_retention_ms(),
                 feed_max_bytes: settings.feed_max_size,
+                replicas: settings.replicas_by_region(),
+                leader_region: settings.leader_region.clone(),
+                read_level: settings.read_level.map(|level| level.to_string()),
+                write_level: settings.write_level.map(|level| level.to_string()),
             };
             let response = cluster.call(request).await?;
-            if settings.n.is_some() && out == OutputFormat::Table {
+            let changes_replicas = settings.n.is_some() || settings.replicas.is_some();
+            if changes_replicas && out == OutputFormat::Table {
                 output::print_diagnostic(
                     "note: replicas are added or removed in the background; run `coterie cluster \
                      transfers --watch` to wait for them",
@@ -309,7 +348,21 @@ pub(crate) fn find_unique<T>(
 fn format_keyspaces_table(keyspaces: &[v1::Keyspace]) -> String {
     columns!(keyspaces, keyspace => "NAME" name, ">ID" id, "MODE" mode,
         ">SHARDS" (format_shards(keyspace.shards)), ">N" replication_factor,
-        ">R" read_quorum, ">W" write_quorum, "NOTES" (notes(keyspace)))
+        ">R" (format_quorum(&keyspace.read_level, keyspace.read_quorum)),
+        ">W" (format_quorum(&keyspace.write_level, keyspace.write_quorum)),
+        "?REPLICAS" (format_region_replicas(&keyspace.replicas).as_deref().unwrap_or("-")),
+        "NOTES" (notes(keyspace)))
+}
+
+/// Formats a default quorum: the level if there is one, or else the number of replicas.
+fn format_quorum(level: &Option<String>, count: u32) -> String {
+    level.clone().unwrap_or_else(|| count.to_string())
+}
+
+/// Formats replicas per region as `eu=3,us=3`. Returns `None` if no region is listed.
+pub(crate) fn format_region_replicas(replicas: &BTreeMap<String, u32>) -> Option<String> {
+    let replicas = RegionReplicas::from_iter(replicas.clone());
+    (!replicas.is_empty()).then(|| replicas.to_string())
 }
 
 /// Formats a number of shards for a table. A quorum keyspace has none.
@@ -325,7 +378,7 @@ fn notes(keyspace: &v1::Keyspace) -> String {
 }
 
 /// Returns display notes for the keyspace's merge strategy (omitted if it is the default) and for
-/// its rate limits and change feed, if it has them.
+/// its leader region, rate limits and change feed, if it has them.
 fn setting_notes(keyspace: &v1::Keyspace) -> impl Iterator<Item = String> {
     let merge =
         Some(keyspace.merge.clone()).filter(|strategy| !["", "lww"].contains(&strategy.as_str()));
@@ -338,22 +391,35 @@ fn setting_notes(keyspace: &v1::Keyspace) -> impl Iterator<Item = String> {
         let age = format_duration(Duration::from_millis(age_ms));
         format!("change feed of {age} or {}", format_size(bytes))
     });
-    merge.into_iter().chain(limits).chain(feed)
+    let leaders = keyspace.leader_region.as_ref().map(|region| format!("leaders in {region}"));
+    merge.into_iter().chain(leaders).chain(limits).chain(feed)
 }
 
 fn format_keyspace_summary(keyspace: &v1::Keyspace) -> String {
-    let v1::Keyspace { name, mode, replication_factor, read_quorum, write_quorum, .. } = keyspace;
-    let text = format!("{name}: {mode}, N={replication_factor} R={read_quorum} W={write_quorum}");
+    let v1::Keyspace { name, mode, replication_factor, .. } = keyspace;
+    let regions = format_region_replicas(&keyspace.replicas);
+    let regions = regions.map(|replicas| format!(" ({replicas})")).unwrap_or_default();
+    let read = format_quorum(&keyspace.read_level, keyspace.read_quorum);
+    let write = format_quorum(&keyspace.write_level, keyspace.write_quorum);
+    let text = format!("{name}: {mode}, N={replication_factor}{regions} R={read} W={write}");
     let shards = keyspace.shards.map(|shards| output::format_count(shards as usize, "shard"));
     let parts = [text].into_iter().chain(shards).chain(setting_notes(keyspace));
     parts.collect::<Vec<_>>().join(", ")
 }
 
 fn describe_keyspace_with_guarantee(keyspace: &v1::Keyspace) -> String {
+    let levels = [keyspace.read_level.as_deref(), keyspace.write_level.as_deref()];
     let guarantee = match (keyspace.mode.as_str(), keyspace.weak) {
         ("strong", _) => "linearizable reads and writes; each requires a majority of the replicas",
+        (_, true) if levels == [Some(Level::LocalQuorum.name()); 2] => {
+            "reads see all writes previously acknowledged in the same region, unless a sloppy \
+             quorum is used; they may miss writes from other regions"
+        }
         (_, false) => {
             "reads see all previously acknowledged writes, unless a sloppy quorum is used"
+        }
+        (_, true) if levels != [None; 2] => {
+            "reads may miss the latest acknowledged write, because their quorums may not overlap"
         }
         (_, true) => "reads may miss the latest acknowledged write, because R + W <= N",
     };
@@ -420,6 +486,21 @@ mod tests {
             assert!(text.starts_with(&format!("k: {mode}, N=3 R=1 W=2 (id 4)\n")), "{text}");
             assert!(text.contains(guarantee), "{text}");
         }
+    }
+
+    #[test]
+    fn region_settings_appear_in_description_and_table() {
+        let keyspace = v1::Keyspace {
+            replicas: [("us".to_owned(), 1), ("eu".to_owned(), 2)].into(),
+            read_level: Some("local_quorum".to_owned()),
+            write_level: Some("local_quorum".to_owned()),
+            ..sample_keyspace("k", "quorum", true)
+        };
+        let text = describe_keyspace_with_guarantee(&keyspace);
+        let summary = "k: quorum, N=3 (eu=2,us=1) R=local_quorum W=local_quorum (id 4)\n";
+        assert!(text.starts_with(summary) && text.contains("in the same region"), "{text}");
+        let table = format_keyspaces_table(&[keyspace]);
+        assert!(table.ends_with("3  local_quorum  local_quorum  eu=2,us=1  weak"), "{table}");
     }
 
     #[test]

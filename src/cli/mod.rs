@@ -24,6 +24,7 @@ mod inspect;
 mod key_arg;
 mod keyboard;
 mod keyspace;
+mod locality;
 mod lock;
 mod logging;
 mod login;
@@ -96,6 +97,8 @@ struct ClientArgs {
     /// Whether the command line names the nodes, so that no others may be contacted.
     #[arg(skip)]
     has_explicit_nodes: bool,
+    #[command(flatten)]
+    locality: locality::LocalityArgs,
     #[command(flatten)]
     security: SecurityArgs,
     /// Request timeout, such as 500ms [default: the node's timeout, or 5s if the node is
@@ -246,6 +249,23 @@ enum Command {
         /// Write the pages to this directory. It is created if necessary.
         directory: PathBuf,
     },
+}
+
+impl Command {
+    /// Returns whether the command reads or writes keys through [`ClusterEndpoints`].
+    fn accesses_keys(&self) -> bool {
+        matches!(
+            self,
+            Command::Data(_)
+                | Command::Transact(_)
+                | Command::Scan(_)
+                | Command::DeleteRange(_)
+                | Command::Watch(_)
+                | Command::Lock(_)
+                | Command::Export(_)
+                | Command::Import(_)
+        )
+    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -405,6 +425,7 @@ fn find_unused_option(cli: &clap::Command, matches: &ArgMatches) -> Option<Strin
     let suggestion = match (command, option) {
         ("dev", "node") => "; use --nodes to set the number of nodes",
         ("serve", "node") => "; use --name to name the node, or --seeds to join a cluster",
+        ("serve", "client-region" | "client-zone") => "; use --region and --zone",
         ("serve", "ca" | "cert" | "cert-key") => "; use --tls-ca, --tls-cert and --tls-key",
         ("dev", "ca" | "cert" | "cert-key") => {
             "; use --tls-ca, --tls-cert and --tls-key after `--`"
@@ -438,9 +459,7 @@ fn run(cli: Cli) -> Result<()> {
         Command::Serve(args) => serve::run(&args),
         Command::Dev(args) => dev::run(args, client.output),
         Command::Engine(command) => engine::run(command, client.output),
-        Command::Bench(args) => {
-            bench::args::run(args, &client.nodes, client.timeout, client.output)
-        }
+        Command::Bench(args) => run_bench(&client, args),
         Command::Completions { shell } => print_completions(shell),
         Command::Man { directory } => man::write_pages(cli_definition(), &directory),
         command => run_client_command(&client, command),
@@ -470,11 +489,23 @@ fn load_credentials(client: &mut ClientArgs, command: &Command) -> Result<bool> 
     Ok(uses_saved_login)
 }
 
+/// Runs `coterie bench` against the listed nodes, or against all nodes in the client's region.
+fn run_bench(client: &ClientArgs, args: bench::args::BenchArgs) -> Result<()> {
+    let cluster = build_current_thread_runtime()?.block_on(async {
+        client.locality.select_nodes(ClusterEndpoints::new(&client.nodes, client.timeout)?).await
+    })?;
+    bench::args::run(args, &cluster.nodes, client.timeout, client.output)
+}
+
 /// Runs a client command on a single-threaded runtime.
 fn run_client_command(client: &ClientArgs, command: Command) -> Result<()> {
     let cluster = ClusterEndpoints::new(&client.nodes, client.timeout)?;
     let out = client.output;
     build_current_thread_runtime()?.block_on(async {
+        let cluster = match command.accesses_keys() {
+            true => client.locality.select_nodes(cluster).await?,
+            false => cluster,
+        };
         let result = match command {
             Command::Data(command) => data::run(&cluster, command, out).await,
             Command::Transact(args) => transact::run(&cluster, args, out).await,
@@ -690,6 +721,9 @@ mod tests {
         let rejected = [
             "put",
             "get k --level two",
+            "keyspace create k --replicas eu",
+            "keyspace create k --replicas eu=3 -n 3",
+            "keyspace alter k --read-level local_quorum -r 1",
             "get k -r 0",
             "status --timeout 0s",
             "dev x",

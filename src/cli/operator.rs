@@ -130,7 +130,8 @@ pub(crate) fn format_ring_summary_line(ring: &v1::RingSummary) -> String {
 /// Formats the output of `coterie cluster members`.
 fn format_member_roles_table(members: &[v1::Member], system: &v1::Group) -> String {
     columns!(sorted_by_name(members), member => "NAME" name, "ID" node_id, "STATE" state,
-        "SYSTEM GROUP" (system_group_role(member, system)), "ZONE" (or_dash(&member.zone)),
+        "SYSTEM GROUP" (system_group_role(member, system)), "?REGION" (or_dash(&member.region)),
+        "ZONE" (or_dash(&member.zone)),
         "CLIENT ADDRESS" client_address, "PEER ADDRESS" peer_address, ">PARTITIONS" partitions,
         "NOTES" (notes(member)))
 }
@@ -180,7 +181,8 @@ fn format_ring(ring: &v1::RingResponse) -> String {
         format!("{percent:.1} %")
     };
     let members = columns!(sorted_by_name(&ring.members), member => "NAME" name, "ID" node_id,
-        "STATE" state, "ZONE" (or_dash(&member.zone)), ">VNODES" vnodes, ">PARTITIONS" partitions,
+        "STATE" state, "?REGION" (or_dash(&member.region)),
+        "ZONE" (or_dash(&member.zone)), ">VNODES" vnodes, ">PARTITIONS" partitions,
         ">SHARE" (share(member)), "" (bar(member.partitions, max_partitions)));
     format!("{}\n\n{members}", format_ring_summary_line(&summary))
 }
@@ -195,7 +197,8 @@ fn format_key_owners(owners: &v1::OwnersResponse) -> String {
     };
     let mut rank = 0_u32;
     let owners = columns!(owners, owner => ">#" ({ rank += 1; rank }), "ROLE" role, "NAME" name,
-        "ID" node_id, "STATE" state, "CLIENT ADDRESS" client_address);
+        "ID" node_id, "STATE" state, "?REGION" (or_dash(&owner.region)),
+        "CLIENT ADDRESS" client_address);
     format!("key {key}: token {token:016x}, {location}\n\n{owners}")
 }
 

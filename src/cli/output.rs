@@ -209,6 +209,13 @@ pub(crate) fn format_receipt(summary: &str, receipt: &Receipt) -> String {
 fn format_quorum_details(receipt: &Receipt) -> String {
     let Receipt { acknowledged, replicas, required, .. } = receipt;
     let mut text = format!("{} of {replicas} replicas ({required} required)", acknowledged.len());
+    // The counts alone do not show that a level counted replicas by region.
+    match (receipt.level.as_deref(), &receipt.region) {
+        (Some(level), Some(region)) => text.push_str(&format!(", {level} in region {region}")),
+        (None, Some(region)) => text.push_str(&format!(", in region {region}")),
+        (Some(level @ "each_quorum"), None) => text.push_str(&format!(", {level}")),
+        (_, None) => {}
+    }
     let mut add = |label: &str, nodes: &[String]| {
         if !nodes.is_empty() {
             text.push_str(&format!(", {label} {}", nodes.join(" ")));
@@ -236,8 +243,20 @@ pub(crate) fn format_count<N: Display + PartialEq + From<u8>>(number: N, noun: &
     format!("{number} {noun}{suffix}")
 }
 
-/// Formats a borderless table. A header that starts with `>` right-aligns its column.
-pub(crate) fn format_table(header: &[&str], rows: Vec<Vec<String>>) -> String {
+/// Formats a borderless table. A header that starts with `>` right-aligns its column. A header that
+/// starts with `?` hides its column if every cell is `-`.
+pub(crate) fn format_table(header: &[&str], mut rows: Vec<Vec<String>>) -> String {
+    let mut header = header.to_vec();
+    for index in (0..header.len()).rev() {
+        let Some(name) = header[index].strip_prefix('?') else { continue };
+        header[index] = name;
+        if rows.iter().all(|row| row[index] == "-") {
+            header.remove(index);
+            for row in &mut rows {
+                row.remove(index);
+            }
+        }
+    }
     let mut table = Table::new();
     let names: Vec<&str> = header.iter().map(|name| name.trim_start_matches('>')).collect();
     table.load_style(presets::NOTHING).set_header(names).add_rows(rows);
@@ -347,6 +366,13 @@ mod tests {
         assert_eq!(body["under_replicated"], false);
         let empty = key_response_json(&Key::from("k"), None, &Receipt::default());
         assert_eq!((&empty["version"], empty.get("value")), (&Value::Null, None));
+    }
+
+    #[test]
+    fn optional_column_is_shown_only_if_it_has_a_value() {
+        let table = |cell: &str| format_table(&["?A", "B"], vec![vec![cell.into(), "b".into()]]);
+        assert_eq!(table("a"), "A  B\na  b");
+        assert_eq!(table("-"), "B\nb");
     }
 
     #[test]

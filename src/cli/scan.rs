@@ -39,9 +39,6 @@ pub(crate) struct ScanArgs {
     /// Print one JSON object per line. Same as --output json.
     #[arg(long)]
     json: bool,
-    /// Consistency level, for quorum keyspaces only: one, quorum or all.
-    #[arg(long)]
-    level: Option<Level>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -50,6 +47,10 @@ pub(crate) struct ExportArgs {
     keyspace: KeyspaceArg,
     #[command(flatten)]
     range: RangeArgs,
+    /// Consistency level, for quorum keyspaces only: one, quorum, all, local_one, local_quorum or
+    /// each_quorum.
+    #[arg(long)]
+    level: Option<Level>,
     /// Resume from the cursor printed by an interrupted scan or export.
     #[arg(long, value_name = "CURSOR")]
     cursor: Option<String>,
@@ -68,7 +69,6 @@ pub(crate) async fn run_export(cluster: &ClusterEndpoints, filter: ExportArgs) -
         reverse: false,
         count: false,
         json: true,
-        level: None,
     };
     // Progress would be mixed with the rows if they were printed to the terminal too.
     let progress = (!stdout().is_terminal()).then(|| Progress::new("exported"));
@@ -93,12 +93,13 @@ async fn print_rows(
 ) -> Result<()> {
     let out = if args.json { OutputFormat::Json } else { out };
     let mut remaining = args.limit.unwrap_or(u64::MAX);
-    let mut cursor = args.filter.cursor;
+    let mut cursor = args.filter.cursor.clone();
     let mut backoff = StallBackoff::new(args.filter.retry_for);
     let mut conflicts = 0;
     let keyspace = cluster.client()?.keyspace(args.filter.keyspace.name);
     let RangeBounds { prefix, start, end } = args.filter.range.decode()?;
-    let list = keyspace.list().reverse(args.reverse).keys_only(args.keys_only).level(args.level);
+    let list =
+        keyspace.list().reverse(args.reverse).keys_only(args.keys_only).level(args.filter.level);
     let list = list.prefix(prefix.as_bytes()).start(start.as_bytes()).end(end.as_bytes());
     if args.count {
         let count = list.cursor(cursor).limit(u32::try_from(remaining).unwrap_or(0)).count().await;
@@ -116,7 +117,8 @@ async fn print_rows(
             }
             Err(error) => {
                 drop(progress);
-                if let Some(cursor) = &cursor {
+                // The error may be about the cursor that the user passed, so never suggest that one.
+                if let Some(cursor) = cursor.as_ref().filter(|_| cursor != args.filter.cursor) {
                     output::print_diagnostic(format_args!(
                         "interrupted; resume with --cursor {cursor}"
                     ));

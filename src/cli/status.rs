@@ -19,7 +19,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
 use crate::cli::keyboard::Keyboard;
-use crate::cli::keyspace::format_shards;
+use crate::cli::keyspace::{format_region_replicas, format_shards};
 use crate::cli::operator::or_dash;
 use crate::cli::output::{self, OutputFormat, columns};
 use crate::cli::signal::StopSignals;
@@ -189,8 +189,9 @@ fn format_cluster_status(overview: &Overview, verbose: bool) -> String {
         if verbose { usize::MAX } else { MAX_DEGRADED_GROUPS },
     ));
     text.push_str(&format_fault_tolerance(overview));
+    text.push_str(&format_replication_lag(overview));
     let nodes = columns!(&overview.nodes, node => "NODE" name, "STATE" (format_node_state(node)),
-        "ZONE" (or_dash(&node.zone)),
+        "?REGION" (or_dash(&node.region)), "ZONE" (or_dash(&node.zone)),
         "VERSION" (report_cell(node, |report| report.binary_version.clone())),
         ">PARTITIONS" partitions,
         ">KEYS" (report_cell(node, |report| human_count(report.keys as f64))),
@@ -198,7 +199,8 @@ fn format_cluster_status(overview: &Overview, verbose: bool) -> String {
         ">DISK FREE" (report_cell(node, |report| size_or_dash(report.disk_free_bytes, ""))),
         ">REQ/S" (load_cell(node, |load| human_count(request_rate(load)))));
     let keyspaces = columns!(&overview.keyspaces, keyspace => "KEYSPACE" name, "KIND" (format_keyspace_kind(keyspace)),
-        ">SHARDS" (format_shards(keyspace.shards)), ">REPLICAS" replicas,
+        ">SHARDS" (format_shards(keyspace.shards)),
+        ">REPLICAS" (format_region_replicas(&keyspace.region_replicas).unwrap_or_else(|| keyspace.replicas.to_string())),
         ">KEYS" (human_count(keyspace.keys as f64)),
         ">DATA" (human_size(keyspace.data_bytes)), ">REQ/S" (human_count(request_rate(&load_or_default(&keyspace.load)))));
     text.push_str(&format_status_tables(overview, &nodes, &keyspaces));
@@ -232,6 +234,7 @@ fn format_top_screen(overview: &Overview) -> String {
     text.push_str(&format!("\nrequests/s {rate:>8}  {}\n", sparkline(&rates)));
     text.push_str(&format!("p99        {p99:>8}  {}\n", sparkline(&latencies)));
     let nodes = columns!(&overview.nodes, node => "NODE" name, "STATE" (format_node_state(node)),
+        "?REGION" (or_dash(&node.region)),
         ">READS/S" (load_cell(node, |load| human_count(load.reads_per_second))),
         ">WRITES/S" (load_cell(node, |load| human_count(load.writes_per_second))),
         ">ERRORS/S" (load_cell(node, |load| human_count(load.errors_per_second))),
@@ -320,6 +323,18 @@ fn format_degraded_shards(degraded: &DegradedShards) -> String {
     format!("{shards} without {missing}: {effect} ({}{more})", examples.join(", "))
 }
 
+/// Formats the replication lag of each region. Returns an empty string if there are no regions.
+fn format_replication_lag(overview: &Overview) -> String {
+    if overview.replication_lag.is_empty() {
+        return String::new();
+    }
+    let describe = |lag: &v1::RegionLag| format!("{} to {}", human_millis(lag.lag_ms), lag.region);
+    let lags: Vec<String> = overview.replication_lag.iter().map(describe).collect();
+    let is_complete = overview.nodes.iter().all(|node| node.report.is_some());
+    let scope = if is_complete { "" } else { " (from the nodes that responded)" };
+    word_wrap("", &format!("Replication lag{scope}: {}.", lags.join(", ")))
+}
+
 /// Formats the sentence that states which further failures the cluster survives.
 fn format_fault_tolerance(overview: &Overview) -> String {
     let Some((tolerance, quorums)) =
@@ -349,7 +364,14 @@ fn format_fault_tolerance(overview: &Overview) -> String {
         [] => ", or of any one zone".to_owned(),
         critical => format!(", but not of {}", critical.join(" or ")),
     };
-    word_wrap("", &format!("The cluster survives the loss of {nodes}{zones}."))
+    let critical = tolerance.regions.iter().filter(|loss| loss.causes_outage());
+    let critical: Vec<&str> = critical.map(|loss| loss.region.as_str()).collect();
+    let regions = match critical.as_slice() {
+        _ if tolerance.regions.is_empty() => String::new(),
+        [] => " It survives the loss of any one region.".to_owned(),
+        critical => format!(" Losing region {} makes keys unavailable.", critical.join(" or ")),
+    };
+    word_wrap("", &format!("The cluster survives the loss of {nodes}{zones}.{regions}"))
 }
 
 fn format_degraded_partitions(degraded: &DegradedPartitions, total_partitions: u32) -> String {

@@ -98,14 +98,17 @@ fn print_resume_hint(stream: &WatchStream) {
 /// Formats one line per event. JSON output ends with a progress line that contains the resume
 /// token, or with a `snapshot_complete` line that does.
 fn format_change_batch(changes: &ChangeBatch, out: OutputFormat) -> String {
-    let ChangeBatch { events, token, completes_snapshot, .. } = changes;
+    let ChangeBatch { events, token, completes_snapshot, is_partial, .. } = changes;
     match out {
         OutputFormat::Table => {
             events.iter().map(|event| format!("{}\n", format_watch_event(event))).collect()
         }
         OutputFormat::Json => {
             let kind = if *completes_snapshot { "snapshot_complete" } else { "progress" };
-            let progress = json!({ "event": kind, "token": token });
+            let mut progress = json!({ "event": kind, "token": token });
+            if *is_partial {
+                progress["partial"] = true.into();
+            }
             let lines = events.iter().map(watch_event_to_json).chain([progress]);
             lines.map(|line| format!("{line}\n")).collect()
         }

@@ -19,7 +19,7 @@ use crate::messages::{EncodedRequest, RawResponse};
 use crate::options::Mode;
 use crate::pipeline::NodeResponse;
 use crate::retry::{Idempotency, RetryDecision, RetryPolicy, RetryState};
-use crate::routing::{RoutingTable, ShardId};
+use crate::routing::{RequestScope, RoutingTable, ShardId};
 use crate::session::{SessionTicket, Sessions};
 use crate::transport::{BearerToken, Call, Connection, ErasedCall, is_loopback};
 
@@ -30,6 +30,8 @@ const SLOW_CALL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Maximum time that a call spends refreshing the cached member list when that list is stale but
 /// still usable for routing.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
+/// The remedy for a request that failed because it had to stay in the client's region.
+const FAILOVER_HINT: &str = "use a level that is not local, or allow region failover";
 
 /// The routing hints, retry semantics and deadline of a call.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +39,7 @@ pub(crate) struct CallOptions {
     pub(crate) idempotency: Idempotency,
     /// The shard that the request is for, if known. Its Raft leader is the first node tried.
     pub(crate) shard: Option<ShardId>,
+    pub(crate) scope: RequestScope,
     /// Whether the client knows that the keyspace exists, although some nodes may not have learned
     /// of it yet. If set, an `unknown_keyspace` error is treated as temporary, and the call is
     /// retried.
@@ -48,7 +51,8 @@ impl CallOptions {
     /// Returns the options for a call that any node can serve, because the call is not tied to a
     /// shard.
     pub(crate) fn for_any_node(idempotency: Idempotency, deadline: Deadline) -> CallOptions {
-        CallOptions { idempotency, shard: None, keyspace_exists: false, deadline }
+        let scope = RequestScope::Cluster;
+        CallOptions { idempotency, shard: None, scope, keyspace_exists: false, deadline }
     }
 }
 
@@ -152,8 +156,10 @@ impl ClientCore {
         loop {
             let (address, nodes) = {
                 let mut routing = self.routing.lock();
-                let address = routing.choose_node(route.shard, &retry.attempts_by_node, now());
-                (address, routing.node_count())
+                let attempts = &retry.attempts_by_node;
+                let address = routing.choose_node(route.shard, route.scope, attempts, now());
+                let no_node = || empty_region_error(routing.region(), retry.may_be_applied());
+                (address.ok_or_else(no_node)?, routing.node_count_in(route.scope))
             };
             let timeout =
                 retry.attempt_timeout(deadline.remaining(), deadline.is_sent_to_node, nodes);
@@ -171,7 +177,7 @@ impl ClientCore {
             };
             // Record the failure for routing, then decide whether to retry.
             self.routing.lock().on_failure(&address, route.shard, &error, now());
-            let nodes = self.routing.lock().node_count();
+            let nodes = self.routing.lock().node_count_in(route.scope);
             let next = retry.on_failure(&address, &error, nodes, random_u64());
             // If the error shows that the session is unusable, abandon the session, so that later
             // calls also get a new one.
@@ -188,7 +194,7 @@ impl ClientCore {
                 return Err(retry.into_error(error));
             };
             if !sleep_before_retry(delay, deadline).await {
-                return Err(retry.into_error(error));
+                return Err(self.add_failover_hint(retry.into_error(error), route.scope));
             }
             if matches!(next, RetryDecision::RenewSession { .. }) {
                 // No earlier attempt was applied, so it is safe to resend in a new session.
@@ -199,6 +205,18 @@ impl ClientCore {
                 request = call.encode_with_session(ticket_to_proto_session(&ticket));
             }
         }
+    }
+
+    /// If no node responded, and nodes in other regions were not tried, explains that in the error.
+    fn add_failover_hint(&self, mut error: ClientError, scope: RequestScope) -> ClientError {
+        let routing = self.routing.lock();
+        if let ClientError::NoResponse { message, .. } = &mut error
+            && routing.node_count_in(scope) < routing.node_count()
+        {
+            let region = routing.region().unwrap_or_default();
+            *message += &format!("; only nodes in region {region:?} were tried; {FAILOVER_HINT}");
+        }
+        error
     }
 
     /// Reserves a sequence number for a write to a strong keyspace. Returns `None` for any other
@@ -283,8 +301,16 @@ impl ClientCore {
         let message = "timed out while fetching the cluster's member list";
         let _guard =
             lock.map_err(|_elapsed| ClientError::timed_out_before_send("no_answer", message))?;
-        if self.routing.lock().needs_refresh(now()) {
-            self.fetch_members(deadline).await?;
+        // A seed node that has not joined the cluster reports no members. A client with a region
+        // cannot route requests without them, so it tries the other seed nodes too.
+        let seeds = {
+            let routing = self.routing.lock();
+            if routing.region().is_some() { routing.node_count() } else { 1 }
+        };
+        for _ in 0..seeds {
+            if self.routing.lock().needs_refresh(now()) {
+                self.fetch_members(deadline).await?;
+            }
         }
         Ok(())
     }
@@ -308,6 +334,17 @@ fn ticket_to_proto_session(ticket: &Option<SessionTicket>) -> Option<v1::Session
         sequence: tag.sequence,
         acknowledged: tag.acknowledged,
     })
+}
+
+/// Returns the error for a request that must stay in a region in which no node is known.
+fn empty_region_error(region: Option<&str>, may_be_applied: bool) -> ClientError {
+    let message = format!(
+        "no known node is in region {:?}; check the client's region against `coterie status`, or \
+         {FAILOVER_HINT}",
+        region.unwrap_or_default()
+    );
+    let outcome = if may_be_applied { Outcome::Unknown } else { Outcome::NotAttempted };
+    ClientError::NoResponse { code: "unreachable", message, outcome }
 }
 
 /// Returns the error for a response that cannot be decoded.
@@ -409,6 +446,14 @@ pub(crate) struct KeyspaceInfo {
 }
 
 impl KeyspaceInfo {
+    /// Returns the nodes that may coordinate a request. Only quorum keyspaces have local levels.
+    pub(crate) fn scope_of_request(&self, may_be_local: bool) -> RequestScope {
+        match self.mode {
+            Mode::Quorum if may_be_local => RequestScope::Region,
+            _ => RequestScope::Cluster,
+        }
+    }
+
     /// Returns the shard of a key, or `None` in a quorum keyspace.
     pub(crate) fn shard_of(&self, key: &[u8]) -> Option<ShardId> {
         let number = self.shards?.partition_for_token(token_of(key));

@@ -37,6 +37,9 @@ pub(crate) struct PendingCall<R> {
     /// Whether the read may be served by any replica. If `false`, a read from a strong keyspace is
     /// routed to the shard's leader.
     pub(crate) any_replica: bool,
+    /// Whether the request may run at a local level if the keyspace is a quorum keyspace. This
+    /// includes requests without a level, because the keyspace's default can change at any time.
+    pub(crate) may_be_local: bool,
     pub(crate) timeout: Option<Duration>,
 }
 
@@ -64,6 +67,7 @@ impl Keyspace {
             request,
             idempotency: C::IDEMPOTENCY,
             any_replica: false,
+            may_be_local: true,
             timeout: None,
         }
     }
@@ -76,7 +80,8 @@ impl<C: Call> PendingCall<C> {
         let deadline = core.deadline_from_timeout(self.timeout);
         let info = core.lookup_keyspace(name, deadline).await?;
         let route = CallOptions::for_any_node(self.idempotency, deadline);
-        core.call(self.request, CallOptions { keyspace_exists: info.is_new, ..route }).await
+        let scope = info.scope_of_request(self.may_be_local);
+        core.call(self.request, CallOptions { scope, keyspace_exists: info.is_new, ..route }).await
     }
 
     /// Sends a single-key request or a transaction.
@@ -86,6 +91,7 @@ impl<C: Call> PendingCall<C> {
             request,
             idempotency,
             any_replica,
+            may_be_local,
             timeout,
         } = self;
         if request.key().is_empty() {
@@ -103,7 +109,9 @@ impl<C: Call> PendingCall<C> {
             }
             _ => idempotency,
         };
-        let route = CallOptions { idempotency, shard, keyspace_exists: info.is_new, deadline };
+        let scope = info.scope_of_request(may_be_local);
+        let route =
+            CallOptions { idempotency, shard, scope, keyspace_exists: info.is_new, deadline };
         let result = core.call(request, route).await;
         // These error codes suggest that the keyspace was dropped, or recreated with another mode.
         // Evict it from the cache, so that the next call looks it up again.
@@ -125,6 +133,9 @@ pub fn level_to_proto(level: Option<Level>) -> i32 {
         Some(Level::One) => v1::Level::One,
         Some(Level::Quorum) => v1::Level::Quorum,
         Some(Level::All) => v1::Level::All,
+        Some(Level::LocalOne) => v1::Level::LocalOne,
+        Some(Level::LocalQuorum) => v1::Level::LocalQuorum,
+        Some(Level::EachQuorum) => v1::Level::EachQuorum,
     };
     level.into()
 }
@@ -177,7 +188,9 @@ macro_rules! call_option {
         /// Sets how many replicas must respond to a read or durably store a write. Quorum keyspaces
         /// only.
         pub fn level(mut self, level: impl Into<Option<Level>>) -> Self {
-            self.call.request.level = $crate::keyspace::level_to_proto(level.into());
+            let level = level.into();
+            self.call.may_be_local = level.is_none_or(Level::is_local);
+            self.call.request.level = $crate::keyspace::level_to_proto(level);
             self
         }
     };
@@ -205,7 +218,7 @@ macro_rules! call_option {
     (consistency) => {
         /// Sets the read consistency. Defaults to linearizable. Strong keyspaces only.
         ///
-        /// Stale reads are spread over all nodes. Other single-key reads go to the shard's
+        /// Stale reads are spread over the nearest nodes. Other single-key reads go to the shard's
         /// leader.
         pub fn consistency(mut self, consistency: impl Into<Option<Consistency>>) -> Self {
             let (level, ms) = $crate::keyspace::consistency_to_proto(consistency.into());

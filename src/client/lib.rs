@@ -39,6 +39,12 @@
 //! new session if no earlier attempt could have been applied. Otherwise it fails with
 //! [`Outcome::Unknown`].
 //!
+//! # Regions
+//!
+//! The client prefers the nodes in its own [zone](ClientBuilder::zone) and
+//! [region](ClientBuilder::region). Requests at a local [`Level`] never leave the region, unless
+//! [`ClientBuilder::allow_region_failover`] is set.
+//!
 //! # Errors
 //!
 //! Every call fails with a [`ClientError`]. [`ClientError::code`] returns a stable error code, and
@@ -115,6 +121,7 @@ pub use self::options::{Consistency, Level, Mode, ParseLevelError};
 pub use self::range_delete::{DeleteRange, DeletedBatch};
 pub use self::read::{Exists, Get, List, Page, Pages, Row, Value};
 use self::retry::RetryPolicy;
+use self::routing::Locality;
 use self::tls::CertificateFiles;
 pub use self::transport::Call;
 use self::transport::{BearerToken, bearer_token, validate_address};
@@ -200,6 +207,7 @@ pub struct ClientBuilder {
     timeout: Option<Duration>,
     retry_policy: RetryPolicy,
     seeds_only: bool,
+    locality: Locality,
 }
 
 impl ClientBuilder {
@@ -272,12 +280,58 @@ impl ClientBuilder {
         self
     }
 
+    /// Sets the client's region. Defaults to the region of the first seed node that responds.
+    ///
+    /// The client prefers the nodes in this region, except that it sends a request for a strong
+    /// keyspace directly to the shard's leader.
+    ///
+    /// The node that receives a request determines which region is local. A request for a quorum
+    /// keyspace therefore goes only to nodes in this region if it has a local [`Level`], or if it
+    /// has no level, because the keyspace's default may be local. Other requests fail over to other
+    /// regions.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use coterie_client::{Client, Level};
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let client = Client::builder().nodes(["10.0.0.1:7400"]).region("eu").zone("a").connect()?;
+    /// let receipt = client.keyspace("carts").put("ada", "tea").level(Level::LocalQuorum).await?;
+    /// println!("the quorum was in {:?}", receipt.region);
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn region(mut self, region: impl Into<String>) -> Self {
+        self.locality.region = Some(region.into()).filter(|region| !region.is_empty());
+        self
+    }
+
+    /// Prefers the nodes in this zone of the client's region. The client uses the other nodes if
+    /// the zone has none, or if they fail.
+    #[must_use]
+    pub fn zone(mut self, zone: impl Into<String>) -> Self {
+        self.locality.zone = Some(zone.into()).filter(|zone| !zone.is_empty());
+        self
+    }
+
+    /// Lets requests at a local level fail over to other regions.
+    ///
+    /// Such a request uses a quorum of the other region, so a read may miss a write that this
+    /// client has just completed. [`Receipt::region`] reports which region served a request.
+    #[must_use]
+    pub fn allow_region_failover(mut self) -> Self {
+        self.locality.allows_region_failover = true;
+        self
+    }
+
     /// Creates the client. Connections are established lazily.
     ///
     /// # Errors
     /// Returns [`ClientError::Invalid`] if no node is configured, an address is not `host:port`, a
-    /// certificate file or the token is invalid, or a token would be sent to another machine in
-    /// plaintext.
+    /// certificate file or the token is invalid, a token would be sent to another machine in
+    /// plaintext, or a region or zone is set for a client that does not discover nodes.
     ///
     /// # Examples
     ///
@@ -319,8 +373,17 @@ impl ClientBuilder {
                 "at least one node address is required",
             ));
         }
+        let has_location = self.locality.region.is_some() || self.locality.zone.is_some();
+        if has_location && (self.seeds_only || self.retry_policy == RetryPolicy::Strict) {
+            return Err(ClientError::invalid_argument(
+                "region",
+                "a region or zone requires discovery, but this client uses only the configured \
+                 nodes; configure only nodes in the client's region instead",
+            ));
+        }
         let core = ClientCore::new(nodes, tls, token, self.timeout, self.retry_policy);
         core.routing.lock().seeds_only = self.seeds_only;
+        core.routing.lock().set_locality(self.locality);
         Ok(Client { core: Arc::new(core) })
     }
 }

@@ -37,7 +37,11 @@ impl fmt::Display for Mode {
 
 /// How many replicas must respond to a request in a quorum keyspace.
 ///
-/// A level can be parsed from its name, ignoring case.
+/// The local levels count only the replicas in the client's
+/// [region](crate::ClientBuilder::region). In a cluster without regions, they equal `One` and
+/// `Quorum`.
+///
+/// A level can be parsed from its name, ignoring case, and with `-` in place of `_`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Level {
@@ -48,15 +52,29 @@ pub enum Level {
     Quorum,
     /// All of the key's replicas.
     All,
+    /// One replica in the local region.
+    LocalOne,
+    /// A majority of the key's replicas in the local region.
+    LocalQuorum,
+    /// A majority of the key's replicas in every region.
+    EachQuorum,
 }
 
 impl Level {
+    /// Returns whether only the replicas in the local region count toward this level.
+    pub fn is_local(self) -> bool {
+        matches!(self, Level::LocalOne | Level::LocalQuorum)
+    }
+
     /// Returns the name used in the API and the CLI.
     pub fn name(self) -> &'static str {
         match self {
             Level::One => "one",
             Level::Quorum => "quorum",
             Level::All => "all",
+            Level::LocalOne => "local_one",
+            Level::LocalQuorum => "local_quorum",
+            Level::EachQuorum => "each_quorum",
         }
     }
 }
@@ -71,16 +89,19 @@ impl FromStr for Level {
     type Err = ParseLevelError;
 
     fn from_str(text: &str) -> Result<Level, ParseLevelError> {
-        [Level::One, Level::Quorum, Level::All]
+        use Level::{All, EachQuorum, LocalOne, LocalQuorum, One, Quorum};
+
+        let name = text.replace('-', "_");
+        [One, Quorum, All, LocalOne, LocalQuorum, EachQuorum]
             .into_iter()
-            .find(|level| level.name().eq_ignore_ascii_case(text))
+            .find(|level| level.name().eq_ignore_ascii_case(&name))
             .ok_or_else(|| ParseLevelError { text: text.to_owned() })
     }
 }
 
 /// Error returned when a string is not the name of a [`Level`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid level {text:?}; use one, quorum or all")]
+#[error("invalid level {text:?}; use one, quorum, all, local_one, local_quorum or each_quorum")]
 pub struct ParseLevelError {
     text: String,
 }

@@ -176,7 +176,7 @@ pub struct Row {
     /// The number of values of the key. It can exceed 1 only in a keyspace that keeps siblings. In
     /// that case, `value` holds the most recently written sibling.
     pub siblings: u32,
-    /// Whether the value is a set, encoded as a JSON array. Strong keyspaces only.
+    /// Whether the value is a set, encoded as a JSON array.
     pub is_set: bool,
 }
 

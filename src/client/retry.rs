@@ -112,6 +112,11 @@ impl RetryState {
         RetryState { idempotency, policy, ..RetryState::default() }
     }
 
+    /// Returns whether an earlier attempt may have changed data.
+    pub(crate) fn may_be_applied(&self) -> bool {
+        self.may_be_applied && self.idempotency != Idempotency::ReadOnly
+    }
+
     /// Returns the timeout of the next attempt. `nodes` is the number of known nodes.
     ///
     /// An attempt normally gets half of the call's `remaining` time, which leaves time for a retry.

@@ -1,5 +1,7 @@
 //! Chooses the node for a request. A request goes to the shard's leader if the leader is known.
-//! Otherwise, nodes are chosen in round-robin order.
+//! Otherwise, the nearest nodes are chosen in round-robin order: those in the client's zone, then
+//! those in its region, then all others. A request at a local consistency level never leaves the
+//! region, because the coordinator's region determines which replicas form its quorum.
 //!
 //! Routing does no I/O. It learns from the results of calls: member lists, the leaders named in
 //! responses and errors, and nodes that did not respond.
@@ -40,6 +42,35 @@ pub(crate) struct ShardId {
     pub(crate) number: u16,
 }
 
+/// The configured location of a client.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Locality {
+    /// If `None`, the client adopts the region of the first seed node that responds.
+    pub(crate) region: Option<String>,
+    pub(crate) zone: Option<String>,
+    /// Whether requests at a local level may fail over to other regions.
+    pub(crate) allows_region_failover: bool,
+}
+
+/// The nodes that may coordinate a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RequestScope {
+    /// Any node, because the request has the same guarantees on all of them.
+    Cluster,
+    /// Only the nodes in the client's region, unless the client allows region failover.
+    Region,
+}
+
+/// How near a node is to the client, nearest first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Proximity {
+    SameZone,
+    #[default]
+    SameRegion,
+    /// The node is, or may be, in another region.
+    Remote,
+}
+
 /// A node to which the client can send requests, with its failure count and backoff.
 #[derive(Clone, Debug)]
 struct KnownNode {
@@ -47,6 +78,7 @@ struct KnownNode {
     id: Option<Arc<str>>,
     /// Whether this is a configured seed node. Seed nodes are never removed.
     is_seed: bool,
+    proximity: Proximity,
     /// Number of failed attempts on this node since it last responded.
     failures: u32,
     backoff_until: Option<Instant>,
@@ -54,7 +86,8 @@ struct KnownNode {
 
 impl KnownNode {
     fn new(address: Arc<str>, id: Option<Arc<str>>, is_seed: bool) -> KnownNode {
-        KnownNode { address, id, is_seed, failures: 0, backoff_until: None }
+        let proximity = Proximity::default();
+        KnownNode { address, id, is_seed, proximity, failures: 0, backoff_until: None }
     }
 
     fn has_address_or_id(&self, name: &str) -> bool {
@@ -73,7 +106,7 @@ pub(crate) struct RoutingTable {
     retry_policy: RetryPolicy,
     /// Whether discovered members are ignored even if the retry policy is not strict.
     pub(crate) seeds_only: bool,
-    /// A counter that selects the next node in round-robin order, modulo the number of nodes.
+    /// The index of the next node in round-robin order, modulo the number of nodes.
     next_index: usize,
     /// The last known leader of each shard, identified by its address or its node ID.
     leaders: BTreeMap<ShardId, Arc<str>>,
@@ -83,6 +116,12 @@ pub(crate) struct RoutingTable {
     /// Whether the member list may be out of date, because a node has failed or a response has
     /// named a leader that is not in the list.
     members_may_be_stale: bool,
+    locality: Locality,
+    /// The region of the first seed node that responded. Used if no region is configured.
+    adopted_region: Option<String>,
+    /// The proximity of nodes that cannot be matched to a member, such as a seed node that is given
+    /// by host name.
+    unmatched_proximity: Proximity,
 }
 
 impl RoutingTable {
@@ -93,6 +132,33 @@ impl RoutingTable {
     ) -> RoutingTable {
         let nodes = seeds.into_iter().map(|address| KnownNode::new(address.into(), None, true));
         RoutingTable { nodes: nodes.collect(), retry_policy, ..RoutingTable::default() }
+    }
+
+    /// Sets the client's location. Must be called before the first request.
+    pub(crate) fn set_locality(&mut self, locality: Locality) {
+        if locality.region.is_some() {
+            // Until the members are known, any seed node may be in another region.
+            self.unmatched_proximity = Proximity::Remote;
+            self.nodes.iter_mut().for_each(|node| node.proximity = Proximity::Remote);
+        }
+        self.locality = locality;
+    }
+
+    /// Returns the client's region, or `None` if it is not configured and not known yet.
+    pub(crate) fn region(&self) -> Option<&str> {
+        self.locality.region.as_deref().or(self.adopted_region.as_deref())
+    }
+
+    /// Returns whether a request with this scope may be sent to `node`.
+    fn is_in_scope(&self, node: &KnownNode, scope: RequestScope) -> bool {
+        scope == RequestScope::Cluster
+            || node.proximity != Proximity::Remote
+            || self.locality.allows_region_failover
+    }
+
+    /// Returns the number of nodes to which a request with this scope may be sent.
+    pub(crate) fn node_count_in(&self, scope: RequestScope) -> usize {
+        self.nodes.iter().filter(|node| self.is_in_scope(node, scope)).count()
     }
 
     /// Returns the addresses of the known nodes, starting with the seed nodes.
@@ -119,33 +185,39 @@ impl RoutingTable {
         self.members_may_be_stale = false;
     }
 
-    /// Chooses the node for the next attempt.
+    /// Chooses the node for the next attempt. Returns `None` if no known node is in `scope`.
     ///
     /// Returns the leader of `shard` if it is known and not in backoff. Otherwise, prefers
     /// nodes that are not in backoff. Among those, it picks the node that this call has tried least
-    /// often according to `attempts`, and breaks ties in round-robin order.
+    /// often according to `attempts`, and breaks ties by proximity and then in round-robin order.
     pub(crate) fn choose_node(
         &mut self,
         shard: Option<ShardId>,
+        scope: RequestScope,
         attempts: &BTreeMap<Arc<str>, u32>,
         now: Instant,
-    ) -> Arc<str> {
+    ) -> Option<Arc<str>> {
         let in_backoff = |node: &KnownNode| node.backoff_until.is_some_and(|until| until > now);
         let leader = shard.and_then(|shard| self.cached_leader(shard));
         if let Some(leader) = leader.filter(|leader| !in_backoff(leader)) {
-            return leader.address.clone();
-        }
-        if self.retry_policy == RetryPolicy::UntilDeadline {
-            self.next_index = self.next_index.wrapping_add(1);
+            return Some(leader.address.clone());
         }
         let next_index = self.next_index;
         let count = self.nodes.len();
         let distance = |index: usize| (index + count - next_index % count) % count;
         let attempt_count = |node: &KnownNode| attempts.get(&node.address).copied().unwrap_or(0);
-        let best = self.nodes.iter().enumerate();
-        let best = best
-            .min_by_key(|(index, node)| (in_backoff(node), attempt_count(node), distance(*index)));
-        best.expect("invariant: a client has at least one node").1.address.clone()
+        let candidates = self.nodes.iter().enumerate();
+        let candidates = candidates.filter(|(_, node)| self.is_in_scope(node, scope));
+        let (index, node) = candidates.min_by_key(|(index, node)| {
+            (in_backoff(node), attempt_count(node), node.proximity, distance(*index))
+        })?;
+        // Continue after the chosen node. Advancing by one would favor a node that follows several
+        // remote ones. Until the members are known, the seed nodes are tried in the configured
+        // order, which makes the adopted region predictable.
+        if self.retry_policy == RetryPolicy::UntilDeadline && self.has_members {
+            self.next_index = index + 1;
+        }
+        Some(node.address.clone())
     }
 
     fn cached_leader(&self, shard: ShardId) -> Option<&KnownNode> {
@@ -157,7 +229,8 @@ impl RoutingTable {
     /// of the node that sent the response.
     pub(crate) fn update_members(&mut self, from: &str, status: &v1::NodeReport, now: Instant) {
         self.mark_refreshed(now);
-        if status.ring.as_ref().is_some_and(|ring| ring.partitions > 0) {
+        let has_joined = status.ring.as_ref().is_some_and(|ring| ring.partitions > 0);
+        if has_joined {
             self.has_members = true;
         } else {
             // The responding node reports no ring, so it has not joined a cluster yet. Put it in
@@ -172,6 +245,40 @@ impl RoutingTable {
         };
         self.nodes.retain(|node| node.is_seed || *node.address == *from || is_member(node));
         status.members.iter().for_each(|member| self.add_or_update_member(member));
+        if has_joined && self.discovers_nodes() {
+            self.update_proximities(status);
+        }
+    }
+
+    /// Returns whether the client uses other nodes than its seed nodes.
+    fn discovers_nodes(&self) -> bool {
+        self.retry_policy == RetryPolicy::UntilDeadline && !self.seeds_only
+    }
+
+    /// Adopts a region if necessary, and determines how near each node is.
+    fn update_proximities(&mut self, status: &v1::NodeReport) {
+        let members = &status.members;
+        let find_member = |id: &str| members.iter().find(|member| member.node_id == id);
+        // The adopted region is kept while it has members, even if they are all down.
+        let has_members = |region: &String| members.iter().any(|member| member.region == *region);
+        if !self.adopted_region.as_ref().is_some_and(has_members) {
+            let responder = find_member(&status.node_id);
+            self.adopted_region = responder.map(|member| member.region.clone());
+        }
+        let Some(region) = self.region().map(str::to_owned) else { return };
+        let is_only_region = members.iter().all(|member| member.region == region);
+        let unmatched = if is_only_region { Proximity::SameRegion } else { Proximity::Remote };
+        self.unmatched_proximity = unmatched;
+        for node in &mut self.nodes {
+            node.proximity = match node.id.as_deref().and_then(find_member) {
+                None => unmatched,
+                Some(member) if member.region != region => Proximity::Remote,
+                Some(member) if self.locality.zone.as_ref() == Some(&member.zone) => {
+                    Proximity::SameZone
+                }
+                Some(_) => Proximity::SameRegion,
+            };
+        }
     }
 
     /// Updates the ID and address of a known node from the member list, or adds the member as a new
@@ -195,11 +302,10 @@ impl RoutingTable {
     /// Adds a discovered node, unless its address is unusable, the table is full, or the client is
     /// restricted to its seed nodes.
     fn add_node(&mut self, address: &str, id: Option<Arc<str>>) {
-        let may_grow = self.retry_policy == RetryPolicy::UntilDeadline
-            && !self.seeds_only
-            && self.nodes.len() < MAX_NODES;
+        let may_grow = self.discovers_nodes() && self.nodes.len() < MAX_NODES;
         if is_connectable_address(address) && may_grow {
-            self.nodes.push(KnownNode::new(address.into(), id, false));
+            let node = KnownNode::new(address.into(), id, false);
+            self.nodes.push(KnownNode { proximity: self.unmatched_proximity, ..node });
         }
     }
 

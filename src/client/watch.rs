@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_primitives::error_code::TOO_LARGE;
 use coterie_proto::v1::watch_request::Selection;
 use coterie_proto::v1::watch_response::Kind;
 use coterie_proto::{text_or_bytes, v1};
 
-use crate::error::ClientError;
+use crate::Outcome;
+use crate::error::{ClientError, StatusCode};
 use crate::keyspace::{Keyspace, builders};
 use crate::messages::MessageStream;
 use crate::transport::calls;
@@ -72,6 +74,10 @@ pub struct ChangeBatch {
     /// Whether this batch completes the [snapshot](Watch::snapshot): the events so far add up to
     /// the complete, current data.
     pub completes_snapshot: bool,
+    /// Whether the events so far include only a part of a transaction's changes in one shard,
+    /// because those changes exceed 1 MiB. To apply them atomically, collect events until this is
+    /// false.
+    pub is_partial: bool,
 }
 
 /// A change to one key.
@@ -162,6 +168,8 @@ impl WatchStream {
     /// Returns [`ClientError::WatchLost`] if the changes after the current position are no longer
     /// retained. Start a new watch with [`Watch::snapshot`] in that case.
     ///
+    /// The code `too_large` means that a change exceeds the node's `--max-pending-bytes`.
+    ///
     /// Other errors mean that no node could serve the watch in time. After such an error, call this
     /// method again to retry.
     ///
@@ -187,6 +195,16 @@ impl WatchStream {
             };
             match stream.next().await {
                 Ok(response) => return self.handle_response(response),
+                // Reconnecting would only run into the same change again.
+                Err(error) if error.error_code == TOO_LARGE => {
+                    self.stream = None;
+                    return Err(ClientError::Rejected {
+                        status: StatusCode::OutOfRange,
+                        code: error.error_code,
+                        message: error.message,
+                        outcome: Outcome::NotAttempted,
+                    });
+                }
                 // Ignore the stream's error and reconnect after a delay. If the problem persists,
                 // the request that reopens the stream fails, and that error is returned to the
                 // caller.
@@ -201,7 +219,7 @@ impl WatchStream {
     /// Converts a message from the watch stream to a batch of changes, and records its resume
     /// token.
     fn handle_response(&mut self, response: v1::WatchResponse) -> Result<ChangeBatch, ClientError> {
-        let v1::WatchResponse { kind, token } = response;
+        let v1::WatchResponse { kind, token, partial } = response;
         let completes_snapshot = matches!(kind, Some(Kind::SnapshotComplete(_)));
         let events = match kind {
             Some(Kind::Lost(v1::WatchLost { reason, .. })) => {
@@ -220,7 +238,7 @@ impl WatchStream {
             }
         };
         self.watch.call.request.from.clone_from(&token);
-        Ok(ChangeBatch { events, token, completes_snapshot })
+        Ok(ChangeBatch { events, token, completes_snapshot, is_partial: partial })
     }
 }
 

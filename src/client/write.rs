@@ -557,8 +557,8 @@ impl Transaction {
         self.push_operation(key, Action::ChangeSet(v1::SetChange { remove, ..Default::default() }))
     }
 
-    /// Sets the expiry time of a key in Unix milliseconds. If `expires_at_ms` is `None`, the key no
-    /// longer expires.
+    /// Sets the expiry time of a key in Unix milliseconds, at most ten years ahead. If
+    /// `expires_at_ms` is `None`, the key no longer expires.
     pub fn expires_at_ms(
         self,
         key: impl AsRef<[u8]>,

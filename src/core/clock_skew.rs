@@ -37,8 +37,17 @@ const WINDOW: Duration = Duration::from_secs(3);
 /// are stored relative to the local monotonic clock, which drifts over time.
 const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 
+/// How far an echo may be in the future. A peer holds an echo until its next reading, which takes
+/// many seconds in a large cluster. In that time, the two monotonic clocks can drift apart by more
+/// than the round-trip time.
+const MAX_ECHO_DRIFT: Duration = Duration::from_millis(10);
+
 /// The largest error that truncating readings to milliseconds adds to the bounds on a peer's clock.
 const ROUNDING_ERROR_MS: i64 = 3;
+
+/// The number of recent round-trip times that are kept for each peer. Their minimum excludes most
+/// queueing delay, and still follows a change of the network route.
+const ROUND_TRIP_SAMPLES: usize = 8;
 
 /// One clock offset for each member, in milliseconds. Requests with a TTL compute the confirmed
 /// time, so the list is stored inline unless the cluster is large.
@@ -110,6 +119,8 @@ struct PeerClockBounds {
     /// When the peer's last reading was sent, on the peer's monotonic clock, and when it arrived,
     /// on the local one. Used to compute the `echo` in the next reading for this peer.
     last: Option<(Moment, Moment)>,
+    /// The latest round-trip times, newest first.
+    round_trips: [Option<Duration>; ROUND_TRIP_SAMPLES],
 }
 
 impl PeerClockBounds {
@@ -169,14 +180,21 @@ impl PeerClocks {
         // clock offset assumes that the message had no delay. The upper bound assumes a delay of
         // the whole round-trip time.
         let lower_ms = offset_from_monotonic_ms(reading.wall_ms, now);
-        let rtt = reading.echo.filter(|echo| *echo <= now).map(|value| now.since(value));
+        let echo = reading.echo.filter(|echo| *echo <= now + MAX_ECHO_DRIFT);
+        let rtt = echo.map(|echo| now.since(echo.min(now)));
         let rtt_ms =
             rtt.map_or(i64::MAX, |value| i64::try_from(value.as_millis()).unwrap_or(i64::MAX));
         let upper_ms = if rtt.is_some() { lower_ms.saturating_add(rtt_ms) } else { i64::MAX };
         let lower_ms = [lower_ms; 2];
         let upper_ms = [upper_ms; 2];
-        let new = PeerClockBounds { lower_ms, upper_ms, window_start: now, last: None };
+        let round_trips = [None; ROUND_TRIP_SAMPLES];
+        let new =
+            PeerClockBounds { lower_ms, upper_ms, window_start: now, last: None, round_trips };
         let clock = self.peers.entry(peer).or_insert(new);
+        if rtt.is_some() {
+            clock.round_trips.rotate_right(1);
+            clock.round_trips[0] = rtt;
+        }
         // If the current sampling window has ended, keep its bounds as the previous window, and
         // start a new window with this reading.
         if now.since(clock.window_start) > WINDOW {
@@ -191,21 +209,23 @@ impl PeerClocks {
         self.median = self.median_peer_clocks();
     }
 
+    /// Returns the shortest of the recent round-trip times to a peer, if any has been measured.
+    pub fn round_trip(&self, peer: NodeId) -> Option<Duration> {
+        self.peers.get(&peer)?.round_trips.into_iter().flatten().min()
+    }
+
     /// Returns the median peer clocks, or `None` if there are fewer than two peers.
     fn median_peer_clocks(&self) -> Option<MedianClocks> {
-        let sorted = |ms: fn(&PeerClockBounds) -> i64| {
-            let mut all: Vec<i64> = self.peers.values().map(ms).collect();
-            all.sort_unstable();
-            all
+        let max_wrong = self.peers.len() / 2;
+        let high = self.peers.len() - max_wrong;
+        let nth_earliest = |n, bound_ms: fn(&PeerClockBounds) -> i64| {
+            let mut bounds: MemberOffsets = self.peers.values().map(bound_ms).collect();
+            *bounds.select_nth_unstable(n).1
         };
-        let lower_bounds = sorted(PeerClockBounds::lower_bound_ms);
-        let upper_bounds = sorted(PeerClockBounds::upper_bound_ms);
-        let max_wrong = lower_bounds.len() / 2;
-        let high = lower_bounds.len() - max_wrong;
         (max_wrong > 0).then(|| MedianClocks {
-            low: lower_bounds[max_wrong - 1],
-            high: lower_bounds[high],
-            max_high: upper_bounds[high],
+            low: nth_earliest(max_wrong - 1, PeerClockBounds::lower_bound_ms),
+            high: nth_earliest(high, PeerClockBounds::lower_bound_ms),
+            max_high: nth_earliest(high, PeerClockBounds::upper_bound_ms),
         })
     }
 
@@ -451,6 +471,19 @@ mod tests {
     }
 
     #[test]
+    fn echo_from_a_slightly_faster_clock_still_confirms_the_time() {
+        for (echo_ms, is_confirmed) in [(20_002, true), (21_000, false)] {
+            let mut clocks = PeerClocks::new(Duration::from_millis(500));
+            let now = moment_at_ms(20_000);
+            let reading =
+                ClockReading { wall_ms: START_MS, sent_at: now, echo: Some(moment_at_ms(echo_ms)) };
+            clocks.on_reading(NodeId(1), reading, now);
+            let confirmed = clocks.confirmed_time(&[NodeId(1), NodeId(2)].into(), START_MS, now);
+            assert_eq!(confirmed.is_some(), is_confirmed);
+        }
+    }
+
+    #[test]
     fn round_trip_time_gives_upper_bound_on_message_delay() {
         let clocks = || PeerClocks::new(Duration::from_millis(500));
         let local_id = NodeId(0);
@@ -473,6 +506,18 @@ mod tests {
         // restarted with a different monotonic clock.
         other.on_connected(local_id);
         assert_eq!(other.reading_for(local_id, START_MS, moment_at_ms(7_500)).echo, None);
+    }
+
+    #[test]
+    fn round_trip_time_ignores_delayed_readings_and_follows_a_longer_route() {
+        let mut clocks = PeerClocks::new(Duration::from_millis(500));
+        let mut measure = |round_trip_ms: u64| {
+            clocks.on_reading(NodeId(1), new_reading(START_MS, 0), moment_at_ms(round_trip_ms));
+            clocks.round_trip(NodeId(1)).map(|round_trip| round_trip.as_millis())
+        };
+        assert_eq!(measure(80), Some(80));
+        (1..ROUND_TRIP_SAMPLES).for_each(|_| assert_eq!(measure(300), Some(80)));
+        assert_eq!(measure(300), Some(300));
     }
 
     #[test]

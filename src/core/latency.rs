@@ -9,10 +9,17 @@
 //!
 //! Estimates expire, so that a replica that was slow is eventually tried again. Only one request at
 //! a time probes such a replica, and all other requests continue to avoid it.
+//!
+//! A replica cannot respond faster than the baseline round-trip time to its location (see
+//! [`Distances`]). That time is assumed for a replica without a current estimate, so a distant
+//! replica is not probed while a nearer one is healthy. It is also subtracted before a replica is
+//! compared with others to decide whether it is slow.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use crate::distance::{Distances, Proximity};
 use crate::quorum::level::ReplicaList;
 use crate::types::{Moment, NodeId};
 
@@ -35,8 +42,9 @@ const MAX_HEDGE_DELAY: Duration = Duration::from_millis(500);
 /// latency estimate.
 const DEFAULT_HEDGE_DELAY: Duration = Duration::from_millis(50);
 
-/// A replica is reported as slow if its mean latency is at least `SLOW_FACTOR` times that of the
-/// fastest other replica, and is also at least `MIN_SLOW_LATENCY`.
+/// A replica is reported as slow if its mean latency, without the baseline round-trip time, is at
+/// least `SLOW_FACTOR` times that of the fastest other replica, and also at least
+/// `MIN_SLOW_LATENCY`.
 const SLOW_FACTOR: u64 = 8;
 /// The lowest mean latency at which a replica can be reported as slow. Clients notice a latency
 /// this high even with hedged reads.
@@ -66,22 +74,37 @@ impl LatencyEstimate {
     fn is_fresh(&self, now: Moment) -> bool {
         now.since(self.measured_at) <= MAX_ESTIMATE_AGE
     }
+}
 
-    /// Returns a coarse rank for ordering replicas, which grows with the logarithm of the mean
-    /// latency. All replicas faster than 4 ms have the same rank.
-    fn latency_rank(&self) -> u32 {
-        const RANK_UNIT_US: u64 = 4_096;
-        (self.mean_us / RANK_UNIT_US + 1).ilog2()
-    }
+/// Returns a coarse rank for ordering replicas, which grows with the logarithm of the latency. All
+/// replicas faster than 4 ms have the same rank.
+fn latency_rank(latency_us: u64) -> u32 {
+    const RANK_UNIT_US: u64 = 4_096;
+    (latency_us / RANK_UNIT_US + 1).ilog2()
 }
 
 /// The latency estimates of all replicas, for one kind of request.
 #[derive(Clone, Debug, Default)]
 pub struct LatencyTracker {
     estimates: BTreeMap<NodeId, LatencyEstimate>,
+    distances: Arc<Distances>,
 }
 
 impl LatencyTracker {
+    /// Replaces the distances to the replicas, which are zero until the first call.
+    pub fn set_distances(&mut self, distances: Arc<Distances>) {
+        self.distances = distances;
+    }
+
+    /// Returns the baseline round-trip time to a replica, or zero if it has not been measured.
+    pub fn baseline(&self, node: NodeId) -> Duration {
+        self.distances.round_trip_to(node)
+    }
+
+    fn baseline_us(&self, node: NodeId) -> u64 {
+        saturating_micros(self.baseline(node))
+    }
+
     /// Records the latency of a response. It is averaged into the replica's estimate, or replaces
     /// the estimate if that is stale.
     pub fn on_response(&mut self, node: NodeId, latency: Duration, now: Moment) {
@@ -106,17 +129,22 @@ impl LatencyTracker {
     /// replica's latency.
     pub fn on_no_response(&mut self, node: NodeId, elapsed: Duration, now: Moment) {
         let elapsed_us = saturating_micros(elapsed);
+        if elapsed_us < self.baseline_us(node) {
+            // Even a healthy replica could not have responded yet.
+            return;
+        }
         let current = self.estimates.get(&node).filter(|estimate| estimate.is_fresh(now));
         if current.is_none_or(|estimate| estimate.mean_us < elapsed_us) {
             self.estimates.insert(node, LatencyEstimate::from_first_sample(elapsed_us, now));
         }
     }
 
-    /// Sorts replicas by estimated latency, fastest first. The sort is stable.
+    /// Sorts replicas by estimated latency, fastest first. Among equally fast replicas, those in
+    /// this node's zone and then its region come first. The sort is stable.
     ///
-    /// The first call after a replica's estimate has become stale gives that replica the best rank,
-    /// so that one request measures its latency again. Until that measurement arrives, later calls
-    /// keep using the stale estimate.
+    /// The first call after a replica's estimate has become stale gives that replica the best rank
+    /// that its distance allows, so that one request can measure its latency again. Until that
+    /// measurement arrives, later calls keep using the stale estimate.
     pub fn sort_by_latency<T>(
         &mut self,
         replicas: &mut [T],
@@ -124,7 +152,7 @@ impl LatencyTracker {
         now: Moment,
     ) {
         // Rank each replica exactly once, because ranking may start a probe.
-        let mut ranks: ReplicaList<u32> =
+        let mut ranks: ReplicaList<(u32, Proximity)> =
             replicas.iter().map(|replica| self.rank_replica(node(replica), now)).collect();
         // An insertion sort. Unlike `sort_by_cached_key`, it does not allocate.
         for next in 1..replicas.len() {
@@ -134,27 +162,41 @@ impl LatencyTracker {
         }
     }
 
-    fn rank_replica(&mut self, node: NodeId, now: Moment) -> u32 {
-        let Some(estimate) = self.estimates.get_mut(&node) else { return 0 };
+    fn rank_replica(&mut self, node: NodeId, now: Moment) -> (u32, Proximity) {
+        let distance = self.distances.to(node);
+        let baseline_us = saturating_micros(distance.round_trip.unwrap_or_default());
+        let rank = |latency_us: u64| (latency_rank(latency_us), distance.proximity);
+        let Some(estimate) = self.estimates.get_mut(&node) else { return rank(baseline_us) };
         if !estimate.is_fresh(now) && now.since(estimate.probed_at) > MAX_ESTIMATE_AGE {
             estimate.probed_at = now;
-            return 0;
+            return rank(baseline_us);
         }
-        estimate.latency_rank()
+        rank(estimate.mean_us)
     }
 
     /// Returns how long to wait for these replicas before sending a hedged request. The delay is a
     /// latency that the fastest of them rarely exceeds: its mean plus four times its mean
     /// deviation.
+    ///
+    /// The delay excludes the baseline round-trip time. The caller adds
+    /// [`LatencyTracker::network_delay`] for the replicas that it contacts first.
     pub fn hedge_delay(&self, replicas: impl Iterator<Item = NodeId>, now: Moment) -> Duration {
-        let fresh = |node| self.estimates.get(&node).filter(|estimate| estimate.is_fresh(now));
-        let upper_bound = |estimate: &LatencyEstimate| {
-            estimate.mean_us.saturating_add(estimate.deviation_us.saturating_mul(4))
+        let upper_bound = |node: NodeId| {
+            let estimate = self.estimates.get(&node).filter(|estimate| estimate.is_fresh(now))?;
+            let bound = estimate.mean_us.saturating_add(estimate.deviation_us.saturating_mul(4));
+            Some(bound.saturating_sub(self.baseline_us(node)))
         };
-        let fastest = replicas.filter_map(fresh).map(upper_bound).min();
+        let fastest = replicas.filter_map(upper_bound).min();
         fastest
             .map_or(DEFAULT_HEDGE_DELAY, Duration::from_micros)
             .clamp(MIN_HEDGE_DELAY, MAX_HEDGE_DELAY)
+    }
+
+    /// Returns how long the network alone may take to deliver a response from each of these
+    /// replicas: the baseline round-trip time to the most distant one, plus a quarter for jitter.
+    pub fn network_delay(&self, replicas: impl Iterator<Item = NodeId>) -> Duration {
+        let round_trip = replicas.map(|node| self.baseline(node)).max();
+        round_trip.map_or(Duration::ZERO, |round_trip| round_trip + round_trip / 4)
     }
 
     /// Returns the mean latency of a replica, if it was measured recently.
@@ -163,18 +205,25 @@ impl LatencyTracker {
         Some(Duration::from_micros(estimate.mean_us))
     }
 
-    /// Returns whether a replica is slow compared with the others.
+    /// Returns whether a replica is slow compared with the others, apart from its distance.
+    ///
+    /// Jitter and retransmissions grow with the distance, so a slow replica must also take at least
+    /// twice its baseline round-trip time.
     pub fn is_slow(&self, node: NodeId, now: Moment) -> bool {
-        let Some(estimate) = self.recent_estimate(node, now) else { return false };
+        let Some(excess_us) = self.excess_latency_us(node, now) else { return false };
+        if excess_us < saturating_micros(MIN_SLOW_LATENCY).max(self.baseline_us(node)) {
+            return false;
+        }
         let others = self.estimates.keys().filter(|other| **other != node);
-        let fastest = others
-            .filter_map(|other| self.recent_estimate(*other, now))
-            .map(|other| other.mean_us)
-            .min();
-        fastest.is_some_and(|fastest_us| {
-            estimate.mean_us >= fastest_us.saturating_mul(SLOW_FACTOR)
-                && estimate.mean_us >= saturating_micros(MIN_SLOW_LATENCY)
-        })
+        let fastest = others.filter_map(|other| self.excess_latency_us(*other, now)).min();
+        fastest.is_some_and(|fastest_us| excess_us >= fastest_us.saturating_mul(SLOW_FACTOR))
+    }
+
+    /// Returns how much a replica's recent mean latency exceeds its baseline round-trip time, if
+    /// both are known.
+    fn excess_latency_us(&self, node: NodeId, now: Moment) -> Option<u64> {
+        let baseline_us = saturating_micros(self.distances.to(node).round_trip?);
+        Some(self.recent_estimate(node, now)?.mean_us.saturating_sub(baseline_us))
     }
 
     fn recent_estimate(&self, node: NodeId, now: Moment) -> Option<&LatencyEstimate> {
@@ -301,6 +350,60 @@ mod tests {
         assert!(
             !alone.is_slow(SLOW, moment_at_ms(0)),
             "there is no faster replica to compare with"
+        );
+    }
+
+    /// Returns a tracker without estimates. Nodes 1 and 2 are 80 ms away, node 3 is in another zone
+    /// of this region, node 4 is in this zone, and the distance to node 5 is unknown.
+    fn tracker_with_distant_replicas() -> LatencyTracker {
+        let mut latencies = LatencyTracker::default();
+        latencies.set_distances(Arc::new(Distances::for_test(&[
+            ("us", "a", Some(80)),
+            ("us", "a", Some(300)),
+            ("eu", "b", Some(1)),
+            ("eu", "a", Some(1)),
+            ("ap", "a", None),
+        ])));
+        latencies
+    }
+
+    #[test]
+    fn sparse_reads_use_the_nearest_replica_unless_it_is_slow() {
+        let mut latencies = tracker_with_distant_replicas();
+        let sorted = |latencies: &mut LatencyTracker, now_ms| {
+            let mut replicas = [1, 3, 4];
+            latencies.sort_by_latency(&mut replicas, |node| NodeId(*node), moment_at_ms(now_ms));
+            replicas
+        };
+        assert_eq!(sorted(&mut latencies, 0), [4, 3, 1], "nothing has been measured");
+        latencies.on_response(NodeId(1), ms(82), moment_at_ms(0));
+        latencies.on_response(NodeId(4), ms(2), moment_at_ms(0));
+        assert_eq!(sorted(&mut latencies, 60_000), [4, 3, 1], "all estimates are stale");
+        latencies.on_response(NodeId(4), ms(400), moment_at_ms(60_000));
+        assert_eq!(sorted(&mut latencies, 60_001), [3, 1, 4]);
+    }
+
+    #[test]
+    fn distant_replica_is_slow_only_compared_with_its_location() {
+        let mut latencies = tracker_with_distant_replicas();
+        for (node, latency_ms) in [(1, 140), (2, 302), (3, 60), (4, 2), (5, 300)] {
+            latencies.on_response(NodeId(node), ms(latency_ms), moment_at_ms(0));
+        }
+        let slow = (1..=5).filter(|node| latencies.is_slow(NodeId(*node), moment_at_ms(1)));
+        assert_eq!(slow.collect::<Vec<_>>(), [2, 3]);
+    }
+
+    #[test]
+    fn hedging_waits_for_the_round_trip_to_distant_replicas() {
+        let mut latencies = tracker_with_distant_replicas();
+        assert_eq!(latencies.network_delay([4, 1].map(NodeId).into_iter()), ms(100));
+        assert_eq!(latencies.network_delay([NodeId(4)].into_iter()), Duration::ZERO);
+        latencies.on_no_response(NodeId(1), ms(10), moment_at_ms(0));
+        assert_eq!(latencies.mean_latency(NodeId(1), moment_at_ms(0)), None);
+        (0..40).for_each(|_| latencies.on_response(NodeId(1), ms(82), moment_at_ms(0)));
+        assert_eq!(
+            latencies.hedge_delay([NodeId(1)].into_iter(), moment_at_ms(1)),
+            MIN_HEDGE_DELAY
         );
     }
 

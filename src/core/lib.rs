@@ -68,6 +68,7 @@ pub mod compatibility;
 pub mod consistency;
 pub mod digest;
 pub mod disk_stall;
+pub mod distance;
 pub mod exchange;
 #[cfg(feature = "testing")]
 pub mod fuzzing;

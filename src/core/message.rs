@@ -15,6 +15,7 @@ mod replica;
 use bytes::Bytes;
 
 use crate::clock_skew::ClockReading;
+use crate::hints::missed_writes::MissedWrite;
 use crate::raft::liveness::NodeHeartbeat;
 use crate::trace::TraceParent;
 pub use group::{
@@ -28,8 +29,8 @@ pub use replica::{
     VersionPage,
 };
 pub use replica::{
-    Page, ReadMode, ReadReply, RecordOrVersion, ReplicaReadResult, RequestId, TrafficClass,
-    VersionRank, Write, WriteAck, WriteReply,
+    FanOutFailure, FanOutWrite, ForwardedWrite, Page, ReadMode, ReadReply, RecordOrVersion,
+    ReplicaReadResult, RequestId, TrafficClass, VersionRank, Write, WriteAck, WriteReply,
 };
 
 /// A message between two nodes.
@@ -42,6 +43,15 @@ pub enum Message {
     Write(Write),
     /// Acknowledges or rejects a write.
     WriteReply(WriteReply),
+    /// Asks a replica in another region to store a record, and to forward it within that region.
+    FanOutWrite(Box<FanOutWrite>),
+    /// Asks a replica to store a record, and to respond to a coordinator in another region.
+    ForwardedWrite(Box<ForwardedWrite>),
+    /// Reports the replicas to which a write could not be forwarded.
+    FanOutFailure(FanOutFailure),
+    /// Asks an owner of the listed partitions to repair replicas that have missed writes. The sender
+    /// coordinated those writes, but has no replica from which it could repair them.
+    MissedWrites(Vec<MissedWrite>),
     /// Asks a replica to apply an update to a key in a siblings, counter or set keyspace, and to
     /// assign the update its unique ID (dot).
     CrdtUpdate(CrdtUpdate),

@@ -105,6 +105,16 @@ pub enum PlantedBug {
     ReadableWriteRetried,
     /// Bug: a coordinator fetches the newest version of a key, but does not write above it.
     FetchedVersionIgnored,
+    /// Bug: a replica in another region counts toward `local_one`.
+    LocalOneCountsRemoteReplica,
+    /// Bug: acknowledgments from other regions count toward a write at `local_quorum`.
+    LocalQuorumCountsRemoteAcks,
+    /// Bug: responses from other regions count toward a read at `local_quorum`.
+    LocalQuorumReadsRemoteReplica,
+    /// Bug: `each_quorum` requires a majority only in the coordinator's region.
+    EachQuorumSkipsRemoteRegion,
+    /// Bug: a write at a local level stores no hints for replicas in other regions.
+    RemoteRegionNotHinted,
     /// Bug: a node whose disk has stalled keeps leading its Raft groups.
     StalledLeaderKept,
     /// Bug: a node whose disk has stalled transfers leadership although too few healthy voters are

@@ -15,7 +15,7 @@ pub(crate) const MIN_TTL: Duration = Duration::from_millis(1);
 
 /// The maximum TTL: ten years of 365 days. A longer TTL is rejected, because the client probably
 /// used the wrong unit. A value that should never expire can be written without a TTL.
-pub(crate) const MAX_TTL: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
+pub const MAX_TTL: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
 /// Error returned when a TTL is below `MIN_TTL` or above `MAX_TTL`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

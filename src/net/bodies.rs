@@ -249,10 +249,25 @@ pub type ServiceFuture =
     Pin<Box<dyn Future<Output = Result<Response<tonic::body::Body>, Infallible>> + Send>>;
 
 /// The limits on a response body. The first element is the memory budget that the body counts
-/// against. The second is an optional function that takes the budget's size and builds an overload
-/// error. If the function is set, a gRPC response that does not fit in the budget ends with that
-/// error.
-pub type ResponseLimits = (Arc<ByteBudget>, Option<fn(usize) -> Status>);
+/// against. The second is an optional function that builds an error. If the function is set, a gRPC
+/// response that does not fit in the budget ends with that error.
+pub type ResponseLimits = (Arc<ByteBudget>, Option<fn(DroppedResponse) -> Status>);
+
+/// A response that does not fit in the memory budget.
+#[derive(Clone, Copy, Debug)]
+pub struct DroppedResponse {
+    /// The size of the response.
+    pub bytes: usize,
+    /// The size of the whole budget.
+    pub max_bytes: usize,
+    /// Whether the request is known to have changed nothing.
+    pub is_read_only: bool,
+}
+
+/// A response extension which states that the request changed nothing, although other requests with
+/// the same method may.
+#[derive(Clone, Copy, Debug)]
+pub struct ReadOnlyMarker;
 
 /// The memory budget that a response counts against.
 enum ResponseAccount {
@@ -327,7 +342,9 @@ impl Future for ResponseFuture {
         let account = std::mem::replace(&mut self.account, ResponseAccount::Exempt);
         let is_exempt = self.exemption.as_ref().is_some_and(LimitExemption::is_granted);
         let account = if is_exempt { ResponseAccount::Exempt } else { account };
-        Poll::Ready(Ok(response.map(|body| ResponseBody { body, request, account, is_grpc })))
+        let is_read_only = response.extensions().get::<ReadOnlyMarker>().is_some();
+        let wrap = |body| ResponseBody { body, request, account, is_grpc, is_read_only };
+        Poll::Ready(Ok(response.map(wrap)))
     }
 }
 
@@ -342,6 +359,7 @@ pub struct ResponseBody {
     request: RequestGuard,
     account: ResponseAccount,
     is_grpc: bool,
+    is_read_only: bool,
 }
 
 impl Body for ResponseBody {
@@ -370,7 +388,11 @@ impl Body for ResponseBody {
         if let Some(reject) = reject.filter(|_| self.is_grpc)
             && !budget.admit_message(data.len())
         {
-            let rejection = reject(budget.max_bytes);
+            let rejection = reject(DroppedResponse {
+                bytes: data.len(),
+                max_bytes: budget.max_bytes,
+                is_read_only: self.is_read_only,
+            });
             self.body = tonic::body::Body::empty();
             let mut trailers = HeaderMap::new();
             let encoded = rejection.add_header(&mut trailers);

@@ -15,7 +15,8 @@
 //! | List, set, map | The number of items as a varint, then the items |
 //! | Key, value | The length as a varint, then the bytes |
 //!
-//! The bytes of a large value are in [`Frame::large_values`] instead, which saves a copy.
+//! The bytes of a large value are in [`Frame::large_values`] instead, which saves a copy. Between
+//! regions, the whole frame is then compressed into [`Frame::compressed`].
 //!
 //! There are no field names or defaults. To change a message, add a variant with a new tag, and
 //! send it only when the cluster's active protocol version includes it.
@@ -36,6 +37,7 @@ pub use crate::codec::wire::FrameDecodeError;
 use crate::codec::wire::{Reader, Result, Wire, Writer, wire_enum, wire_structs};
 use crate::proto::Frame;
 
+pub(crate) mod compression;
 mod forward;
 mod groups;
 mod replica;
@@ -63,7 +65,7 @@ impl FrameEncoder {
         if messages.len() > MAX_REUSED_FRAME_BYTES {
             *buffer = BytesMut::new();
         }
-        Frame { hello: None, messages, large_values: std::mem::take(large_values) }
+        Frame { messages, large_values: std::mem::take(large_values), ..Frame::default() }
     }
 }
 
@@ -75,6 +77,9 @@ impl FrameEncoder {
 pub fn decode(frame: &Frame) -> Result<Vec<Message>> {
     if frame.hello.is_some() {
         return Err(FrameDecodeError::UnexpectedHello);
+    }
+    if !frame.compressed.is_empty() {
+        return decode(&compression::decompress(frame)?);
     }
     let mut reader = Reader::new(frame);
     let messages = Wire::read(&mut reader, "Frame.messages")?;
@@ -114,6 +119,10 @@ wire_enum! { Message {
     26 => (Message::AccessRevisionReply(reply)) reply;
     27 => (Message::Trace(request, TraceParent { trace: [high, low], span, sampled }))
         request, high, low, span, sampled;
+    28 => (Message::FanOutWrite(write)) write;
+    29 => (Message::ForwardedWrite(write)) write;
+    30 => (Message::FanOutFailure(failure)) failure;
+    31 => (Message::MissedWrites(missed)) missed;
 } }
 
 wire_structs! {

@@ -74,9 +74,7 @@ const MAX_GRACEFUL_EVICTIONS: usize = 16;
 /// timeouts.
 #[derive(Debug)]
 pub struct PortConnections {
-    /// The maximum number of connections on this port, not counting the spare ones for operators
-    /// and health checks.
-    pub max: usize,
+    limit: AtomicUsize,
     /// The limit on the memory used by partially received requests and by responses that clients
     /// have not read yet. Unauthenticated clients have a separate limit.
     pub pending: Arc<ByteBudget>,
@@ -148,7 +146,7 @@ impl PortConnections {
     /// checks. `pending` limits the memory for partially received requests and unread responses.
     pub fn new(max: usize, pending: Arc<ByteBudget>) -> Arc<PortConnections> {
         Arc::new(PortConnections {
-            max,
+            limit: AtomicUsize::new(max),
             pending,
             open: Mutex::default(),
             accepted: AtomicU64::new(0),
@@ -158,6 +156,18 @@ impl PortConnections {
             seconds: AtomicU64::new(0),
             draining: AtomicBool::new(false),
         })
+    }
+
+    /// Returns the maximum number of connections on this port, not counting the spare ones for
+    /// operators and health checks.
+    pub fn limit(&self) -> usize {
+        self.limit.load(Ordering::Relaxed)
+    }
+
+    /// Changes the connection limit. Within a second, idle and unauthenticated connections above a
+    /// lower limit are evicted.
+    pub fn set_limit(&self, limit: usize) {
+        self.limit.store(limit, Ordering::Relaxed);
     }
 
     /// Returns the number of open connections and the number of idle ones.
@@ -175,11 +185,12 @@ impl PortConnections {
     /// Registers a new connection, evicting others if the port is at its limit.
     fn register(self: &Arc<Self>) -> ConnectionGuard {
         let mut open = self.open.lock();
-        if open.len() >= self.max {
-            let excess = open.len() - self.max;
-            self.evict(&mut open, excess + 1 + self.max / EVICTION_BATCH_DIVISOR);
+        let limit = self.limit();
+        if open.len() >= limit {
+            let excess = open.len() - limit;
+            self.evict(&mut open, excess + 1 + limit / EVICTION_BATCH_DIVISOR);
         }
-        let admitted = open.len() < self.max;
+        let admitted = open.len() < limit;
         let number = self.accepted.fetch_add(1, Ordering::Relaxed);
         let state = Arc::new(ConnectionState {
             number,
@@ -290,7 +301,7 @@ impl PortConnections {
             }
             !should_close
         });
-        let excess = open.len().saturating_sub(self.max);
+        let excess = open.len().saturating_sub(self.limit());
         self.evict(&mut open, excess);
         self.seconds.store(now, Ordering::Relaxed);
     }
@@ -308,7 +319,7 @@ impl ConnectionState {
     /// within the limit once enough other connections have closed.
     pub fn is_within_connection_limit(&self) -> bool {
         if !self.admitted.load(Ordering::Relaxed) {
-            let has_capacity = self.connections.open.lock().len() <= self.connections.max;
+            let has_capacity = self.connections.open.lock().len() <= self.connections.limit();
             self.admitted.store(has_capacity, Ordering::Relaxed);
         }
         self.admitted.load(Ordering::Relaxed)

@@ -8,7 +8,8 @@ use prost::Message;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::codec::FrameEncoder;
-use crate::gossip::decompression::has_too_many_blocks;
+use crate::gossip::digest::DigestCodec;
+use crate::gossip::fragments::Reassembler;
 use crate::{codec, proto};
 
 /// Decodes `data` as a frame from a peer.
@@ -23,14 +24,19 @@ pub fn peer_frame(data: &[u8]) {
     assert_eq!(decoded_again.ok(), Some(messages));
 }
 
-/// Decodes `data` as a plaintext gossip datagram, which any host can send to an insecure cluster.
+/// Decodes `data` as plaintext gossip, which any host can send to an insecure cluster. It is tried
+/// as a datagram, as a reassembled message, and as a message in chitchat's own form.
 pub fn gossip(data: &[u8]) {
     thread_local! {
         static DECODER: RefCell<GossipDecoder> =
             RefCell::new(GossipDecoder::new().expect("invariant: loopback is available"));
     }
-    if !has_too_many_blocks(data) {
-        let result = DECODER.with_borrow_mut(|decoder| decoder.decode(data));
+    let mut digests = DigestCodec::default();
+    let sender = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
+    let reassembled = Reassembler::default().add_fragment(sender, data);
+    let messages = [reassembled, Some(data.to_vec()), digests.compact(data)];
+    for message in messages.iter().flatten().filter_map(|compact| digests.expand(compact)) {
+        let result = DECODER.with_borrow_mut(|decoder| decoder.decode(&message));
         result.expect("invariant: an invalid datagram does not break the socket");
     }
 }

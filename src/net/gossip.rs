@@ -6,6 +6,10 @@
 //! use only the state with the highest generation. A node announces a clean shutdown, so that peers
 //! need not wait for the failure detector.
 //!
+//! Chitchat alone would send datagrams of up to 64 KiB, at a fixed rate. Its messages are therefore
+//! compacted (`digest`), split into small datagrams (`fragments`), and sent less often in a large
+//! cluster that has no change to spread (`pacing`).
+//!
 //! A malformed or forged datagram can crash chitchat's server or overwrite the local node's own
 //! gossip state. In both cases the server is restarted with a new generation, which supersedes the
 //! old state on all peers.
@@ -17,8 +21,9 @@
 //!   partition ownership is never derived from gossip (see "Gossip" in
 //!   `docs/internals/membership.md`).
 //! * If a node restarts without increasing its generation, peers do not see it.
+//! * Chitchat limits a message to 64 KiB, which limits a cluster to about 900 nodes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,13 +39,17 @@ use tokio::task::JoinHandle;
 
 use self::driver::GossipDriver;
 use self::liveness::SuspectedNodes;
+use self::pacing::GossipPacer;
 pub use self::sealer::GossipSealer;
-use self::socket::EncryptedGossipTransport;
+use self::socket::GossipTransport;
 use crate::transport::{DiscoveredNode, Discovery, DiscoveryHealth, NodeMetadata};
 
-pub(crate) mod decompression;
+mod decompression;
+pub(crate) mod digest;
 mod driver;
+pub(crate) mod fragments;
 mod liveness;
+mod pacing;
 mod sealer;
 mod socket;
 #[cfg(any(test, feature = "testing"))]
@@ -49,7 +58,7 @@ pub mod testing;
 mod tests;
 
 /// The interval between gossip rounds. In each round, a node exchanges state with up to three
-/// peers. In a three-node cluster, this was measured to use 0.1 to 0.2% of a CPU core per node.
+/// peers, or fewer if it is paced. In a three-node cluster, this was measured to use 0.1 to 0.2% of a CPU core per node.
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The failure detector suspects a node once its heartbeats have been absent for this many times
@@ -68,16 +77,18 @@ const PHI_THRESHOLD: f64 = 14.0;
 const INITIAL_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The longest gap between heartbeats that counts toward the failure detector's mean interval.
-/// Longer gaps are excluded. Otherwise a temporary stall would raise the mean, and so slow down
-/// failure detection until the gap leaves the sampling window about a minute later.
-const MAX_SAMPLED_INTERVAL: Duration = Duration::from_millis(500);
+/// Longer gaps are excluded, so that a long stall does not slow down failure detection afterward.
+///
+/// A node counts as alive only once a gap has been sampled. The limit must therefore admit most
+/// gaps in a paced cluster, where the mean gap reaches 1.9 s at the largest stride.
+const MAX_SAMPLED_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The number of recent heartbeat intervals that the failure detector averages, about one minute's
 /// worth.
 const SAMPLING_WINDOW: usize = 500;
 
-/// How long gossip remembers a dead node. This is kept short because gossip datagrams list every
-/// remembered node, with a separate entry for each time that the node was restarted.
+/// How long gossip remembers a dead node. This is kept short because digests list a dead node for
+/// the first half of this time.
 const DEAD_NODE_GRACE: Duration = Duration::from_secs(15 * 60);
 
 /// How long chitchat keeps the tombstone of a key deleted from a node's gossip state. The value has
@@ -136,7 +147,8 @@ impl ChitchatDiscovery {
     /// # Errors
     /// Fails if the UDP socket cannot be bound. The message includes the address.
     pub async fn start(options: GossipOptions) -> Result<ChitchatDiscovery, GossipListenError> {
-        let handle = spawn_gossip_server(&options).await?;
+        let pacer = Arc::new(GossipPacer::new(options.metadata.node_id.0));
+        let handle = spawn_gossip_server(&options, &pacer).await?;
         let local = DiscoveredNode { metadata: options.metadata.clone(), alive: true };
         let (metadata_tx, metadata) = watch::channel(options.metadata.clone());
         let (discovered, discovered_rx) = watch::channel(Arc::new(vec![local]));
@@ -150,7 +162,9 @@ impl ChitchatDiscovery {
             metadata,
             discovered,
             health,
+            pacer,
             failures: 0,
+            parsed: BTreeMap::new(),
             suspicions: SuspectedNodes::default(),
             reported: BTreeSet::new(),
         };
@@ -196,7 +210,10 @@ impl Discovery for ChitchatDiscovery {
 }
 
 /// Binds the socket and starts the chitchat server.
-async fn spawn_gossip_server(options: &GossipOptions) -> Result<ChitchatHandle, GossipListenError> {
+async fn spawn_gossip_server(
+    options: &GossipOptions,
+    pacer: &Arc<GossipPacer>,
+) -> Result<ChitchatHandle, GossipListenError> {
     let (literal, _names) = split_seeds_into_ips_and_host_names(&options.seeds);
     let node_id = options.metadata.node_id.to_string();
     let listen = options.listen;
@@ -219,12 +236,9 @@ async fn spawn_gossip_server(options: &GossipOptions) -> Result<ChitchatHandle, 
         protocol_version: ProtocolVersion::V0,
     };
     let initial_state = vec![(METADATA_KEY.to_owned(), serialize_metadata(&options.metadata))];
-    let spawned = spawn_chitchat(
-        config,
-        initial_state,
-        &EncryptedGossipTransport(Arc::clone(&options.sealer)),
-    )
-    .await;
+    let sealer = Arc::clone(&options.sealer);
+    let transport = GossipTransport { sealer, pacer: Arc::clone(pacer) };
+    let spawned = spawn_chitchat(config, initial_state, &transport).await;
     spawned.map_err(|cause| GossipListenError { listen, cause })
 }
 

@@ -16,7 +16,7 @@ use crate::transport::SendError;
 /// Creates one direction of a stream to the node `to`. Messages pass through the real send queue
 /// and wire format, but not through gRPC or HTTP/2.
 pub fn peer_stream(to: NodeId) -> (InMemorySender, InMemoryReceiver) {
-    let outbox = Arc::new(Outbox::default());
+    let outbox = Arc::new(Outbox::new(1));
     let sender = InMemorySender { to, outbox: Arc::clone(&outbox) };
     let encoder = FrameEncoder::default();
     (sender, InMemoryReceiver { outbox, batch: Vec::new(), encoder, wire: BytesMut::new() })

@@ -49,13 +49,32 @@ pub(crate) const QUEUE_LIMITS: [QueueLimits; TrafficClass::ALL.len()] = [
     QueueLimits { max_messages: 1024, max_bytes: 8 * MIB },
 ];
 
+/// The size that the queues for client requests to all peers share.
+const TOTAL_CLIENT_QUEUE_BYTES: usize = 512 * MIB;
+
+/// The smallest queue for client requests, which still absorbs a burst to one busy peer.
+const MIN_CLIENT_QUEUE_BYTES: usize = 8 * MIB;
+
 /// The messages waiting to be sent to one peer, in one bounded queue per traffic class.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Outbox {
+    limits: [QueueLimits; TrafficClass::ALL.len()],
     state: Mutex<OutboxState>,
 }
 
 impl Outbox {
+    /// Creates an empty outbox on a node that has `peers` peers.
+    ///
+    /// With more peers, each receives a smaller share of the client requests, and more of them can
+    /// stall at once. The queue for client requests therefore shrinks.
+    pub(crate) fn new(peers: usize) -> Outbox {
+        let mut limits = QUEUE_LIMITS;
+        let client = &mut limits[TrafficClass::Client as usize];
+        let share = TOTAL_CLIENT_QUEUE_BYTES / peers.max(1);
+        client.max_bytes = share.clamp(MIN_CLIENT_QUEUE_BYTES, client.max_bytes);
+        Outbox { limits, state: Mutex::default() }
+    }
+
     /// Queues a message for sending. `to` is the ID of the destination node, which is only used in
     /// errors.
     pub(crate) fn push(
@@ -71,7 +90,7 @@ impl Outbox {
             }
             let queue = &mut state.queues[class as usize];
             let is_queued =
-                queue.push(QueuedMessage { message, bytes }, QUEUE_LIMITS[class as usize]);
+                queue.push(QueuedMessage { message, bytes }, self.limits[class as usize]);
             if is_queued { Ok(()) } else { Err(SendError::QueueFull { to, class }) }
         })
     }

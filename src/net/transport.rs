@@ -106,6 +106,10 @@ pub struct PeerStats {
     pub messages_sent: u64,
     /// The number of messages received.
     pub messages_received: u64,
+    /// The size of the frames sent, before compression. Zero for a peer in the same region.
+    pub uncompressed_bytes_sent: u64,
+    /// The size of the same frames as they were sent, whether or not compression shrank them.
+    pub compressed_bytes_sent: u64,
     /// The number of messages waiting to be sent in each traffic class, in the order of
     /// [`TrafficClass::ALL`].
     pub queued: [usize; TrafficClass::ALL.len()],
@@ -125,7 +129,8 @@ pub trait Inbox: Send + Sync {
     fn on_disconnected(&self, peer: NodeId);
 }
 
-/// The metadata that a node gossips about itself. Kept small, because it must fit in a datagram.
+/// The metadata that a node gossips about itself. Kept small, because every change is sent to all
+/// nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeMetadata {
     /// The node's ID.
@@ -142,6 +147,8 @@ pub struct NodeMetadata {
     /// The version number of this metadata, which increases with each start of the node. When
     /// gossip sees two versions for the same node, the higher one wins.
     pub revision: u64,
+    /// The node's region, or empty if none is configured.
+    pub region: String,
     /// The node's failure domain, or empty if none is configured.
     pub zone: String,
     /// The number of virtual nodes (vnodes) that the node has on the ring, already scaled by the

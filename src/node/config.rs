@@ -103,9 +103,15 @@ with_defaults! {
         /// The host names under which a node without TLS may be addressed, in addition to those
         /// that public DNS cannot resolve.
         pub allowed_hosts: Vec<String> = Vec::new(),
+        /// The node's region: a group of zones with low latency between them, such as a data
+        /// center. Empty if none is configured.
+        pub region: String = String::new(),
         /// The node's failure domain, such as a rack or an availability zone. Empty if none is
         /// configured.
         pub zone: String = String::new(),
+        /// The artificial delay of peer messages from other regions. Zero except in tests and in
+        /// `coterie dev --latency`.
+        pub simulated_region_latency: Duration = Duration::ZERO,
         /// The number of virtual nodes that this node claims on the ring when `capacity` is 1. The
         /// actual number is scaled by `capacity`.
         pub vnodes: u32 = 128,

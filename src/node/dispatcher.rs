@@ -1,5 +1,6 @@
 //! Routes peer messages and WAL commit results to the components that handle them.
 
+mod forwarding;
 pub(crate) mod non_members;
 
 use std::sync::atomic::AtomicBool;
@@ -302,6 +303,12 @@ impl ClusterComponents {
             Message::WriteReply(WriteReply { request, outcome }) => {
                 self.coordinator.on_write_reply(from, request, outcome, arrival.now);
             }
+            Message::FanOutWrite(fan_out) => self.on_fan_out_write(from, *fan_out, arrival),
+            Message::ForwardedWrite(forwarded) => self.on_forwarded_write(*forwarded, arrival),
+            Message::FanOutFailure(failure) => {
+                self.coordinator.on_fan_out_failure(from, &failure, arrival.now);
+            }
+            Message::MissedWrites(missed) => self.anti_entropy.on_missed_writes(missed),
             Message::ReadReply(reply) => self.coordinator.on_read_reply(from, reply, arrival.now),
             Message::TreeRequest(request) => self.anti_entropy.serve_tree_request(from, request),
             Message::Scan(scan) => self.scans.serve_scan_request(from, scan),
@@ -458,6 +465,9 @@ impl ClusterComponents {
         let reply = match message {
             Message::Write(write) => {
                 return self.send_write_reply(from, write.request, Err(rejection));
+            }
+            Message::FanOutWrite(fan_out) => {
+                return self.reject_fan_out_write(from, fan_out, rejection);
             }
             Message::CrdtUpdate(update) => {
                 return self.reply_to_crdt_update(from, update.request, Err(rejection));

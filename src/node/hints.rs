@@ -6,12 +6,13 @@
 //! background task. A request that stores a hint only appends it to an in-memory buffer. The
 //! background task writes and syncs the buffered hints in batches.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::exchange::schedule::ReplicaPair;
 use coterie_core::hints::delivery::FetchedHint;
+use coterie_core::hints::missed_writes::{MissedWrite, MissedWrites};
 use coterie_core::hints::{
     DeliveryConfig, DeliveryEffect, HintDelivery, HintPolicy, HintRejection,
 };
@@ -44,24 +45,30 @@ const MAX_UNWRITTEN_BYTES: usize = 16 << 20;
 /// hint.
 const HINT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The maximum number of (partition, peer) pairs in the queue for an early anti-entropy comparison.
-/// A pair is queued when a hint for the peer is rejected or expires. Pairs that do not fit are
-/// compared on the regular schedule.
-const MAX_LOST_PAIRS: usize = 16 << 10;
-
 /// The state of hint delivery to one target node, with the rows that have been read from the hint
 /// log for it.
 struct HintTargetState {
     delivery: HintDelivery,
-    rows: BTreeMap<u64, Row>,
+    /// The fetched hints that have not been delivered, by ID. They include expired hints.
+    fetched: BTreeMap<u64, Hint>,
+    /// A lower bound on the creation times of the hints that have not been fetched, in Unix
+    /// milliseconds. `None` if none is known.
+    unfetched_since_ms: Option<u64>,
+    /// The ID of the last hint that was stored since the node started.
+    last_appended: u64,
 }
 
 impl HintTargetState {
     /// Marks the hint `id` as done and frees its row, because it was delivered or is no longer
     /// needed.
     fn finish_hint(&mut self, id: u64, now: Moment) {
-        self.rows.remove(&id);
+        self.fetched.remove(&id);
         self.delivery.on_ack(id, now);
+    }
+
+    /// Returns when the oldest undelivered hint was created, in Unix milliseconds.
+    fn undelivered_since_ms(&self) -> Option<u64> {
+        self.fetched.values().next().map(|hint| hint.created_wall_ms).or(self.unfetched_since_ms)
     }
 }
 
@@ -77,11 +84,9 @@ enum HintDiskOperation {
 /// Stores hints and delivers them to their targets.
 pub(crate) struct HintedHandoff {
     log: Arc<HintLog>,
-    /// The partition and target node of each hint that was rejected or expired. Anti-entropy
-    /// compares these replicas early, because the target has missed a write.
-    pub(crate) lost_hint_pairs: Mutex<BTreeSet<ReplicaPair>>,
-    /// Notified when a replica pair is added to `lost_hint_pairs`.
-    pub(crate) hint_lost: Notify,
+    /// The writes that no hint will deliver, for example because the hint was rejected or has
+    /// expired. Anti-entropy compares the affected replicas early.
+    pub(crate) missed_writes: Mutex<MissedWrites>,
     transport: Arc<dyn Transport>,
     members: Arc<MembershipTracker>,
     /// The local replica, wrapped so that each write is checked for partition ownership. It also
@@ -109,8 +114,7 @@ impl HintedHandoff {
         let handoff = HintedHandoff {
             id_offset: first_op_id(gate.env.random()),
             log: Arc::clone(&gate.replica.hint_log),
-            lost_hint_pairs: Mutex::default(),
-            hint_lost: Notify::new(),
+            missed_writes: Mutex::default(),
             transport: Arc::clone(transport),
             members: Arc::clone(members),
             gate: Arc::clone(gate),
@@ -134,15 +138,49 @@ impl HintedHandoff {
         self.gate.replica.live.hint_replay_bytes_per_second.get()
     }
 
-    /// Records that a hint for `target` was rejected or expired, so that anti-entropy compares the
-    /// row's partition with `target` early. Otherwise `target` might not receive the row for a long
-    /// time.
-    fn record_lost_hint(&self, target: NodeId, row: &Row) {
+    /// Records that `target` has just missed `row` and gets no hint, so that anti-entropy compares
+    /// the row's partition with `target` early. Otherwise `target` might not receive the row for a
+    /// long time.
+    pub(crate) fn record_missed_row(&self, target: NodeId, row: &Row) {
+        self.record_row_missed_since(target, row, self.gate.replica.clock.corrected_wall_ms());
+    }
+
+    fn record_row_missed_since(&self, target: NodeId, row: &Row, since_ms: u64) {
         let partition = self.gate.topology.load().ring.partition_of(&row.key);
-        let mut lost = self.lost_hint_pairs.lock();
         let pair = ReplicaPair { keyspace: row.keyspace, partition, peer: target };
-        if lost.len() < MAX_LOST_PAIRS && lost.insert(pair) {
-            self.hint_lost.notify_one();
+        self.missed_writes.lock().record(MissedWrite { pair, since_ms });
+    }
+
+    /// Returns the nodes that still lack writes for which this node has a hint or awaits
+    /// anti-entropy, each with the time of such a write in Unix milliseconds. A node may be listed
+    /// several times, and one of its entries is its oldest write.
+    pub(crate) fn undelivered_writes(&self) -> Vec<(NodeId, u64)> {
+        let targets_by_id = self.targets_by_id.lock();
+        let hinted = self.log.stats_by_target().into_iter().filter_map(|backlog| {
+            Some((backlog.target, targets_by_id.get(&backlog.target)?.undelivered_since_ms()?))
+        });
+        let missed_writes = self.missed_writes.lock();
+        hinted.chain(missed_writes.iter().map(|write| (write.pair.peer, write.since_ms))).collect()
+    }
+
+    fn is_in_remote_region(&self, node: NodeId) -> bool {
+        let topology = self.gate.topology.load();
+        topology.region_of(node) != topology.region_of(self.gate.local_id)
+    }
+
+    /// Finds the age of the hints for other regions that were stored before the node started. They
+    /// count toward the replication lag, but are not fetched while their targets are unreachable.
+    async fn read_age_of_recovered_hints(&self) {
+        let targets = self.log.stats_by_target().into_iter().map(|backlog| backlog.target);
+        for target in targets.filter(|target| self.is_in_remote_region(*target)) {
+            let log = Arc::clone(&self.log);
+            // Delivery reads the same hint again, and reports any error.
+            let first = run_blocking(&*self.gate.env, move || log.read(target, 0, 1)).await;
+            if let Some(hint) = first.unwrap_or_default().first() {
+                self.with_target_state(target, |state, _| {
+                    state.unfetched_since_ms = Some(hint.created_wall_ms);
+                });
+            }
         }
     }
 
@@ -151,7 +189,7 @@ impl HintedHandoff {
         if let Err(reason) = self.check_can_store_hint(target, &row) {
             tracing::debug!(%target, %reason, "hint rejected");
             self.gate.replica.metrics.hints_rejected.inc();
-            self.record_lost_hint(target, &row);
+            self.record_missed_row(target, &row);
             return false;
         }
         self.append_hint(target, row);
@@ -230,6 +268,7 @@ impl HintedHandoff {
         completions: Arc<dyn CommitListener>,
         mut stop: StopSignal,
     ) {
+        self.read_age_of_recovered_hints().await;
         let mut flushed_at = self.gate.env.now();
         while !stop.is_stop_requested() {
             // Flush periodically, or immediately if a sloppy quorum write is waiting.
@@ -308,26 +347,43 @@ impl HintedHandoff {
     }
 
     fn append_hint(&self, target: NodeId, row: Row) {
-        self.log.append(target, row, self.gate.replica.clock.corrected_wall_ms());
+        let wall_ms = self.gate.replica.clock.corrected_wall_ms();
+        let id = self.log.append(target, row, wall_ms);
         self.gate.replica.metrics.hints_stored.inc();
-        self.with_delivery_state(target, HintDelivery::on_hint_queued);
+        self.with_target_state(target, |state, now| {
+            state.last_appended = state.last_appended.max(id);
+            state.unfetched_since_ms.get_or_insert(wall_ms);
+            state.delivery.on_hint_queued(now);
+        });
         self.wakeup.notify_one();
     }
 
     /// Calls `event` with the delivery state machine of `target` and the current time. Creates the
     /// state machine if `target` has none yet.
     fn with_delivery_state(&self, target: NodeId, event: impl FnOnce(&mut HintDelivery, Moment)) {
+        self.with_target_state(target, |state, now| event(&mut state.delivery, now));
+    }
+
+    fn with_target_state(&self, target: NodeId, event: impl FnOnce(&mut HintTargetState, Moment)) {
         let now = self.gate.env.now();
         let mut targets_by_id = self.targets_by_id.lock();
         let state = targets_by_id.entry(target).or_insert_with(|| {
-            let config = DeliveryConfig::with_rate(self.replay_bytes_per_second());
+            let config = match self.is_in_remote_region(target) {
+                true => DeliveryConfig::for_remote_region(self.replay_bytes_per_second()),
+                false => DeliveryConfig::with_rate(self.replay_bytes_per_second()),
+            };
             let mut delivery = HintDelivery::new(config, self.gate.env.random(), now);
             if self.transport.is_connected(target) {
                 delivery.on_target_up(now);
             }
-            HintTargetState { delivery, rows: BTreeMap::new() }
+            HintTargetState {
+                delivery,
+                fetched: BTreeMap::new(),
+                unfetched_since_ms: None,
+                last_appended: 0,
+            }
         });
-        event(&mut state.delivery, now);
+        event(state, now);
     }
 
     fn next_deadline(&self, flushed_at: Moment) -> Option<Moment> {
@@ -361,7 +417,7 @@ impl HintedHandoff {
             true
         });
         for (target, state) in targets_by_id.iter_mut() {
-            if state.delivery.is_target_up() && !state.rows.is_empty() {
+            if state.delivery.is_target_up() && !state.fetched.is_empty() {
                 state
                     .delivery
                     .set_throttle_factor(self.gate.replica.admission.pacing.throttle_factor());
@@ -377,7 +433,12 @@ impl HintedHandoff {
                         work.push((*target, HintDiskOperation::Fetch { after, max_bytes }));
                     }
                     DeliveryEffect::Acknowledge { up_to } => {
-                        state.rows = state.rows.split_off(&(up_to + 1));
+                        // Delivered hints have already been removed, so the rest have expired.
+                        let later = state.fetched.split_off(&(up_to + 1));
+                        for hint in std::mem::replace(&mut state.fetched, later).into_values() {
+                            self.gate.replica.metrics.hints_expired.inc();
+                            self.record_row_missed_since(*target, &hint.row, hint.created_wall_ms);
+                        }
                         work.push((*target, HintDiskOperation::Acknowledge { up_to }));
                     }
                 }
@@ -395,7 +456,7 @@ impl HintedHandoff {
         id: u64,
         now: Moment,
     ) -> Option<HintDiskOperation> {
-        let row = state.rows.get(&id)?;
+        let row = &state.fetched.get(&id)?.row;
         let topology = self.gate.topology.load();
         if topology.is_keyspace_dropped(row.keyspace) {
             state.finish_hint(id, now);
@@ -445,7 +506,9 @@ impl HintedHandoff {
             HintDiskOperation::Fetch { after, max_bytes } => {
                 let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
                 let fetched = run_blocking(env, move || log.read(target, after, max_bytes)).await;
-                fetched.map(|hints| self.on_hints_read_from_log(target, hints)).inspect_err(|_| {
+                let fetched =
+                    fetched.map(|hints| self.on_hints_read_from_log(target, after, hints));
+                fetched.inspect_err(|_| {
                     self.with_delivery_state(target, HintDelivery::on_fetch_failed);
                 })
             }
@@ -519,22 +582,22 @@ impl HintedHandoff {
     }
 
     /// Keeps hints that were read from the hint log in memory, and reports them to the delivery
-    /// state machine of `target`.
-    fn on_hints_read_from_log(&self, target: NodeId, hints: Vec<Hint>) {
+    /// state machine of `target`. They are the hints that follow the ID `after`.
+    fn on_hints_read_from_log(&self, target: NodeId, after: u64, hints: Vec<Hint>) {
         let now = self.gate.env.now();
         let wall_ms = self.gate.replica.clock.corrected_wall_ms();
         let mut targets_by_id = self.targets_by_id.lock();
         let Some(state) = targets_by_id.get_mut(&target) else { return };
         let mut fetched = Vec::with_capacity(hints.len());
-        for Hint { sequence, row, created_wall_ms } in hints {
-            let time_left = self.hint_policy().time_until_expiry(created_wall_ms, wall_ms);
-            if time_left.is_none() {
-                self.gate.replica.metrics.hints_expired.inc();
-                self.record_lost_hint(target, &row);
-            }
-            let bytes = row.cost_bytes() as u64;
-            fetched.push(FetchedHint { id: sequence, bytes, time_left });
-            state.rows.insert(sequence, row);
+        // An empty result shows that all hints were fetched, unless one was stored during the read.
+        if !hints.is_empty() || state.last_appended <= after {
+            state.unfetched_since_ms = hints.last().map(|hint| hint.created_wall_ms);
+        }
+        for hint in hints {
+            let time_left = self.hint_policy().time_until_expiry(hint.created_wall_ms, wall_ms);
+            let bytes = hint.row.cost_bytes() as u64;
+            fetched.push(FetchedHint { id: hint.sequence, bytes, time_left });
+            state.fetched.insert(hint.sequence, hint);
         }
         state.delivery.on_hints_fetched(&fetched, fetched.is_empty(), now);
     }

@@ -10,6 +10,7 @@ mod enrollment;
 mod gossip_keys;
 pub mod key_sealing;
 pub mod migration;
+mod open_files;
 mod removal_check;
 
 use std::collections::BTreeSet;
@@ -42,11 +43,12 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::backup::encryption::BackupKeys;
-use crate::config::{Config, Limits, Trigger};
+use crate::config::{Config, Trigger};
 use crate::context::env::{Env, SystemEnv};
 use crate::context::identity::StartMode;
 use crate::context::start_error::StartError;
 use crate::launch::assembly::{ClusterAttachment, attach_to_cluster};
+use crate::launch::open_files::OpenFileBudget;
 use crate::launch::removal_check::{RecentCallers, RemovalCheck};
 use crate::replica::local::NodeResources;
 use crate::service::Node;
@@ -67,11 +69,6 @@ const MAX_LOGGED_REASONS: usize = 64;
 /// the callers to detect whether it should belong to their cluster instead.
 const MAX_RECENT_CALLERS: usize = 8;
 
-/// Number of file descriptors that are reserved and cannot be used for client connections. The
-/// reserve covers about 30 descriptors for storage and listening sockets, one or two per peer, and
-/// some for operators' connections. At most half of the process's open file limit is reserved.
-const RESERVED_FILES: usize = 256;
-
 /// Starts a node: opens and recovers its data directory, and listens for peers.
 ///
 /// The node joins or bootstraps its cluster in the background.
@@ -81,7 +78,8 @@ const RESERVED_FILES: usize = 256;
 /// # Errors
 /// Returns [`StartError`] if the data directory, the WAL or a socket cannot be used.
 pub async fn launch_node(mut config: Config) -> Result<Arc<Node>, StartError> {
-    apply_open_file_limit(&mut config.limits);
+    let file_budget = OpenFileBudget::raise_limit(config.limits.max_connections);
+    config.limits.max_connections = file_budget.client_connection_limit(0);
     let peer_listener = TcpListener::bind(config.peer_listen).await.map_err(|error| {
         let context = format!("cannot listen on {} (--peer-listen)", config.peer_listen);
         StartError::new(&context, &error)
@@ -120,31 +118,13 @@ pub async fn launch_node(mut config: Config) -> Result<Arc<Node>, StartError> {
         node.tasks.spawn(Arc::clone(&node.local).run_key_rotation(key_file, stop));
     }
     node.tasks.spawn_until_stop(Arc::clone(&node.tls).watch_files());
-    node.tasks.spawn_until_stop(enter_cluster(Arc::clone(&node), server, recent_callers));
+    node.tasks.spawn_until_stop(enter_cluster(
+        Arc::clone(&node),
+        server,
+        recent_callers,
+        file_budget,
+    ));
     Ok(node)
-}
-
-/// Raises the open file limit as far as possible, and caps client connections to what is left after
-/// the reserve for storage, peers and operators.
-fn apply_open_file_limit(limits: &mut Limits) {
-    match rlimit::increase_nofile_limit(u64::MAX) {
-        Ok(files) => {
-            let files = usize::try_from(files).unwrap_or(usize::MAX);
-            let available = files - RESERVED_FILES.min(files / 2);
-            if available < limits.max_connections {
-                tracing::info!(
-                    files,
-                    max_connections = available,
-                    "lowering the connection limit to fit the open file limit"
-                );
-                limits.max_connections = available;
-            }
-        }
-        Err(error) => {
-            tracing::warn!(%error, "cannot raise the open file limit; the node may run out of file descriptors with \
-             many clients, so check `ulimit -n`")
-        }
-    }
 }
 
 /// Runs a startup step that blocks on disk I/O on the blocking thread pool.
@@ -204,6 +184,7 @@ async fn enter_cluster(
     node: Arc<Node>,
     server: Arc<PeerServer>,
     recent_callers: Arc<RecentCallers>,
+    file_budget: OpenFileBudget,
 ) {
     let (cluster, members, start_mode) = find_cluster(&node).await;
     let sealer = gossip_keys::new_gossip_sealer(&node, cluster.cluster_id);
@@ -228,6 +209,11 @@ async fn enter_cluster(
         tracing::error!(%error, "failed to join the cluster");
         node.cluster().set_not_joined_reason(error.to_string());
         return;
+    }
+    if let Some(attached) = node.dispatcher.attached.get() {
+        let topology = Arc::clone(&attached.topology);
+        let clients = Arc::clone(&node.clients);
+        node.tasks.spawn_until_stop(file_budget.follow_member_count(topology, clients));
     }
     node.reports().start_overview_reporting();
     if let Some(warning) = node.reports().replication_mismatch_warning() {
@@ -369,6 +355,7 @@ async fn start_networking(
         node_id: identity.node_id(),
         incarnation: identity.incarnation(),
         name: node.config.name.clone(),
+        region: node.config.region.clone(),
         partitions: cluster.partitions,
         settings: node.config.cluster_wide_settings(),
         versions: AdvertisedVersions {
@@ -377,6 +364,7 @@ async fn start_networking(
         },
     };
     let transport = PeerTransport::new(local, &node.tls, node.inbox());
+    transport.simulate_region_latency(node.config.simulated_region_latency);
     if let Some(tracer) = &node.local.tracer {
         transport.interceptor.get_or_init(|| Arc::clone(tracer) as _);
     }

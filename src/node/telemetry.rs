@@ -170,6 +170,11 @@ metrics! {
     writes_superseded: Counter,
         "Writes retried with a new timestamp because a replica had a newer version, from a \
          concurrent write or a fast clock";
+    writes_forwarded: Counter, "Writes from other regions forwarded to a replica in this region";
+    forwarded_writes_resent: Counter,
+        "Writes sent directly to a replica in another region, because its forwarder failed or was late";
+    replication_lag_seconds: Family<Label<String>, FloatGauge>,
+        "Age of the oldest write that this node must still deliver to a replica, by remote region";
     clock_error_seconds: FloatGauge,
         "Offset of this node's wall clock from its peers; 0 if within max-clock-offset";
     hints_stored: Counter, "Hints stored for unreachable primaries";
@@ -181,15 +186,24 @@ metrics! {
     refill_rows: Counter, "Rows received while refilling after data loss or a join";
     refill_bytes: Counter, "Bytes received while refilling";
     corrupt_rows_skipped: Counter, "Rows skipped during a copy because the source was corrupt";
-    peer_slow: ByPeer<IntGauge>, "1 if the peer responds much more slowly than other peers";
+    peer_slow: ByPeer<IntGauge>, "1 if the peer responds much more slowly than other peers, apart from its distance";
+    peer_baseline_round_trip_seconds: ByPeer<FloatGauge>, "Shortest recent network round trip to the peer's zone, or 0 for this node's zone";
     peer_read_latency_seconds: ByPeer<FloatGauge>, "Recent mean read latency of the peer";
     peer_write_latency_seconds: ByPeer<FloatGauge>, "Recent mean write latency of the peer";
     peer_connected: ByPeer<IntGauge>, "1 if the peer is connected";
     peer_messages_sent: ByPeer<Counter>, "Messages sent, by peer";
     peer_messages_received: ByPeer<Counter>, "Messages received, by peer";
     peer_frames_sent: ByPeer<Counter>, "Frames sent, by peer";
+    peer_uncompressed_bytes_sent: ByPeer<Counter>,
+        "Bytes sent to a peer in another region, before compression";
+    peer_compressed_bytes_sent: ByPeer<Counter>,
+        "Bytes sent to a peer in another region, after compression";
     peer_queued_messages: ByPeer<IntGauge>, "Messages queued for sending, by peer";
     rows_reaped: Counter, "Tombstones and expired values permanently removed";
+    reap_paused_partitions: IntGauge,
+        "Local partitions whose tombstones cannot be reaped because an owner is unreachable";
+    reap_floor_timestamp_seconds: IntGauge,
+        "Unix time up to which tombstones may be reaped in all local partitions; 0 if there is none";
     late_hints_dropped: Counter, "Hints dropped because they predate reaped tombstones";
     outdated_writes_rejected: Counter, "Writes rejected because they predate reaped tombstones";
     anti_entropy_exchanges: Counter, "Anti-entropy comparisons of a partition with a peer";

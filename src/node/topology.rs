@@ -1,7 +1,8 @@
 //! An immutable snapshot of data placement and node liveness, which is replaced atomically.
 //!
 //! Every quorum keyspace has its own [`Placement`], which holds its rings. Each ring is built from
-//! a *layout*, a list of members ([`coterie_core::system::partition_map`]). A membership change
+//! a *layout*, which assigns partitions to members
+//! ([`coterie_core::system::partition_map`]). A membership change
 //! creates a new layout and partitions move to it gradually, so several layouts can be in use at
 //! once, each with its own ring. Keyspaces with the same replication factor share these rings. A
 //! key maps to the same partition on every ring. While a keyspace's replication factor (N) is being
@@ -19,18 +20,21 @@ pub(crate) mod members;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use coterie_core::distance::Distances;
 use coterie_core::kv::{QuorumSize, RequestError};
 use coterie_core::message::ReplicaRejection;
 use coterie_core::plant;
-use coterie_core::quorum::level::default_quorum_size;
+use coterie_core::quorum::level::{Level, default_quorum_size};
 use coterie_core::reaping::ReapFloor;
-use coterie_core::ring::{Ring, RingError};
+use coterie_core::ring::{ReplicationFactor, Ring, RingError};
 use coterie_core::system::SystemState;
 use coterie_core::system::keyspace::{Keyspace, Mode};
+use coterie_core::system::owner_quorums::OwnerThreshold;
 use coterie_core::system::partition_map::{LayoutRings, PartitionLocation, partition_ids};
 use coterie_core::system::replication::LayoutId;
 use coterie_core::system::replication::Replication;
 use coterie_core::types::{Epoch, KeyspaceId, KeyspacePartition, Moment, NodeId, PartitionId};
+use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
 
 use crate::context::env::Env;
@@ -43,10 +47,14 @@ pub(crate) struct Placement {
     /// The configured N, R and W. While N is being changed, they apply only to partitions that have
     /// finished moving.
     pub(crate) replication: Replication,
-    /// The N, R and W from before a change of N. They apply to the partitions that have not moved
-    /// yet. `None` if no such change is in progress.
-    previous: Option<Replication>,
-    /// The ring of each layout (list of members) that is in use.
+    /// The default level of reads, which takes precedence over R.
+    read_level: Option<Level>,
+    /// The default level of writes, which takes precedence over W.
+    write_level: Option<Level>,
+    /// The replication factor and the N, R and W from before a change of the factor. They apply to
+    /// the partitions that have not moved yet. `None` if no such change is in progress.
+    previous: Option<(ReplicationFactor, Replication)>,
+    /// The ring of each layout that is in use.
     rings: LayoutRings,
     /// For each partition, which ring it is on and which ring it is moving to, indexed by partition
     /// number. Precomputed because every request needs it.
@@ -127,24 +135,52 @@ impl Placement {
         }
     }
 
+    /// Returns the keyspace's default level for reads or writes, or `None` if its default is the
+    /// numeric R or W.
+    pub(crate) fn default_level(&self, access: AccessKind) -> Option<Level> {
+        match access {
+            AccessKind::Read => self.read_level,
+            AccessKind::Write => self.write_level,
+        }
+    }
+
     /// Returns the N, R and W that apply on `ring`.
     fn replication_for_ring(&self, ring: &Ring) -> Replication {
-        let previous =
-            self.previous.filter(|replication| replication.factor == ring.replication_factor());
-        previous.unwrap_or(self.replication)
+        match &self.previous {
+            Some((factor, previous)) if factor == ring.factor() => *previous,
+            _ => self.replication,
+        }
     }
 
-    /// Returns the default write quorum (W) for partitions on `ring`.
+    /// Returns the write quorums on `ring` that a node must intersect when it copies `partition`.
+    /// `region` is the region in which the node will serve reads, or `None` if the cluster has no
+    /// regions.
     ///
-    /// While the replication factor is being changed, rings with the old factor keep the old W.
-    pub(crate) fn default_write_quorum(&self, ring: &Ring) -> usize {
-        let Replication { factor, write_quorum, .. } = self.replication_for_ring(ring);
-        default_quorum_size(write_quorum, factor, ring.replicas_per_partition()) as usize
+    /// The first is the default write quorum. While the replication factor is being changed, rings
+    /// with the old factor keep the old W. The node's own region adds its local quorum, so that
+    /// `LOCAL_QUORUM` reads keep seeing the region's writes. The other regions add theirs only if
+    /// these are default write quorums. Otherwise a single failed node in a region with one replica
+    /// would stop the transfers of the whole cluster.
+    pub(crate) fn write_quorums_to_copy(
+        &self,
+        ring: &Ring,
+        partition: PartitionId,
+        region: Option<&str>,
+    ) -> Vec<OwnerThreshold> {
+        let count = self.replication_for_ring(ring).write_quorum;
+        let mut quorums =
+            vec![OwnerThreshold::of_all_owners(ring, partition, self.write_level, count)];
+        if let Some(region) = region {
+            let is_default = self.write_level == Some(Level::LocalQuorum);
+            let local = OwnerThreshold::per_region(ring, partition).into_iter();
+            let needed = local.filter(|(name, _)| is_default || *name == region);
+            quorums.extend(needed.map(|(_, quorum)| quorum));
+        }
+        quorums
     }
 
-    /// Returns the ID of the layout whose ring serves reads of `partition`. A layout is a list of
-    /// members from which a ring is built.
-    pub(crate) fn layout_for_reads(&self, partition: PartitionId) -> LayoutId {
+    /// Returns the ID of the layout whose ring serves reads of `partition`.
+    fn layout_for_reads(&self, partition: PartitionId) -> LayoutId {
         self.partition_location(partition).layout_for_reads()
     }
 
@@ -229,6 +265,7 @@ impl Placement {
 
 /// A snapshot of the cluster's members and data placement. A request uses one snapshot, so that its
 /// view of the ring does not change while it is routed.
+#[derive(Clone)]
 pub struct Topology {
     /// The ring that the default keyspace uses once all partition moves are complete. Callers also
     /// use it to look up the members or a key's partition, which are the same for every keyspace.
@@ -255,6 +292,11 @@ pub struct Topology {
 }
 
 impl Topology {
+    /// Returns the region of a member. It is empty if the member has none or the node is unknown.
+    pub fn region_of(&self, node: NodeId) -> &str {
+        self.state.region_of(node)
+    }
+
     /// Returns the nodes that should not lead Raft groups or apply CRDT updates if another node
     /// can: those that are drained or whose disk has stalled.
     pub(crate) fn nodes_to_avoid(&self) -> BTreeSet<NodeId> {
@@ -283,7 +325,8 @@ impl Topology {
         let mut placements = BTreeMap::new();
         for keyspace in state.keyspaces().filter(|keyspace| keyspace.mode == Mode::Quorum) {
             let spread = keyspace.replication_by_layout();
-            let rings = Arc::clone(&all_rings.by_factor[&spread.factors()]);
+            let factors = keyspace.factor_by_layout();
+            let rings = Arc::clone(&all_rings.by_factor[&factors]);
             let ring = match rings.get(&state.partition_map().target_layout_id()) {
                 Some(target) => Arc::clone(target),
                 // The system state contains no ring yet. Use an empty ring, in which no node owns
@@ -294,8 +337,17 @@ impl Topology {
             };
             let replication = spread.current;
             let locations = locations.clone();
-            let previous = spread.previous.map(|(_, previous)| previous);
-            let placement = Placement { ring, replication, previous, rings, locations };
+            let previous = factors.previous.zip(spread.previous);
+            let previous = previous.map(|((_, factor), (_, replication))| (factor, replication));
+            let placement = Placement {
+                ring,
+                replication,
+                read_level: keyspace.regions.read_level,
+                write_level: keyspace.regions.write_level,
+                previous,
+                rings,
+                locations,
+            };
             placements.insert(keyspace.id, placement);
         }
         let default = placements.get(&KeyspaceId::DEFAULT);
@@ -315,6 +367,17 @@ impl Topology {
             placements,
             floors,
         })
+    }
+
+    /// Returns a topology with the same system state and other live members, without deriving the
+    /// placements again.
+    pub(crate) fn with_members(
+        &self,
+        members: BTreeSet<NodeId>,
+        up: BTreeSet<NodeId>,
+        is_registered: bool,
+    ) -> Topology {
+        Topology { members, up, is_registered, ..self.clone() }
     }
 
     /// Checks whether this replica may serve a request. `epoch` is the version of the ring that the
@@ -421,8 +484,11 @@ impl Topology {
     /// Returns whether `state` has the same keyspaces as this topology, with the same modes and
     /// replication settings.
     pub(crate) fn has_same_keyspaces(&self, state: &SystemState) -> bool {
-        let placement_key =
-            |keyspace: &Keyspace| (keyspace.id, keyspace.mode, keyspace.replication_by_layout());
+        let placement_key = |keyspace: &Keyspace| {
+            let factors = keyspace.factor_by_layout();
+            let replication = keyspace.replication_by_layout();
+            (keyspace.id, keyspace.mode, factors, replication, keyspace.regions.clone())
+        };
         self.state.keyspaces().map(placement_key).eq(state.keyspaces().map(placement_key))
     }
 
@@ -449,11 +515,26 @@ impl Topology {
 pub struct TopologyCell {
     current: watch::Sender<Arc<Topology>>,
     changed: Notify,
+    /// Kept outside the topology, because round-trip times change far more often.
+    distances: RwLock<Arc<Distances>>,
 }
 
 impl TopologyCell {
     pub(crate) fn new(first: Topology) -> Self {
-        TopologyCell { current: watch::Sender::new(Arc::new(first)), changed: Notify::new() }
+        TopologyCell {
+            current: watch::Sender::new(Arc::new(first)),
+            changed: Notify::new(),
+            distances: RwLock::default(),
+        }
+    }
+
+    /// Returns the latest network distances from this node to the other members.
+    pub(crate) fn distances(&self) -> Arc<Distances> {
+        Arc::clone(&self.distances.read())
+    }
+
+    pub(crate) fn set_distances(&self, distances: Arc<Distances>) {
+        *self.distances.write() = distances;
     }
 
     /// Returns a snapshot of the current topology.

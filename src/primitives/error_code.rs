@@ -18,6 +18,8 @@ pub const SESSION_REUSED: &str = "session_reused";
 pub const SESSION_UNKNOWN: &str = "session_unknown";
 /// The write's sequence number is outside the [session window](crate::SESSION_WINDOW).
 pub const SESSION_WINDOW_EXCEEDED: &str = "session_window_exceeded";
+/// A key, value, request or response exceeds a size limit.
+pub const TOO_LARGE: &str = "too_large";
 /// The request was cancelled because of a concurrent transaction across shards.
 pub const TRANSACTION_CONFLICT: &str = "transaction_conflict";
 /// The keyspace does not exist in the node's view of the cluster.

@@ -49,11 +49,6 @@ impl PartitionCount {
         1 << self.bits
     }
 
-    /// Returns the first token of a partition.
-    pub fn first_token_of(self, partition: u16) -> u64 {
-        u64::from(partition).checked_shl(u64::BITS - self.bits).unwrap_or(0)
-    }
-
     /// Returns the partition that contains a token. The token's high bits determine the partition.
     pub fn partition_for_token(self, token: u64) -> u16 {
         token.checked_shr(u64::BITS - self.bits).unwrap_or(0) as u16

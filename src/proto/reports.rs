@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::v1::{Activity, NodeReport, Overview, Quorums, ZoneLoss};
+use crate::v1::{Activity, NodeReport, Overview, Quorums, RegionLoss, ZoneLoss};
 
 impl NodeReport {
     /// Returns whether the node serves requests.
@@ -32,6 +32,13 @@ impl Overview {
 
 impl ZoneLoss {
     /// Returns whether losing the zone would make any keys unavailable.
+    pub fn causes_outage(&self) -> bool {
+        self.unavailable_partitions > 0 || self.unavailable_shards > 0
+    }
+}
+
+impl RegionLoss {
+    /// Returns whether losing the region would make any keys unavailable.
     pub fn causes_outage(&self) -> bool {
         self.unavailable_partitions > 0 || self.unavailable_shards > 0
     }

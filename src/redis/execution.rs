@@ -428,6 +428,7 @@ impl<'n> CommandExecutor<'n> {
                 // halves in order.
                 RequestError::Invalid { .. }
                 | RequestError::TooLarge { .. }
+                | RequestError::TransactionTooLarge { .. }
                 | RequestError::Denied(_)
                     if !is_transaction && half > 0 =>
                 {

@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use coterie_core::kv::RequestError;
 use coterie_core::listing::MAX_LIST_ROWS;
-use coterie_core::types::MergeStrategy;
 use coterie_node::service::listing::{KeyBounds, KeyPage, ListRequest, ListedRow};
 use parking_lot::Mutex;
 
@@ -108,9 +107,8 @@ pub(crate) async fn run_scan_command(
     let bounds = KeyBounds::with_prefix(prefix);
     let request = ListRequest { bounds, limit, cursor, keys_only: true, ..ListRequest::default() };
     let KeyPage { mut rows, cursor, .. } = list_key_page(executor, request).await?;
-    let is_set_keyspace = executor.keyspace.merge_strategy() == MergeStrategy::Set;
     rows.retain(|ListedRow { key, is_set, .. }| {
-        let found = if *is_set || is_set_keyspace { "SET" } else { "STRING" };
+        let found = if *is_set { "SET" } else { "STRING" };
         let rest = key.0.get(start..).unwrap_or_default();
         kind.as_ref().is_none_or(|kind| kind == found) && glob_match(&pattern, rest)
     });

@@ -2,10 +2,12 @@
 //!
 //! Every node serves every key. Cluster-aware clients expect a map of 16,384 hash slots to nodes,
 //! so the slots are divided evenly among the serving nodes. The map only spreads the load, and
-//! clients are never redirected.
+//! clients are never redirected. It lists only the nodes in this node's region, because the node
+//! that receives a command determines which region is local.
 
 use std::net::SocketAddr;
 
+use coterie_core::system::replication::Replication;
 use coterie_core::types::NodeId;
 use coterie_node::service::Node;
 
@@ -44,7 +46,7 @@ pub(crate) fn info_reply(node: &Node) -> RespValue {
          # Cluster\r\ncluster_enabled:1\r\n",
         env!("CARGO_PKG_VERSION"),
         node.config.listen.port(),
-        node.clients.max,
+        node.clients.limit(),
         u8::from(!node.cluster().readiness().ready),
     ))
 }
@@ -76,8 +78,18 @@ pub(crate) fn config_reply(arguments: &[Argument], _now_ms: u64) -> PlanOrReply 
 pub(crate) fn wait_command_reply(node: &Node, keyspace: &str) -> RespValue {
     let state = node.cluster().system_state();
     let keyspace = state.as_ref().and_then(|state| state.keyspace_named(keyspace));
-    let others = keyspace.map_or(0, |keyspace| keyspace.replication.write_quorum.saturating_sub(1));
-    RespValue::Integer(others.into())
+    let has_regions = state.as_ref().is_some_and(|state| !state.regions().is_empty());
+    let stored = keyspace.map_or(0, |keyspace| {
+        let Replication { factor, write_quorum, .. } = keyspace.replication;
+        match keyspace.regions.write_level {
+            None => write_quorum,
+            Some(level) if has_regions => {
+                keyspace.regions.min_responses(level, factor, &node.config.region)
+            }
+            Some(level) => level.required_responses(factor),
+        }
+    });
+    RespValue::Integer(stored.saturating_sub(1).into())
 }
 
 /// The Redis hash slots assigned to one node. The fields are the node's ID, its client address, and
@@ -96,7 +108,7 @@ fn assign_slots(nodes: Vec<(NodeId, SocketAddr)>) -> Vec<SlotRange> {
         .collect()
 }
 
-/// Returns the nodes that are up and not drained.
+/// Returns the nodes in this node's region that are up and not drained.
 fn serving_nodes(node: &Node) -> Vec<(NodeId, SocketAddr)> {
     let (Some(state), Ok(attached)) =
         (node.cluster().system_state(), node.cluster().require_cluster_components())
@@ -109,6 +121,7 @@ fn serving_nodes(node: &Node) -> Vec<(NodeId, SocketAddr)> {
         reports.get(id).is_some_and(|report| report.up) && !topology.drained.contains(id)
     };
     let members = state.members().iter().filter(|(id, _)| serves(id));
+    let members = members.filter(|(_, entry)| entry.member.region == node.config.region);
     members.map(|(id, entry)| (*id, entry.member.client_address)).collect()
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use coterie_core::access::{Caller, RequiredAccess};
 use coterie_core::kv::RequestError;
 use coterie_core::types::Key;
+use coterie_net::bodies::DroppedResponse;
 use coterie_net::budget::ByteReservation;
 use coterie_net::connections::ConnectionState;
 use coterie_node::frontend::admission::{
@@ -144,8 +145,12 @@ impl RedisSession {
             return reply.write(self.is_resp3, out);
         }
         reservation.release(bytes);
-        RespValue::from(response_dropped_error(is_read_only, budget.max_bytes))
-            .write(self.is_resp3, out);
+        let max_bytes = budget.max_bytes;
+        let error = match is_read_only && bytes <= max_bytes.saturating_mul(2) {
+            true => memory_budget_exhausted_error(max_bytes),
+            false => response_dropped_error(DroppedResponse { bytes, max_bytes, is_read_only }),
+        };
+        RespValue::from(error).write(self.is_resp3, out);
     }
 
     /// Returns the memory used by the queued transaction and the watched keys.

@@ -77,6 +77,11 @@ pub(crate) const STEPS: &[Step] = &[
         let options = "--ignored --nocapture --test-threads 1 --skip smallest_limit";
         cargo_test(&format!("--test cluster -- {options} memory::")).run_tests()
     }),
+    Step::new("cluster", "regions", "Cut off, kill and restart a region under load", || {
+        run_script("install.sh iproute")?;
+        cargo_test("--test cluster region_outage:: -- --ignored --nocapture").run_tests()
+    })
+    .skip_if(needs_root),
     Step::new("sim", "sim-quorum", "Simulate quorum keyspaces", || {
         simulate("quorum", &env_or("COTERIE_SIM_SEEDS", "200"))
     }),
@@ -85,6 +90,9 @@ pub(crate) const STEPS: &[Step] = &[
     }),
     Step::new("sim", "sim-ring", "Simulate ring changes", || {
         simulate("ring", &env_or("COTERIE_SIM_RING_SEEDS", "100"))
+    }),
+    Step::new("sim", "sim-regions", "Simulate several regions", || {
+        simulate("regions", &env_or("COTERIE_SIM_REGIONS_SEEDS", "40"))
     }),
     Step::new("sim", "sim-raft", "Simulate the Raft core", || {
         cargo_test("--test raft fresh -- --nocapture")
@@ -180,6 +188,15 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("nightly", "idle", "Measure the cost of 500 idle strong keyspaces", || {
         cargo_test("--release --test cluster idle:: -- --ignored --nocapture").run_tests()
     }),
+    Step::new("nightly", "sim-scale", "Simulate 300 nodes that lose a zone", || {
+        cargo_test("--release --test simulation scale:: -- --ignored --nocapture").run_tests()
+    }),
+    Step::new("nightly", "large-cluster", "Form and restart 50 nodes without IP fragments", || {
+        run_script("install.sh iproute")?;
+        run_script("install.sh nftables")?;
+        cargo_test("--release --test cluster large_cluster:: -- --ignored --nocapture").run_tests()
+    })
+    .skip_if(needs_root),
     Step::new("nightly", "small-memory", "Check that sled stays below --memory 256MiB", || {
         cargo_test("--test cluster -- --ignored --nocapture smallest_limit").run_tests()
     }),

@@ -12,7 +12,7 @@ use std::process::Stdio;
 
 use axum::body::Body;
 use bytes::Bytes;
-use coterie_client::Client;
+use coterie_client::{Client, Condition};
 use coterie_proto::v1;
 use coterie_test_support::binary::coterie_command;
 use coterie_test_support::harness::{
@@ -200,6 +200,7 @@ fn every_endpoint_enforces_permissions() {
         check_endpoint_permissions(&mut connection, &tokens).await;
         check_sessions_are_per_user(&mut connection, &tokens).await;
         check_token_revocation_ends_streams(&mut connection, &root, client).await;
+        check_transaction_permissions(&root, client).await;
         check_deny_list(&root, client).await;
     });
     check_login_and_rotation(&admin, &cli_user("reader"), &ca);
@@ -362,6 +363,27 @@ async fn check_endpoint_permissions(
         failures.len(),
         failures.join("\n")
     );
+}
+
+/// Checks that each operation of a transaction needs only the permissions for its own key.
+async fn check_transaction_permissions(root: &Client, client: impl Fn(&str) -> Client) {
+    let grant = vec!["reader".to_owned(), "users-alone".to_owned()];
+    let name = "clerk".to_owned();
+    let request = v1::ChangeUserRequest { name, create: true, grant, revoke: Vec::new() };
+    root.admin().send(request).await.expect("a user");
+    // This user reads all keys, and writes only those with the prefix `user:`.
+    let clerk = client(&create_token(root, "clerk").await.secret).keyspace(STRONG);
+    let checked = || clerk.transact().put("user:t", "1").check("other", Condition::Absent);
+    checked().read("other").await.expect("the other key is only read");
+    let prefixed = client(&create_token(root, "prefixed").await.secret).keyspace(STRONG);
+    for denied in [
+        checked().put("other", "1"),
+        checked().delete("other"),
+        checked().expires_at_ms("other", None),
+        prefixed.transact().put("user:t", "1").check("other", Condition::Absent),
+    ] {
+        assert_eq!(denied.await.expect_err("denied").code(), "permission_denied");
+    }
 }
 
 /// Checks that two users with the same session ID do not share sequence numbers or cached

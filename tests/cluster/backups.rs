@@ -75,10 +75,10 @@ fn create_and_fill_keyspaces(node: &NodeProcess) {
             }
         }
         if keyspace == "accounts" {
-            // Replace one value with a set that expires in the year 2100.
+            // Replace one value with a set that expires in a year.
             let transaction = r#"{"operations":[{"key":"k1","delete":true},
                 {"key":"k1","change_set":{"add":["b","a"]}},
-                {"key":"k1","expires_at_ms":4102444800000}]}"#;
+                {"key":"k1","ttl_ms":31536000000}]}"#;
             node.http_request("POST", "/v1/accounts", &[], transaction.as_bytes())
                 .expect_status(200);
         }

@@ -111,6 +111,39 @@ fn stopped_import_reports_what_it_changed_and_can_be_resumed() {
     assert_eq!(run_ok(node, "get k0", ""), "19", "the last line for a key must win");
 
     check_interrupted_import(node);
+    check_sets_and_expiry_times(node);
+
+    for command in ["scan", "delete-range --all"] {
+        let (code, _, err) = run(node, &format!("{command} --cursor 00"), "");
+        assert!(code == 2 && err.contains("malformed") && !err.contains("resume"), "{code} {err}");
+    }
+}
+
+/// Checks that an import never silently loses the type or the expiry time of a row.
+fn check_sets_and_expiry_times(node: &NodeProcess) {
+    run_ok(node, "keyspace create hits --merge counter", "");
+    run_ok(node, "keyspace create tags --merge set", "");
+    run_ok(node, "keyspace create firm --mode strong --shards 1", "");
+    let expiring = |value: &str, expires_at_ms: u64| {
+        format!("{}\n", json!({ "key": "e", "value": value, "expires_at_ms": expires_at_ms }))
+    };
+    for (keyspace, value) in [("hits", "1"), ("tags", "[]")] {
+        let input = expiring(value, u64::MAX);
+        let (code, _, err) = run(node, &format!("import -k {keyspace}"), &input);
+        assert!(code == 2 && err.contains("does not support TTLs"), "{code} {err}");
+    }
+    let input = expiring("past", 1) + &expiring("far", u64::MAX);
+    let (code, out, err) = run(node, "import -k firm", &input);
+    assert_eq!((code, out.as_str()), (0, "imported 1 keys, skipped 1 expired key\n"), "{err}");
+    assert!(err.contains("the TTL of 1 key was shortened"), "{err}");
+
+    run_ok(node, "import -k tags", r#"{"key":"s","value":"[\"a\"]"}"#);
+    let exported = run_ok(node, "export -k tags", "");
+    run_ok(node, "import -k firm", &exported);
+    let copy = run_ok(node, "export -k firm --prefix s", "");
+    assert_eq!(serde_json::from_str::<Value>(&copy).expect("JSON")["is_set"], true);
+    let (code, _, err) = run(node, "import", &exported);
+    assert!(code == 2 && err.contains("does not support sets"), "{code} {err}");
 }
 
 /// Interrupts an import that is waiting for more input.

@@ -144,7 +144,8 @@ fn errors_have_code_message_and_trailers() {
     );
     assert_eq!(trailer_value(&status, "coterie-code"), "too_large");
     let huge = put_text_request("k", &"v".repeat(5 << 20));
-    assert_grpc_error(put(&grpc, huge), Code::OutOfRange, "the limit is");
+    let status = assert_grpc_error(put(&grpc, huge), Code::OutOfRange, "the request size limit");
+    assert_eq!(trailer_value(&status, "coterie-code"), "too_large");
 }
 
 #[test]

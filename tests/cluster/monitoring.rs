@@ -42,6 +42,10 @@ fn exported_metrics(node: &NodeProcess) -> BTreeSet<String> {
     lazy_metrics.record_divergence(PartitionId(0), 1);
     lazy_metrics.backup_age_seconds.get_or_create(&[("destination", String::new())]).set(1);
     lazy_metrics.background_tasks_deferred.get_or_create(&[("class", "")]).inc();
+    lazy_metrics.replication_lag_seconds.get_or_create(&[("region", String::new())]).set(1.0);
+    let peer = [("peer", String::new()), ("peer_name", String::new())];
+    lazy_metrics.peer_uncompressed_bytes_sent.get_or_create(&peer).inc();
+    lazy_metrics.peer_compressed_bytes_sent.get_or_create(&peer).inc();
     let text = lazy_metrics.encode_open_metrics();
     names.extend(text.lines().filter_map(|line| Some(line.split_once('{')?.0.to_owned())));
     names

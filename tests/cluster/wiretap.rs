@@ -298,7 +298,8 @@ fn insecure_cluster_traffic_is_readable() {
     }
     let others = |text: &str| wiretap.nodes.iter().any(|capture| capture.contains(text));
     assert!(others(KEY) && others(VALUE), "peer traffic bypassed the relays");
-    assert!(wiretap.gossip.contains(&cluster.nodes[0].node_id()), "gossip bypassed the relays");
+    let cluster_id = cluster.nodes[0].status().unwrap()["cluster_id"].as_str().unwrap().to_owned();
+    assert!(wiretap.gossip.contains(&cluster_id), "gossip bypassed the relays");
 }
 
 #[test]

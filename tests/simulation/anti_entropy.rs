@@ -62,6 +62,7 @@ fn keys_still_diverged_after_anti_entropy(bug: Option<PlantedBug>) -> Vec<String
             groups: GroupOptions::default(),
             wal_segment_bytes: 64 << 10,
             repair_mode: RepairMode::AntiEntropy,
+            ..crate::directed::SPEC
         };
         let cluster = Cluster::new(Arc::new(Trace::new(false)), shape, &SimRng::new(1));
         start_initial_nodes(&cluster).await;

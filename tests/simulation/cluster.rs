@@ -3,6 +3,7 @@
 //! Only this module knows how a node is assembled.
 
 mod leaving;
+mod regions;
 mod starting;
 
 use std::collections::BTreeMap;
@@ -12,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::system::replication::Replication;
 use coterie_core::system::settings::ClusterSettings;
 use coterie_core::types::{ClusterId, Key, NodeId};
@@ -20,10 +22,12 @@ use coterie_node::service::Node;
 use coterie_storage::memory::MemoryDisk;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::disk::{SimDisk, UnsyncedDataSurvival};
+use crate::geography::Geography;
 use crate::gossip::SimGossip;
 use crate::invariants::disks_are_encrypted::PLAINTEXT_MARKER;
 use crate::keyspaces;
@@ -31,6 +35,8 @@ use crate::machine::{Machine, WallClockBounds};
 use crate::network::Network;
 use crate::planted::InfrastructureBug;
 use crate::raft_observer::RaftObserver;
+use crate::regions::RegionalSetup;
+use crate::requests::RequestOptions;
 use crate::scenario::SecurityFeatures;
 use crate::scheduler::Scheduler;
 use leaving::LeaveState;
@@ -64,6 +70,7 @@ pub(crate) struct ClusterSpec {
     pub(crate) groups: GroupOptions,
     pub(crate) wal_segment_bytes: u64,
     pub(crate) repair_mode: RepairMode,
+    pub(crate) geography: Geography,
 }
 
 /// The mechanisms, besides read repair, that repair replicas that missed a write.
@@ -86,6 +93,12 @@ pub(crate) enum RepairMode {
     Reaping,
     /// Like `Reaping`, without anti-entropy.
     ReapingWithoutAntiEntropy,
+    /// Like `Reaping`, with a hint window below the age at which tombstones are reaped, as in
+    /// production. After a long outage, only anti-entropy can repair the replicas.
+    ReapingWithExpiringHints,
+    /// No hints, and only the anti-entropy exchanges that a dropped hint triggers. Used only by
+    /// hand-written scenarios.
+    DroppedHints,
 }
 
 impl RepairMode {
@@ -109,7 +122,13 @@ impl RepairMode {
 
     /// Returns whether tombstones are reaped.
     pub(crate) fn reaps_tombstones(self) -> bool {
-        !matches!(self, RepairMode::Hints | RepairMode::Everything | RepairMode::AntiEntropy)
+        !matches!(
+            self,
+            RepairMode::Hints
+                | RepairMode::Everything
+                | RepairMode::AntiEntropy
+                | RepairMode::DroppedHints
+        )
     }
 }
 
@@ -130,6 +149,8 @@ pub(crate) struct Cluster {
     /// invariants.
     pub(crate) steps: Arc<RaftObserver>,
     pub(crate) security: Mutex<SecurityFeatures>,
+    /// The keyspaces of a random run with regions.
+    pub(crate) regional: Mutex<RegionalSetup>,
     /// Whether nodes run their Raft groups on several driver threads. The number of threads is
     /// chosen at random on each start.
     pub(crate) multi_driver: AtomicBool,
@@ -217,8 +238,8 @@ impl Session {
 
 /// Returns the fixed peer address of a machine.
 pub(crate) fn peer_address(machine: usize) -> SocketAddr {
-    let last = u8::try_from(machine + 1).expect("clusters are small");
-    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, last)), 7401)
+    let [high, low] = u16::try_from(machine + 1).expect("clusters are small").to_be_bytes();
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, high, low)), 7401)
 }
 
 fn node_config(spec: &ClusterSpec, machine: usize) -> Config {
@@ -227,6 +248,8 @@ fn node_config(spec: &ClusterSpec, machine: usize) -> Config {
         name: format!("n{machine}"),
         listen: SocketAddr::new(peer.ip(), 7400),
         peer_listen: peer,
+        region: spec.geography.region_of(machine).to_owned(),
+        zone: spec.geography.zone_of(machine),
         vnodes: 8,
         partitions: spec.partitions,
         replication: Some(spec.replication),
@@ -243,12 +266,21 @@ fn accelerate_background_work(spec: &ClusterSpec, config: &mut Config) {
     config.storage.max_memtable_bytes = 8 * 1024;
     config.storage.max_memtable_age = Duration::from_secs(5);
     config.anti_entropy.interval = match spec.repair_mode {
-        RepairMode::Hints | RepairMode::ReapingWithoutAntiEntropy => Duration::ZERO,
+        RepairMode::Hints | RepairMode::ReapingWithoutAntiEntropy | RepairMode::DroppedHints => {
+            Duration::ZERO
+        }
         RepairMode::Everything
         | RepairMode::AntiEntropy
         | RepairMode::AntiEntropyReaping
-        | RepairMode::Reaping => ANTI_ENTROPY_INTERVAL,
+        | RepairMode::Reaping
+        | RepairMode::ReapingWithExpiringHints => ANTI_ENTROPY_INTERVAL,
     };
+    if spec.repair_mode == RepairMode::ReapingWithExpiringHints {
+        config.hints.window = REAP_AFTER / 2;
+    }
+    if spec.repair_mode == RepairMode::DroppedHints {
+        config.hints.max_bytes_per_target = 0;
+    }
     config.anti_entropy.reap_after =
         if spec.repair_mode.reaps_tombstones() { REAP_AFTER } else { Duration::ZERO };
     config.anti_entropy.tombstone_retention = TOMBSTONE_RETENTION;
@@ -269,6 +301,7 @@ impl Cluster {
         let machines = spec.machines;
         let network_rng = rng.fork("network");
         let network = Network::new(scheduler.clone(), trace.clone(), machines, network_rng);
+        network.set_geography(spec.geography);
         let gossip_rng = rng.fork("gossip");
         let gossip = SimGossip::start(
             scheduler.clone(),
@@ -302,6 +335,7 @@ impl Cluster {
             spec,
             steps,
             security: Mutex::default(),
+            regional: Mutex::default(),
             multi_driver: AtomicBool::default(),
             production_settings: AtomicBool::default(),
             gossip,
@@ -310,6 +344,14 @@ impl Cluster {
             pending_changes,
             altered_replication: Mutex::default(),
         })
+    }
+
+    /// Makes a large cluster cheaper to simulate, at the cost of fewer interleavings. Nodes receive
+    /// simultaneous events together, and the network and gossip advance in coarser steps.
+    pub(crate) fn batch_events(&self) {
+        self.scheduler.batch_simultaneous_actions();
+        self.network.set_time_steps(Duration::from_millis(50), Duration::from_millis(500));
+        self.gossip.set_round_interval(Duration::from_secs(1));
     }
 
     /// Returns the range of the machines' wall clocks.
@@ -449,6 +491,7 @@ impl Cluster {
             .and_then(|name| keyspaces::parse_replication_factor(&name));
         let default = || self.altered_replication().unwrap_or(self.spec.replication).factor;
         second_factor
+            .or_else(|| self.regional.lock().keyspace_of(key)?.final_factor())
             .unwrap_or_else(default)
             .min(u32::try_from(self.spec.machines).expect("clusters are small"))
     }
@@ -463,17 +506,26 @@ impl Cluster {
         *self.altered_replication.lock() = Some(replication);
     }
 
-    /// Returns the machines of a key's primaries, according to the first running node.
+    /// Returns the machines of a workload key's primaries.
     pub(crate) fn primary_machines_of(&self, key: &Key) -> Vec<usize> {
-        let Some(node) = self.running_nodes().first().cloned() else { return Vec::new() };
-        let owners = node.inspection().owners(key).owners;
-        let node_ids = self.node_ids();
-        // `owners` is the key's preference list in the default keyspace. The order of that list
-        // does not depend on the replication factor. So if the key's keyspace has N replicas, the
-        // first N entries are the key's primaries.
-        let primaries = &owners[..owners.len().min(self.replica_count(key) as usize)];
-        let is_primary = |node_id: &NodeId| primaries.iter().any(|owner| owner.node_id == *node_id);
-        node_ids.into_iter().filter(|(_, id)| is_primary(id)).map(|(machine, _)| machine).collect()
+        let keyspace = keyspaces::keyspace_of_key(key);
+        self.primary_machines_in(keyspace.as_deref().unwrap_or(DEFAULT_KEYSPACE_NAME), key)
+    }
+
+    /// Returns the machines of a key's primaries in a quorum keyspace, according to the first
+    /// running node that knows the keyspace.
+    pub(crate) fn primary_machines_in(&self, keyspace: &str, key: &Key) -> Vec<usize> {
+        let options = RequestOptions { keyspace: Some(keyspace.into()), ..Default::default() };
+        let owners = (0..self.spec.machines).find_map(|machine| {
+            let node = self.session(machine)?.node;
+            let owners = node.inspection().owners_in_keyspace(key, options.clone().into());
+            owners.now_or_never()?.ok()
+        });
+        let owners = owners.into_iter().flat_map(|found| found.owners);
+        let primaries: Vec<NodeId> =
+            owners.filter(|owner| owner.role == "primary").map(|owner| owner.node_id).collect();
+        let node_ids = self.node_ids().into_iter();
+        node_ids.filter(|(_, id)| primaries.contains(id)).map(|(machine, _)| machine).collect()
     }
 
     /// Returns a machine, for injecting faults.

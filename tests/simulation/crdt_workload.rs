@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 
 use crate::cluster::{Cluster, RESPONSE_TIMEOUT};
 use crate::history::ReadWindow;
+use crate::regions::maybe_pick_regional_level;
 use crate::requests::{Outcome, ReadResponse, Receipt, RequestError, RequestOptions};
 use crate::workload::Workload;
 
@@ -249,6 +250,7 @@ impl<E: CrdtOp> CrdtClient<E> {
 
     fn random_request_options(&mut self, op: &E, seen: Option<Arc<str>>) -> RequestOptions {
         let level = self.rng.pick(&[Level::One, Level::Quorum, Level::Quorum, Level::All]);
+        let level = maybe_pick_regional_level(&self.cluster, &mut self.rng).unwrap_or(level);
         let timeout = Duration::from_millis(self.rng.pick(&[200, 1000, 3000]));
         RequestOptions {
             level: Some(level),

@@ -1,16 +1,21 @@
 //! Hand-written simulation scenarios for situations that random runs would rarely produce.
 
 mod corruption;
+mod cross_region;
 mod draining;
 mod drivers;
 mod expiry;
 mod feed;
+mod leader_regions;
+mod levels;
 mod links;
 pub(crate) mod moves;
 mod quiet;
 mod ranges;
 mod recovery;
+mod regions;
 mod restores;
+mod scale;
 mod sessions;
 mod shards;
 mod stalled_disks;
@@ -33,6 +38,7 @@ use coterie_core::system::SystemCommand;
 use coterie_core::system::feed::FeedOptions;
 use coterie_core::system::keyspace::Mode;
 use coterie_core::system::limits::LimitOptions;
+use coterie_core::system::regions::RegionOptions;
 use coterie_core::system::replication::Replication;
 use coterie_core::types::{GroupId, Key, MergeStrategy};
 use coterie_core::watch::history::HistoryLimits;
@@ -42,6 +48,7 @@ use coterie_test_support::trace::Trace;
 
 use crate::cluster::{Cluster, ClusterSpec, RepairMode, Session};
 use crate::disk::UnsyncedDataSurvival;
+use crate::geography::Geography;
 use crate::requests::{NodeClient, RequestOptions};
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
 use crate::strong::monitor::node_group_statuses;
@@ -64,6 +71,7 @@ pub(crate) const SPEC: ClusterSpec = ClusterSpec {
     },
     wal_segment_bytes: 64 << 10,
     repair_mode: RepairMode::Hints,
+    geography: Geography::NONE,
 };
 
 #[test]
@@ -325,6 +333,7 @@ fn quorum_keyspaces_work_without_system_group_majority() {
             shards: None,
             replication: None,
             limits: LimitOptions::default(),
+            regions: RegionOptions::default(),
             feed: FeedOptions::default(),
         };
         assert!(

@@ -243,7 +243,7 @@ impl SimFile {
 impl FileContentChange {
     fn apply(&self, to: &mut Vec<u8>) {
         match self {
-            FileContentChange::SetLen { bytes } => to.resize(to_index(*bytes), 0),
+            FileContentChange::SetLen { bytes } => set_len(to, to_index(*bytes)),
             FileContentChange::Write { offset, bytes } => write_at(to, *offset, bytes),
         }
     }
@@ -297,14 +297,22 @@ fn split_write_into_pages(offset: u64, bytes: &[u8]) -> Vec<(u64, &[u8])> {
 
 fn write_at(to: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
     let from = to_index(offset);
-    let until = to_index(offset) + bytes.len();
     if bytes.is_empty() {
         return;
     }
-    if to.len() < until {
-        to.resize(until, 0);
+    if to.len() < from {
+        set_len(to, from);
     }
-    to[from..until].copy_from_slice(bytes);
+    let (overwritten, appended) = bytes.split_at(bytes.len().min(to.len() - from));
+    to[from..from + overwritten.len()].copy_from_slice(overwritten);
+    to.extend_from_slice(appended);
+}
+
+/// Truncates a file or extends it with zeros. In a test build, this is many times faster than
+/// `Vec::resize`, which writes one byte at a time.
+fn set_len(file: &mut Vec<u8>, len: usize) {
+    file.truncate(len);
+    file.extend_from_slice(&vec![0; len - file.len()]);
 }
 
 fn to_index(bytes: u64) -> usize {

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::system::regions::{RegionOptions, RegionReplicas};
 use coterie_core::system::replication::Replication;
 use coterie_core::types::Moment;
 use coterie_node::service::ring_admin::RingChange;
@@ -59,6 +60,8 @@ pub(crate) enum Fault {
     /// The default keyspace gets a new replication factor N, with read and write quorums that
     /// overlap (R + W > N).
     Alter { replication: Replication },
+    /// A quorum keyspace gets new replicas per region.
+    AlterReplicas { keyspace: &'static str, replicas: RegionReplicas },
     /// A strong keyspace gets a new replication factor N.
     AlterStrong { keyspace: &'static str, factor: u32 },
     /// A machine is destroyed with its disk, and its node is removed from the cluster.
@@ -227,9 +230,10 @@ impl Fault {
             Fault::Join { machine }
             | Fault::Replace { new: machine, .. }
             | Fault::Destroy { machine } => BTreeSet::from([FaultResource::Machine(*machine)]),
-            Fault::Leave { .. } | Fault::Alter { .. } | Fault::AlterStrong { .. } => {
-                BTreeSet::new()
-            }
+            Fault::Leave { .. }
+            | Fault::Alter { .. }
+            | Fault::AlterReplicas { .. }
+            | Fault::AlterStrong { .. } => BTreeSet::new(),
             Fault::DropRaftMessages { machine } => {
                 BTreeSet::from([FaultResource::RaftInbox(*machine)])
             }
@@ -240,7 +244,7 @@ impl Fault {
     fn start(&self, cluster: &Arc<Cluster>) {
         match self {
             Fault::UnreliableNetwork(conditions) => cluster.network.set_conditions(*conditions),
-            Fault::Partition { side } => set_partitioned(cluster, side, true),
+            Fault::Partition { side } => cluster.network.set_partitioned(side, true),
             Fault::OneWay { from, to } => cluster.network.set_link_blocked(*from, *to, true),
             Fault::Crash { machines, survival, .. } => {
                 machines.iter().for_each(|machine| cluster.crash(*machine, *survival));
@@ -282,6 +286,11 @@ impl Fault {
             Fault::Alter { replication } => {
                 tokio::spawn(keyspaces::alter_default_keyspace(cluster.clone(), *replication));
             }
+            Fault::AlterReplicas { keyspace, replicas } => {
+                let options =
+                    RegionOptions { replicas: Some(replicas.clone()), ..RegionOptions::default() };
+                tokio::spawn(keyspaces::alter_region_options(cluster.clone(), keyspace, options));
+            }
             Fault::AlterStrong { keyspace, factor } => {
                 tokio::spawn(strong::keyspaces::change_factor(cluster.clone(), keyspace, *factor));
             }
@@ -301,7 +310,7 @@ impl Fault {
             Fault::UnreliableNetwork(_) => {
                 cluster.network.set_conditions(NetworkConditions::default())
             }
-            Fault::Partition { side } => set_partitioned(cluster, side, false),
+            Fault::Partition { side } => cluster.network.set_partitioned(side, false),
             Fault::OneWay { from, to } => cluster.network.set_link_blocked(*from, *to, false),
             Fault::Crash { machines, behind_ms, loses_engine, .. } => {
                 for machine in machines {
@@ -335,6 +344,7 @@ impl Fault {
             | Fault::Leave { .. }
             | Fault::Replace { .. }
             | Fault::Alter { .. }
+            | Fault::AlterReplicas { .. }
             | Fault::AlterStrong { .. }
             | Fault::Destroy { .. } => {}
         }
@@ -407,15 +417,6 @@ pub(crate) fn faults_conflict(a: &PlannedFault, b: &PlannedFault) -> bool {
     a.starts <= b.ends
         && b.starts <= a.ends
         && !a.fault.affected_resources().is_disjoint(&b.fault.affected_resources())
-}
-
-fn set_partitioned(cluster: &Cluster, side: &BTreeSet<usize>, blocked: bool) {
-    for inside in side {
-        for outside in (0..cluster.spec.machines).filter(|machine| !side.contains(machine)) {
-            cluster.network.set_link_blocked(*inside, outside, blocked);
-            cluster.network.set_link_blocked(outside, *inside, blocked);
-        }
-    }
 }
 
 /// Starts and ends each planned fault on schedule. All faults are cleared when this returns.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use coterie_core::types::{Moment, NodeId};
+use coterie_core::types::Moment;
 use coterie_net::transport::{DiscoveredNode, Discovery, NodeMetadata};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use crate::network::Network;
 use crate::scheduler::Scheduler;
 
-/// How often the simulated gossip compares each node's view of its peers with their actual state.
+/// By default, how often the simulated gossip compares each node's view of its peers with their actual state.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The default range of delays for updates about a live node, in milliseconds.
@@ -38,6 +38,7 @@ pub(crate) struct SimGossip {
 
 struct GossipState {
     rng: SimRng,
+    round_interval: Duration,
     /// The range of delays for updates about a live node, in milliseconds.
     propagation_ms: (u64, u64),
     slots: Vec<MachineGossipState>,
@@ -55,9 +56,17 @@ struct MachineGossipState {
 
 /// The metadata that a running node publishes, and its view of the others.
 struct GossipView {
-    local: Option<NodeMetadata>,
-    seen: BTreeMap<NodeId, DiscoveredNode>,
+    local: Option<Arc<NodeMetadata>>,
+    /// The node's view of each machine.
+    seen: Vec<Option<GossipEntry>>,
     sender: watch::Sender<Arc<Vec<DiscoveredNode>>>,
+}
+
+/// One node's view of another. The metadata is shared, so unchanged entries are cheap to compare.
+#[derive(Clone, PartialEq, Eq)]
+struct GossipEntry {
+    metadata: Arc<NodeMetadata>,
+    alive: bool,
 }
 
 impl SimGossip {
@@ -70,8 +79,13 @@ impl SimGossip {
     ) -> Arc<SimGossip> {
         let slots = (0..machines).map(|_| MachineGossipState::default()).collect();
         let deadlines = BTreeMap::new();
-        let state =
-            Mutex::new(GossipState { rng, propagation_ms: PROPAGATION_MS, slots, deadlines });
+        let state = Mutex::new(GossipState {
+            rng,
+            round_interval: ROUND_INTERVAL,
+            propagation_ms: PROPAGATION_MS,
+            slots,
+            deadlines,
+        });
         let gossip = Arc::new(SimGossip { scheduler, trace, network, state });
         gossip.schedule_round();
         gossip
@@ -82,12 +96,18 @@ impl SimGossip {
         self.state.lock().propagation_ms.1 = max_ms;
     }
 
+    /// Sets how often the nodes' views are updated.
+    pub(crate) fn set_round_interval(&self, interval: Duration) {
+        self.state.lock().round_interval = interval;
+    }
+
     /// Attaches a node that has just started.
     pub(crate) fn attach_node(self: &Arc<Self>, machine: usize) -> Arc<dyn Discovery> {
         let (sender, discovered) = watch::channel(Arc::default());
         let mut state = self.state.lock();
+        let seen = vec![None; state.slots.len()];
         let slot = &mut state.slots[machine];
-        slot.running = Some(GossipView { local: None, seen: BTreeMap::new(), sender });
+        slot.running = Some(GossipView { local: None, seen, sender });
         let generation = slot.generation;
         Arc::new(SimDiscovery { gossip: Arc::downgrade(self), machine, generation, discovered })
     }
@@ -102,7 +122,8 @@ impl SimGossip {
 
     fn schedule_round(self: &Arc<Self>) {
         let gossip = self.clone();
-        self.scheduler.schedule_after(ROUND_INTERVAL, move || {
+        let interval = self.state.lock().round_interval;
+        self.scheduler.schedule_after(interval, move || {
             gossip.run_gossip_round();
             gossip.schedule_round();
         });
@@ -113,6 +134,7 @@ impl SimGossip {
         let mut state = self.state.lock();
         let machines = state.slots.len();
         for observer in 0..machines {
+            let mut updates = Vec::new();
             for subject in (0..machines).filter(|subject| *subject != observer) {
                 let reachable = self.network.can_communicate(observer, subject);
                 if let Some(update) =
@@ -121,9 +143,10 @@ impl SimGossip {
                     let name = &update.metadata.name;
                     let alive = update.alive;
                     self.trace.record(now, format_args!("{observer} sees {name} alive={alive}"));
-                    state.deliver_update(observer, update);
+                    updates.push((subject, update));
                 }
             }
+            state.deliver_updates(observer, updates);
         }
     }
 
@@ -133,10 +156,11 @@ impl SimGossip {
         if slot.generation != generation {
             return;
         }
+        let metadata = Arc::new(metadata);
         if let Some(view) = &mut slot.running {
             view.local = Some(metadata.clone());
         }
-        state.deliver_update(machine, DiscoveredNode { metadata, alive: true });
+        state.deliver_updates(machine, vec![(machine, GossipEntry { metadata, alive: true })]);
     }
 }
 
@@ -150,7 +174,7 @@ impl GossipState {
         subject: usize,
         reachable: bool,
         now: Moment,
-    ) -> Option<DiscoveredNode> {
+    ) -> Option<GossipEntry> {
         let pair = (observer, subject);
         let Some(actual) = self.state_if_observer_is_outdated(observer, subject, reachable) else {
             self.deadlines.remove(&pair);
@@ -173,35 +197,32 @@ impl GossipState {
         observer: usize,
         subject: usize,
         reachable: bool,
-    ) -> Option<DiscoveredNode> {
+    ) -> Option<GossipEntry> {
         let local = self.slots[subject].running.as_ref().and_then(|view| view.local.as_ref());
         let view = self.slots[observer].running.as_ref()?;
+        let known = view.seen[subject].as_ref();
         let actual = match local {
-            Some(metadata) if reachable => {
-                DiscoveredNode { metadata: metadata.clone(), alive: true }
-            }
+            Some(metadata) if reachable => GossipEntry { metadata: metadata.clone(), alive: true },
             // For a dead or unreachable node, keep the last known metadata.
-            _ => {
-                let known = view.entry_for(subject)?;
-                DiscoveredNode { metadata: known.metadata.clone(), alive: false }
-            }
+            _ => GossipEntry { metadata: known?.metadata.clone(), alive: false },
         };
-        (view.seen.get(&actual.metadata.node_id) != Some(&actual)).then_some(actual)
+        (known != Some(&actual)).then_some(actual)
     }
 
-    fn deliver_update(&mut self, observer: usize, update: DiscoveredNode) {
-        if let Some(view) = &mut self.slots[observer].running {
-            view.seen.insert(update.metadata.node_id, update);
-            view.sender.send_replace(Arc::new(view.seen.values().cloned().collect()));
+    /// Updates a node's view of the given machines, and publishes the new view to the node.
+    fn deliver_updates(&mut self, observer: usize, updates: Vec<(usize, GossipEntry)>) {
+        let view = self.slots[observer].running.as_mut().filter(|_| !updates.is_empty());
+        let Some(view) = view else { return };
+        for (subject, entry) in updates {
+            view.seen[subject] = Some(entry);
         }
-    }
-}
-
-impl GossipView {
-    /// Finds a machine's entry by its address, which never changes.
-    fn entry_for(&self, machine: usize) -> Option<&DiscoveredNode> {
-        let address = crate::cluster::peer_address(machine);
-        self.seen.values().find(|node| node.metadata.peer_address == address)
+        let mut entries: Vec<&GossipEntry> = view.seen.iter().flatten().collect();
+        entries.sort_by_key(|entry| entry.metadata.node_id);
+        let nodes = entries.into_iter().map(|entry| DiscoveredNode {
+            metadata: NodeMetadata::clone(&entry.metadata),
+            alive: entry.alive,
+        });
+        view.sender.send_replace(Arc::new(nodes.collect()));
     }
 }
 

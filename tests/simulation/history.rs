@@ -1,6 +1,6 @@
 //! The history of client requests and responses, against which the invariants are checked.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use coterie_core::quorum::level::Level;
@@ -12,6 +12,7 @@ use crate::counters_and_sets::CounterAndSetHistory;
 use crate::invariants::Violation;
 use crate::listing::ListResult;
 use crate::machine::WallClockBounds;
+use crate::regions::RegionalFacts;
 use crate::requests::{Outcome, ReadResponse, Receipt, RequestError, RequestOptions};
 use crate::siblings::SiblingHistory;
 use crate::strong::StrongObservations;
@@ -81,6 +82,11 @@ impl Operation {
         }
     }
 
+    /// Returns the receipt if this is an acknowledged write or a successful read.
+    pub(crate) fn receipt(&self) -> Option<&Receipt> {
+        self.write_receipt().or(self.read_response().map(|read| &read.receipt))
+    }
+
     /// Returns the outcome in the operation's error, if that outcome guarantees that the operation
     /// had no effect (`NotAttempted` or `Failed`).
     pub(crate) fn outcome_if_failed_without_effect(&self) -> Option<Outcome> {
@@ -100,7 +106,24 @@ impl Operation {
 
 /// Returns whether the quorums of the write and the read must overlap.
 pub(crate) fn quorums_overlap(write: &Receipt, read: &Receipt) -> bool {
-    write.required + read.required > write.replicas.max(read.replicas)
+    if write.region == read.region {
+        return write.required + read.required > write.replicas.max(read.replicas);
+    }
+    // A quorum within one region overlaps no quorum of another region, and only some quorums of the
+    // whole cluster.
+    let covers = |global: &Receipt, local: &Receipt| {
+        let has_every_majority = global.level == Some(Level::EachQuorum);
+        global.region.is_none()
+            && (global.level == Some(Level::All)
+                || has_every_majority && required_a_majority(local))
+    };
+    covers(write, read) || covers(read, write)
+}
+
+/// Returns whether two requests that each required a majority are ordered with respect to each
+/// other. That is always the case unless one of them counted only its own region.
+pub(crate) fn majorities_overlap(one: &Receipt, other: &Receipt) -> bool {
+    one.region == other.region || quorums_overlap(one, other)
 }
 
 /// The facts about a read that determine which writes it must observe: its start and end in logical
@@ -127,7 +150,8 @@ impl<'e> ReadWindow<'e> {
     }
 }
 
-/// Returns whether the request required a majority of the replicas.
+/// Returns whether the request required a majority of the replicas, which at a local level are those
+/// of one region.
 pub(crate) fn required_a_majority(receipt: &Receipt) -> bool {
     2 * receipt.required > receipt.replicas
 }
@@ -136,8 +160,8 @@ pub(crate) fn required_a_majority(receipt: &Receipt) -> bool {
 /// depend on the code under test.
 pub(crate) fn required_replicas(level: Level, replicas: u32) -> u32 {
     match level {
-        Level::One => 1,
-        Level::Quorum => replicas / 2 + 1,
+        Level::One | Level::LocalOne => 1,
+        Level::Quorum | Level::LocalQuorum | Level::EachQuorum => replicas / 2 + 1,
         Level::All => replicas,
     }
 }
@@ -277,6 +301,8 @@ pub(crate) struct RecordedRun {
     pub(crate) step_violations: Vec<Violation>,
     /// The results for the strong keyspace, if there was one.
     pub(crate) strong: StrongObservations,
+    /// The regions and their keyspaces. Empty in a run without regions.
+    pub(crate) regions: RegionalFacts,
 }
 
 impl RecordedRun {
@@ -284,6 +310,63 @@ impl RecordedRun {
     /// acknowledged a write have lost their data, the invariants allow that write to be lost.
     pub(crate) fn is_durable(&self, receipt: &Receipt) -> bool {
         receipt.acknowledged.iter().any(|node| !self.destroyed.contains(node))
+    }
+
+    /// Describes each read that returned an older version than a write to its key that was
+    /// acknowledged before the read started. Checks only the pairs of a write and a read for which
+    /// `must_overlap` is true, and neither sloppy writes nor writes whose copies were all lost.
+    pub(crate) fn find_missed_writes(
+        &self,
+        must_overlap: impl Fn(&Operation, &Operation) -> bool,
+    ) -> Vec<String> {
+        let check_pair = |write: &Operation, read: &Operation| {
+            let written = write.write_receipt()?;
+            let version = written.version?;
+            let found = &read.read_response()?.receipt;
+            let is_missed = write.precedes(read)
+                && found.version < written.version
+                && write.key == read.key
+                && written.fallbacks.is_empty()
+                && must_overlap(write, read)
+                && (self.destroyed.is_empty() || self.is_durable(written))
+                && !self.may_be_explained_by_tombstone_purge(&read.key, found.version, version);
+            is_missed.then(|| {
+                format!(
+                    "{}: n{} acknowledged {version} with W={} ({:?}), but a later read on n{} with \
+                     R={} ({:?}) returned {:?}",
+                    read.key,
+                    write.machine,
+                    written.required,
+                    written.level,
+                    read.machine,
+                    found.required,
+                    found.level,
+                    found.version
+                )
+            })
+        };
+        let reads = self.operations.iter().filter(|read| read.read_response().is_some());
+        let pairs = reads.flat_map(|read| self.operations.iter().map(move |write| (write, read)));
+        pairs.filter_map(|(write, read)| check_pair(write, read)).collect()
+    }
+
+    /// Returns the majority reads that found a value, with that value. Omits reads that may have
+    /// seen an earlier version of a write that got a new one, which is possible across regions.
+    pub(crate) fn majority_reads(&self) -> Vec<(&Operation, &Bytes)> {
+        let mut puts = BTreeMap::new();
+        for operation in &self.operations {
+            if let Action::Put(value) = &operation.action {
+                puts.insert(value, operation);
+            }
+        }
+        let reads = self.operations.iter().filter_map(|read| {
+            let found = read.read_response().filter(|found| required_a_majority(&found.receipt))?;
+            let value = found.value.as_ref()?;
+            let is_final =
+                puts.get(value).is_none_or(|put| self.regions.sees_only_final_version(read, put));
+            is_final.then_some((read, value))
+        });
+        reads.collect()
     }
 
     /// Returns whether a read of `key` found nothing (`found` is `None`) and tombstone reaping can

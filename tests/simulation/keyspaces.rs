@@ -11,12 +11,18 @@ use coterie_core::system::SystemCommand;
 use coterie_core::system::feed::FeedOptions;
 use coterie_core::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode, ReplicationOptions};
 use coterie_core::system::limits::LimitOptions;
+use coterie_core::system::regions::RegionOptions;
 use coterie_core::system::replication::Replication;
 use coterie_core::types::{Key, MergeStrategy};
+use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;
 
 use crate::cluster::Cluster;
+use crate::regions::HOME_KEYSPACE;
 use crate::run::wait_until;
+
+/// How long a cluster without faults may take to apply a keyspace's settings.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Randomly decides whether this simulation run has a second quorum keyspace besides the default
 /// one, and if so returns its N, R and W.
@@ -53,7 +59,7 @@ pub(crate) fn second_keyspace_key(replication: Replication, number: usize) -> Ke
 pub(crate) fn keyspace_of_key(key: &Key) -> Option<Arc<str>> {
     let text = key.to_string();
     let (name, _) = text.split_once('-')?;
-    parse_replication_factor(name).map(|_| Arc::from(name))
+    (name == HOME_KEYSPACE || parse_replication_factor(name).is_some()).then(|| Arc::from(name))
 }
 
 /// Creates the run's second quorum keyspace, which is named after its replication settings.
@@ -62,7 +68,8 @@ pub(crate) async fn create_second_keyspace(cluster: &Cluster, replication: Repli
         cluster,
         &second_keyspace_name(replication),
         MergeStrategy::Lww,
-        replication,
+        Some(replication),
+        RegionOptions::default(),
     )
     .await;
 }
@@ -75,9 +82,48 @@ pub(crate) async fn create_keyspace_with_merge_strategy(
     merge: MergeStrategy,
     timeout: Duration,
 ) {
-    create_quorum_keyspace(cluster, name, merge, cluster.spec.replication).await;
+    let default = cluster.regional.lock().keyspace(None).map(|default| default.replicas.clone());
+    let replicas = default.filter(|replicas| !replicas.is_empty());
+    let replication = replicas.is_none().then_some(cluster.spec.replication);
+    let regions = RegionOptions { replicas, ..RegionOptions::default() };
+    create_quorum_keyspace(cluster, name, merge, replication, regions).await;
     let is_known = wait_until(cluster, timeout, || keyspace_is_on_all_nodes(cluster, name)).await;
     assert!(is_known, "keyspace {name} did not reach all nodes");
+}
+
+/// Creates a quorum keyspace with region settings, and waits until all nodes know it and the cluster
+/// has settled.
+pub(crate) async fn create_keyspace_in_regions(
+    cluster: &Cluster,
+    name: &str,
+    merge: MergeStrategy,
+    regions: RegionOptions,
+) {
+    create_quorum_keyspace(cluster, name, merge, None, regions.clone()).await;
+    wait_for_region_options(cluster, name, &regions).await;
+}
+
+/// Changes the region settings of a keyspace in a cluster without faults, and waits until its
+/// partitions have moved.
+pub(crate) async fn set_region_options(
+    cluster: &Arc<Cluster>,
+    name: &'static str,
+    regions: RegionOptions,
+) {
+    alter_region_options(cluster.clone(), name, regions.clone()).await;
+    wait_for_region_options(cluster, name, &regions).await;
+}
+
+async fn wait_for_region_options(cluster: &Cluster, name: &str, regions: &RegionOptions) {
+    let has_options = |node: &Arc<Node>| {
+        let state = node.cluster().system_state();
+        state.as_ref().and_then(|state| state.keyspace_named(name)).is_some_and(|keyspace| {
+            regions.apply_to(&keyspace.regions, ReplicationOptions::default()) == keyspace.regions
+        })
+    };
+    let is_applied = || cluster.running_nodes().iter().all(has_options) && cluster.is_settled();
+    let is_applied = wait_until(cluster, SETTLE_TIMEOUT, is_applied).await;
+    assert!(is_applied, "keyspace {name} did not settle with {regions:?}");
 }
 
 fn to_replication_options(
@@ -91,15 +137,17 @@ async fn create_quorum_keyspace(
     cluster: &Cluster,
     name: &str,
     merge: MergeStrategy,
-    replication: Replication,
+    replication: Option<Replication>,
+    regions: RegionOptions,
 ) {
     let command = SystemCommand::CreateKeyspace {
         name: name.to_owned(),
         mode: Mode::Quorum,
         merge,
         shards: None,
-        replication: Some(to_replication_options(replication)),
+        replication: replication.map(to_replication_options),
         limits: LimitOptions::default(),
+        regions,
         feed: FeedOptions::default(),
     };
     let node = cluster.running_nodes().into_iter().next().expect("a settled cluster has nodes");
@@ -107,29 +155,50 @@ async fn create_quorum_keyspace(
     assert!(created.is_ok(), "cannot create a keyspace in a healthy cluster: {created:?}");
 }
 
-/// Changes the replication of the default keyspace. The cluster rejects the change while partitions
-/// are moving, so this retries, each time on the next node.
-pub(crate) async fn alter_default_keyspace(cluster: Arc<Cluster>, new_replication: Replication) {
+/// Changes the replication of the default keyspace.
+pub(crate) async fn alter_default_keyspace(cluster: Arc<Cluster>, replication: Replication) {
+    // Notify the test harness of the new replication settings before proposing them, because the
+    // change may commit even if the node crashes before responding.
+    cluster.set_altered_replication(replication);
+    let replication = to_replication_options(replication);
+    alter_keyspace(&cluster, DEFAULT_KEYSPACE_NAME, replication, RegionOptions::default()).await;
+}
+
+/// Changes the region settings of a keyspace.
+pub(crate) async fn alter_region_options(
+    cluster: Arc<Cluster>,
+    name: &'static str,
+    regions: RegionOptions,
+) {
+    alter_keyspace(&cluster, name, ReplicationOptions::default(), regions).await;
+}
+
+/// Proposes new settings for a keyspace. The cluster rejects a change of the replicas while
+/// partitions are moving, so this retries, each time on the next node.
+async fn alter_keyspace(
+    cluster: &Cluster,
+    name: &str,
+    replication: ReplicationOptions,
+    regions: RegionOptions,
+) {
     const MAX_ATTEMPTS: usize = 600;
     let _pending = cluster.pending_change_guard();
-    let replication = to_replication_options(new_replication);
-    let name = DEFAULT_KEYSPACE_NAME.to_owned();
-    let limits = LimitOptions::default();
-    let alter =
-        SystemCommand::AlterKeyspace { name, replication, limits, feed: FeedOptions::default() };
+    let alter = SystemCommand::AlterKeyspace {
+        name: name.to_owned(),
+        replication,
+        limits: LimitOptions::default(),
+        regions,
+        feed: FeedOptions::default(),
+    };
     for attempt in 0..MAX_ATTEMPTS {
         if let Some(mut session) = cluster.session(attempt % cluster.spec.machines) {
             let node = Arc::clone(&session.node);
-            let command = alter.clone();
-            // Notify the test harness of the new replication settings before proposing them,
-            // because the change may commit even if the node crashes before responding.
-            cluster.set_altered_replication(new_replication);
             let result = tokio::select! {
                 biased;
                 () = session.wait_for_crash() => continue,
-                result = node.cluster().propose(command) => result,
+                result = node.cluster().propose(alter.clone()) => result,
             };
-            cluster.log(format_args!("{new_replication:?}: {result:?}"));
+            cluster.log(format_args!("{alter:?}: {result:?}"));
             if result.is_ok() {
                 return;
             }
@@ -188,6 +257,7 @@ mod tests {
                 groups: GroupOptions::default(),
                 wal_segment_bytes: 16 * 1024,
                 repair_mode: RepairMode::Hints,
+                ..crate::directed::SPEC
             };
             let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
             scenario(Arc::clone(&cluster)).await;
@@ -253,6 +323,7 @@ mod tests {
                 name: second_keyspace_name(SECOND),
                 replication,
                 limits: LimitOptions::default(),
+                regions: RegionOptions::default(),
                 feed: FeedOptions::default(),
             };
             propose_command(&cluster, alter).await;
@@ -283,6 +354,7 @@ mod tests {
                     name,
                     replication,
                     limits,
+                    regions: RegionOptions::default(),
                     feed: FeedOptions::default(),
                 },
             )

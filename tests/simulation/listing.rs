@@ -12,16 +12,19 @@ use crate::cluster::{Cluster, RESPONSE_TIMEOUT};
 use crate::history::History;
 use crate::invariants::permissions_are_enforced::{CLIENT, with_permission_check};
 use crate::requests::RequestOptions;
+use crate::run::RunKind;
 use crate::workload::Workload;
 
 /// The number of failed page requests after which the client abandons its current pass over the
 /// keyspace.
 const MAX_ATTEMPTS: usize = 8;
 
-/// The rows that one complete listing of the keyspace returned at level QUORUM, across all of its
-/// pages.
+/// The rows that one complete listing of the keyspace returned, across all of its pages.
 #[derive(Clone, Debug)]
 pub(crate) struct ListResult {
+    /// The region in which all pages were requested at LOCAL_QUORUM, or `None` for a listing at
+    /// QUORUM.
+    pub(crate) region: Option<&'static str>,
     /// The logical time in the operation history at which the first page was requested.
     pub(crate) started_at: u64,
     /// The logical time in the operation history at which the last page was received.
@@ -34,12 +37,20 @@ pub(crate) struct ListResult {
 /// has a few keys to list.
 const LISTED_KEYS: usize = 40;
 
+/// Replaces [`LISTED_KEYS`] in runs with regions, which have fewer partitions and slower requests.
+const LISTED_KEYS_WITH_REGIONS: usize = 8;
+
 /// Randomly decides whether this run has a client that lists keys, and returns the decision. If it
 /// does, adds keys to the workload. Uses a forked RNG, so that the choice does not affect other
 /// random decisions.
-pub(crate) fn maybe_enable_list_client(workload: &mut Workload, rng: &SimRng) -> bool {
-    let lists = rng.fork("listings").chance(500);
-    workload.keys += if lists { LISTED_KEYS } else { 0 };
+pub(crate) fn maybe_enable_list_client(
+    workload: &mut Workload,
+    kind: RunKind,
+    rng: &SimRng,
+) -> bool {
+    let lists = kind != RunKind::Strong && rng.fork("listings").chance(500);
+    let added_keys = if kind == RunKind::Regions { LISTED_KEYS_WITH_REGIONS } else { LISTED_KEYS };
+    workload.keys += if lists { added_keys } else { 0 };
     lists
 }
 
@@ -78,11 +89,13 @@ impl ListClient {
     async fn list_all_pages(&mut self) -> Option<ListResult> {
         let started_at = self.history.advance_logical_clock();
         let reverse = self.rng.chance(500);
+        let regions = self.cluster.spec.geography.regions;
+        let region = (!regions.is_empty() && self.rng.chance(600)).then(|| self.rng.pick(regions));
         let mut rows = Vec::new();
         let mut cursor = None;
         let mut attempts = 0;
         loop {
-            match self.fetch_page(cursor.clone(), reverse).await {
+            match self.fetch_page(region, cursor.clone(), reverse).await {
                 Some(page) => {
                     rows.extend(page.rows);
                     match page.cursor {
@@ -91,6 +104,7 @@ impl ListClient {
                                 rows.reverse();
                             }
                             return Some(ListResult {
+                                region,
                                 started_at,
                                 completed_at: self.history.advance_logical_clock(),
                                 rows,
@@ -108,12 +122,23 @@ impl ListClient {
         }
     }
 
-    async fn fetch_page(&mut self, cursor: Option<String>, reverse: bool) -> Option<KeyPage> {
-        let machine = self.rng.random_index(self.cluster.spec.machines);
+    async fn fetch_page(
+        &mut self,
+        region: Option<&str>,
+        cursor: Option<String>,
+        reverse: bool,
+    ) -> Option<KeyPage> {
+        let (machine, level) = match region {
+            Some(region) => {
+                let machines = Vec::from_iter(self.cluster.machines_in(region));
+                (self.rng.pick(&machines), Level::LocalQuorum)
+            }
+            None => (self.rng.random_index(self.cluster.spec.machines), Level::Quorum),
+        };
         let limit = Some(self.rng.pick(&[1, 1, 2, 5]));
         let request = ListRequest { limit, cursor, reverse, ..ListRequest::default() };
         let timeout = Some(Duration::from_millis(1000));
-        let options = RequestOptions { level: Some(Level::Quorum), timeout, ..Default::default() };
+        let options = RequestOptions { level: Some(level), timeout, ..Default::default() };
         let mut session = self.cluster.session(machine)?;
         let node = session.clone();
         self.cluster.log(format_args!("list request to {machine}: {request:?}"));

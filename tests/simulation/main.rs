@@ -22,6 +22,7 @@ mod crdt_workload;
 mod directed;
 mod disk;
 mod faults;
+mod geography;
 mod gossip;
 mod history;
 mod invariants;
@@ -32,6 +33,7 @@ mod network;
 mod planted;
 mod raft_observer;
 mod reaping;
+mod regions;
 mod requests;
 mod run;
 mod scenario;
@@ -128,8 +130,8 @@ fn replay_seed_from_environment() {
 
 #[test]
 fn same_seed_produces_same_trace() {
-    let kinds = [RunKind::Quorum, RunKind::Strong, RunKind::Ring];
-    for (kind, seed) in kinds.into_iter().flat_map(|kind| (1..=4).map(move |seed| (kind, seed))) {
+    let kinds = RunKind::ALL.into_iter();
+    for (kind, seed) in kinds.flat_map(|kind| (1..=4).map(move |seed| (kind, seed))) {
         let security = SecurityFeatures::for_seed(seed, true);
         let multiple_raft_drivers = seed.is_multiple_of(2);
         let setup = RunConfig {
@@ -176,7 +178,7 @@ fn config_for_seed(seed: u64) -> RunConfig {
         SecurityFeatures::for_seed(seed, number_from_env_var("COTERIE_SIM_SECURE") != Some(0));
     let name = std::env::var("COTERIE_SIM_KIND");
     let kind = name.map_or(Some(RunKind::for_seed(seed)), |name| RunKind::from_name(&name));
-    let kind = kind.expect("COTERIE_SIM_KIND must be quorum, strong or ring");
+    let kind = kind.expect("COTERIE_SIM_KIND must be quorum, strong, ring or regions");
     let leases = number_from_env_var("COTERIE_SIM_LEASES") != Some(0);
     let default_threads = || SimRng::new(seed).fork("threads").chance(500);
     let multiple_raft_drivers =
@@ -219,6 +221,18 @@ fn planted_ring_change_bugs_are_caught() {
         assert_bug_is_caught(bug, expected, |seed| RunConfig {
             node_bug: Some(bug),
             ..ring_change_run_config(seed)
+        });
+    }
+}
+
+#[test]
+#[ignore = "slow; run by cargo xtask sim"]
+fn planted_region_bugs_are_caught() {
+    for (bug, expected, first_seed) in planted::REGION_BUGS {
+        assert_bug_is_caught_from_seed(first_seed, bug, expected, |seed| RunConfig {
+            kind: RunKind::Regions,
+            node_bug: Some(bug),
+            ..strong_keyspace_run_config(seed)
         });
     }
 }
@@ -346,10 +360,20 @@ fn strong_keyspace_run_config(seed: u64) -> RunConfig {
 /// Runs the simulation with `bug` planted, on consecutive seeds, until one of the `expected`
 /// invariants is violated. Panics if no seed within the limit violates one.
 fn assert_bug_is_caught(bug: impl Debug, expected: &[&str], setup: impl Fn(u64) -> RunConfig) {
+    assert_bug_is_caught_from_seed(0, bug, expected, setup);
+}
+
+/// Like [`assert_bug_is_caught`], but starts at `first_seed`.
+fn assert_bug_is_caught_from_seed(
+    first_seed: u64,
+    bug: impl Debug,
+    expected: &[&str],
+    setup: impl Fn(u64) -> RunConfig,
+) {
     let is_debug = cfg!(debug_assertions);
     assert!(is_debug, "planted bugs require a debug build");
     let mut violated: BTreeSet<&str> = BTreeSet::new();
-    let caught = (0..MAX_SEEDS_PER_NODE_BUG).find(|seed| {
+    let caught = (first_seed..first_seed + MAX_SEEDS_PER_NODE_BUG).find(|seed| {
         let violations = run_simulation(setup(*seed)).violations;
         violated.extend(violations.iter().map(|violation| violation.invariant));
         expected.iter().any(|expected| violated.contains(expected))

@@ -18,6 +18,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 use parking_lot::Mutex;
 
+use crate::geography::Geography;
 use crate::planted::InfrastructureBug;
 use crate::scheduler::Scheduler;
 
@@ -66,7 +67,10 @@ struct NetworkState {
     rng: SimRng,
     planted: Option<InfrastructureBug>,
     conditions: NetworkConditions,
+    geography: Geography,
     interfaces: Vec<NetworkInterface>,
+    /// The machine of each node that has ever been attached.
+    machines_by_node: BTreeMap<NodeId, usize>,
     /// The `(from, to)` links that drop all messages.
     blocked: BTreeSet<(usize, usize)>,
     /// The additional delay of each `(from, to)` link that has one.
@@ -80,6 +84,10 @@ struct NetworkState {
     /// The open connection endpoints. The key `(a, b)` maps to the connection that machine `a`
     /// believes it has to machine `b`.
     endpoints: BTreeMap<(usize, usize), ConnectionId>,
+    /// Connects and disconnects happen at multiples of this duration.
+    connection_step: Duration,
+    /// Messages arrive at multiples of this duration.
+    arrival_step: Duration,
     /// The number of connections established so far.
     connections: u64,
     /// The pairs of machines for which a connect or disconnect event is already scheduled.
@@ -91,6 +99,16 @@ struct NetworkState {
     framed: BTreeMap<(usize, usize), InMemorySender>,
     /// The number of messages that have been sent on those links.
     framed_messages: u64,
+    /// The messages sent since [`Network::start_capture`], or `None` if no capture is running.
+    captured: Option<Vec<CapturedMessage>>,
+}
+
+/// A message that one machine sent to another.
+#[derive(Clone, Debug)]
+pub(crate) struct CapturedMessage {
+    pub(crate) from: usize,
+    pub(crate) to: usize,
+    pub(crate) message: Message,
 }
 
 /// A machine's network interface.
@@ -129,17 +147,22 @@ impl Network {
             rng,
             planted: None,
             conditions: NetworkConditions::default(),
+            geography: Geography::NONE,
+            machines_by_node: BTreeMap::new(),
             interfaces: (0..machines).map(|_| NetworkInterface::default()).collect(),
             blocked: BTreeSet::new(),
             link_delays: BTreeMap::new(),
             raft_blocked: BTreeSet::new(),
             system_group_blocked: BTreeSet::new(),
             endpoints: BTreeMap::new(),
+            connection_step: Duration::from_micros(1),
+            arrival_step: Duration::from_micros(1),
             connections: 0,
             pending: BTreeSet::new(),
             arrivals: BTreeMap::new(),
             framed: BTreeMap::new(),
             framed_messages: 0,
+            captured: None,
         };
         Arc::new(Network { scheduler, trace, state: Mutex::new(state) })
     }
@@ -160,6 +183,9 @@ impl Network {
         assert!(before.is_none_or(|id| id == node_id), "machine {machine} changed its node ID");
         interface.running = Some(AttachedNode { inbox, peers: BTreeSet::new() });
         let incarnation = interface.incarnation;
+        state.machines_by_node.insert(node_id, machine);
+        drop(state);
+        self.update_connections_of(machine);
         Arc::new(SimTransport { network: self.clone(), machine, incarnation })
     }
 
@@ -173,7 +199,29 @@ impl Network {
         interface.buffered.clear();
         state.endpoints.retain(|(owner, _), _| *owner != machine);
         drop(state);
-        self.update_connections();
+        self.update_connections_of(machine);
+    }
+
+    /// Sets the regions of the machines and the delay between regions.
+    pub(crate) fn set_geography(&self, geography: Geography) {
+        self.state.lock().geography = geography;
+    }
+
+    /// Delays each message, and each connect and disconnect, until the next multiple of a step.
+    pub(crate) fn set_time_steps(&self, arrival_step: Duration, connection_step: Duration) {
+        let mut state = self.state.lock();
+        state.arrival_step = arrival_step;
+        state.connection_step = connection_step;
+    }
+
+    /// Starts recording all messages that nodes send.
+    pub(crate) fn start_capture(&self) {
+        self.state.lock().captured = Some(Vec::new());
+    }
+
+    /// Stops recording, and returns the messages sent since [`Network::start_capture`].
+    pub(crate) fn finish_capture(&self) -> Vec<CapturedMessage> {
+        self.state.lock().captured.take().expect("a capture is running")
     }
 
     /// Sets the network conditions.
@@ -196,7 +244,18 @@ impl Network {
             state.blocked.remove(&(from, to));
         }
         drop(state);
-        self.update_connections();
+        self.update_connection(from, to);
+    }
+
+    /// Blocks or unblocks all links between the machines in `side` and the other machines.
+    pub(crate) fn set_partitioned(self: &Arc<Self>, side: &BTreeSet<usize>, blocked: bool) {
+        let machines = self.state.lock().interfaces.len();
+        for inside in side {
+            for outside in (0..machines).filter(|machine| !side.contains(machine)) {
+                self.set_link_blocked(*inside, outside, blocked);
+                self.set_link_blocked(outside, *inside, blocked);
+            }
+        }
     }
 
     /// Delays the messages that are sent on a link from now on, in one direction.
@@ -232,7 +291,7 @@ impl Network {
         let buffered = if paused { Vec::new() } else { std::mem::take(&mut interface.buffered) };
         drop(state);
         buffered.into_iter().for_each(|event| self.dispatch(machine, event));
-        self.update_connections();
+        self.update_connections_of(machine);
     }
 
     /// Returns whether two machines are running and can communicate in both directions.
@@ -306,6 +365,9 @@ impl Network {
             },
         );
         let mut state = self.state.lock();
+        if let Some(captured) = &mut state.captured {
+            captured.push(CapturedMessage { from, to, message: message.clone() });
+        }
         let planted = state.planted;
         let (message, reply) = match planted {
             Some(bug) => bug.tamper(class, message, &mut state.rng),
@@ -401,7 +463,10 @@ impl NetworkState {
     ) -> Moment {
         let delay_ms = self.rng.between(1, self.conditions.max_delay_ms.max(1));
         let link_delay = self.link_delays.get(&(from, to)).copied().unwrap_or_default();
-        let random_arrival = now + Duration::from_millis(delay_ms) + link_delay;
+        let is_local = self.geography.region_of(from) == self.geography.region_of(to);
+        let region_delay = if is_local { Duration::ZERO } else { self.geography.delay };
+        let random_arrival = now + Duration::from_millis(delay_ms) + link_delay + region_delay;
+        let random_arrival = round_up(random_arrival, self.arrival_step);
         if self.conditions.reorders {
             return random_arrival;
         }
@@ -409,6 +474,11 @@ impl NetworkState {
         *last = random_arrival.max(*last);
         *last
     }
+}
+
+/// Returns the first multiple of `step` that is not before `moment`.
+fn round_up(moment: Moment, step: Duration) -> Moment {
+    Moment(moment.0.next_multiple_of(u64::try_from(step.as_micros()).expect("the step is short")))
 }
 
 /// A node's handle to the simulated network.

@@ -234,6 +234,29 @@ pub(crate) const RING_CHANGE_BUGS: [(NodePlanted, &[&str]); 5] = [
     (NodePlanted::DroppedWhileMoving, ROW_LOSS_INVARIANTS),
 ];
 
+/// Bugs to plant in the levels that count replicas by region, each with the invariants that should
+/// detect it. A bug that is listed twice must be detected both from the nodes that receipts list,
+/// and from the values that clients read. The search for each bug starts at the seed that last
+/// caught it, which saves several minutes.
+pub(crate) const REGION_BUGS: [(NodePlanted, &[&str], u64); 7] = [
+    (NodePlanted::LocalOneCountsRemoteReplica, WRONG_REGION_INVARIANTS, 17),
+    (NodePlanted::LocalQuorumCountsRemoteAcks, WRONG_REGION_INVARIANTS, 17),
+    (NodePlanted::LocalQuorumCountsRemoteAcks, STALE_LOCAL_READ_INVARIANTS, 32),
+    (NodePlanted::LocalQuorumReadsRemoteReplica, WRONG_REGION_INVARIANTS, 3),
+    (NodePlanted::LocalQuorumReadsRemoteReplica, STALE_LOCAL_READ_INVARIANTS, 117),
+    (NodePlanted::EachQuorumSkipsRemoteRegion, WRONG_REGION_INVARIANTS, 1),
+    (
+        NodePlanted::EachQuorumSkipsRemoteRegion,
+        &[invariants::each_quorum_overlaps_every_region::NAME],
+        0,
+    ),
+];
+
+const WRONG_REGION_INVARIANTS: &[&str] = &[invariants::levels_count_the_right_regions::NAME];
+
+const STALE_LOCAL_READ_INVARIANTS: &[&str] =
+    &[invariants::local_quorum_reads_see_local_writes::NAME];
+
 /// Planted bugs that let clock skew decide which write wins. Each bug is paired with the invariants
 /// that should detect it.
 pub(crate) const CLOCK_SKEW_BUGS: [(NodePlanted, &[&str]); 2] = [

@@ -17,7 +17,7 @@ use coterie_test_support::trace::Trace;
 
 use crate::cluster::{Cluster, ClusterSpec, REAP_AFTER, RepairMode};
 use crate::convergence::read_local_record;
-use crate::directed::moves::{assert_detects_planted_bug, predict_keys_that_move};
+use crate::directed::moves::{assert_detects_planted_bug, predict_keys_that_move_and_return};
 use crate::disk::UnsyncedDataSurvival;
 use crate::planted::InfrastructureBug as NetworkPlanted;
 use crate::requests::{NodeClient, RequestOptions};
@@ -255,7 +255,7 @@ async fn run_returning_owner_scenario() -> bool {
     const JOINING: usize = 4;
     let shape =
         ClusterSpec { machines: 5, late_joiners: 1, partitions: 16, ..REAPING_CLUSTER_SPEC };
-    let (key, partition, lost) = predict_keys_that_move(shape, JOINING).await.remove(0);
+    let (key, partition, lost) = predict_keys_that_move_and_return(shape, JOINING).await.remove(0);
     let fixture = ReapingFixture { key, ..ReapingFixture::start(shape).await };
     let coordinator =
         (0..JOINING).find(|machine| *machine != lost).expect("there are four initial nodes");

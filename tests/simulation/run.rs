@@ -2,6 +2,7 @@
 //! recover, and then reads the final state and checks the invariants.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Once};
 use std::time::Duration;
@@ -21,6 +22,8 @@ use crate::faults::{self, PlannedFault};
 use crate::history::{Action, History, OperationResult, RecordedRun, ReplicaRecords};
 use crate::invariants::{self, Violation, disks_are_encrypted, permissions_are_enforced};
 use crate::planted::InfrastructureBug;
+use crate::regions::RegionalFacts;
+use crate::regions::scenario::healthy_periods;
 use crate::requests::RequestOptions;
 use crate::scenario::{Scenario, SecurityFeatures, StrongScenario};
 use crate::siblings::SiblingOp;
@@ -55,12 +58,20 @@ pub(crate) enum RunKind {
     /// The clients use quorum keyspaces, and sometimes a strong keyspace, while nodes join and
     /// leave the ring.
     Ring,
+    /// The cluster spans several regions, which are cut off and crash. The clients use all levels.
+    Regions,
 }
 
 impl RunKind {
+    pub(crate) const ALL: [RunKind; 4] =
+        [RunKind::Quorum, RunKind::Strong, RunKind::Ring, RunKind::Regions];
+
     /// Returns the kind of run that `seed` selects when no kind is specified.
     pub(crate) fn for_seed(seed: u64) -> RunKind {
         let mut rng = SimRng::new(seed).fork("kind");
+        if rng.fork("regions").chance(150) {
+            return RunKind::Regions;
+        }
         if rng.chance(500) {
             return RunKind::Strong;
         }
@@ -73,14 +84,13 @@ impl RunKind {
             RunKind::Quorum => "quorum",
             RunKind::Strong => "strong",
             RunKind::Ring => "ring",
+            RunKind::Regions => "regions",
         }
     }
 
     /// Parses a kind from its name.
     pub(crate) fn from_name(name: &str) -> Option<RunKind> {
-        [RunKind::Quorum, RunKind::Strong, RunKind::Ring]
-            .into_iter()
-            .find(|kind| kind.name() == name)
+        RunKind::ALL.into_iter().find(|kind| kind.name() == name)
     }
 }
 
@@ -170,15 +180,16 @@ pub(crate) fn virtual_time_runtime() -> tokio::runtime::Runtime {
 /// Runs all phases of one simulation and returns the recorded history.
 async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     let rng = SimRng::new(config.seed);
-    let Scenario { shape, mut workload, plan, strong } = Scenario::generate(&config, &rng);
-    let lists =
-        config.kind != RunKind::Strong && listing::maybe_enable_list_client(&mut workload, &rng);
+    let Scenario { shape, mut workload, plan, strong, regional } =
+        Scenario::generate(&config, &rng);
+    let lists = listing::maybe_enable_list_client(&mut workload, config.kind, &rng);
     let duplicates_messages = plan.iter().any(|planned| planned.fault.duplicates_messages());
     // Start the cluster and create the keyspaces, without faults.
     let cluster = Cluster::new(trace, shape, &rng);
     *cluster.security.lock() = config.security;
     cluster.multi_driver.store(config.multiple_raft_drivers, SeqCst);
-    cluster.log(format_args!("{config:?} {shape:?} {workload:?} {strong:?}"));
+    cluster.log(format_args!("{config:?} {shape:?} {workload:?} {strong:?} {regional:?}"));
+    *cluster.regional.lock() = regional.clone();
     faults::prepare_machines(&cluster, &plan);
     start_initial_nodes(&cluster).await;
     if let Some(strong) = strong {
@@ -187,6 +198,7 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     if let Some(second) = workload.second_keyspace {
         create_second_keyspace(&cluster, second).await;
     }
+    regional.apply(&cluster).await;
     let has_siblings = config.kind != RunKind::Strong
         && crdt_workload::is_workload_enabled::<SiblingOp>(duplicates_messages, &rng);
     if has_siblings {
@@ -217,6 +229,7 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
         siblings,
         counters_and_sets,
     };
+    let healthy_until_ms = healthy_until_ms(&cluster, &plan);
     // Run the clients under faults, then let the cluster heal.
     let monitors = run_fault_phase(&cluster, workloads, plan, &rng).await;
     let hints_left = wait_for_recovery(&cluster).await;
@@ -236,6 +249,14 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
             counter_history.history_with_final_reads(&cluster, rng.fork("office judge")).await;
     }
     cluster.shut_down();
+    let node_ids = cluster.node_ids().into_iter();
+    let node_regions = node_ids.map(|(machine, id)| (id, cluster.region_of(machine))).collect();
+    evidence.regions = RegionalFacts {
+        geography: shape.geography,
+        setup: regional,
+        node_regions,
+        healthy_until_ms,
+    };
     evidence.strong = strong;
     evidence.replicas_before_reads = unread;
     evidence.step_violations.extend(cluster.steps.violations());
@@ -245,6 +266,16 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     evidence.messages_duplicated = duplicates_messages;
     evidence.failed_starts.extend(cluster.failed_starts());
     evidence
+}
+
+/// Returns the Unix time at which each region has its first fault, if `plan` starts now.
+fn healthy_until_ms(cluster: &Cluster, plan: &[PlannedFault]) -> BTreeMap<&'static str, u64> {
+    let now_ms = cluster.wall_clock_bounds().earliest_ms;
+    let to_unix_ms = |period: Duration| {
+        now_ms.saturating_add(u64::try_from(period.as_millis()).unwrap_or(u64::MAX))
+    };
+    let periods = healthy_periods(&cluster.spec, plan).into_iter();
+    periods.map(|(region, period)| (region, to_unix_ms(period))).collect()
 }
 
 async fn create_second_keyspace(cluster: &Cluster, replication: Replication) {

@@ -15,7 +15,9 @@ use coterie_test_support::rng::SimRng;
 
 use crate::cluster::{ClusterSpec, RepairMode};
 use crate::faults::{self, Fault, PlannedFault};
+use crate::geography::Geography;
 use crate::keyspaces;
+use crate::regions::{self, RegionalSetup};
 use crate::run::{RunConfig, RunKind};
 use crate::strong::client::{IdlePeriods, StrongWorkload};
 use crate::strong::keys::KeyCounts;
@@ -34,6 +36,7 @@ pub(crate) struct Scenario {
     pub(crate) workload: Workload,
     pub(crate) plan: Vec<PlannedFault>,
     pub(crate) strong: Option<StrongScenario>,
+    pub(crate) regional: RegionalSetup,
 }
 
 /// The security features enabled in a run.
@@ -72,6 +75,7 @@ impl Scenario {
             RunKind::Quorum => generate_quorum_scenario(rng),
             RunKind::Strong => generate_strong_keyspace_scenario(rng),
             RunKind::Ring => generate_ring_change_scenario(rng),
+            RunKind::Regions => regions::scenario::generate(rng),
         };
         if let Some(part) = &mut scenario.strong {
             part.workload.keys.leases = if config.leases { LEASE_KEYS } else { 0 };
@@ -111,6 +115,7 @@ fn generate_quorum_scenario(rng: &SimRng) -> Scenario {
         keys: usize::try_from(rng.between(1, 8)).expect("the count fits in usize"),
         sloppy: rng.chance(400),
         max_think_ms,
+        has_home_keyspace: false,
         second_keyspace: keyspaces::random_second_keyspace_replication(&rng),
         ttl_per_mille: rng.fork("expiry").pick(&[0, 300, 900]),
     };
@@ -135,8 +140,9 @@ fn generate_quorum_scenario(rng: &SimRng) -> Scenario {
         groups,
         wal_segment_bytes,
         repair_mode: repair,
+        geography: Geography::NONE,
     };
-    Scenario { shape, workload, plan, strong: None }
+    Scenario { shape, workload, plan, strong: None, regional: RegionalSetup::default() }
 }
 
 fn generate_strong_keyspace_scenario(rng: &SimRng) -> Scenario {
@@ -176,6 +182,7 @@ fn generate_strong_keyspace_scenario(rng: &SimRng) -> Scenario {
         groups,
         wal_segment_bytes,
         repair_mode: repair,
+        geography: Geography::NONE,
     };
     let max_think_ms = rng.pick(&[20, 100, 400]);
     let commands = rng.between(20, 80);
@@ -203,6 +210,7 @@ fn generate_strong_keyspace_scenario(rng: &SimRng) -> Scenario {
         operations_per_client: 20,
         keys: 3,
         sloppy: false,
+        has_home_keyspace: false,
         second_keyspace: None,
         ttl_per_mille: 0,
         max_think_ms: max_think_ms * 4,
@@ -218,6 +226,7 @@ fn generate_strong_keyspace_scenario(rng: &SimRng) -> Scenario {
         workload,
         plan,
         strong: Some(StrongScenario { workload: strong, layout, phase, poll_interval }),
+        regional: RegionalSetup::default(),
     }
 }
 
@@ -254,6 +263,7 @@ fn generate_ring_change_scenario(rng: &SimRng) -> Scenario {
         sloppy: rng.chance(300),
         ttl_per_mille: rng.pick(&[0, 0, 200]),
         max_think_ms,
+        has_home_keyspace: false,
         second_keyspace: keyspaces::random_second_keyspace_replication(&rng)
             .filter(|second| second.factor <= 2),
     };
@@ -297,16 +307,17 @@ fn generate_ring_change_scenario(rng: &SimRng) -> Scenario {
         groups,
         wal_segment_bytes,
         repair_mode: repair,
+        geography: Geography::NONE,
     };
     let duplicates_messages = plan.iter().any(|planned| planned.fault.duplicates_messages());
     let strong = optional_strong_scenario(&rng, max_think_ms, phase_ms, duplicates_messages)
         .filter(|_| factor == 3 && no_machine_loss);
-    Scenario { shape, workload, plan, strong }
+    Scenario { shape, workload, plan, strong, regional: RegionalSetup::default() }
 }
 
 /// Adds a ring change to the fault plan. In most runs, also makes one machine learn of the change
 /// late, to test that requests routed with an outdated ring are rejected.
-fn plan_ring_change(
+pub(crate) fn plan_ring_change(
     rng: &mut SimRng,
     plan: &mut Vec<PlannedFault>,
     starts: Moment,
@@ -377,7 +388,7 @@ fn plan_node_replacement(
 
 /// Randomly decides whether a run with quorum keyspaces also uses a strong keyspace, and returns
 /// its settings if so.
-fn optional_strong_scenario(
+pub(crate) fn optional_strong_scenario(
     rng: &SimRng,
     max_think_ms: u64,
     phase_ms: u64,

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use coterie_core::types::Moment;
@@ -20,6 +21,8 @@ pub(crate) struct Scheduler {
     started: Instant,
     queue: Mutex<ActionQueue>,
     changed: Notify,
+    /// Whether all actions that are due run before the nodes react to any of them.
+    batches: AtomicBool,
 }
 
 #[derive(Default)]
@@ -38,6 +41,7 @@ impl Scheduler {
             started: Instant::now(),
             queue: Mutex::default(),
             changed: Notify::new(),
+            batches: AtomicBool::new(false),
         });
         // The task is never stopped explicitly. It is dropped with the Tokio runtime at the end of
         // the simulation run.
@@ -49,6 +53,11 @@ impl Scheduler {
     #[allow(clippy::disallowed_methods, reason = "this is the simulation's clock")]
     pub(crate) fn now(&self) -> Moment {
         Moment::default() + Instant::now().duration_since(self.started)
+    }
+
+    /// Makes all actions that are due run before the nodes react to any of them.
+    pub(crate) fn batch_simultaneous_actions(&self) {
+        self.batches.store(true, SeqCst);
     }
 
     /// Schedules `action` to run after `delay`.
@@ -93,7 +102,9 @@ async fn run_actions(scheduler: Arc<Scheduler>) {
                 // Actions belong to the harness, so they do not count toward allocation budgets.
                 allocation_counter::opt_out(action);
                 // Let the nodes react before the next action runs.
-                tokio::task::yield_now().await;
+                if !scheduler.batches.load(SeqCst) {
+                    tokio::task::yield_now().await;
+                }
             }
             Err(None) => scheduler.changed.notified().await,
             Err(Some(moment)) => tokio::select! {

@@ -14,6 +14,7 @@ use coterie_test_support::rng::SimRng;
 use crate::cluster::{Cluster, RESPONSE_TIMEOUT, Session};
 use crate::history::{Action, History, OperationResult};
 use crate::keyspaces;
+use crate::regions::{self, HOME_KEYSPACE};
 use crate::requests::{NodeClient, Outcome, RequestOptions};
 
 /// The client workload of a run.
@@ -25,6 +26,8 @@ pub(crate) struct Workload {
     pub(crate) keys: usize,
     /// The replication settings of the second keyspace, if there is one.
     pub(crate) second_keyspace: Option<Replication>,
+    /// Whether the run has the keyspace [`HOME_KEYSPACE`].
+    pub(crate) has_home_keyspace: bool,
     /// Whether some writes use a sloppy quorum.
     pub(crate) sloppy: bool,
     /// The fraction of puts that have a TTL, in thousandths.
@@ -49,7 +52,10 @@ pub(crate) fn workload_keys(workload: &Workload) -> Vec<Key> {
     let second_keys = second.flat_map(|replication| {
         keys.clone().map(move |key| keyspaces::second_keyspace_key(replication, key))
     });
-    keys.clone().map(|key| Key::from(format!("key-{key}"))).chain(second_keys).collect()
+    let home_keys = keys.clone().filter(|_| workload.has_home_keyspace);
+    let home_keys = home_keys.map(|key| Key::from(format!("{HOME_KEYSPACE}-{key}")));
+    let default_keys = keys.clone().map(|key| Key::from(format!("key-{key}")));
+    default_keys.chain(second_keys).chain(home_keys).collect()
 }
 
 impl LastWriteWinsClient {
@@ -111,6 +117,7 @@ impl LastWriteWinsClient {
         let replicas = self.cluster.replica_count(key);
         let levels = [None, Some(Level::One), Some(Level::Quorum), Some(Level::All)];
         let level = self.rng.pick(&[levels[0], levels[1], levels[2], levels[2], levels[3]]);
+        let level = regions::maybe_pick_regional_level(&self.cluster, &mut self.rng).or(level);
         let explicit = self.rng.chance(150);
         let quorum = u32::try_from(self.rng.between(1, u64::from(replicas))).ok();
         let writes = *action != Action::Get;

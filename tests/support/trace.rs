@@ -1,4 +1,4 @@
-//! The event trace of a run. It is always hashed and optionally printed.
+//! The event trace of a run. It is normally hashed, and optionally printed.
 //!
 //! Two runs of the same seed must have the same hash. A difference means that the code under
 //! simulation is not deterministic.
@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 /// The event trace of one simulation run, which keeps a hash of all events and counts them.
 pub struct Trace {
     print_events: bool,
+    hashes_events: bool,
     state: Mutex<TraceState>,
 }
 
@@ -36,7 +37,12 @@ impl Trace {
     /// Creates an empty trace. If `print_events` is set, each event is also printed.
     pub fn new(print_events: bool) -> Self {
         let state = TraceState { hash: FnvHasher::default(), counts: TraceCounts::default() };
-        Trace { print_events, state: Mutex::new(state) }
+        Trace { print_events, hashes_events: true, state: Mutex::new(state) }
+    }
+
+    /// Creates a trace that only counts events, for runs in which formatting them is too slow.
+    pub fn counts_only() -> Self {
+        Trace { hashes_events: false, ..Trace::new(false) }
     }
 
     /// Records an event.
@@ -54,7 +60,9 @@ impl Trace {
         let mut state = self.state.lock();
         state.counts.steps += 1;
         update_counts(&mut state.counts);
-        writeln!(state.hash, "{} {line}", now.0).expect("hashing never fails");
+        if self.hashes_events {
+            writeln!(state.hash, "{} {line}", now.0).expect("hashing never fails");
+        }
         if self.print_events {
             println!("{:>10.3} {line}", now.0 as f64 / 1e6);
         }

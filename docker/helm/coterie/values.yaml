@@ -18,6 +18,10 @@ storage:
   # Defaults to the cluster's default storage class.
   className: ""
 
+# The region of all nodes in this release, such as eu. Leave it empty unless the cluster spans
+# several regions.
+region: ""
+
 zones:
   # Keep a pod pending rather than put it in a zone or on a machine that has more pods than another.
   # Enable this in production. It is off so that the chart also works on a single machine.

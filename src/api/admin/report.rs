@@ -16,7 +16,7 @@ impl_to_proto! {
             key: key, key_bytes: key_bytes)
     };
     PreferenceListEntryView => v1::Owner:
-        |entry| same_fields!(v1::Owner, entry => node_id name role state client_address);
+        |entry| same_fields!(v1::Owner, entry => node_id name role state client_address region);
     DrainOutcome => v1::DrainNodeResponse:
         |outcome| same_fields!(v1::DrainNodeResponse, outcome => leaders_left requests_left);
 }
@@ -24,13 +24,8 @@ impl_to_proto! {
 /// Reduces a node's status to the fields that clients need to route requests.
 pub(super) fn retain_routing_fields(status: v1::NodeReport) -> v1::NodeReport {
     let v1::NodeReport { cluster_id, node_id, name, members, ring, .. } = status;
-    let member = |v1::Member { node_id, name, state, client_address, zone, .. }| v1::Member {
-        node_id,
-        name,
-        state,
-        client_address,
-        zone,
-        ..Default::default()
+    let member = |v1::Member { node_id, name, state, client_address, region, zone, .. }| {
+        v1::Member { node_id, name, state, client_address, region, zone, ..Default::default() }
     };
     let members = members.into_iter().map(member).collect();
     v1::NodeReport { cluster_id, node_id, name, members, ring, ..Default::default() }

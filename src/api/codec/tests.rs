@@ -37,6 +37,9 @@ fn explicit_replica_count_overrides_consistency_level() {
         (1, 0, Some(QuorumSize::Level(Level::One))),
         (2, 0, Some(QuorumSize::Level(Level::Quorum))),
         (3, 0, Some(QuorumSize::Level(Level::All))),
+        (4, 0, Some(QuorumSize::Level(Level::LocalOne))),
+        (5, 0, Some(QuorumSize::Level(Level::LocalQuorum))),
+        (6, 0, Some(QuorumSize::Level(Level::EachQuorum))),
         (0, 2, Some(QuorumSize::Count(2))),
         (3, 1, Some(QuorumSize::Count(1))),
     ];
@@ -85,6 +88,8 @@ fn proto_receipt_has_same_json_as_http_receipt() {
         unseen: vec![version],
         siblings: Some(7),
         context: Some("seen".to_owned()),
+        level: Some(Level::LocalQuorum),
+        region: Some("eu".to_owned()),
     };
     let proto: v1::Receipt = full.clone().to_proto();
     assert_eq!(proto.version, "0000000000000001-0000000000000002");

@@ -14,6 +14,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use coterie_core::kv::{Guarantee, RequestError, RequestOptions};
 use coterie_core::types::{Key, hex};
+use coterie_net::bodies::ReadOnlyMarker;
 use coterie_node::frontend::admission::check_item_count;
 use coterie_node::service::Node;
 use coterie_node::service::listing::{KeyPage, ListedRow};
@@ -236,8 +237,15 @@ async fn run_transaction(node: &Node, parts: &Parts, body: Body) -> Result<Respo
     let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;
     let operations = parse_operations(&body)?;
     check_item_count("operations", operations.len(), node.limits())?;
-    let executed = kv::execute(node, codec::parse_transaction(operations, options)?).await?;
-    Ok(kv::add_leader_header(node, &executed, reply::transaction_response(&executed)))
+    let request = codec::parse_transaction(operations, options)?;
+    codec::check_expiry_times(&request, || node.local.env.wall_ms())?;
+    let is_read_only = request.operation.is_read_only();
+    let executed = kv::execute(node, request).await?;
+    let mut response = reply::transaction_response(&executed);
+    if is_read_only {
+        response.extensions_mut().insert(ReadOnlyMarker);
+    }
+    Ok(kv::add_leader_header(node, &executed, response))
 }
 
 /// Adds the values of a transaction request's session and causal context headers to `options`.
@@ -300,7 +308,7 @@ struct OperationBody {
     /// Adds and removes elements of a set.
     #[schema(value_type = Option<kv::SetUpdateBody>)]
     change_set: Option<JsonObject<kv::SetUpdateBody>>,
-    /// Sets the expiry time, in Unix milliseconds. 0 removes the TTL.
+    /// Sets the expiry time, in Unix milliseconds and at most ten years ahead. 0 removes the TTL.
     expires_at_ms: Option<u64>,
     /// Sets the TTL, in milliseconds. It does not depend on the client's clock.
     ttl_ms: Option<u64>,

@@ -96,7 +96,9 @@ pub(crate) struct FailedCondition {
 
 impl FailedCondition {
     pub(crate) fn from_error(error: &RequestError) -> Option<Box<FailedCondition>> {
-        let RequestError::ConditionFailed { operation_index, current } = error else { return None };
+        let RequestError::ConditionFailed { operation_index, current, .. } = error else {
+            return None;
+        };
         let value = current.as_ref().and_then(|current| current.value.clone());
         Some(Box::new(FailedCondition {
             operation_index: *operation_index,

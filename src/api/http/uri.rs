@@ -568,7 +568,7 @@ mod tests {
             (READ_QUERY, "?r=4294967296", vec!["r: ", "\"4294967296\""]),
             (READ_QUERY, "?r", vec!["r: ", "\"\""]),
             (READ_QUERY, "?r=1&r=2", vec!["r: ", "twice"]),
-            (READ_QUERY, "?level=most", vec!["level: ", "\"most\"", "one, quorum or all"]),
+            (READ_QUERY, "?level=most", vec!["level: ", "\"most\"", "one, quorum, all, local_one"]),
             (WRITE_QUERY, "?sloppy=maybe", vec!["sloppy: ", "\"maybe\"", "true or false"]),
             (
                 READ_QUERY,

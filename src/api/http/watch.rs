@@ -13,7 +13,7 @@ use bytes::Bytes;
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::types::{Key, hex};
 use coterie_net::budget::ByteBudget;
-use coterie_node::frontend::admission::response_dropped_error;
+use coterie_node::frontend::admission::memory_budget_exhausted_error;
 use coterie_node::service::Node;
 use coterie_node::service::watch::{LostWatchPosition, Watch, WatchMessage, WatchUpdate};
 use futures_util::{StreamExt, stream};
@@ -67,11 +67,13 @@ async fn next_watch_line(state: WatchStreamState) -> Option<(Bytes, WatchStreamS
     // exceeding the budget, a client that resumes from this token still receives it.
     let token = watch.resume_token();
     let next = encode_json_line(&WatchLine::from_message(watch.next().await?));
-    if budget.admit_message(next.len()) {
+    // JSON escaping can make a single value larger than the whole budget. The watch could never get
+    // past such a line, so any line is sent as long as half of the budget is free.
+    if budget.admit_message(next.len().min(budget.max_bytes / 2)) {
         return Some((next, Some((watch, budget))));
     }
-    let kind = WatchUpdate::Ended(response_dropped_error(true, budget.max_bytes));
-    Some((encode_json_line(&WatchLine::from_message(WatchMessage { update: kind, token })), None))
+    let error = memory_budget_exhausted_error(budget.max_bytes);
+    Some((encode_json_line(&WatchLine::from_error(&error, token)), None))
 }
 
 fn encode_json_line(value: &WatchLine) -> Bytes {
@@ -91,7 +93,14 @@ pub(crate) enum WatchLine {
     Created { token: String },
     /// Keys have changed.
     #[schema(title = "WatchChanges")]
-    Changes { events: Vec<EventBody>, token: String },
+    Changes {
+        events: Vec<EventBody>,
+        token: String,
+        /// Present and true if the events so far include only a part of a transaction's changes in
+        /// one shard, because those changes exceed 1 MiB. The rest follows in later lines.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        partial: Option<bool>,
+    },
     /// The events so far add up to the complete, current data. Sent once if `snapshot=true`.
     #[serde(rename = "snapshot_complete")]
     #[schema(title = "WatchSnapshotComplete")]
@@ -149,16 +158,24 @@ impl From<FlatEvent> for EventBody {
 }
 
 impl WatchLine {
+    fn from_error(error: &RequestError, token: String) -> WatchLine {
+        WatchLine::Ended { error: error.to_string(), code: error.code(), token }
+    }
+
     fn from_message(message: WatchMessage) -> WatchLine {
-        let WatchMessage { update: kind, token } = message;
+        let WatchMessage { update: kind, token, is_partial } = message;
+        let partial = is_partial.then_some(true);
         let to_bodies = |events: Vec<FlatEvent>| events.into_iter().map(EventBody::from).collect();
         match kind {
             WatchUpdate::Changes(changes) => {
-                WatchLine::Changes { events: to_bodies(FlatEvent::from_changes(changes)), token }
+                let events = to_bodies(FlatEvent::from_changes(changes));
+                WatchLine::Changes { events, token, partial }
             }
-            WatchUpdate::Snapshot(rows) => {
-                WatchLine::Changes { events: to_bodies(FlatEvent::from_snapshot(rows)), token }
-            }
+            WatchUpdate::Snapshot(rows) => WatchLine::Changes {
+                events: to_bodies(FlatEvent::from_snapshot(rows)),
+                token,
+                partial,
+            },
             WatchUpdate::SnapshotComplete => WatchLine::SnapshotComplete { token },
             WatchUpdate::Progress => WatchLine::Progress { token },
             WatchUpdate::Lost(loss) => {
@@ -172,9 +189,7 @@ impl WatchLine {
                 );
                 WatchLine::Lost { shard, position, oldest, token, error }
             }
-            WatchUpdate::Ended(error) => {
-                WatchLine::Ended { error: error.to_string(), code: error.code(), token }
-            }
+            WatchUpdate::Ended(error) => WatchLine::from_error(&error, token),
         }
     }
 }

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coterie_net::bodies::DroppedResponse;
 use coterie_net::budget::{ByteBudget, ByteReservation};
 use coterie_node::frontend::admission::response_dropped_error;
 use coterie_proto::v1::any_response::Response as CallResponse;
@@ -106,7 +107,8 @@ impl ResultQueue {
         if self.budget.admit_message(bytes) {
             return self.append(&result, bytes, leader);
         }
-        let error = response_dropped_error(is_read_only, self.budget.max_bytes);
+        let max_bytes = self.budget.max_bytes;
+        let error = response_dropped_error(DroppedResponse { bytes, max_bytes, is_read_only });
         let rejected = v1::PipelinedResult::new(number, Err(error_to_status(error)));
         self.append(&rejected, rejected.encoded_len(), None);
     }

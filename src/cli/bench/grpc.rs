@@ -40,7 +40,7 @@ pub struct RequestOptions {
     /// Timeout of each request. `None` uses the node's default.
     #[arg(skip)]
     pub timeout: Option<Duration>,
-    /// Consistency level: one, quorum or all.
+    /// Consistency level: one, quorum, all, local_one, local_quorum or each_quorum.
     #[arg(long)]
     pub level: Option<Level>,
     /// Read quorum (R).

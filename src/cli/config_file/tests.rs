@@ -71,7 +71,7 @@ fn config_file_errors_include_key_value_and_expected_format() {
         ("nmae = 'a'", ": unknown setting \"nmae\"; valid top-level keys are: name, data-dir,"),
         (
             "[ring]\nvnode = 1",
-            ": unknown setting \"ring.vnode\"; valid keys in this table are: zone, vnodes,",
+            ": unknown setting \"ring.vnode\"; valid keys in this table are: region, zone,",
         ),
         ("[ring]\nname = 'a'", ": unknown setting \"ring.name\"; name belongs at the top level"),
         ("[rings]\nvnodes = 1", ": unknown setting \"rings\"; valid top-level keys are"),

@@ -14,6 +14,8 @@ const PORT_STEP: u16 = 10;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct NodeLayout {
     pub(super) name: String,
+    /// The node's region, or `None` in a cluster without regions.
+    pub(super) region: Option<String>,
     pub(super) client: SocketAddr,
     pub(super) peer: SocketAddr,
     /// The node's directory, which contains its data directory and its log file.
@@ -47,6 +49,31 @@ impl DevLayout {
             ))
         })?;
         Ok(DevLayout { directory, nodes: layouts })
+    }
+
+    /// Assigns the nodes to `regions` in turn, so that a node keeps its region if the cluster is
+    /// resumed with more nodes.
+    pub(super) fn with_regions(mut self, regions: &[String]) -> Result<Self> {
+        let is_repeated = |(index, region): &(usize, &String)| regions[..*index].contains(region);
+        if let Some((_, region)) = regions.iter().enumerate().find(is_repeated) {
+            return Err(Failure::invalid_usage(format!("--regions lists {region:?} twice")));
+        }
+        if self.nodes.len() < regions.len() {
+            return Err(Failure::invalid_usage(format!(
+                "--nodes {} is too few for {} regions; use at least one node per region",
+                self.nodes.len(),
+                regions.len()
+            )));
+        }
+        for (node, region) in self.nodes.iter_mut().zip(regions.iter().cycle()) {
+            node.region = Some(region.clone());
+        }
+        Ok(self)
+    }
+
+    /// Returns the nodes in `region`.
+    pub(super) fn nodes_in_region(&self, region: &str) -> impl Iterator<Item = &NodeLayout> {
+        self.nodes.iter().filter(move |node| node.region.as_deref() == Some(region))
     }
 
     /// Returns the seed address through which `node` joins, or `None` for the bootstrap node.
@@ -148,7 +175,7 @@ fn node_layout(directory: &Path, index: u16, base_port: u16) -> Option<NodeLayou
     let client = localhost(port);
     let peer = localhost(port.checked_add(1)?);
     let log = directory.join("log");
-    Some(NodeLayout { name, client, peer, directory, log })
+    Some(NodeLayout { name, region: None, client, peer, directory, log })
 }
 
 fn port_bind_failure(address: SocketAddr, protocol: &str, error: &io::Error) -> Failure {
@@ -185,6 +212,18 @@ mod tests {
             .map(|node| layout.seed_address_for(node).map(|a| a.port()))
             .collect();
         assert_eq!(seeds, [None, Some(7401), Some(7401)]);
+    }
+
+    #[test]
+    fn nodes_are_assigned_to_regions_in_turn() {
+        let with_regions = |nodes, regions: [&str; 2]| {
+            sample_layout(Path::new("d"), nodes).with_regions(&regions.map(String::from))
+        };
+        let layout = with_regions(3, ["eu", "us"]).expect("enough nodes");
+        let regions: Vec<_> = layout.nodes.iter().map(|node| node.region.as_deref()).collect();
+        assert_eq!(regions, [Some("eu"), Some("us"), Some("eu")]);
+        assert!(with_regions(1, ["eu", "us"]).is_err());
+        assert!(with_regions(3, ["eu", "eu"]).is_err());
     }
 
     #[test]

@@ -10,16 +10,16 @@ mod process;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use coterie_core::system::member_validation::{is_valid_region_name, region_name_requirement};
 use coterie_net::tls::key_dir::KeyDir;
 use coterie_node::config::load::LoadedConfig;
 use coterie_node::config::memory::memory_per_node;
-use coterie_node::config::units::format_size;
+use coterie_node::config::units::{format_duration, format_size};
 use coterie_node::config::{Config, Trigger, threads_per_node};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use crate::cli::build_current_thread_runtime;
 use crate::cli::connection::{SecurityArgs, format_file_flags, init_security};
 use crate::cli::credentials::SavedLogin;
 use crate::cli::dev::layout::{DevLayout, NodeLayout, remove_dir_if_exists};
@@ -28,18 +28,29 @@ use crate::cli::failure::{Failure, Result};
 use crate::cli::output::{self, OutputFormat, columns, json_array};
 use crate::cli::serve::ServeArgs;
 use crate::cli::signal::StopSignals;
+use crate::cli::{build_current_thread_runtime, positive_duration};
 
 /// How long to wait at startup for every node to be ready and to report all other nodes as up.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often to check whether the node processes are ready or have exited, and to read their new
 /// log lines.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The default number of nodes in the cluster, or in each region.
+const DEFAULT_NODES: u16 = 3;
+/// The maximum number of nodes.
+const MAX_NODES: u16 = 32;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DevArgs {
-    /// Number of nodes to start.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=32))]
-    nodes: u16,
+    /// Number of nodes to start. Defaults to 3, or to 3 per region.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_NODES)))]
+    nodes: Option<u16>,
+    /// Spread the nodes over these regions, such as `eu,us,ap`.
+    #[arg(long, value_name = "REGION,...", value_delimiter = ',', value_parser = parse_region)]
+    regions: Vec<String>,
+    /// Delay messages between regions by this long in each direction, such as `40ms`.
+    #[arg(long, value_name = "DURATION", requires = "regions", value_parser = positive_duration)]
+    latency: Option<Duration>,
     /// Store data and logs in this directory. An existing cluster there is resumed.
     #[arg(long, value_name = "DIR", default_value = "coterie-dev")]
     data_dir: PathBuf,
@@ -65,6 +76,27 @@ pub(crate) struct DevArgs {
     serve_args: Vec<String>,
 }
 
+impl DevArgs {
+    fn node_count(&self) -> u16 {
+        let regions = u16::try_from(self.regions.len()).unwrap_or(u16::MAX);
+        self.nodes.unwrap_or(DEFAULT_NODES.saturating_mul(regions.max(1)).min(MAX_NODES))
+    }
+
+    /// Returns the arguments that all nodes get.
+    fn shared_serve_args(&self) -> Vec<String> {
+        let latency = self.latency.map(format_duration);
+        let latency = latency.map(|latency| format!("--simulated-region-latency={latency}"));
+        latency.into_iter().chain(self.serve_args.iter().cloned()).collect()
+    }
+}
+
+fn parse_region(name: &str) -> std::result::Result<String, String> {
+    match !name.is_empty() && is_valid_region_name(name) {
+        true => Ok(name.to_owned()),
+        false => Err(region_name_requirement()),
+    }
+}
+
 pub(crate) fn run(args: DevArgs, out: OutputFormat) -> Result<()> {
     // Spawn the nodes from the main thread. On Linux, a node receives its parent-death signal as
     // soon as the spawning thread exits. That thread must therefore live as long as this process.
@@ -73,10 +105,11 @@ pub(crate) fn run(args: DevArgs, out: OutputFormat) -> Result<()> {
         true => std::env::temp_dir().join(format!("coterie-dev-{}", std::process::id())),
         false => args.data_dir.clone(),
     };
-    let layout = DevLayout::new(directory, args.nodes, args.base_port)?;
+    let layout = DevLayout::new(directory, args.node_count(), args.base_port)?;
+    let layout = layout.with_regions(&args.regions)?;
     // Load the first node's configuration here, so that invalid arguments fail before any node
     // starts.
-    let bootstrap_args = serve_command_arguments(&layout.nodes[0], None, &args.serve_args);
+    let bootstrap_args = serve_command_arguments(&layout.nodes[0], None, &args.shared_serve_args());
     let loaded = ServeArgs::parse_from(&bootstrap_args, &PER_NODE_ENV_VARS).load_config()?;
     let result = runtime.block_on(run_cluster(&args, &loaded, &layout, out));
     if args.ephemeral {
@@ -99,7 +132,7 @@ async fn run_cluster(
     layout.create_node_dirs()?;
     let credentials = admin_credentials(args, layout, &loaded.config)?;
     let mut cluster = LocalCluster { nodes: Vec::new(), args, credentials, out };
-    let serve_args = prepend_default_flags(&args.serve_args, args.nodes, loaded);
+    let serve_args = prepend_default_flags(&args.shared_serve_args(), args.node_count(), loaded);
     let result = tokio::select! { biased;
         _ = signals.recv() => {
             print_progress(out, "\nstopping (press Ctrl-C again to force)");
@@ -289,8 +322,37 @@ impl LocalCluster<'_> {
             }
             None => example_commands(layout, &binary),
         };
-        format!("\n{nodes}\n\n{commands}\n\n{}", shutdown_hint(layout, self.args.ephemeral))
+        let mut sections = vec![nodes.to_string(), commands];
+        if !self.args.regions.is_empty() {
+            let flags = self.credentials.iter().map(SecurityArgs::to_flags);
+            let base_command = [binary].into_iter().chain(flags).collect::<Vec<_>>().join(" ");
+            sections.push(region_example_commands(layout, &self.args.regions, &base_command));
+        }
+        sections.push(shutdown_hint(layout, self.args.ephemeral));
+        format!("\n{}", sections.join("\n\n"))
     }
+}
+
+/// Lists the nodes of each region, followed by example commands that use the regions.
+fn region_example_commands(layout: &DevLayout, regions: &[String], base_command: &str) -> String {
+    let mut text = String::from("The regions and their client addresses:\n\n");
+    let mut replicas = Vec::new();
+    for region in regions {
+        let addresses: Vec<String> =
+            layout.nodes_in_region(region).map(|node| node.client.to_string()).collect();
+        text += &format!("  {region}: {}\n", addresses.join(","));
+        replicas.push(format!("{region}={}", addresses.len().min(DEFAULT_NODES.into())));
+    }
+    let replicas = replicas.join(",");
+    let [first, last] = [0, regions.len() - 1].map(|index| layout.nodes[index].client);
+    text + &format!(
+        "
+Replicate a keyspace to every region. Then write in one region, and read in another:
+
+  {base_command} --node {first} keyspace create carts --replicas {replicas}
+  {base_command} --node {first} put -k carts --level local_quorum ann apples
+  {base_command} --node {last} get -k carts --level local_quorum ann"
+    )
 }
 
 fn shutdown_hint(layout: &DevLayout, ephemeral: bool) -> String {
@@ -303,8 +365,8 @@ fn shutdown_hint(layout: &DevLayout, ephemeral: bool) -> String {
 
 fn describe_cluster_as_json(nodes: &[NodeProcess], layout: &DevLayout) -> Value {
     let node = |node: &NodeProcess| {
-        let NodeLayout { name, client, peer, log, .. } = &node.layout;
-        json!({ "name": name, "client_address": client, "peer_address": peer, "pid": node.pid(),
+        let NodeLayout { name, region, client, peer, log, .. } = &node.layout;
+        json!({ "name": name, "region": region, "client_address": client, "peer_address": peer, "pid": node.pid(),
             "log": log.display().to_string() })
     };
     json!({ "directory": layout.directory.display().to_string(), "nodes": json_array(nodes, node) })
@@ -410,6 +472,17 @@ mod tests {
         assert!(text.contains("  target/debug/coterie --node 127.0.0.1:7400 status"), "{text}");
         assert!(shutdown_hint(&layout, false).ends_with("data is kept in d."));
         assert!(shutdown_hint(&layout, true).ends_with("delete its data in d."));
+    }
+
+    #[test]
+    fn region_examples_request_no_more_replicas_than_a_region_has_nodes() {
+        let regions = ["eu", "us"].map(String::from);
+        let layout = DevLayout::new("d".into(), 5, 7400).expect("fits");
+        let layout = layout.with_regions(&regions).expect("enough nodes");
+        let text = region_example_commands(&layout, &regions, "coterie");
+        assert!(text.contains("  us: 127.0.0.1:7410,127.0.0.1:7430\n"), "{text}");
+        assert!(text.contains("--replicas eu=3,us=2\n"), "{text}");
+        assert!(text.contains("coterie --node 127.0.0.1:7410 get"), "{text}");
     }
 
     #[test]

@@ -128,6 +128,7 @@ pub(super) fn serve_command_arguments(
         format!("--listen={}", layout.client),
         format!("--peer-listen={}", layout.peer),
     ];
+    arguments.extend(layout.region.iter().map(|region| format!("--region={region}")));
     arguments.extend(seed.map(|seed| format!("--seeds={seed}")));
     [&arguments, extra_args].concat()
 }

@@ -24,8 +24,8 @@ struct ExportedRow {
     /// The hex-encoded value, if it is not valid UTF-8.
     value_hex: Option<String>,
     expires_at_ms: Option<u64>,
-    /// Whether the value is a set. Only strong keyspaces need this flag, because they can contain
-    /// both sets and plain values.
+    /// Whether the value is a set. A set keyspace does not need this flag, because all its values
+    /// are sets.
     #[serde(default)]
     is_set: bool,
     /// The `version` and `siblings` fields of an export are only informational. Import accepts and

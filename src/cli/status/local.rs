@@ -21,7 +21,13 @@ pub(super) fn print_limited_status(status: &v1::NodeReport, out: OutputFormat) -
 
 /// Returns the status fields that are visible without the `observe` permission.
 fn limited_status_json(status: &v1::NodeReport) -> Value {
-    let member = |it: &v1::Member| fields!(it => node_id name state client_address zone);
+    let member = |it: &v1::Member| {
+        let mut json = fields!(it => node_id name state client_address zone);
+        if !it.region.is_empty() {
+            json["region"] = it.region.as_str().into();
+        }
+        json
+    };
     let members = json_array(&status.members, member);
     fields!(status => cluster_id node_id name ring, "members": members)
 }
@@ -29,6 +35,7 @@ fn limited_status_json(status: &v1::NodeReport) -> Value {
 /// Formats the member columns that are visible without the `observe` permission.
 fn format_limited_members_table(members: &[v1::Member]) -> String {
     columns!(sorted_by_name(members), member => "NAME" name, "ID" node_id, "STATE" state,
+        "?REGION" (or_dash(&member.region)),
         "ZONE" (or_dash(&member.zone)), "CLIENT ADDRESS" client_address)
 }
 
@@ -126,6 +133,7 @@ fn format_raft_status_line(status: &v1::NodeReport) -> String {
 
 fn format_members_table(members: &[v1::Member]) -> String {
     columns!(sorted_by_name(members), member => "NAME" name, "ID" node_id, "STATE" state,
+        "?REGION" (or_dash(&member.region)),
         "ZONE" (or_dash(&member.zone)), "CLIENT ADDRESS" client_address,
         "PEER ADDRESS" peer_address,
         ">PARTITIONS" partitions, ">REQ/S" load_per_second,

@@ -48,6 +48,24 @@ fn status_of_healthy_cluster_starts_with_ok() {
 }
 
 #[test]
+fn status_shows_the_highest_replication_lag_of_each_region() {
+    let mut overview = healthy_cluster_overview(3);
+    assert_eq!(format_replication_lag(&aggregate_overview(overview.clone())), "");
+    for (node, (region, lag_ms)) in
+        overview.nodes.iter_mut().zip([("us", 125_000), ("us", 40), ("eu", 80)])
+    {
+        report_mut(node).replication_lag = vec![v1::RegionLag { region: region.into(), lag_ms }];
+    }
+    let output = strip_colors(&format_cluster_status(&aggregate_overview(overview.clone()), false));
+    assert!(output.contains("Replication lag: 80 ms to eu, 2 min to us.\n"), "{output}");
+    kill_node(&mut overview.nodes, 2);
+    assert_eq!(
+        format_replication_lag(&aggregate_overview(overview)),
+        "Replication lag (from the nodes that responded): 2 min to us.\n"
+    );
+}
+
+#[test]
 fn status_during_outage_shows_cause_and_degraded_partitions() {
     let output = strip_colors(&format_cluster_status(&overview_with_outage(), false));
     assert!(output.starts_with("OUTAGE:  n4 and n5 are down (last seen 2 min ago)\n"), "{output}");

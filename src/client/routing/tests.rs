@@ -45,7 +45,7 @@ fn strict_client_uses_seed_nodes_in_order() {
 }
 
 fn choose_address(routing: &mut RoutingTable, shard: Option<ShardId>, now: Instant) -> String {
-    routing.choose_node(shard, &BTreeMap::new(), now).to_string()
+    routing.choose_node(shard, RequestScope::Cluster, &BTreeMap::new(), now).unwrap().to_string()
 }
 
 fn known_addresses(routing: &RoutingTable) -> Vec<String> {
@@ -155,7 +155,8 @@ fn untried_nodes_are_preferred() {
     let mut routing = three_node_routing_table(now);
     let attempts = BTreeMap::from([("10.0.0.1:1".into(), 1), ("10.0.0.2:1".into(), 2)]);
     for _ in 0..3 {
-        assert_eq!(&*routing.choose_node(None, &attempts, now), "10.0.0.3:1");
+        let chosen = routing.choose_node(None, RequestScope::Cluster, &attempts, now);
+        assert_eq!(chosen.as_deref(), Some("10.0.0.3:1"));
     }
 }
 
@@ -198,4 +199,111 @@ fn members_stay_unknown_if_status_response_has_no_ring() {
     routing.update_members("10.0.0.1:1", &view, now);
     assert!(!routing.has_members);
     assert!(routing.needs_refresh(now));
+}
+
+const EU_A: &str = "10.0.1.1:1";
+const EU_B: &str = "10.0.1.2:1";
+const US_A: &str = "10.0.2.1:1";
+const US_B: &str = "10.0.2.2:1";
+
+/// Returns two members in each of two regions. Each member's ID is its address.
+fn members_in_two_regions() -> Vec<v1::Member> {
+    let nodes = [(EU_A, "eu", "a"), (EU_B, "eu", "b"), (US_A, "us", "a"), (US_B, "us", "b")];
+    let member = |(address, region, zone): (&str, &str, &str)| v1::Member {
+        region: region.to_owned(),
+        zone: zone.to_owned(),
+        ..proto_member(address, address)
+    };
+    nodes.map(member).into()
+}
+
+/// Returns the routing state after the first seed node, which is in `eu`, has listed the members.
+/// The other seed node is given by host name, so its region is unknown.
+fn two_region_routing_table(locality: Locality, now: Instant) -> RoutingTable {
+    let seeds = [EU_A, "somewhere:1"].map(str::to_owned);
+    let mut routing = RoutingTable::new(seeds, RetryPolicy::UntilDeadline);
+    routing.set_locality(locality);
+    let first = choose_address(&mut routing, None, now);
+    routing.update_members(&first, &status_response(&first, members_in_two_regions(), 8), now);
+    routing
+}
+
+fn in_region(region: &str) -> Locality {
+    Locality { region: Some(region.to_owned()), ..Locality::default() }
+}
+
+/// Returns the nodes that four consecutive requests go to, sorted by address.
+fn choose_four(routing: &mut RoutingTable, scope: RequestScope, now: Instant) -> Vec<String> {
+    let choose = |_| routing.choose_node(None, scope, &BTreeMap::new(), now);
+    let mut chosen: Vec<String> = (0..4).filter_map(choose).map(|node| node.to_string()).collect();
+    chosen.sort();
+    chosen
+}
+
+fn fail_nodes(routing: &mut RoutingTable, addresses: &[&str], now: Instant) {
+    for address in addresses {
+        routing.on_failure(address, None, &AttemptError::timed_out(), now);
+    }
+}
+
+#[test]
+fn requests_are_spread_evenly_over_the_configured_region() {
+    let now = now();
+    let mut routing = two_region_routing_table(in_region("us"), now);
+    for scope in [RequestScope::Region, RequestScope::Cluster] {
+        assert_eq!(choose_four(&mut routing, scope, now), [US_A, US_A, US_B, US_B]);
+    }
+}
+
+#[test]
+fn zone_is_preferred_only_within_the_region() {
+    let now = now();
+    let locality = Locality { zone: Some("b".to_owned()), ..in_region("us") };
+    let mut routing = two_region_routing_table(locality, now);
+    assert_eq!(choose_four(&mut routing, RequestScope::Cluster, now), [US_B; 4]);
+    fail_nodes(&mut routing, &[US_B], now);
+    assert_eq!(choose_four(&mut routing, RequestScope::Cluster, now), [US_A; 4]);
+}
+
+#[test]
+fn local_requests_leave_the_region_only_if_failover_is_allowed() {
+    let now = now();
+    for allows_region_failover in [false, true] {
+        let locality = Locality { allows_region_failover, ..in_region("us") };
+        let mut routing = two_region_routing_table(locality, now);
+        fail_nodes(&mut routing, &[US_A, US_B, "somewhere:1"], now);
+        let remote = [EU_A, EU_A, EU_B, EU_B];
+        assert_eq!(choose_four(&mut routing, RequestScope::Cluster, now), remote);
+        let expected = if allows_region_failover { remote } else { [US_A, US_A, US_B, US_B] };
+        assert_eq!(choose_four(&mut routing, RequestScope::Region, now), expected);
+    }
+}
+
+#[test]
+fn region_of_first_seed_is_kept_while_it_has_members() {
+    let now = now();
+    let mut routing = two_region_routing_table(Locality::default(), now);
+    routing.update_members(US_A, &status_response(US_A, members_in_two_regions(), 8), now);
+    assert_eq!(choose_four(&mut routing, RequestScope::Region, now), [EU_A, EU_A, EU_B, EU_B]);
+    let only_us = members_in_two_regions().split_off(2);
+    routing.update_members(US_A, &status_response(US_A, only_us, 8), now);
+    assert_eq!(routing.region(), Some("us"));
+}
+
+#[test]
+fn local_request_has_no_node_until_one_is_known_to_be_in_the_region() {
+    let now = now();
+    let mut routing = RoutingTable::new([EU_A.to_owned()], RetryPolicy::UntilDeadline);
+    routing.set_locality(in_region("eu"));
+    assert!(choose_four(&mut routing, RequestScope::Region, now).is_empty());
+    let mut routing = two_region_routing_table(in_region("ap"), now);
+    assert!(choose_four(&mut routing, RequestScope::Region, now).is_empty());
+}
+
+#[test]
+fn leader_in_another_region_is_contacted_directly() {
+    let now = now();
+    let mut routing = two_region_routing_table(in_region("eu"), now);
+    routing.on_response(EU_A, Some(SHARD), Some(US_B));
+    assert_eq!(choose_address(&mut routing, Some(SHARD), now), US_B);
 }

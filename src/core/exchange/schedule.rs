@@ -114,6 +114,14 @@ impl ExchangeSchedule {
         chosen
     }
 
+    /// Marks `pair` as urgent and ready now, unless it is not in the schedule or is already urgent.
+    /// An urgent pair whose exchange has failed thus keeps its retry delay.
+    pub fn ensure_urgent(&mut self, pair: ReplicaPair, now: Moment) {
+        if self.pairs.get(&pair).is_some_and(|entry| !entry.urgent) {
+            self.insert(pair, ScheduleEntry { urgent: true, deadline: now });
+        }
+    }
+
     /// Returns up to `limit` pairs that are ready to be compared, urgent pairs first.
     pub fn ready_pairs(&self, limit: usize, now: Moment) -> Vec<ReplicaPair> {
         let is_due = |(at, _): &&(Moment, ReplicaPair)| *at <= now;
@@ -214,6 +222,20 @@ mod tests {
 
     fn moment_at_seconds(seconds: u64) -> Moment {
         Moment(seconds * 1_000_000)
+    }
+
+    #[test]
+    fn repeated_urgency_does_not_shorten_the_retry_delay() {
+        let mut schedule = ExchangeSchedule::new(NodeId(1), Some(INTERVAL));
+        let pair = replica_pair(1);
+        let now = moment_at_seconds(0);
+        schedule.set_pairs(&BTreeSet::from([pair]), now);
+        schedule.ensure_urgent(replica_pair(2), now);
+        schedule.ensure_urgent(pair, now);
+        assert_eq!(schedule.ready_pairs(2, now), [pair]);
+        schedule.on_exchange_failed(pair, now);
+        schedule.ensure_urgent(pair, now);
+        assert_eq!(schedule.next_deadline(), Some(now + RETRY_DELAY));
     }
 
     fn next_ready_pair(schedule: &ExchangeSchedule, now: Moment) -> Option<ReplicaPair> {

@@ -51,8 +51,37 @@ impl IntegerBounds {
     /// The sum is exact. An increment that passes a bound and also overflows therefore fails its
     /// condition, like any other increment that passes the bound.
     pub(super) fn allows_sum(self, value: i64, by: i64) -> bool {
-        let sum = i128::from(value) + i128::from(by);
-        self.min.is_none_or(|min| sum >= i128::from(min))
-            && self.max.is_none_or(|max| sum <= i128::from(max))
+        self.check_sum(value, by).is_ok()
     }
+
+    /// Returns the bound that `value + by` would pass as an error.
+    pub(super) fn check_sum(self, value: i64, by: i64) -> Result<(), BoundViolation> {
+        let result = i128::from(value) + i128::from(by);
+        match (self.min, self.max) {
+            (Some(min), _) if result < min.into() => Err(BoundViolation::BelowMin { result, min }),
+            (_, Some(max)) if result > max.into() => Err(BoundViolation::AboveMax { result, max }),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The bound that an increment would pass.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BoundViolation {
+    /// The result would be too low.
+    #[error("the result would be {result}, which is below min ({min})")]
+    BelowMin {
+        /// The exact sum.
+        result: i128,
+        /// The lowest allowed result.
+        min: i64,
+    },
+    /// The result would be too high.
+    #[error("the result would be {result}, which is above max ({max})")]
+    AboveMax {
+        /// The exact sum.
+        result: i128,
+        /// The highest allowed result.
+        max: i64,
+    },
 }

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::group::command::{Action, SetUpdate};
+use crate::group::integer::{BoundViolation, IntegerBounds};
 use crate::group::rejection::ValueError;
 use crate::group::stored::StoredValue;
 use crate::plant;
@@ -125,6 +126,16 @@ pub(super) fn parse_integer_value(current: Option<&StoredValue>) -> Result<i64, 
     let number = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse::<i64>().ok());
     let number = number.filter(|number| number.to_string().as_bytes() == digits);
     number.ok_or(ValueError::NotAnInteger)
+}
+
+/// Returns the bound that adding `by` to a key's `current` value would pass. Returns `None` if there
+/// is none, or if the value is not an integer.
+pub fn find_bound_violation(
+    current: Option<&StoredValue>,
+    by: i64,
+    bounds: IntegerBounds,
+) -> Option<BoundViolation> {
+    bounds.check_sum(parse_integer_value(current).ok()?, by).err()
 }
 
 /// One element of a set. It borrows from the stored JSON array where possible. Avoiding copies

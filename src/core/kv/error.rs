@@ -8,11 +8,12 @@ use std::time::Duration;
 pub use coterie_primitives::CONDITIONAL_WRITE;
 pub use coterie_primitives::error_code::{
     CONDITION_FAILED, INVALID_ARGUMENT, NOT_AVAILABLE, NOT_SERVING, OVERLOADED,
-    SESSION_ACKNOWLEDGED, SESSION_REUSED, SESSION_UNKNOWN, SESSION_WINDOW_EXCEEDED,
+    SESSION_ACKNOWLEDGED, SESSION_REUSED, SESSION_UNKNOWN, SESSION_WINDOW_EXCEEDED, TOO_LARGE,
     TRANSACTION_CONFLICT, UNKNOWN_KEYSPACE,
 };
 
 use crate::access::AccessError;
+use crate::group::integer::BoundViolation;
 use crate::group::stored::StoredValue;
 use crate::group::{SessionError, ValueError};
 use crate::message::ReplicaRejection;
@@ -44,6 +45,32 @@ pub enum RequestError {
         /// The limit, in bytes.
         max: usize,
         /// The size that was sent, in bytes.
+        got: usize,
+    },
+    /// A transaction could exceed its size limit, because it writes values whose size is not known
+    /// in advance.
+    #[error(
+        "request too large: the transaction could write {got} bytes, which exceeds the transaction \
+         size limit ({max} bytes), because each key with an append, a set update or a TTL change \
+         counts as --max-value-size ({max_value_bytes} bytes); split the transaction"
+    )]
+    TransactionTooLarge {
+        /// The limit, in bytes.
+        max: usize,
+        /// The upper bound on the size of the transaction's keys and values, in bytes.
+        got: usize,
+        /// The size that is assumed for each value of unknown size, in bytes.
+        max_value_bytes: usize,
+    },
+    /// The response to a read is larger than the node's whole memory budget for responses.
+    #[error(
+        "response too large: {got} bytes exceeds --max-pending-bytes ({max} bytes); read less data \
+         at once, or raise the limit"
+    )]
+    ResponseTooLarge {
+        /// The size of the budget, in bytes.
+        max: usize,
+        /// The size of the response, in bytes.
         got: usize,
     },
     /// Too few replicas are reachable to form a quorum. Nothing was sent to any replica.
@@ -177,12 +204,14 @@ pub enum RequestError {
         merge: MergeStrategy,
     },
     /// A condition of the write was not met. Nothing was changed.
-    #[error("condition failed{}: {}", format_condition_position(*operation_index), format_current_state(current.as_ref()))]
+    #[error("condition failed{}: {}", format_condition_position(*operation_index), format_condition_failure(current.as_ref(), violated_bound.as_deref()))]
     ConditionFailed {
         /// The zero-based index of the operation in the transaction.
         operation_index: usize,
         /// The current state of the key, or `None` if it has no value.
         current: Option<StoredValue>,
+        /// The bound that an increment would have passed. `None` for any other condition.
+        violated_bound: Option<Box<BoundViolation>>,
     },
     /// The key's value has the wrong type for the operation, or the result would not be a valid
     /// value. Nothing was changed.
@@ -355,8 +384,8 @@ impl KeyspaceFeature {
                  (linearizable, lease or stale) on a read, and omit it on a write"
             ),
             KeyspaceFeature::Consistency => format!(
-                "consistency does not apply to quorum keyspace {keyspace:?}; use level (one, \
-                 quorum or all) or r"
+                "consistency does not apply to quorum keyspace {keyspace:?}; use level (such as \
+                 quorum) or r"
             ),
             KeyspaceFeature::WriteOption(option) => {
                 format!("{option} does not apply to a read from keyspace {keyspace:?}; omit it")
@@ -425,10 +454,16 @@ fn format_group(name: &str) -> String {
     if name == "system" { "the system group".to_owned() } else { format!("shard {name}") }
 }
 
-fn format_current_state(current: Option<&StoredValue>) -> String {
-    match current {
-        None => "the key has no value".to_owned(),
-        Some(current) => format!("the key was last modified at version {}", current.modified),
+fn format_condition_failure(
+    current: Option<&StoredValue>,
+    bound: Option<&BoundViolation>,
+) -> String {
+    match (bound, current) {
+        (Some(bound), _) => bound.to_string(),
+        (None, None) => "the key has no value".to_owned(),
+        (None, Some(current)) => {
+            format!("the key was last modified at version {}", current.modified)
+        }
     }
 }
 
@@ -673,7 +708,8 @@ kinds! {
     // exit code.
     E::Invalid { .. } | E::WrongMergeType { .. } =>
         INVALID_ARGUMENT, NOT_ATTEMPTED, InvalidArgument, 400, EXIT_USAGE;
-    E::TooLarge { .. } => "too_large", NOT_ATTEMPTED, OutOfRange, 413, EXIT_USAGE;
+    E::TooLarge { .. } | E::TransactionTooLarge { .. } | E::ResponseTooLarge { .. } =>
+        TOO_LARGE, NOT_ATTEMPTED, OutOfRange, 413, EXIT_USAGE;
     E::Denied(AccessError::Forbidden { .. } | AccessError::Blocked { .. }) =>
         "permission_denied", NOT_ATTEMPTED, PermissionDenied, 403, Some(CliExitCode::Denied);
     E::Denied(_) => "unauthenticated", NOT_ATTEMPTED, Unauthenticated, 401, Some(CliExitCode::Denied);

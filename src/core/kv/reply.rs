@@ -5,7 +5,7 @@ use serde::{Serialize, Serializer};
 
 use crate::group::reply::TxnOpResult;
 use crate::group::value::decode_set_elements;
-use crate::quorum::level::ReplicaList;
+use crate::quorum::level::{Level, ReplicaList};
 use crate::types::{Expiry, NodeId, Revision, Version};
 
 /// The result of a successful request. Each operation sets only the fields that apply to it.
@@ -66,8 +66,16 @@ pub struct Receipt {
     /// The quorum size (R or W).
     pub required: u32,
     /// The number of replicas of the key: the replication factor (N), or the number of cluster
-    /// members if that is smaller.
+    /// members if that is smaller. If `region` is set, only the replicas in that region.
     pub replicas: u32,
+    /// The consistency level that was applied, whether the request or the keyspace's default named
+    /// it. `None` if the quorum was a number. Quorum keyspaces only.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub level: Option<Level>,
+    /// The region to which the quorum was confined. The read and ordering guarantees then held only
+    /// among requests in this region. `None` if they held across the cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub region: Option<String>,
     /// The nodes whose responses counted toward the quorum.
     pub acknowledged: ReplicaList<NodeId>,
     /// The primary replicas for which the write had been stored as a hint by the time the reply was

@@ -164,9 +164,7 @@ impl Request {
                 (is_conditional || self.options.causal_token.is_some(), true)
             }
             Operation::Increment { .. } | Operation::UpdateSet(_) => (true, true),
-            Operation::Transact(operations) => {
-                (true, !operations.iter().all(|(_, action)| action.is_read_only()))
-            }
+            Operation::Transact(_) => (true, !self.operation.is_read_only()),
         }
     }
 
@@ -209,6 +207,20 @@ impl Request {
 }
 
 impl Operation {
+    /// Returns whether the operation never modifies a key.
+    pub fn is_read_only(&self) -> bool {
+        match self {
+            Operation::Get { .. } | Operation::Exists => true,
+            Operation::Transact(operations) => {
+                operations.iter().all(|(_, action)| action.is_read_only())
+            }
+            Operation::Put { .. }
+            | Operation::Delete
+            | Operation::Increment { .. }
+            | Operation::UpdateSet(_) => false,
+        }
+    }
+
     /// Returns the size of the operation's values, in bytes. Returns 0 for a transaction, because
     /// the caller counts each of its operations separately.
     fn value_bytes(&self) -> usize {

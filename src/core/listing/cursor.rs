@@ -18,7 +18,7 @@ use crate::listing::{Direction, KeyRange};
 use crate::types::{Key, KeyspaceId, from_hex, hex};
 
 /// The format version of cursors and watch resume tokens.
-const FORMAT_VERSION: u8 = 2;
+const FORMAT_VERSION: u8 = 3;
 
 /// The reason a list cursor or a watch resume token is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

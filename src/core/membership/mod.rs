@@ -4,6 +4,7 @@
 //! cluster metadata. Nodes compare digests of their member sets to detect when a set is outdated.
 
 pub mod liveness;
+pub mod rotation;
 
 #[cfg(test)]
 mod tests;
@@ -26,7 +27,10 @@ pub struct Member {
     pub revision: u64,
     /// The human-readable name.
     pub name: String,
-    /// The failure domain, or empty if there is none.
+    /// The region, or empty if there is none. Latency between the nodes of a region is low.
+    #[serde(default)]
+    pub region: String,
+    /// The failure domain within the region, or empty if there is none.
     pub zone: String,
     /// The number of virtual nodes.
     pub vnodes: u32,
@@ -88,6 +92,10 @@ impl Member {
         write_u64(bytes, u64::from(self.vnodes));
         write_str(bytes, &self.peer_address.to_string());
         write_str(bytes, &self.client_address.to_string());
+        // An empty region is omitted, because the digest of existing member sets must not change.
+        if !self.region.is_empty() {
+            write_str(bytes, &self.region);
+        }
     }
 }
 

@@ -8,6 +8,7 @@ pub(super) fn sample_member(revision: u64) -> Member {
         incarnation: Incarnation(7),
         revision,
         name: "n1".to_owned(),
+        region: String::new(),
         zone: "a".to_owned(),
         vnodes: 128,
         peer_address: SocketAddr::from(([127, 0, 0, 1], 7401)),
@@ -44,6 +45,7 @@ fn digest_depends_on_every_field() {
         Member { incarnation: Incarnation(8), ..sample_member(1) },
         Member { name: "n1a".to_owned(), zone: String::new(), ..sample_member(1) },
         Member { zone: "b".to_owned(), ..sample_member(1) },
+        Member { region: "eu".to_owned(), ..sample_member(1) },
         Member { vnodes: 64, ..sample_member(1) },
         Member { peer_address: other_peer, ..sample_member(1) },
         Member { client_address: other_peer, ..sample_member(1) },
@@ -57,5 +59,5 @@ fn digest_depends_on_every_field() {
     let with_removed = MemberSet { removed: [NodeId(1)].into(), ..MemberSet::default() };
     digests
         .extend([MemberSet::default(), sample_member_set(), with_removed].map(|set| set.digest()));
-    assert_eq!(digests.len(), 11);
+    assert_eq!(digests.len(), 12);
 }

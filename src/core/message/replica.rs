@@ -65,6 +65,34 @@ pub struct Write {
     pub time_left: Duration,
 }
 
+/// A write that the receiver must apply, and also forward to other replicas in its region. See
+/// [`crate::quorum::fan_out`].
+#[derive(Clone, Debug, PartialEq)]
+pub struct FanOutWrite {
+    /// The write. Every replica responds to it directly, with a [`WriteReply`].
+    pub write: Write,
+    /// The replicas to which the receiver must send a [`ForwardedWrite`].
+    pub targets: Vec<NodeId>,
+}
+
+/// A write that the sender forwards on behalf of a coordinator in another region.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ForwardedWrite {
+    /// The node that sent the [`FanOutWrite`], and that must receive the [`WriteReply`].
+    pub coordinator: NodeId,
+    /// The write, with the coordinator's request ID.
+    pub write: Write,
+}
+
+/// A report that a [`FanOutWrite`] was definitely not forwarded to some of its targets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FanOutFailure {
+    /// The ID of the write.
+    pub request: RequestId,
+    /// The targets to which the write was not sent.
+    pub targets: Vec<NodeId>,
+}
+
 /// The reply to a request from a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerReply<T, R = ReplicaRejection> {

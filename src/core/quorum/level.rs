@@ -15,7 +15,7 @@ pub type ReplicaList<T> = SmallVec<[T; 3]>;
 
 /// A named quorum size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 pub enum Level {
     /// One replica.
     One,
@@ -24,19 +24,38 @@ pub enum Level {
     Quorum,
     /// All of the key's replicas: N, or fewer while the cluster has fewer than N members.
     All,
+    /// One replica in the coordinator's region.
+    LocalOne,
+    /// A majority of the key's replicas in the coordinator's region.
+    LocalQuorum,
+    /// A majority of the key's replicas in every region that has replicas of the key.
+    EachQuorum,
 }
 
-names!(Level: One = "one", Quorum = "quorum", All = "all");
+names!(
+    Level: One = "one",
+    Quorum = "quorum",
+    All = "all",
+    LocalOne = "local_one",
+    LocalQuorum = "local_quorum",
+    EachQuorum = "each_quorum"
+);
 
 impl Level {
-    /// Returns the number of responses that this level requires for a key that has `replicas`
-    /// replicas.
+    /// Returns the number of responses that this level requires from `replicas` replicas.
+    ///
+    /// For the levels that count replicas by region, `replicas` is the number in one region.
     pub fn required_responses(self, replicas: u32) -> u32 {
         match self {
-            Level::One => 1,
-            Level::Quorum => majority_size(replicas),
+            Level::One | Level::LocalOne => 1,
+            Level::Quorum | Level::LocalQuorum | Level::EachQuorum => majority_size(replicas),
             Level::All => replicas,
         }
+    }
+
+    /// Returns whether only the replicas in the coordinator's region count toward this level.
+    pub fn is_local(self) -> bool {
+        matches!(self, Level::LocalOne | Level::LocalQuorum)
     }
 }
 
@@ -48,7 +67,7 @@ pub fn majority_size(replicas: u32) -> u32 {
 
 /// Error returned when a string is not the name of a [`Level`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid level {text:?}; use one, quorum or all")]
+#[error("invalid level {text:?}; use one, quorum, all, local_one, local_quorum or each_quorum")]
 pub struct ParseLevelError {
     text: String,
 }
@@ -57,7 +76,7 @@ impl FromStr for Level {
     type Err = ParseLevelError;
 
     fn from_str(text: &str) -> Result<Self, ParseLevelError> {
-        Level::named(&text.to_ascii_lowercase())
+        Level::named(&text.to_ascii_lowercase().replace('-', "_"))
             .ok_or_else(|| ParseLevelError { text: text.to_owned() })
     }
 }
@@ -79,23 +98,6 @@ pub struct PrimaryReplica {
     /// Whether the coordinator considers the node up and connected. Requests go only to reachable
     /// nodes.
     pub reachable: bool,
-}
-
-/// The second of the two owner sets of a partition that is being transferred.
-///
-/// During a transfer, the partition has an old and a new set of owners, and a request must reach a
-/// quorum in both.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TransferOwnerSet {
-    /// The number of nodes in the first owner set. They are the first entries in the request's list
-    /// of primaries.
-    pub first_set_len: usize,
-    /// The second owner set. All of its nodes are in the request's list of primaries, and it may
-    /// overlap the first set.
-    pub owners: Vec<NodeId>,
-    /// The number of nodes in the second set that must store the written or returned record. At
-    /// least 1.
-    pub required: u32,
 }
 
 /// The effect of a failed request, as far as it is known.
@@ -135,7 +137,8 @@ mod tests {
 
     #[test]
     fn level_parses_case_insensitively() {
-        for level in [Level::One, Level::Quorum, Level::All] {
+        for level in Level::ALL {
+            assert_eq!(level.name().replace('_', "-").parse(), Ok(level));
             assert_eq!(level.to_string().parse(), Ok(level));
             assert_eq!(level.to_string().to_uppercase().parse(), Ok(level));
         }

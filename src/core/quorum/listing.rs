@@ -38,6 +38,9 @@ const MIN_SHARE_BYTES: u32 = 4 << 10;
 const SPARE_ROWS: u32 = 8;
 
 /// The replicas of one partition, and how many of them must respond.
+///
+/// At `each_quorum`, a partition has one of these for each region. They must be adjacent in
+/// [`ListParams::partitions`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionQuorum {
     /// The partition to list.
@@ -253,7 +256,8 @@ impl ListQuorum {
         if self.find_shortfall(|counts| counts.succeeded).is_none() {
             let succeeded =
                 |progress: &PartitionProgress| progress.count_requests(&self.requests).succeeded;
-            let copies = self.partitions.iter().map(succeeded).min().unwrap_or_default();
+            let copies = self.by_partition().map(|quorums| quorums.iter().map(succeeded).sum());
+            let copies: u32 = copies.min().unwrap_or_default();
             let pages = std::mem::take(&mut self.pages);
             let merged = merge_pages(self.setup.merge, self.setup.range.direction, pages, copies);
             return self.respond_once(Ok(merged));
@@ -293,10 +297,11 @@ impl ListQuorum {
                 by_node.entry(primary.node).or_default().push(index);
             }
         }
+        let partition_count = self.by_partition().count();
         for (node, indices) in by_node {
             let id = self.requests.len();
             self.requests.push((node, RequestState::Timely(now)));
-            let range = share_of_page(&self.setup.range, indices.len(), self.partitions.len());
+            let range = share_of_page(&self.setup.range, indices.len(), partition_count);
             let mut partitions = Vec::with_capacity(indices.len());
             for index in indices {
                 self.partitions[index].requests.push(id);
@@ -304,6 +309,11 @@ impl ListQuorum {
             }
             self.effects.push(ListEffect::SendRequest(PageRequest { id, node, partitions, range }));
         }
+    }
+
+    /// Iterates over the partitions, each with the progress of all of its quorums.
+    fn by_partition(&self) -> impl Iterator<Item = &[PartitionProgress]> {
+        self.partitions.chunk_by(|a, b| a.quorum.partition == b.quorum.partition)
     }
 
     /// Queues `result` as the response to the client, unless the listing has already finished.

@@ -4,10 +4,13 @@
 //! "Dynamo", 2007, sections 4.5 and 4.6). They do no I/O. The coordinator passes events in, polls
 //! for effects and performs them: it sends the messages, stores the hints and responds to the
 //! client. The local replica is treated like any other [`PrimaryReplica`]. The errors that the
-//! state machines produce are meant to be returned to the client.
+//! state machines produce are meant to be returned to the client. [`owners`] describes which
+//! replicas a request needs.
 
+pub mod fan_out;
 pub mod level;
 pub mod listing;
+pub mod owners;
 pub mod read;
 #[cfg(test)]
 mod script;

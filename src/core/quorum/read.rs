@@ -9,7 +9,7 @@
 //!
 //! # Read repair
 //!
-//! With `blocking_repair`, the response waits until `required` replicas have stored the record as
+//! With `blocking_repair`, the response waits until R replicas have stored the record as
 //! the newest version of its key. A later quorum read then cannot return an older record. If a
 //! replica has a newer version by the time the repair arrives, the replica reports that version,
 //! and the read returns the newer record instead.
@@ -28,9 +28,17 @@
 //!
 //! While the key's partition is being transferred, it has an old and a new set of owners, and only
 //! one of the two sets serves reads. A majority read also makes sure that a quorum of the other set
-//! stores the result ([`ReadParams::second_owners`]). Otherwise one read could return an
+//! stores the result ([`OwnerRole::Secondary`]). Otherwise one read could return an
 //! unacknowledged write that reached only one set, and a later read from the other set could miss
 //! that write.
+//!
+//! [`OwnerRole::Secondary`]: super::owners::OwnerRole::Secondary
+//!
+//! # Regions
+//!
+//! A read may have one [quorum](super::owners) for each region, and then needs the responses and the
+//! blocking repair in each. It never contacts a primary that belongs to no quorum, so a read at a
+//! local level stays in its region.
 //!
 //! # Minimum version
 //!
@@ -55,10 +63,11 @@ mod tests;
 
 use std::time::Duration;
 
-use self::replica::{ReadReplicaState, ReadRole, RepairState, RequestState, ResponseState};
+use self::replica::{ReadReplicaState, RepairState, RequestState, ResponseState};
 use crate::kv::RequestError;
 use crate::message::{ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, VersionRank};
-use crate::quorum::level::{Outcome, PrimaryReplica, ReplicaList, TransferOwnerSet};
+use crate::quorum::level::{Outcome, PrimaryReplica, ReplicaList};
+use crate::quorum::owners::{OwnerQuorum, OwnerQuorums, ReplicaSet};
 use crate::quorum::timeout_error;
 use crate::types::{MergeStrategy, Moment, NodeId, Record, Version};
 use crate::version::dvv::Context;
@@ -67,10 +76,11 @@ use crate::version::dvv::Context;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReadParams {
     /// The first N distinct nodes of the preference list, in the order to contact them (nearest
-    /// first). Any other nodes in `second_owners` come after them.
+    /// first). During a partition transfer, the other set of owners comes after them.
     pub primaries: ReplicaList<PrimaryReplica>,
-    /// The read quorum (R). At least 1.
-    pub required: u32,
+    /// The quorums of the read. The authoritative ones, of which there is at least one, must
+    /// respond, and come first. Secondary ones are allowed only with `blocking_repair`.
+    pub quorums: OwnerQuorums,
     /// The keyspace's merge strategy. In a siblings keyspace, the result is the merge of all
     /// responses, and any replica whose row differs from it is stale.
     pub merge: MergeStrategy,
@@ -78,16 +88,12 @@ pub struct ReadParams {
     pub at_least: Option<Version>,
     /// The causal context that the client has already seen. The result covers every write in it.
     pub seen: Option<Context>,
-    /// Whether read repair is blocking: the response to the client waits until `required` replicas
-    /// store the record that is returned.
+    /// Whether read repair is blocking: the response to the client waits until every quorum stores
+    /// the record that is returned.
     pub blocking_repair: bool,
     /// Whether only the newest version is needed, and no value. Such a read cannot repair replicas,
     /// so `blocking_repair` must not be set.
     pub version_only: bool,
-    /// During a partition transfer, the set of owners that receives writes but does not serve this
-    /// read. A quorum of these owners must also store the returned record. Used only with
-    /// `blocking_repair`.
-    pub second_owners: Option<TransferOwnerSet>,
     /// How long to wait for a replica before contacting another one as well. `None` disables
     /// hedging.
     pub hedge_after: Option<Duration>,
@@ -140,9 +146,6 @@ pub struct ReadQuorum {
     /// merged record covers every write in it.
     setup: ReadParams,
     replicas: ReplicaList<ReadReplicaState>,
-    /// The quorum size for each `ReadRole`, indexed by role: R, and the quorum of the second owner
-    /// set during a partition transfer.
-    required: [usize; 2],
     /// The newest version that any replica reported or that the client requires. Never decreases.
     newest: Option<Version>,
     /// The newest record whose value has been received. It can be older than `newest` if a replica
@@ -166,25 +169,20 @@ impl ReadQuorum {
     ///
     /// If too few replicas are reachable, the only effect is a `QuorumUnavailable` response.
     pub fn new(setup: ReadParams, now: Moment) -> Self {
-        let second_required =
-            setup.second_owners.as_ref().map_or(0, |owners| owners.required.max(1) as usize);
+        debug_assert!(setup.quorums.first().is_some_and(OwnerQuorum::is_authoritative));
         let mut read = ReadQuorum {
-            replicas: initial_replica_states(&setup),
-            required: [(setup.required as usize).max(1), second_required],
+            replicas: setup.primaries.iter().map(ReadReplicaState::new).collect(),
             newest: setup.at_least,
             setup,
             ..ReadQuorum::default()
         };
-        // Fail before sending anything if either owner set has too few reachable replicas.
-        let unavailable_role = ReadRole::ALL
-            .into_iter()
-            .find(|role| !read.has_quorum(*role, ReadReplicaState::is_uncontacted));
-        if let Some(role) = unavailable_role {
+        // Fail before sending anything if any quorum has too few reachable replicas.
+        let reachable = read.replicas_where(ReadReplicaState::is_uncontacted);
+        let unavailable = read.setup.quorums.iter().find(|quorum| !quorum.is_met_by(reachable));
+        if let Some(quorum) = unavailable {
+            let error = RequestError::quorum_unavailable(quorum.required, quorum.count(reachable));
             read.expired = true;
-            read.set_result(Err(RequestError::quorum_unavailable(
-                read.required[role as usize] as u32,
-                read.count_replicas(role, ReadReplicaState::is_uncontacted) as u32,
-            )));
+            read.set_result(Err(error));
         }
         read.reevaluate(now);
         read
@@ -310,28 +308,6 @@ impl ReadQuorum {
     }
 }
 
-/// Selects the replica to contact next: one with a given role, or any.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ReplicaSelector {
-    WithRole(ReadRole),
-    Any,
-}
-
-/// Creates the tracking state for each primary, and records whether it counts toward R, belongs to
-/// the second owner set of a transfer, or both.
-fn initial_replica_states(setup: &ReadParams) -> ReplicaList<ReadReplicaState> {
-    let roles = |index, node| match &setup.second_owners {
-        None => [true, false],
-        Some(second_owners) => {
-            [index < second_owners.first_set_len, second_owners.owners.contains(node)]
-        }
-    };
-    let primaries = setup.primaries.iter().enumerate();
-    primaries
-        .map(|(index, primary)| ReadReplicaState::new(primary, roles(index, &primary.node)))
-        .collect()
-}
-
 impl ReadQuorum {
     /// Re-evaluates the read after an event.
     fn reevaluate(&mut self, now: Moment) {
@@ -352,9 +328,7 @@ impl ReadQuorum {
             // Contact more replicas until the expected responses would be enough to complete the
             // read, or until no replica is left. Do this before `set_result_if_known`, so that the
             // read fails only if no other replica could help.
-            while let Some(selector) = self.next_replica_selector()
-                && self.contact_replica(selector, now)
-            {}
+            while self.contact_replica(self.candidates_to_contact(), now) {}
             self.set_result_if_known();
         }
         self.plan_repairs();
@@ -384,36 +358,45 @@ impl ReadQuorum {
         }
     }
 
-    /// Returns which kind of replica to contact next, or `None` if the requests in flight will
-    /// complete the read when they succeed. Requests that have exceeded the hedge delay are not
-    /// relied on.
-    fn next_replica_selector(&self) -> Option<ReplicaSelector> {
-        let is_expected = |r: &ReadReplicaState| {
+    /// Returns the replicas that could supply what the read still lacks. The set is empty if the
+    /// requests in flight will complete the read when they succeed. Requests that have exceeded the
+    /// hedge delay are not relied on.
+    fn candidates_to_contact(&self) -> ReplicaSet {
+        let expected = self.replicas_where(|r| {
             r.response == ResponseState::None && r.pending_read_mode_unless_slow().is_some()
-        };
+        });
         // First, R replicas must respond.
-        if !self.has_quorum(ReadRole::Responder, |r| r.counts_toward_quorum() || is_expected(r)) {
-            return Some(ReplicaSelector::WithRole(ReadRole::Responder));
+        let responses = self.counted_responses() | expected;
+        let lacking = self.authoritative_quorums().filter(|quorum| !quorum.is_met_by(responses));
+        let candidates = ReplicaSet::members_of(lacking);
+        if !candidates.is_empty() {
+            return candidates;
         }
         // Second, the value of the newest version must be available.
+        let quorums = &self.setup.quorums;
         if self.needs_full_record() {
-            return (!self.may_still_receive_value()).then_some(ReplicaSelector::Any);
+            return match self.may_still_receive_value() {
+                true => ReplicaSet::default(),
+                false => ReplicaSet::members_of(quorums),
+            };
         }
-        // Third, a blocking repair needs a quorum in each owner set. Count the replicas that
-        // already have the newest record or can still be repaired.
-        let has_enough = |role| {
-            self.has_quorum(role, |r| self.has_or_may_receive_newest_version(r) || is_expected(r))
-        };
-        let lacking_role = ReadRole::ALL.into_iter().find(|role| !has_enough(*role));
-        lacking_role.filter(|_| self.setup.blocking_repair).map(ReplicaSelector::WithRole)
+        if !self.setup.blocking_repair {
+            return ReplicaSet::default();
+        }
+        // Third, a blocking repair needs every quorum. Count the replicas that already have the
+        // newest record or can still be repaired.
+        let holders = self.replicas_where(|r| self.has_or_may_receive_newest_version(r)) | expected;
+        ReplicaSet::members_of(quorums.iter().filter(|quorum| !quorum.is_met_by(holders)))
     }
 
     /// Returns whether the quorums of a blocking repair would be met if the replicas that match
     /// `is_holder` stored the newest record. Always true if this read does not use blocking repair.
     fn would_meet_repair_quorums(&self, is_holder: impl Fn(&ReadReplicaState) -> bool) -> bool {
-        !self.setup.blocking_repair
-            || self.newest.is_none()
-            || ReadRole::ALL.into_iter().all(|role| self.has_quorum(role, &is_holder))
+        if !self.setup.blocking_repair || self.newest.is_none() {
+            return true;
+        }
+        let holders = self.replicas_where(is_holder);
+        self.setup.quorums.iter().all(|quorum| quorum.is_met_by(holders))
     }
 
     /// Returns whether the newest record is stored on enough replicas to be returned to the client.
@@ -422,25 +405,19 @@ impl ReadQuorum {
         self.would_meet_repair_quorums(|replica| self.has_newest_version(replica))
     }
 
-    /// Queues a request to an uncontacted replica that matches `selector`. Returns false if there
+    /// Queues a request to the first uncontacted replica among `candidates`. Returns false if there
     /// is none.
-    fn contact_replica(&mut self, selector: ReplicaSelector, now: Moment) -> bool {
+    fn contact_replica(&mut self, candidates: ReplicaSet, now: Moment) -> bool {
+        let next = candidates.positions().find(|index| self.replicas[*index].is_uncontacted());
+        let Some(index) = next else { return false };
         // Request only the version if a value has arrived or is expected. CRDT rows are always
         // needed in full, because they are merged.
         let has_value = self.value_counted && !self.needs_full_record();
         let version_only = self.setup.version_only
             || (!self.setup.merge.is_crdt() && (has_value || self.may_still_receive_value()));
         let want = if version_only { ReadMode::Version } else { ReadMode::Value };
-        let mut uncontacted = self.replicas.iter_mut().filter(|replica| replica.is_uncontacted());
-        let next = uncontacted.find(|replica| match selector {
-            ReplicaSelector::WithRole(role) => replica.has_role(role),
-            ReplicaSelector::Any => true,
-        });
-        if let Some(replica) = next {
-            replica.request = RequestState::Queued { want, since: now };
-            return true;
-        }
-        false
+        self.replicas[index].request = RequestState::Queued { want, since: now };
+        true
     }
 
     /// Decides the result if the read has succeeded or can no longer succeed.
@@ -450,8 +427,8 @@ impl ReadQuorum {
         if !self.has_read_quorum() {
             // Fewer than R replicas have responded so far. Fail if there would be fewer than R
             // responses even if all requests in flight succeeded.
-            if !self.has_quorum(ReadRole::Responder, |r| r.counts_toward_quorum() || is_pending(r))
-            {
+            let possible = self.counted_responses() | self.replicas_where(is_pending);
+            if !self.authoritative_quorums().all(|quorum| quorum.is_met_by(possible)) {
                 self.fail_read();
             }
         } else if self.needs_full_record() {
@@ -479,15 +456,15 @@ impl ReadQuorum {
     }
 
     fn build_success(&self) -> ReadSuccess {
-        let responded = self.nodes_matching(|replica| {
-            replica.has_role(ReadRole::Responder) && replica.counts_toward_quorum()
-        });
-        let repaired = self.nodes_matching(|replica| replica.repair == RepairState::Done);
+        let responded =
+            self.counted_responses() & ReplicaSet::members_of(self.authoritative_quorums());
+        let repaired = self.replicas_where(|replica| replica.repair == RepairState::Done);
+        let node_at = |index: usize| self.replicas[index].node;
         ReadSuccess {
             record: self.newest_record().cloned(),
             version: self.newest,
-            responded: responded.collect(),
-            repaired: repaired.collect(),
+            responded: responded.positions().map(node_at).collect(),
+            repaired: repaired.positions().map(node_at).collect(),
         }
     }
 
@@ -512,22 +489,22 @@ impl ReadQuorum {
     /// The counts describe the first unmet requirement: R responses, then R replicas that store the
     /// result, then the quorum of the second owner set.
     fn required_and_received_counts(&self) -> (u32, u32) {
-        let is_holder = |replica: &ReadReplicaState| self.has_newest_version(replica);
-        let [responders, second_required] = self.required;
-        let (required, received) = if !self.has_read_quorum() {
-            (responders, self.quorum_response_count())
-        } else if self.has_quorum(ReadRole::Responder, is_holder)
-            && !self.has_quorum(ReadRole::SecondOwner, is_holder)
-        {
-            (second_required, self.count_replicas(ReadRole::SecondOwner, is_holder))
-        } else {
-            (
-                responders,
-                self.count_replicas(ReadRole::Responder, is_holder)
-                    .min(self.quorum_response_count()),
-            )
+        let responses = self.counted_responses();
+        // Of several quorums that lack responses, report one that can no longer get them.
+        let possible = responses | self.replicas_where(ReadReplicaState::has_pending_request);
+        let lacking = self.authoritative_quorums().filter(|quorum| !quorum.is_met_by(responses));
+        if let Some(quorum) = lacking.min_by_key(|quorum| quorum.is_met_by(possible)) {
+            return (quorum.required, quorum.count(responses));
+        }
+        let holders = self.replicas_where(|replica| self.has_newest_version(replica));
+        let quorums = &self.setup.quorums;
+        let quorum =
+            quorums.iter().find(|quorum| !quorum.is_met_by(holders)).unwrap_or(&quorums[0]);
+        let received = match quorum.is_authoritative() {
+            true => quorum.count(holders).min(quorum.count(responses)),
+            false => quorum.count(holders),
         };
-        (required as u32, received as u32)
+        (quorum.required, received)
     }
 
     /// Schedules a repair for every stale replica. Before the read's result is decided, repairs are

@@ -3,11 +3,15 @@
 //! The first line of a script (the setup line) configures the request, and each following line is
 //! an event. On each line, the text after `>` lists the expected effects, separated by `;`, or is
 //! `-` if there are none. The effect `done` appears once, when the state machine has finished.
-//! Nodes are written as small integers, and a minus sign marks an unreachable node.
+//! Nodes are written as small integers, and a minus sign marks an unreachable node. A node's region
+//! is its tens digit, and the coordinator is in region 0.
+
+use proptest::prelude::*;
 
 use crate::kv::RequestError;
 use crate::message::ReplicaRejection;
-use crate::quorum::level::{PrimaryReplica, ReplicaList};
+use crate::quorum::level::{Level, PrimaryReplica, ReplicaList};
+use crate::quorum::owners::{OwnerQuorum, OwnerQuorums, OwnerRole, ReplicaSet};
 use crate::types::{Moment, NodeId};
 
 /// The deadline of every scripted request.
@@ -63,6 +67,68 @@ pub(super) fn numbers_after_keyword(setup: &str, name: &str) -> Vec<i64> {
 pub(super) fn parse_primaries(setup: &str) -> ReplicaList<PrimaryReplica> {
     let primary = |n: i64| PrimaryReplica { node: NodeId(n.unsigned_abs()), reachable: n > 0 };
     numbers_after_keyword(setup, "primaries").into_iter().map(primary).collect()
+}
+
+pub(super) fn region_of(node: NodeId) -> &'static str {
+    ["0", "1", "2"][node.0 as usize / 10]
+}
+
+/// The keywords with which a setup line describes its quorums.
+pub(super) struct QuorumKeywords {
+    /// Precedes the quorum size, unless the line names a level such as `local_quorum`.
+    pub(super) size: &'static str,
+    /// For a moving partition, precedes the number of primaries in the first set of owners.
+    pub(super) first_set_len: &'static str,
+    /// Precedes the nodes of the second set of owners.
+    pub(super) second_set: &'static str,
+    /// Precedes the quorum size of the second set, unless the line names a level.
+    pub(super) second_size: &'static str,
+}
+
+pub(super) fn parse_quorums(setup: &str, keywords: QuorumKeywords) -> OwnerQuorums {
+    let primaries = parse_primaries(setup);
+    let quorums = |members, size, role| match setup.split_whitespace().find_map(Level::named) {
+        Some(level) => {
+            OwnerQuorum::for_level(level, members, role, "0", |at| region_of(primaries[at].node))
+        }
+        None => {
+            let required = first_number_after_keyword(setup, size).expect("quorum size");
+            OwnerQuorums::from_elem(OwnerQuorum::new(members, required as u32, role), 1)
+        }
+    };
+    let first_set_len = first_number_after_keyword(setup, keywords.first_set_len);
+    let first = (0..first_set_len.map_or(primaries.len(), |len| len as usize)).collect();
+    let mut all = quorums(first, keywords.size, OwnerRole::Authoritative);
+    if first_set_len.is_some() {
+        let nodes = numbers_after_keyword(setup, keywords.second_set).into_iter();
+        let nodes: Vec<NodeId> = nodes.map(|n| NodeId(n.unsigned_abs())).collect();
+        let second = ReplicaSet::of_nodes(&primaries, &nodes);
+        all.extend(quorums(second, keywords.second_size, OwnerRole::Secondary));
+    }
+    all
+}
+
+/// Generates the quorums of a request with `len` primaries: any level or number, over up to three
+/// regions, with or without a second set of owners. Also returns the region of each primary.
+pub(super) fn any_quorums(len: usize) -> impl Strategy<Value = (OwnerQuorums, Vec<&'static str>)> {
+    let regions = prop::collection::vec(prop::sample::select(&["0", "0", "1", "2"][..]), len);
+    let level = prop::option::of(prop::sample::select(Level::ALL.to_vec()));
+    let transfer = prop::option::of((1..=len, prop::collection::vec(any::<bool>(), len), 1u32..4));
+    (regions, level, 1u32..5, transfer).prop_map(move |(regions, level, required, transfer)| {
+        let quorums = |members, required, role| match level {
+            Some(level) => {
+                OwnerQuorum::for_level(level, members, role, regions[0], |at| regions[at])
+            }
+            None => OwnerQuorums::from_elem(OwnerQuorum::new(members, required, role), 1),
+        };
+        let first_set_len = transfer.as_ref().map_or(len, |(first_set_len, ..)| *first_set_len);
+        let mut all = quorums((0..first_set_len).collect(), required, OwnerRole::Authoritative);
+        if let Some((_, is_shared, required)) = transfer {
+            let second = (0..len).filter(|at| *at >= first_set_len || is_shared[*at]).collect();
+            all.extend(quorums(second, required, OwnerRole::Secondary));
+        }
+        (all, regions)
+    })
 }
 
 pub(super) fn first_number_after_keyword(setup: &str, name: &str) -> Option<u64> {

@@ -17,7 +17,7 @@
 //! emits pending hints before the response.
 //!
 //! A primary that rejects the write because it is overloaded gets no hint, because delivering the
-//! hint would add to its load.
+//! hint would add to its load. Asynchronous replicas are the exception.
 //!
 //! # Superseded writes
 //!
@@ -49,6 +49,18 @@
 //! While the key's partition is being transferred to other nodes, the write goes to both the
 //! partition's current owners and its future (next) owners. The write needs a quorum in each set,
 //! so that a read from either set sees it.
+//!
+//! # Regions
+//!
+//! The rules above apply to each of the write's [quorums](super::owners) separately. Replies can
+//! then be conclusive in one quorum but not in another, so a write with several quorums always
+//! fetches the version first.
+//!
+//! At a local level, the primaries in other regions belong to no quorum. These *asynchronous
+//! replicas* cannot affect the result, and are sent the write only once the result is decided. A
+//! version that is about to be replaced by a retry is never sent to them, because the replies from
+//! the local region cannot rule out that a reader in another region returns it. They get a hint even
+//! if they are overloaded, because no client is slowed down to the pace at which they accept writes.
 
 #[cfg(test)]
 mod properties;
@@ -60,7 +72,8 @@ use self::slot::{MissedWriteDestination, PrimaryState, PrimaryWriteProgress};
 use crate::kv::RequestError;
 use crate::message::{ReplicaRejection, VersionRank};
 use crate::plant;
-use crate::quorum::level::{Outcome, PrimaryReplica, ReplicaList, TransferOwnerSet, majority_size};
+use crate::quorum::level::{Outcome, PrimaryReplica, ReplicaList};
+use crate::quorum::owners::{OwnerQuorum, OwnerQuorums, OwnerRole, ReplicaSet};
 use crate::quorum::timeout_error;
 use crate::types::{Moment, NodeId, Version};
 pub use slot::WriteEffect;
@@ -74,11 +87,10 @@ pub struct WriteParams {
     pub primaries: ReplicaList<PrimaryReplica>,
     /// The reachable nodes that follow the first N in the preference list, in order. In a sloppy
     /// quorum, they store hints in place of unavailable primaries. Used only if `sloppy` is set.
-    pub fallbacks: Vec<NodeId>,
-    /// The write quorum (W). At least 1.
-    pub required: u32,
-    /// The future owners of the partition, while it is being transferred.
-    pub next_owners: Option<TransferOwnerSet>,
+    pub fallbacks: Vec<Fallback>,
+    /// The quorums that must acknowledge the write. At least one is authoritative, and those come
+    /// first.
+    pub quorums: OwnerQuorums,
     /// Whether fallbacks count toward W (a sloppy quorum).
     pub sloppy: bool,
     /// Whether the write's version is above the versions that min(W, majority) replicas reported
@@ -88,34 +100,82 @@ pub struct WriteParams {
     pub deadline: Moment,
 }
 
+/// A node that can store a hint in place of an unavailable primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Fallback {
+    /// The node's ID.
+    pub node: NodeId,
+    /// The primaries that the node may substitute for: those in its own region.
+    pub substitutes_for: ReplicaSet,
+}
+
 impl WriteParams {
     /// Returns whether the coordinator should fetch the key's newest version before it writes,
     /// because the replicas' replies may allow neither success nor a retry. `is_responsive` returns
     /// whether a reachable primary is expected to acknowledge the write.
     pub fn needs_version_fetch(&self, is_responsive: impl Fn(NodeId) -> bool) -> bool {
-        let reachable = || self.primaries.iter().filter(|primary| primary.reachable);
-        if reachable().count() < self.required as usize {
+        let reachable = self.reachable_primaries();
+        let mut authoritative = self.quorums.iter().filter(|quorum| quorum.is_authoritative());
+        if !authoritative.all(|quorum| quorum.is_met_by(reachable)) {
             // Either the write is not attempted, or it depends on fallbacks, which have no versions.
             return false;
         }
         // Future owners may lack the key, and then cannot rule out that the write is readable.
-        if self.next_owners.is_some() {
-            return true;
-        }
-        let replicas = self.primaries.len();
-        let fallbacks = if self.sloppy { self.fallbacks.len() } else { 0 };
-        let substitutes = fallbacks.min(replicas - reachable().count());
-        let replies =
-            reachable().filter(|primary| is_responsive(primary.node)).count() + substitutes;
+        // Regions may disagree on which of two concurrent writes arrived first.
+        let [quorum] = self.quorums.as_slice() else { return true };
+        let responsive = ReplicaSet::matching(&self.primaries, |primary| {
+            primary.reachable && is_responsive(primary.node)
+        });
+        let replies = quorum.count(responsive) + self.substitute_count(quorum);
         // The replies are inconclusive if both kinds, newest and superseded, are one short.
-        let required_newest = self.required.clamp(1, majority_size(replicas as u32)) as usize;
-        replies < required_newest + blocking_size(replicas) - 1
+        replies + 1 < required_newest(quorum) + blocking_size(quorum)
+    }
+
+    /// Returns the primaries whose versions decide the result. They have the partition's data.
+    pub fn authoritative_primaries(&self) -> ReplicaSet {
+        ReplicaSet::members_of(self.quorums.iter().filter(|quorum| quorum.is_authoritative()))
+    }
+
+    fn reachable_primaries(&self) -> ReplicaSet {
+        ReplicaSet::matching(&self.primaries, |primary| primary.reachable)
+    }
+
+    /// Returns how many acknowledgments a quorum could get: one for each reachable primary and, in
+    /// a sloppy quorum, one for each unreachable primary that a fallback can replace.
+    fn reachable_count(&self, quorum: &OwnerQuorum) -> u32 {
+        quorum.count(self.reachable_primaries()) + self.substitute_count(quorum)
+    }
+
+    /// Returns how many of the unreachable primaries in `quorum` a fallback can replace.
+    fn substitute_count(&self, quorum: &OwnerQuorum) -> u32 {
+        if !self.sloppy {
+            return 0;
+        }
+        let unreachable = ReplicaSet::matching(&self.primaries, |primary| !primary.reachable);
+        let mut unassigned = unreachable & quorum.members;
+        for fallback in &self.fallbacks {
+            if let Some(position) = (unassigned & fallback.substitutes_for).positions().next() {
+                unassigned.remove(position);
+            }
+        }
+        quorum.count(unreachable) - unassigned.len()
     }
 }
 
-/// Returns the smallest number of `replicas` that intersects every majority.
-fn blocking_size(replicas: usize) -> usize {
-    replicas.div_ceil(2)
+/// Returns the smallest number of a quorum's owners that intersects every majority of them.
+fn blocking_size(quorum: &OwnerQuorum) -> u32 {
+    quorum.members.len().div_ceil(2).max(1)
+}
+
+/// Returns how many of a quorum's owners must have had no newer version of the key when they stored
+/// the write. This is 0 for the future owners of a partition, because they are still receiving the
+/// partition's data and might not know about a newer version.
+fn required_newest(quorum: &OwnerQuorum) -> u32 {
+    plant!(SupersededWriteCounts, return 0);
+    match quorum.role {
+        OwnerRole::Authoritative => quorum.required.min(quorum.majority()),
+        OwnerRole::Secondary => 0,
+    }
 }
 
 /// The result of a successful write: which nodes acknowledged it, and which replicas get a hint.
@@ -156,15 +216,13 @@ pub struct WriteQuorum {
     /// for a primary.
     setup: WriteParams,
     slots: ReplicaList<PrimaryWriteProgress>,
-    /// The acknowledgments required from the partition's current owners (index 0) and from the
-    /// future owners to which it is being transferred (index 1). If there is no transfer, index 1
-    /// requires none.
-    quorums: [OwnerSetQuorum; 2],
+    /// The primaries that belong to a quorum. The others are asynchronous replicas.
+    synchronous: ReplicaSet,
     rejections: Vec<(NodeId, ReplicaRejection)>,
     /// The newest version that a replica has reported as superseding this write.
     superseded_by: Option<Version>,
-    /// A bitmask of the primaries that have reported a newer version, indexed like `slots`.
-    superseded_slots: u64,
+    /// The primaries that have reported a newer version.
+    superseded_slots: ReplicaSet,
     /// Whether any node may have applied the write. Once true, it stays true.
     may_be_applied: bool,
     /// Whether the result of the write has been determined.
@@ -180,19 +238,27 @@ impl WriteQuorum {
     ///
     /// If too few nodes are reachable, the only effect is a `QuorumUnavailable` response.
     pub fn new(setup: WriteParams, now: Moment) -> Self {
+        debug_assert!(setup.quorums.first().is_some_and(OwnerQuorum::is_authoritative));
+        plant!(MoveQuorumsCombined, let setup = {
+            let members = ReplicaSet::members_of(&setup.quorums);
+            let mut quorums = setup.quorums.clone();
+            if quorums.iter().any(|quorum| !quorum.is_authoritative()) {
+                quorums = OwnerQuorums::from_elem(OwnerQuorum { members, ..quorums[0] }, 1);
+            }
+            WriteParams { quorums, ..setup }
+        });
+        let unavailable = setup
+            .quorums
+            .iter()
+            .map(|quorum| (quorum.required, setup.reachable_count(quorum)))
+            .find(|(required, reachable)| reachable < required);
         let mut write = WriteQuorum {
             slots: setup.primaries.iter().map(PrimaryWriteProgress::new).collect(),
-            quorums: OwnerSetQuorum::for_owner_sets(&setup),
+            synchronous: ReplicaSet::members_of(&setup.quorums),
             setup,
             ..WriteQuorum::default()
         };
-        let unavailable = write
-            .quorums
-            .into_iter()
-            .find(|quorum| write.reachable_count(quorum) < quorum.required);
-        if let Some(quorum) = unavailable {
-            let required = quorum.required as u32;
-            let reachable = write.reachable_count(&quorum) as u32;
+        if let Some((required, reachable)) = unavailable {
             // Too few nodes are reachable, so the write is not attempted. Clear the per-primary
             // state, so that no request is sent and no hint is stored.
             write.slots.clear();
@@ -210,18 +276,18 @@ impl WriteQuorum {
     pub fn on_ack(&mut self, from: NodeId, rank: VersionRank, now: Moment) {
         let rank = if self.setup.is_version_fetched { VersionRank::Newest } else { rank };
         // Duplicate and unsolicited acknowledgments match no outstanding request, and are ignored.
-        let mut acked_slots = 0;
+        let mut acked_slots = ReplicaSet::default();
         for (index, slot) in self.slots.iter_mut().enumerate() {
             if slot.record_ack(from, rank == VersionRank::Newest) {
-                acked_slots |= primary_bit(index);
+                acked_slots.insert(index);
             }
         }
-        let is_expected = acked_slots != 0;
+        let is_expected = !acked_slots.is_empty();
         self.may_be_applied |= is_expected;
         match rank {
             VersionRank::SupersededBy(newer) if is_expected => {
                 self.superseded_by = self.superseded_by.max(Some(newer));
-                self.superseded_slots |= acked_slots;
+                self.superseded_slots = self.superseded_slots | acked_slots;
                 self.rejections.push((from, ReplicaRejection::Superseded));
             }
             // The replica stored the write but cannot determine whether it is the newest version of
@@ -241,7 +307,8 @@ impl WriteQuorum {
         if let Some((index, is_primary)) = self.fail_request(from) {
             self.rejections.push((from, rejection));
             self.may_be_applied |= rejection.is_in_doubt();
-            if is_primary && rejection_prevents_hint(rejection) {
+            let is_synchronous = self.synchronous.contains(index);
+            if is_primary && rejection_prevents_hint(rejection, is_synchronous) {
                 self.slots[index].substitute = MissedWriteDestination::Forbidden;
             } else {
                 self.assign_substitute(index);
@@ -263,6 +330,18 @@ impl WriteQuorum {
         self.check_for_completion(now);
     }
 
+    /// Records that the write was sent a second time to a node that may have received the first
+    /// copy. That node's rejection then no longer proves that it has not applied the write.
+    pub fn on_duplicate_sent(&mut self) {
+        self.may_be_applied = true;
+    }
+
+    /// Returns whether `primary` has rejected the write for a reason that rules out a hint.
+    pub fn is_hint_forbidden(&self, primary: NodeId) -> bool {
+        let slot = self.slots.iter().find(|slot| slot.primary == primary);
+        slot.is_some_and(|slot| slot.substitute == MissedWriteDestination::Forbidden)
+    }
+
     /// Advances the state machine's clock to `now`. This can time out the write.
     pub fn on_tick(&mut self, now: Moment) {
         self.check_for_completion(now);
@@ -271,14 +350,14 @@ impl WriteQuorum {
     /// Returns the next action for the caller to perform. After `new` and after each event, call
     /// this until it returns `None`.
     pub fn poll(&mut self) -> Option<WriteEffect> {
-        if let Some(effect) = self.slots.iter_mut().find_map(PrimaryWriteProgress::poll_send) {
+        if let Some(effect) = self.poll_slots(PrimaryWriteProgress::poll_send) {
             return Some(effect);
         }
         // Emit hints only once some node may have applied the write, so that a write that
         // definitely failed is never applied later. Emit them before the response, because the
         // response lists the hinted primaries.
         if self.may_be_applied
-            && let Some(effect) = self.slots.iter_mut().find_map(PrimaryWriteProgress::poll_hint)
+            && let Some(effect) = self.poll_slots(PrimaryWriteProgress::poll_hint)
         {
             return Some(effect);
         }
@@ -302,103 +381,42 @@ impl WriteQuorum {
     }
 }
 
-/// How many acknowledgments a write needs from one set of owners: either the partition's current
-/// owners or, during a transfer, its next owners.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct OwnerSetQuorum {
-    /// The number of replicas in this owner set that must store the write.
-    required: usize,
-    /// The number of replicas in this owner set that must have had no newer version of the key when
-    /// they stored the write. This is 0 for the future owners of a partition, because they are
-    /// still receiving the partition's data and might not know about a newer version.
-    required_newest: usize,
-    /// A bitmask of the primaries that belong to this owner set. Bit `i` represents
-    /// `WriteQuorum::slots[i]`.
-    slots: u64,
-}
-
-impl OwnerSetQuorum {
-    /// Returns the acknowledgments required from the partition's current owners and, if it is being
-    /// transferred, from its future owners.
-    fn for_owner_sets(setup: &WriteParams) -> [OwnerSetQuorum; 2] {
-        let required = (setup.required as usize).max(1);
-        let Some(next_owners) = &setup.next_owners else {
-            let replicas = setup.primaries.len();
-            return [
-                OwnerSetQuorum::for_current_owners(required, replicas, u64::MAX),
-                OwnerSetQuorum::for_next_owners(0, 0),
-            ];
-        };
-        let all = setup.primaries.iter().enumerate();
-        let owned = all.filter(|(_, primary)| next_owners.owners.contains(&primary.node));
-        let owned = owned.fold(0, |slots, (index, _)| slots | primary_bit(index));
-        let current =
-            (0..next_owners.first_set_len).fold(0, |slots, index| slots | primary_bit(index));
-        plant!(MoveQuorumsCombined, {
-            let all = setup.primaries.len();
-            return [
-                OwnerSetQuorum::for_current_owners(required, all, current | owned),
-                OwnerSetQuorum::for_next_owners(0, 0),
-            ];
-        });
-        let next_required = (next_owners.required as usize).max(1);
-        [
-            OwnerSetQuorum::for_current_owners(required, next_owners.first_set_len, current),
-            OwnerSetQuorum::for_next_owners(next_required, owned),
-        ]
-    }
-
-    fn for_current_owners(required: usize, replicas: usize, slots: u64) -> OwnerSetQuorum {
-        let required_newest = required.min(majority_size(replicas as u32) as usize);
-        plant!(SupersededWriteCounts, let required_newest = 0);
-        OwnerSetQuorum { required, required_newest, slots }
-    }
-
-    fn for_next_owners(required: usize, slots: u64) -> OwnerSetQuorum {
-        OwnerSetQuorum { required, required_newest: 0, slots }
-    }
-
-    /// Returns true if the replica tracked by `slot` has acknowledged the write in a way that
-    /// counts toward this quorum.
-    fn counts_ack_from(&self, slot: &PrimaryWriteProgress) -> bool {
-        // The replica may have acknowledged the write but reported that it has a newer version.
-        // Such an acknowledgment still counts toward W if `required_newest` is less than W, because
-        // some of the W replicas are then allowed to have a newer version. `would_meet_quorum`
-        // checks `required_newest` separately.
-        let may_be_older = self.required_newest < self.required;
-        slot.node_counted_toward_quorum().is_some()
-            || (may_be_older && slot.state == PrimaryState::Superseded)
-    }
-
-    /// Returns true if the primary at `index` in `WriteQuorum::slots` belongs to this owner set.
-    fn contains_primary(&self, index: usize) -> bool {
-        self.slots & primary_bit(index) != 0
-    }
-}
-
-/// Returns the bit that represents the primary at `index` in an owner set's bitmask. 64 bits are
-/// enough, because even two owner sets of the maximum size together have far fewer than 64 nodes.
-fn primary_bit(index: usize) -> u64 {
-    1u64.checked_shl(index as u32).unwrap_or(0)
-}
-
 impl WriteQuorum {
-    /// Returns how many acknowledgments an owner set could provide: one for each reachable primary
-    /// and, in a sloppy quorum, one for each unreachable primary that a fallback can replace.
-    fn reachable_count(&self, quorum: &OwnerSetQuorum) -> usize {
-        let primaries = self.count_primaries(quorum, |slot| slot.state == PrimaryState::Queued);
-        let absent = self.count_primaries(quorum, |_| true) - primaries;
-        primaries + if self.setup.sloppy { absent.min(self.setup.fallbacks.len()) } else { 0 }
+    /// Returns the first effect that `poll` yields for a slot. Asynchronous replicas are skipped
+    /// until the result is decided.
+    fn poll_slots(
+        &mut self,
+        poll: impl Fn(&mut PrimaryWriteProgress) -> Option<WriteEffect>,
+    ) -> Option<WriteEffect> {
+        let slots = self.slots.iter_mut().enumerate();
+        slots
+            .filter(|(index, _)| self.decided || self.synchronous.contains(*index))
+            .find_map(|(_, slot)| poll(slot))
     }
 
-    /// Counts the primaries in the owner set of `quorum` whose write state matches `predicate`.
-    fn count_primaries(
-        &self,
-        quorum: &OwnerSetQuorum,
-        predicate: impl Fn(&PrimaryWriteProgress) -> bool,
-    ) -> usize {
-        let counted = self.slots.iter().enumerate();
-        counted.filter(|(index, slot)| quorum.contains_primary(*index) && predicate(slot)).count()
+    /// Returns the primaries whose write state matches `predicate`.
+    fn primaries_where(&self, predicate: impl Fn(&PrimaryWriteProgress) -> bool) -> ReplicaSet {
+        ReplicaSet::matching(&self.slots, predicate)
+    }
+
+    /// Returns the primaries that stored the write as their newest version, or whose fallback
+    /// stored it.
+    fn primaries_with_newest_ack(&self) -> ReplicaSet {
+        self.primaries_where(|slot| slot.node_counted_toward_quorum().is_some())
+    }
+
+    /// Returns the primaries whose acknowledgments count toward `quorum`.
+    fn counted_acks(&self, quorum: &OwnerQuorum) -> ReplicaSet {
+        // A replica may have acknowledged the write but reported that it has a newer version. Such
+        // an acknowledgment still counts toward W if `required_newest` is less than W, because some
+        // of the W replicas are then allowed to have a newer version. `would_meet_quorum` checks
+        // `required_newest` separately.
+        let may_be_older = required_newest(quorum) < quorum.required;
+        let acks = self.primaries_where(|slot| {
+            slot.node_counted_toward_quorum().is_some()
+                || (may_be_older && slot.state == PrimaryState::Superseded)
+        });
+        acks & quorum.members
     }
 
     /// Chooses a fallback node or a local hint for each primary that is unreachable when the write
@@ -412,16 +430,22 @@ impl WriteQuorum {
     }
 
     /// Chooses where to store the write for the unavailable primary at `index`. If the quorum is
-    /// sloppy and an unused fallback node is left, the write goes to that node. Otherwise it is
-    /// stored as a hint on this node.
+    /// sloppy and an unused fallback node is left for that primary, the write goes to that node.
+    /// Otherwise it is stored as a hint on this node.
     ///
-    /// Once the write's result is decided, a local hint is always used, because a fallback can no
-    /// longer count toward the quorum and a local hint is cheaper.
+    /// For an asynchronous replica, and once the write's result is decided, a local hint is always
+    /// used, because a fallback cannot count toward a quorum and a local hint is cheaper.
     fn assign_substitute(&mut self, index: usize) {
-        let use_fallback = self.setup.sloppy && !self.decided && !self.setup.fallbacks.is_empty();
-        self.slots[index].substitute = match use_fallback {
-            true => MissedWriteDestination::Queued(self.setup.fallbacks.remove(0)),
-            false => MissedWriteDestination::HintPending,
+        plant!(RemoteRegionNotHinted if !self.synchronous.contains(index), {
+            self.slots[index].substitute = MissedWriteDestination::Forbidden;
+            return;
+        });
+        let use_fallback = self.setup.sloppy && !self.decided && self.synchronous.contains(index);
+        let fallbacks = &mut self.setup.fallbacks;
+        let eligible = fallbacks.iter().position(|node| node.substitutes_for.contains(index));
+        self.slots[index].substitute = match eligible.filter(|_| use_fallback) {
+            Some(position) => MissedWriteDestination::Queued(fallbacks.remove(position).node),
+            None => MissedWriteDestination::HintPending,
         };
     }
 
@@ -447,21 +471,21 @@ impl WriteQuorum {
     /// Checks after each event whether the write has now succeeded, failed or timed out.
     fn check_for_completion(&mut self, now: Moment) {
         if !self.decided {
-            let open = |quorum: &OwnerSetQuorum| {
-                self.count_primaries(quorum, PrimaryWriteProgress::may_still_count_toward_quorum)
+            let quorums = &self.setup.quorums;
+            let is_impossible = |quorum: &OwnerQuorum| {
+                let open =
+                    self.primaries_where(PrimaryWriteProgress::may_still_count_toward_quorum);
+                !self.would_meet_quorum(quorum, quorum.count(open))
             };
-            let is_impossible =
-                |quorum: &OwnerSetQuorum| !self.would_meet_quorum(quorum, open(quorum));
-            if self.quorums.iter().all(|quorum| self.would_meet_quorum(quorum, 0)) {
+            if quorums.iter().all(|quorum| self.would_meet_quorum(quorum, 0)) {
                 self.set_result(Ok(self.build_success()));
             } else if self.is_unreadable() {
-                self.fail_write(&self.quorums[0].clone(), self.superseded_by);
-            } else if let Some(quorum) = self.quorums.into_iter().find(is_impossible)
+                self.fail_write(self.quorum_missing_most_acks(), self.superseded_by);
+            } else if let Some(quorum) = quorums.iter().copied().find(is_impossible)
                 && !self.may_become_unreadable()
             {
-                // Fail early: the partition's current owners, or its future owners during a
-                // transfer, cannot reach their quorum even if all outstanding requests succeed.
-                self.fail_write(&quorum, None);
+                // Fail early: this quorum cannot be met even if all outstanding requests succeed.
+                self.fail_write(quorum, None);
             }
         }
         // Check the deadline last, so that an acknowledgment that arrives at the deadline still
@@ -472,23 +496,17 @@ impl WriteQuorum {
     }
 
     /// Returns true if the quorum would be met with `more` additional acknowledgments.
-    fn would_meet_quorum(&self, quorum: &OwnerSetQuorum, more: usize) -> bool {
-        let newest =
-            self.count_primaries(quorum, |slot| slot.node_counted_toward_quorum().is_some());
-        self.ack_count(quorum) + more >= quorum.required && newest + more >= quorum.required_newest
-    }
-
-    fn ack_count(&self, quorum: &OwnerSetQuorum) -> usize {
-        self.count_primaries(quorum, |slot| quorum.counts_ack_from(slot))
+    fn would_meet_quorum(&self, quorum: &OwnerQuorum, more: u32) -> bool {
+        self.counted_acks(quorum).len() + more >= quorum.required
+            && quorum.count(self.primaries_with_newest_ack()) + more >= required_newest(quorum)
     }
 
     /// Returns the number of acknowledgments to report in an error. If enough replicas stored the
     /// write but too few had it as their newest version, only the latter are counted.
-    fn reported_ack_count(&self, quorum: &OwnerSetQuorum) -> u32 {
-        let stored = self.ack_count(quorum);
-        let newest =
-            self.count_primaries(quorum, |slot| slot.node_counted_toward_quorum().is_some());
-        (if stored < quorum.required { stored } else { newest }) as u32
+    fn reported_ack_count(&self, quorum: &OwnerQuorum) -> u32 {
+        let stored = self.counted_acks(quorum).len();
+        let newest = quorum.count(self.primaries_with_newest_ack());
+        if stored < quorum.required { stored } else { newest }
     }
 
     /// Returns true if no quorum read can have returned this version of the write, or ever will.
@@ -500,30 +518,26 @@ impl WriteQuorum {
     /// Returns true if a replica has reported a newer version, and the outstanding replies could
     /// still show that the write is unreadable.
     fn may_become_unreadable(&self) -> bool {
-        let slots = self.slots.iter().enumerate();
-        let in_flight = slots.filter(|(_, slot)| slot.state == PrimaryState::InFlight);
-        let possible =
-            in_flight.fold(self.superseded_slots, |slots, (index, _)| slots | primary_bit(index));
-        self.superseded_by.is_some() && self.intersects_every_majority(possible)
+        let in_flight = self.primaries_where(|slot| slot.state == PrimaryState::InFlight);
+        self.superseded_by.is_some()
+            && self.intersects_every_majority(self.superseded_slots | in_flight)
     }
 
-    /// Returns true if the primaries in the bitmask `slots` intersect every majority of the current
-    /// owners. During a transfer the same must hold for the future owners, which may serve reads
-    /// on their own by the time the replies arrive.
-    fn intersects_every_majority(&self, slots: u64) -> bool {
-        self.quorums.iter().filter(|quorum| quorum.required > 0).all(|quorum| {
-            let owners = self.count_primaries(quorum, |_| true);
-            (slots & quorum.slots).count_ones() as usize >= blocking_size(owners).max(1)
-        })
+    /// Returns true if `primaries` intersect every majority of each quorum's owners. That includes
+    /// the future owners during a transfer, which may serve reads on their own by the time the
+    /// replies arrive.
+    fn intersects_every_majority(&self, primaries: ReplicaSet) -> bool {
+        self.setup.quorums.iter().all(|quorum| quorum.count(primaries) >= blocking_size(quorum))
     }
 
-    /// Returns the quorum that is missing more acknowledgments: either that of the partition's
-    /// current owners or, during a transfer, that of its future owners.
-    fn quorum_missing_most_acks(&self) -> OwnerSetQuorum {
-        let [current, next] = self.quorums;
-        let missing =
-            |quorum: &OwnerSetQuorum| quorum.required.saturating_sub(self.ack_count(quorum));
-        if missing(&next) > missing(&current) { next } else { current }
+    /// Returns the unmet quorum that is missing the most acknowledgments, or the first of several.
+    fn quorum_missing_most_acks(&self) -> OwnerQuorum {
+        let shortfall = |quorum: &OwnerQuorum| {
+            let missing = quorum.required.saturating_sub(self.counted_acks(quorum).len());
+            (missing, !self.would_meet_quorum(quorum, 0))
+        };
+        let worst = self.setup.quorums.iter().copied().rev().max_by_key(shortfall);
+        worst.expect("invariant: a write has at least one quorum")
     }
 
     fn set_result(&mut self, response: Result<WriteSuccess, WriteError>) {
@@ -533,15 +547,15 @@ impl WriteQuorum {
 
     fn build_success(&self) -> WriteSuccess {
         let mut success = WriteSuccess::default();
+        let quorums = self.setup.quorums.iter();
+        let counted =
+            quorums.fold(ReplicaSet::default(), |acks, quorum| acks | self.counted_acks(quorum));
+        let authoritative = self.setup.authoritative_primaries();
         for (index, slot) in self.slots.iter().enumerate() {
-            if self
-                .quorums
-                .iter()
-                .any(|quorum| quorum.contains_primary(index) && quorum.counts_ack_from(slot))
-            {
+            if counted.contains(index) {
                 let node = slot.node_counted_toward_quorum().unwrap_or(slot.primary);
                 success.acknowledged.push(node);
-                if !self.quorums[0].contains_primary(index) {
+                if !authoritative.contains(index) {
                     success.for_next_owners.push(node);
                 }
                 if node != slot.primary {
@@ -557,16 +571,20 @@ impl WriteQuorum {
 
     /// Fails the write because `quorum` was not met. `retry_above` is set if the write may be
     /// retried with a timestamp above that version.
-    fn fail_write(&mut self, quorum: &OwnerSetQuorum, retry_above: Option<Version>) {
+    fn fail_write(&mut self, quorum: OwnerQuorum, retry_above: Option<Version>) {
         // Cancel the requests that have not been sent yet. Their primaries get a hint instead, but
         // only if it turns out that some node may have applied the write.
-        for slot in &mut self.slots {
+        for (index, slot) in self.slots.iter_mut().enumerate() {
             slot.cancel_queued_send();
+            // Asynchronous replicas will receive the retry, and must not see this version.
+            if retry_above.is_some() && !self.synchronous.contains(index) {
+                slot.substitute = MissedWriteDestination::Forbidden;
+            }
         }
         let in_flight = self.slots.iter().any(PrimaryWriteProgress::is_in_flight);
         let error = RequestError::quorum_failed(
-            quorum.required as u32,
-            self.reported_ack_count(quorum),
+            quorum.required,
+            self.reported_ack_count(&quorum),
             self.rejections.clone(),
             failure_outcome(self.may_be_applied || in_flight),
         );
@@ -584,11 +602,8 @@ impl WriteQuorum {
         if !self.decided {
             let quorum = self.quorum_missing_most_acks();
             let received = self.reported_ack_count(&quorum);
-            let error = timeout_error(
-                quorum.required as u32,
-                received,
-                failure_outcome(self.may_be_applied),
-            );
+            let error =
+                timeout_error(quorum.required, received, failure_outcome(self.may_be_applied));
             self.set_result(Err((error, None)));
         }
     }
@@ -602,10 +617,14 @@ fn failure_outcome(may_exist: bool) -> Outcome {
 
 /// Returns true if no hint should be stored for a primary that rejected a write with `rejection`.
 ///
-/// That is the case if the primary is overloaded, if the request expired, if the write's timestamp
-/// is too far ahead of the primary's clock, or if the keyspace was dropped. For the problem with
-/// hints to overloaded nodes, see ScyllaDB issue scylladb#7976.
-fn rejection_prevents_hint(rejection: ReplicaRejection) -> bool {
-    use ReplicaRejection::{ClockOffset, Expired, KeyspaceDropped, Overloaded};
-    matches!(rejection, Overloaded | Expired | ClockOffset | KeyspaceDropped)
+/// That is the case if the write's timestamp is too far ahead of the primary's clock, or if the
+/// keyspace was dropped. For a primary that belongs to a quorum, it is also the case if the primary
+/// is overloaded or the request expired. For the problem with hints to overloaded nodes, see
+/// ScyllaDB issue scylladb#7976.
+pub fn rejection_prevents_hint(rejection: ReplicaRejection, is_synchronous: bool) -> bool {
+    match rejection {
+        ReplicaRejection::ClockOffset | ReplicaRejection::KeyspaceDropped => true,
+        ReplicaRejection::Overloaded | ReplicaRejection::Expired => is_synchronous,
+        _ => false,
+    }
 }

@@ -21,8 +21,8 @@ use crate::raft::reads::Freshness;
 use crate::raft::replica::{Raft, RoleState};
 use crate::types::{GroupId, LogIndex, ReplicaId, Term};
 
-/// The delay between the early elections of two followers, in ticks. It lets the first one win
-/// before the second one starts.
+/// The delay between the early elections of two followers, in ticks, in addition to the network
+/// round-trip time. It lets the first one win before the second one starts.
 const EARLY_ELECTION_STAGGER_TICKS: u64 = 2;
 
 impl Raft {
@@ -103,14 +103,21 @@ impl Raft {
     /// As of the resulting tick, the group had committed no entry after the heartbeat's
     /// `fresh_commit`.
     fn update_staleness_bound(&mut self, heartbeat: &Heartbeat) {
-        // Do not compute a staleness bound during the term in which this replica started or
-        // restarted. In that term, `confirmed_round` may refer to a response that this replica sent
-        // before the restart, and the replica no longer knows when it sent that response. If a
-        // delayed duplicate of that round's heartbeat arrived after the restart, the replica would
-        // use the duplicate's later arrival time instead. It would then appear more up to date than
-        // it is.
+        // During the term in which this replica restarted, `confirmed_round` may refer to a response
+        // that it sent before the restart, and the replica no longer knows when it sent that
+        // response. If a delayed duplicate of that round's heartbeat arrived after the restart, the
+        // replica would use the duplicate's later arrival time instead. It would then appear more
+        // up to date than it is.
         if self.term == self.startup_term {
-            return;
+            // A heartbeat's commit index is capped at what this replica has acknowledged. If it
+            // exceeds the log that the replica started with, the round began after the restart.
+            if heartbeat.commit > self.startup_last_index {
+                self.first_round_after_startup.get_or_insert(heartbeat.round);
+            }
+            if self.first_round_after_startup.is_none_or(|first| heartbeat.confirmed_round < first)
+            {
+                return;
+            }
         }
         let Some(response_tick) =
             self.responded_rounds.first_seen_tick_of_round(heartbeat.confirmed_round)
@@ -131,21 +138,37 @@ impl Raft {
     /// broken connection causes no election. A quiet follower ignores the call, because it gets the
     /// hint from [`NodeLiveness`](crate::raft::liveness::NodeLiveness).
     ///
-    /// Followers campaign one after another. `group` varies their order, so that the groups of a
-    /// failed node get their new leaders on different nodes.
+    /// Followers campaign one after another, the preferred ones first. `group` varies their order,
+    /// so that the groups of a failed node get their new leaders on different nodes.
     pub fn on_leader_disconnected(&mut self, group: GroupId) {
         let Some(leader) = self.leader.filter(|_| !self.is_leader() && !self.quiet) else { return };
         let lease_expiry = self.now + self.options.lease_ticks;
         plant!(VoteBeforeLeaseExpiry, let lease_expiry = self.now);
         self.no_votes_before = self.no_votes_before.min(lease_expiry);
-        let followers = || self.log.membership().voters.iter().filter(|voter| **voter != leader);
-        let Some(position) = followers().position(|voter| *voter == self.id) else { return };
-        let rotation = u64::from(group.keyspace.0) + u64::from(group.shard.0);
-        let rank = (position as u64 + rotation) % followers().count() as u64;
+        let Some(rank) = self.early_election_rank(group, leader) else { return };
         // Wait one more tick, because the other followers do not tick at the same instant.
-        let deadline = lease_expiry + 1 + rank * EARLY_ELECTION_STAGGER_TICKS;
+        let deadline = lease_expiry + 1 + rank * self.early_election_stagger_ticks();
         self.election_deadline = self.election_deadline.min(deadline);
         self.early_election_until = self.now + self.options.election_ticks;
+    }
+
+    /// Returns how many followers of `leader` campaign before this one, or `None` if this replica
+    /// is not a voter.
+    fn early_election_rank(&self, group: GroupId, leader: ReplicaId) -> Option<u64> {
+        let is_preferred = |voter: &ReplicaId| self.election_hints.preferred.contains(voter);
+        let followers = self.log.membership().voters.iter().filter(|voter| **voter != leader);
+        let equals =
+            followers.clone().filter(|voter| is_preferred(voter) == is_preferred(&self.id));
+        let position = equals.clone().position(|voter| *voter == self.id)?;
+        let rotation = u64::from(group.keyspace.0) + u64::from(group.shard.0);
+        let ahead = followers.filter(|voter| is_preferred(voter) && !is_preferred(&self.id));
+        Some(ahead.count() as u64 + (position as u64 + rotation) % equals.count() as u64)
+    }
+
+    /// Returns the delay between the early elections of two followers. If the second one started
+    /// before the first one's pre-vote had completed, both would campaign and split the vote.
+    fn early_election_stagger_ticks(&self) -> u64 {
+        EARLY_ELECTION_STAGGER_TICKS + self.election_hints.round_trip_ticks
     }
 
     /// Postpones an election that is due at tick `now` by another timeout, if the log has not
@@ -176,7 +199,7 @@ impl Raft {
             // The other followers may notice the closed connection later than this one. Retry once
             // each of them has had its turn.
             let followers = self.log.membership().voters.len().saturating_sub(1).max(1) as u64;
-            self.election_deadline = self.now + followers * EARLY_ELECTION_STAGGER_TICKS;
+            self.election_deadline = self.now + followers * self.early_election_stagger_ticks();
         }
         // The replica's own pre-vote counts immediately, because pre-votes are not persisted.
         let votes = BTreeMap::from([(self.id, true)]);

@@ -28,6 +28,12 @@ use crate::raft::reads::{Freshness, HeartbeatRoundHistory};
 use crate::raft::replica::{Raft, RoleState};
 use crate::types::{LogIndex, ReplicaId};
 
+/// The heartbeat interval of learners grows by one regular interval for this many replicas.
+const REPLICAS_PER_LEARNER_INTERVAL: u64 = 8;
+
+/// The longest heartbeat interval of learners, in regular intervals.
+const MAX_LEARNER_INTERVALS: u64 = 6;
+
 impl Raft {
     /// Appends a command to the log and returns its position.
     ///
@@ -208,7 +214,6 @@ impl Raft {
         let uncommitted = self.log.entries_from(self.log.commit_index().next());
         let leader_state = LeaderState {
             rounds,
-            heartbeat_round: 1,
             heartbeat_at: self.next_heartbeat_tick(),
             term_start_index: self.log.last_index().next(),
             uncommitted_bytes: uncommitted.iter().map(Entry::size_bytes).sum(),
@@ -254,8 +259,12 @@ impl Raft {
         // for linearizable reads. The distinction matters because only a peer's first response
         // after a periodic heartbeat is used to detect lost appends.
         let RoleState::Leader(leader_state) = &mut self.state else { return };
-        leader_state.heartbeat_round = leader_state.rounds.latest_round();
-        leader_state.peers.values_mut().for_each(|peer| peer.heartbeat_acked = false);
+        let round = leader_state.rounds.latest_round();
+        for peer in leader_state.peers.values_mut() {
+            // Keep waiting for an earlier round. If the round trip takes longer than the heartbeat
+            // interval, no response is ever to the latest one.
+            peer.loss_check_round.get_or_insert(round);
+        }
     }
 
     /// Returns the tick of the next heartbeat.
@@ -267,20 +276,41 @@ impl Raft {
         (self.now / interval + 1) * interval
     }
 
-    /// Sends a new round of heartbeats to all peers. The linearizable reads that are waiting are
+    /// Returns for how many ticks after a heartbeat the leader sends no more to a learner that is up
+    /// to date. This is 0 for groups of up to 15 replicas.
+    ///
+    /// The system group has a learner on every node. Learners take no part in elections or quorums,
+    /// so they need heartbeats only to know the leader and the commit index.
+    pub(super) fn learner_heartbeat_pause_ticks(&self) -> u64 {
+        match self.log.membership().nodes.len() as u64 / REPLICAS_PER_LEARNER_INTERVAL {
+            0 | 1 => 0,
+            intervals => intervals.min(MAX_LEARNER_INTERVALS) * self.options.heartbeat_ticks,
+        }
+    }
+
+    /// Sends a new round of heartbeats to the peers. The linearizable reads that are waiting are
     /// released once a quorum responds to this round.
     pub(super) fn start_heartbeat_round(&mut self) {
         let quorum_tick = self.last_quorum_confirmation_tick();
         let can_serve = self.can_serve_reads();
+        let learner_pause = self.learner_heartbeat_pause_ticks();
         let RoleState::Leader(leader_state) = &mut self.state else { return };
         let round = leader_state.rounds.latest_round() + 1;
         leader_state.rounds.record_round(round, self.now);
         let commit = self.log.commit_index();
-        for (&to, peer) in &leader_state.peers {
+        for (&to, peer) in &mut leader_state.peers {
+            if self.now < peer.heartbeat_sent_tick + learner_pause
+                && peer.is_up_to_date(commit)
+                && !self.log.membership().is_voter(to)
+            {
+                continue;
+            }
             // A heartbeat has no log consistency check, so the peer may commit only entries that
             // are known to match the leader's log.
             let peer_commit = commit.min(peer.matched);
             plant!(CommitBeyondMatched, let peer_commit = commit);
+            peer.heartbeat_sent_tick = self.now;
+            peer.heartbeat_commit = peer_commit;
             let (confirmed_round, quorum_age_ticks) = peer.staleness_bound_fields(quorum_tick);
             let body = Body::Heartbeat(Heartbeat {
                 commit: peer_commit,
@@ -330,11 +360,9 @@ impl Raft {
         // heartbeats, which can complete faster than a disk write. Checking on those heartbeats
         // would make a slow append look lost.
         //
-        // A probe is retried after a response to any round. If the round trip takes longer than the
-        // heartbeat interval, no response is to the latest periodic round.
+        // A probe is retried after a response to any round, because a duplicate is harmless.
         let awaits_probe = peer.state == ProgressState::Probe { sent: true };
-        if (round >= leader_state.heartbeat_round || awaits_probe) && !peer.heartbeat_acked {
-            peer.heartbeat_acked = true;
+        if peer.loss_check_round.take_if(|awaited| round >= *awaited || awaits_probe).is_some() {
             peer.on_heartbeat_reply(round, last);
             leader_state.appends_pending |= peer.should_send_append(self.log.last_index());
         }

@@ -82,4 +82,4 @@ pub use change::LeaderRequestError;
 pub use message::IdleReport;
 pub use reads::Freshness;
 pub use ready::{RaftWrite, Ready};
-pub use replica::{Raft, RaftOptions, Role};
+pub use replica::{ElectionHints, Raft, RaftOptions, Role};

@@ -63,8 +63,14 @@ pub struct FollowerProgress {
     /// The tick at which the leader first received the follower's response to the heartbeat
     /// numbered `round`.
     round_response_tick: u64,
-    /// Whether the follower has responded since the last periodic heartbeat.
-    pub(super) heartbeat_acked: bool,
+    /// The first periodic heartbeat round since the last check for lost appends, or `None` if there
+    /// has been none yet. The follower's response to this round or a later one triggers the next
+    /// check.
+    pub(super) loss_check_round: Option<u64>,
+    /// The tick at which the last heartbeat was sent to the follower.
+    pub(super) heartbeat_sent_tick: u64,
+    /// The commit index in that heartbeat.
+    pub(super) heartbeat_commit: LogIndex,
 }
 
 impl FollowerProgress {
@@ -85,8 +91,18 @@ impl FollowerProgress {
             round: 0,
             round_tick: None,
             round_response_tick: now,
-            heartbeat_acked: false,
+            loss_check_round: Some(1),
+            heartbeat_sent_tick: now,
+            heartbeat_commit: LogIndex(0),
         }
+    }
+
+    /// Returns whether the follower has acknowledged all entries that were sent to it, and has been
+    /// sent the commit index `commit`.
+    pub(super) fn is_up_to_date(&self, commit: LogIndex) -> bool {
+        self.state == ProgressState::Replicate
+            && self.in_flight.is_empty()
+            && self.heartbeat_commit == commit
     }
 
     /// Returns whether an append should be sent to the follower now. While probing, an append is
@@ -301,9 +317,6 @@ pub(super) struct LeaderState {
     /// The progress of every other replica in the current membership.
     pub(super) peers: BTreeMap<ReplicaId, FollowerProgress>,
     pub(super) rounds: HeartbeatRoundHistory,
-    /// The sequence number of the latest periodic heartbeat broadcast. Extra heartbeats that are
-    /// sent for linearizable reads do not update it.
-    pub(super) heartbeat_round: u64,
     /// The tick at which the next periodic heartbeat is due.
     pub(super) heartbeat_at: u64,
     pub(super) reads: ReadQueue,

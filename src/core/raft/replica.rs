@@ -37,6 +37,16 @@ pub struct RaftOptions {
     pub lease_reads: bool,
 }
 
+/// What the driver knows about the location of a group's voters. It affects only the order and the
+/// timing of early elections (see [`Raft::on_leader_disconnected`]), and never safety.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ElectionHints {
+    /// The voters that campaign before the others. All replicas should agree on them.
+    pub preferred: Vec<ReplicaId>,
+    /// The network round-trip time to the most distant voter.
+    pub round_trip_ticks: u64,
+}
+
 /// One replica of a Raft group.
 #[derive(Clone, Debug)]
 pub struct Raft {
@@ -63,6 +73,11 @@ pub struct Raft {
     /// The term in which this replica started. During that term, the leader's heartbeats may still
     /// refer to responses that the replica sent before it restarted.
     pub(super) startup_term: Term,
+    /// The last index of the log when this replica started.
+    pub(super) startup_last_index: LogIndex,
+    /// The first heartbeat round of `startup_term` that is known to have begun after this replica
+    /// started.
+    pub(super) first_round_after_startup: Option<u64>,
     /// The tick at which this replica first responded to each recent heartbeat round of the current
     /// leader.
     pub(super) responded_rounds: HeartbeatRoundHistory,
@@ -71,6 +86,7 @@ pub struct Raft {
     /// Until this tick, a pre-vote that gets no response is retried without waiting for a full
     /// election timeout. Set when the connection to the leader closes.
     pub(super) early_election_until: u64,
+    pub(super) election_hints: ElectionHints,
     /// The tick at which entries were last appended, or at which the replica started.
     pub(super) last_append_tick: u64,
     /// The report that this replica's node currently sends to the other nodes.
@@ -156,6 +172,7 @@ impl Raft {
             now,
             term,
             voted_for,
+            startup_last_index: log.last_index(),
             log,
             applied,
             leader: None,
@@ -164,9 +181,11 @@ impl Raft {
             first_election_until: 0,
             no_votes_before,
             startup_term: term,
+            first_round_after_startup: None,
             responded_rounds: HeartbeatRoundHistory::default(),
             freshness: None,
             early_election_until: 0,
+            election_hints: ElectionHints::default(),
             last_append_tick: now,
             reported: None,
             quiet: false,
@@ -192,6 +211,11 @@ impl Raft {
             self.first_election_until = self.now + 2 * self.options.election_ticks;
             self.on_election_timeout();
         }
+    }
+
+    /// Replaces the hints for early elections. The replica has no new work as a result.
+    pub fn set_election_hints(&mut self, hints: ElectionHints) {
+        self.election_hints = hints;
     }
 
     /// Advances the clock to tick `now` and runs expired timers. The clock may skip ticks but never
@@ -386,7 +410,8 @@ impl Raft {
             self.election_deadline = self.now + 1;
             return;
         }
-        self.election_deadline = self.now + self.random_election_timeout();
+        let pause = if self.is_voter() { 0 } else { self.learner_heartbeat_pause_ticks() };
+        self.election_deadline = self.now + pause + self.random_election_timeout();
     }
 
     pub(super) fn random_election_timeout(&mut self) -> u64 {

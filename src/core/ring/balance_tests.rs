@@ -1,13 +1,16 @@
-//! Tests of how evenly a ring balances load. The bounds hold for every seed that was tried.
+//! Tests of how evenly a layout balances load, and of how many replicas a change moves.
 //!
-//! To print the table in decision 0001, run `cargo test --lib ring::balance_tests -- --ignored
-//! --nocapture`.
+//! To print the table in decision 0072, run `cargo test -p coterie-core ring::balance_tests --
+//! --ignored --nocapture`.
 
-use super::tests::{member, owner_changes};
+use super::tests::{build_layout, member, owner_changes, ring_of};
 use super::*;
 
 /// The default number of vnodes.
 const VNODES: u32 = 128;
+
+/// The default number of partitions.
+const PARTITIONS: u32 = 256;
 
 /// Returns a seeded sequence of node IDs (SplitMix64; Steele et al., 2014).
 fn seeded_node_ids(seed: u64) -> impl Iterator<Item = u64> {
@@ -21,133 +24,155 @@ fn seeded_node_ids(seed: u64) -> impl Iterator<Item = u64> {
     })
 }
 
-/// Builds a ring of equally sized nodes. The nodes are assigned to zones round-robin, and `zones`
-/// is the number of zones, or 0 to use no zones.
-fn seeded_ring(seed: u64, nodes: usize, zones: usize, partitions: u32, factor: u32) -> Ring {
-    let members: Vec<RingMember> = (seeded_node_ids(seed).take(nodes).enumerate())
+/// Returns equal members, assigned round-robin to `zones` zones, or to none if `zones` is 0.
+fn seeded_members(seed: u64, nodes: usize, zones: usize) -> Vec<RingMember> {
+    (seeded_node_ids(seed).take(nodes).enumerate())
         .map(|(index, node)| match index.checked_rem(zones) {
             Some(zone) => member(node, &format!("z{zone}"), VNODES),
             None => member(node, "", VNODES),
         })
-        .collect();
-    Ring::new(Epoch(1), partitions, factor, &members).expect("valid parameters")
-}
-
-/// Returns each node's relative deviation from its fair share of partitions.
-fn deviations_from_fair_share(ring: &Ring) -> Vec<f64> {
-    let replicas = f64::from(ring.partition_count() * ring.replicas_per_partition());
-    let fair = replicas / ring.members().len() as f64;
-    (ring.members().iter())
-        .map(|member| ring.partitions_of(member.node).count() as f64 / fair - 1.0)
         .collect()
 }
 
-fn worst_deviation_from_fair_share(ring: &Ring) -> f64 {
-    deviations_from_fair_share(ring)
-        .into_iter()
-        .fold(0.0, |worst, deviation| deviation.abs().max(worst))
+/// Returns the number of partitions of each member.
+fn loads(ring: &Ring) -> BTreeMap<NodeId, usize> {
+    let mut loads: BTreeMap<_, _> = ring.members().iter().map(|member| (member.node, 0)).collect();
+    for node in partition_ids(ring.partition_count()).flat_map(|id| ring.primaries(id)) {
+        *loads.get_mut(node).unwrap() += 1;
+    }
+    loads
 }
 
-/// Asserts that no node deviates from its fair share of partitions by more than the fraction
-/// `bound`. Checks one ring for each seed from 1 to `seeds`.
-fn assert_balanced_within(bound: f64, seeds: u64, nodes: usize, partitions: u32) {
-    for seed in 1..=seeds {
-        let worst = worst_deviation_from_fair_share(&seeded_ring(seed, nodes, 0, partitions, 3));
-        assert!(worst <= bound, "seed {seed}, {nodes} nodes: {:.1} %", worst * 100.0);
+/// Returns the largest difference between a node's load and its fair share, in partitions.
+fn worst_deviation(ring: &Ring) -> f64 {
+    let replicas = f64::from(ring.partition_count() * ring.replicas_per_partition());
+    let per_vnode = replicas / f64::from(ring.total_vnode_count());
+    let deviations = loads(ring).into_values().zip(ring.members());
+    deviations
+        .map(|(load, member)| (load as f64 - per_vnode * f64::from(member.vnodes)).abs())
+        .fold(0.0, f64::max)
+}
+
+/// Returns the number of replicas that must be copied between two layouts with N = 3.
+fn copies(before: &Layout, after: &Layout) -> f64 {
+    let changes = owner_changes(&ring_of(before, 3), &ring_of(after, 3));
+    changes.iter().map(|change| change.gained.len()).sum::<usize>() as f64
+}
+
+/// The measurements at one cluster size, with N = 3.
+struct GrowthStep {
+    layout: Layout,
+    /// The load of the fullest node, divided by the mean.
+    fullest: f64,
+    /// The replicas that the last join moved, divided by the mean load.
+    join: f64,
+    /// The replicas that a leave would move, divided by the load of the leaving node.
+    leave: f64,
+}
+
+/// Adds the members one at a time to a layout that serves N up to `depth`, and measures each size
+/// from four nodes.
+fn grow(members: &[RingMember], depth: u32) -> Vec<GrowthStep> {
+    let factor = ReplicationFactor::Total(depth);
+    let mut before = build_layout(PARTITIONS, &members[..1], &factor);
+    let mut steps = Vec::new();
+    for nodes in 2..=members.len() {
+        let layout = before.with_members(&members[..nodes], [&factor]).unwrap();
+        if nodes > 3 {
+            let mut others = members[..nodes].to_vec();
+            let leaving = others.remove(members[nodes - 1].node.0 as usize % nodes).node;
+            let left = layout.with_members(&others, [&factor]).unwrap();
+            let loads = loads(&ring_of(&layout, 3));
+            let mean = f64::from(3 * PARTITIONS) / nodes as f64;
+            steps.push(GrowthStep {
+                layout: layout.clone(),
+                fullest: *loads.values().max().unwrap() as f64 / mean,
+                join: copies(&before, &layout) / mean,
+                leave: copies(&layout, &left) / loads[&leaving] as f64,
+            });
+        }
+        before = layout;
     }
+    steps
 }
 
 #[test]
-fn load_is_within_15_percent_with_4096_partitions() {
-    for nodes in 3..=32 {
-        assert_balanced_within(0.15, 4, nodes, 4096);
-    }
-}
-
-#[test]
-fn load_is_within_15_percent_with_128_partitions_per_node() {
-    for nodes in [4, 8, 16] {
-        assert_balanced_within(0.15, 20, nodes, 128 * nodes as u32);
-    }
-}
-
-/// Checks that with the default of 256 partitions, the load stays within the bounds that were
-/// measured earlier. They are documented under "Load balance" in the ring's module documentation.
-#[test]
-fn default_partition_count_meets_documented_balance() {
-    for (nodes, bound) in [(3, 0.15), (5, 0.15), (12, 0.25), (32, 0.5)] {
-        assert_balanced_within(bound, 20, nodes, 256);
-    }
-}
-
-/// A leave moves the same partitions as a join, but in reverse, so this test bounds the data
-/// movement of both.
-#[test]
-fn join_moves_at_most_130_percent_of_fair_share() {
-    for (partitions, max_nodes) in [(256, 8), (4096, 32)] {
-        for nodes in 3..max_nodes {
-            let seed = nodes as u64;
-            let before = seeded_ring(seed, nodes, 0, partitions, 3);
-            let after = seeded_ring(seed, nodes + 1, 0, partitions, 3);
-            let fair = f64::from(partitions * 3) / (nodes + 1) as f64;
-            let moved = owner_changes(&before, &after).len() as f64;
-            assert!(moved <= 1.3 * fair, "{partitions} partitions, {nodes} nodes: {moved}");
+fn up_to_75_equal_nodes_are_balanced_and_changes_move_little() {
+    for seed in 1..=3 {
+        for GrowthStep { layout, fullest, join, leave } in grow(&seeded_members(seed, 75, 0), 3) {
+            let context = format!("seed {seed}, {} nodes", layout.members().len());
+            assert!(fullest <= 1.1, "{context}: the fullest node has {fullest} times the mean");
+            assert!(join <= 1.2, "{context}: a join moved {join} times the share");
+            assert!(leave <= 1.3, "{context}: a leave moved {leave} times the share");
+            for factor in 1..=3 {
+                let deviation = worst_deviation(&ring_of(&layout, factor));
+                assert!(deviation < 1.0, "{context}, N = {factor}: {deviation} partitions");
+            }
         }
     }
 }
 
 #[test]
-fn load_is_proportional_to_vnodes() {
-    let members: Vec<RingMember> = (seeded_node_ids(1).take(12).enumerate())
-        .map(|(index, node)| member(node, "", if index < 6 { 64 } else { 192 }))
-        .collect();
-    let ring = Ring::new(Epoch(1), 4096, 1, &members).expect("valid parameters");
-    let small: usize =
-        (members[..6].iter()).map(|member| ring.partitions_of(member.node).count()).sum();
-    let share = small as f64 / 4096.0;
-    assert!(
-        (0.22..0.28).contains(&share),
-        "nodes with a quarter of the vnodes own {share:.3} of the partitions"
-    );
-}
-
-/// Builds one ring for each seed from 1 to `seeds`, and prints a table row that summarizes their
-/// load balance. The row shows, in percent, the standard deviation of the nodes' loads from their
-/// fair share. It also shows the median and the maximum, over all rings, of the worst deviation
-/// within a ring.
-fn print_balance_table_row(nodes: usize, zones: usize, partitions: u32, factor: u32, seeds: u64) {
-    let mut squares = 0.0;
-    let mut count = 0;
-    let mut worst_of_ring = Vec::new();
-    for seed in 1..=seeds {
-        let ring = seeded_ring(seed, nodes, zones, partitions, factor);
-        squares += deviations_from_fair_share(&ring)
-            .iter()
-            .map(|deviation| deviation.powi(2))
-            .sum::<f64>();
-        count += nodes;
-        worst_of_ring.push(worst_deviation_from_fair_share(&ring));
+fn equal_zones_are_balanced_and_changes_move_little_on_average() {
+    let steps = grow(&seeded_members(1, 45, 3), 3);
+    for step in steps.iter().filter(|step| step.layout.members().len() % 3 == 0) {
+        assert!(worst_deviation(&ring_of(&step.layout, 3)) < 1.0);
     }
-    worst_of_ring.sort_by(f64::total_cmp);
-    let percent = |fraction: f64| format!("{:.1}", fraction * 100.0);
-    println!(
-        "| {nodes} | {zones} | {factor} | {partitions} | {} | {} | {} |",
-        percent((squares / f64::from(count as u32)).sqrt()),
-        percent(worst_of_ring[worst_of_ring.len() / 2]),
-        percent(worst_of_ring[worst_of_ring.len() - 1]),
-    );
+    let moved: f64 = steps.iter().map(|step| step.join + step.leave).sum();
+    let mean = moved / (2 * steps.len()) as f64;
+    assert!(mean <= 1.2, "a change moved {mean} times the share on average");
 }
 
 #[test]
-#[ignore = "prints the table for decision 0001; takes several minutes"]
+fn load_is_proportional_to_vnodes_for_every_replication_factor() {
+    let mut members = seeded_members(1, 20, 0);
+    members.iter_mut().zip([64, 128, 200].into_iter().cycle()).for_each(|(member, vnodes)| {
+        member.vnodes = vnodes;
+    });
+    let layout = grow(&members, 5).pop().unwrap().layout;
+    for factor in 1..=5 {
+        assert!(worst_deviation(&ring_of(&layout, factor)) < 1.0, "N = {factor}");
+    }
+}
+
+#[test]
+fn nodes_of_unequal_zones_share_the_load_of_their_zone() {
+    let zones = ["a", "b", "b", "c", "c", "c", "c"];
+    let members: Vec<_> = zones.iter().zip(1..).map(|(zone, node)| member(node, zone, 8)).collect();
+    let layout = grow(&members, 3).pop().unwrap().layout;
+    let loads: Vec<usize> = loads(&ring_of(&layout, 3)).into_values().collect();
+    assert_eq!(loads, [256, 128, 128, 64, 64, 64, 64]);
+}
+
+#[test]
+fn maximum_partition_count_is_balanced() {
+    let members = seeded_members(1, 5, 0);
+    let factor = ReplicationFactor::Total(1);
+    let before = build_layout(MAX_PARTITIONS, &members[..1], &factor);
+    let layout = before.with_members(&members, [&factor]).unwrap();
+    assert!(worst_deviation(&ring_of(&layout, 1)) < 1.0);
+}
+
+#[test]
+#[ignore = "prints the table for decision 0072"]
 fn print_balance_table() {
-    println!("| nodes | zones | N | Q | standard deviation | median worst | worst |");
-    for partitions in [256, 1024, 4096, 16_384] {
-        for nodes in [3, 4, 5, 8, 12, 16, 24, 32] {
-            print_balance_table_row(nodes, 0, partitions, 3, 100);
-        }
-        print_balance_table_row(12, 3, partitions, 3, 100);
-        print_balance_table_row(32, 0, partitions, 1, 100);
-        print_balance_table_row(32, 0, partitions, 5, 100);
+    println!("| zones | largest N | fullest | join, mean | worst | leave, mean | worst |");
+    for (zones, depth) in [(0, 3), (0, 5), (3, 3), (5, 3)] {
+        let steps: Vec<GrowthStep> =
+            (1..=20).flat_map(|seed| grow(&seeded_members(seed, 75, zones), depth)).collect();
+        // Unequal zones have unequal shares, so consider only the sizes with equal zones.
+        let is_even = |step: &&GrowthStep| step.layout.members().len().is_multiple_of(zones.max(1));
+        let steps: Vec<&GrowthStep> = steps.iter().filter(is_even).collect();
+        let worst = |of: fn(&&GrowthStep) -> f64| steps.iter().map(of).fold(0.0, f64::max);
+        let mean =
+            |of: fn(&&GrowthStep) -> f64| steps.iter().map(of).sum::<f64>() / steps.len() as f64;
+        println!(
+            "| {zones} | {depth} | {:.2} | {:.2} | {:.2} | {:.2} | {:.2} |",
+            worst(|step| step.fullest),
+            mean(|step| step.join),
+            worst(|step| step.join),
+            mean(|step| step.leave),
+            worst(|step| step.leave),
+        );
     }
 }

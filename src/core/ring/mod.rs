@@ -1,86 +1,51 @@
 //! The consistent hash ring, which maps keys to nodes (the Dynamo paper, sections 4.2 and 4.3, and
 //! partitioning strategy 3 in section 6.2).
 //!
-//! A key hashes to a [`Token`], and the token space is divided into Q equal partitions. Members
-//! claim tokens with their vnodes. A partition belongs to the first N distinct nodes found by
-//! walking clockwise from its start, where N is the replication factor. The walk prefers nodes from
-//! zones that it has not selected yet. Continuing the walk past N nodes gives the partition's
-//! preference list: the first N nodes are its primaries, and the rest are its fallbacks.
+//! A key hashes to a [`Token`](crate::types::Token), and the token space is divided into Q equal
+//! partitions. A *layout* gives each partition an ordered list of nodes, its preference list. The
+//! first N nodes are the partition's primaries, where N is the replication factor, and the rest are
+//! its fallbacks. A [`Ring`] is the view of a layout for one replication factor.
 //!
-//! # Preference order
-//!
-//! The walk goes clockwise from the partition's start and visits each node at its first token. It
-//! makes two passes. The first takes one node from every zone, and the second takes the remaining
-//! nodes. A node without a zone counts as its own zone.
-//!
-//! Without zones, the relative order of two nodes depends only on their own tokens, so a join or
-//! leave does not reorder the other nodes. With zones, a joining node can displace the first node
-//! of its zone into the second pass, which may reorder the others. Even then, no other node gains a
-//! partition from a join or loses one from a leave. The tests assert both properties.
+//! The system group commits each layout, and derives it from the previous one. A node claims
+//! partitions clockwise from the tokens of its vnodes, as in consistent hashing, but only until it
+//! has its fair share, and only from nodes that have more than theirs. `balance` has the algorithm,
+//! and decision 0072 the measurements.
 //!
 //! # Invariants
 //!
-//! * The same members produce the same ring, regardless of their order.
-//! * A preference list contains every member once, and starts with one node from each zone.
-//! * When a node joins, no other node gains a partition, and each partition that the joining node
-//!   gains is lost by at most one node. A leave is the reverse. This also holds with zones. A zone
-//!   change counts as a leave and a join.
-//!
-//! # Load balance
-//!
-//! The balance depends on the number of partitions per node. With N = 3 and 128 vnodes, the
-//! standard deviation of a node's share is about 32% / √(Q / nodes), but never much below 2%. With
-//! the default Q of 256:
-//!
-//! * 5 nodes have a standard deviation of 4%, and all stay within 15% of their fair share.
-//! * 12 nodes have a standard deviation of 7%, and all stay within 25%.
-//! * 32 nodes have a standard deviation of 11%, and individual nodes were measured 42% off, because
-//!   each node has only 24 replicas on average.
-//!
-//! With Q >= 128 × nodes, all nodes stay within 15%. If zones differ in size, nodes in smaller
-//! zones carry more load, because each zone gets a replica of every partition. See decision 0001
-//! for measurements and advice.
+//! * The same previous layout and members produce the same layout, regardless of the members'
+//!   order. Different histories can produce different layouts for the same members.
+//! * For every N, the primaries of a partition are spread as evenly as possible over the regions,
+//!   and over the zones within each region. A node without a zone counts as its own zone.
+//! * For every N, each node owns its fair share of the partitions, rounded up or down, unless the
+//!   spread forbids that. The fair share is proportional to the node's vnodes. If zones differ in
+//!   size, nodes in smaller zones carry more load.
+//! * A node that replaces another one with the same region, zone and vnodes takes exactly its
+//!   partitions.
 
+mod balance;
 #[cfg(test)]
 mod balance_tests;
+mod factor;
+mod layout;
+mod partition_set;
+mod spread;
 #[cfg(test)]
 mod tests;
 mod tokens;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
-use crate::ring::tokens::{TOKENS_PER_VNODE, tokens_of_node};
-use crate::types::{Epoch, Key, NodeId, PartitionId, Token};
+use crate::types::{Epoch, Key, NodeId, PartitionId};
+pub use factor::ReplicationFactor;
+pub(crate) use layout::Layout;
+pub use layout::{MAX_VNODES, RingMember};
 pub use tokens::{MAX_PARTITIONS, Partitioning, RingError, token_of};
 
-/// The maximum number of vnodes per node, which is 128 times the default. It limits the memory for
-/// one node's tokens to 1 MiB, at four 16-byte tokens per vnode.
-pub const MAX_VNODES: u32 = 1 << 14;
-
-/// A node on the ring.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RingMember {
-    /// The ID of the node.
-    pub node: NodeId,
-    /// The node ID from which the tokens are derived: the node's own, or that of the node it
-    /// replaced.
-    pub(crate) token_seed: NodeId,
-    /// The failure domain. If empty, the node counts as its own zone.
-    pub(crate) zone: String,
-    /// The number of virtual nodes. The node's share of the load is proportional to it.
-    pub(crate) vnodes: u32,
-}
-
-impl RingMember {
-    /// Creates a member whose tokens are derived from its own ID.
-    pub fn new(node: NodeId, zone: &str, vnodes: u32) -> RingMember {
-        RingMember { node, token_seed: node, zone: zone.to_owned(), vnodes }
-    }
-}
-
-/// An immutable assignment of all partitions to members.
+/// An immutable assignment of all partitions to members, for one replication factor.
 ///
 /// [`partition_of`](Ring::partition_of) and [`primaries`](Ring::primaries) cost a hash, a shift and
 /// a slice lookup, and do not allocate.
@@ -88,21 +53,21 @@ impl RingMember {
 pub struct Ring {
     epoch: Epoch,
     partitioning: Partitioning,
-    replication_factor: u32,
-    /// The nodes on the ring, sorted by node ID.
-    members: Vec<RingMember>,
-    /// The zone of each member, as an index below `zone_count`.
-    zones: Vec<usize>,
-    zone_count: usize,
-    /// All members' tokens, sorted by token and then by member.
-    claims: Vec<TokenClaim>,
-    /// The primaries of all partitions, flattened: `replicas_per_partition` nodes for each
-    /// partition.
-    primaries: Vec<NodeId>,
+    layout: Layout,
+    factor: ReplicationFactor,
+    /// The lists of all partitions, concatenated: `list_len` nodes for each partition.
+    lists: Arc<[NodeId]>,
+    list_len: usize,
+    /// The number of primaries at the start of each list.
+    replicas: usize,
 }
 
 impl Ring {
-    /// Builds the ring for the given members. If there are none, no partition has a primary.
+    /// Builds a ring from a first layout of the given members. If there are none, no partition has
+    /// a primary.
+    ///
+    /// A cluster's layout also depends on the order in which its members joined, so this does not
+    /// reproduce the ring of a running cluster.
     ///
     /// # Errors
     /// Returns a `RingError` if `partitions` is not a power of two up to `MAX_PARTITIONS`,
@@ -118,31 +83,28 @@ impl Ring {
         if replication_factor == 0 {
             return Err(RingError::ReplicationFactorZero);
         }
-        let members = sorted_members(members)?;
-        let (zones, zone_count) = zone_indices(&members);
-        let mut ring = Ring {
-            epoch,
-            partitioning,
-            replication_factor,
-            claims: sorted_token_claims(&members),
-            members,
-            zones,
-            zone_count,
-            primaries: Vec::new(),
+        let factor = ReplicationFactor::Total(replication_factor);
+        let layout = Layout::new(partitioning, members, [&factor])?;
+        Ok(Ring::from_layout(epoch, &layout, &factor))
+    }
+
+    /// Returns the view of a layout for a replication factor that the layout serves.
+    pub(crate) fn from_layout(epoch: Epoch, layout: &Layout, factor: &ReplicationFactor) -> Ring {
+        let partitioning = layout.partitioning();
+        let (lists, list_len) = match factor {
+            ReplicationFactor::Total(_) => {
+                let table = layout.cluster_table();
+                (Arc::clone(table.lists()), table.depth())
+            }
+            ReplicationFactor::PerRegion(counts) => {
+                let lists = join_region_lists(layout, counts);
+                let list_len = lists.len() / partitioning.partition_count() as usize;
+                (lists.into(), list_len)
+            }
         };
-        let replicas = ring.replicas_per_partition() as usize;
-        let lists = partition_ids(partitions).map(|partition| ring.preference_list(partition));
-        ring.primaries = lists.flat_map(|list| list.take(replicas)).collect();
-        assert_eq!(
-            ring.primaries.len(),
-            partitions as usize * replicas,
-            "invariant: every partition has the same number of primaries"
-        );
-        debug_assert!(
-            partition_ids(partitions).all(|partition| are_distinct(ring.primaries(partition))),
-            "invariant: a partition's primaries are distinct nodes"
-        );
-        Ok(ring)
+        let replicas = list_len.min(factor.total() as usize);
+        let layout = layout.clone();
+        Ring { epoch, partitioning, layout, factor: factor.clone(), lists, list_len, replicas }
     }
 
     /// Returns the epoch, which is the version of this ring.
@@ -155,26 +117,40 @@ impl Ring {
         self.partitioning.partition_count()
     }
 
-    /// Returns the configured replication factor (N).
+    /// Returns the configured number of replicas in all regions together (N).
     pub fn replication_factor(&self) -> u32 {
-        self.replication_factor
+        self.factor.total()
     }
 
-    /// Returns the number of replicas that each partition has: the replication factor N, or the
-    /// number of members if that is smaller.
+    /// Returns the configured number of replicas, as a total or per region.
+    pub fn factor(&self) -> &ReplicationFactor {
+        &self.factor
+    }
+
+    /// Returns the number of replicas that each partition has: the replication factor N, or fewer
+    /// if the cluster or one of the factor's regions has too few members.
     pub fn replicas_per_partition(&self) -> u32 {
-        let members = u32::try_from(self.members.len()).unwrap_or(u32::MAX);
-        self.replication_factor.min(members)
+        self.replicas as u32
     }
 
     /// Returns the total number of vnodes.
     pub fn total_vnode_count(&self) -> u32 {
-        u32::try_from(self.claims.len() / TOKENS_PER_VNODE).unwrap_or(u32::MAX)
+        self.members().iter().fold(0, |total, member| total.saturating_add(member.vnodes))
     }
 
-    /// Returns the members, sorted by node ID.
+    /// Returns the members of all regions, sorted by node ID.
     pub fn members(&self) -> &[RingMember] {
-        &self.members
+        self.layout.members()
+    }
+
+    /// Returns the region of a member, or `""` if it has none or is not on this ring.
+    pub fn region_of(&self, node: NodeId) -> &str {
+        self.layout.member(node).map_or("", |member| &member.region)
+    }
+
+    /// Returns whether the members span more than one region.
+    pub fn has_regions(&self) -> bool {
+        self.layout.has_regions()
     }
 
     /// Returns the partition that a key belongs to.
@@ -188,21 +164,62 @@ impl Ring {
     }
 
     /// Returns the partition's replicas in preference order, or an empty slice if the partition
-    /// does not exist.
+    /// does not exist. Replicas per region are grouped by region.
     pub fn primaries(&self, partition: PartitionId) -> &[NodeId] {
-        let replicas = self.replicas_per_partition() as usize;
-        let first = usize::from(partition.0) * replicas;
-        self.primaries.get(first..first + replicas).unwrap_or(&[])
+        let first = usize::from(partition.0) * self.list_len;
+        self.lists.get(first..first + self.replicas).unwrap_or(&[])
     }
 
-    /// Returns the partition's replicas as a set.
-    pub(crate) fn owners(&self, partition: PartitionId) -> BTreeSet<NodeId> {
-        self.primaries(partition).iter().copied().collect()
+    /// Returns the partition's replicas in each region that has any.
+    pub(crate) fn owners_by_region(
+        &self,
+        partition: PartitionId,
+    ) -> BTreeMap<&str, BTreeSet<NodeId>> {
+        let mut regions: BTreeMap<&str, BTreeSet<NodeId>> = BTreeMap::new();
+        for node in self.primaries(partition) {
+            regions.entry(self.region_of(*node)).or_default().insert(*node);
+        }
+        regions
     }
 
-    /// Lazily iterates over the nodes that follow the primaries in the preference list.
+    /// Returns whether a partition has the same quorums on both rings: the replication factor, the
+    /// owners and the owners' regions are the same.
+    pub fn has_same_quorums(&self, other: &Ring, partition: PartitionId) -> bool {
+        let owners = self.primaries(partition);
+        let others = other.primaries(partition);
+        let has_regions = self.has_regions() || other.has_regions();
+        let is_unchanged = |node: &NodeId| {
+            others.contains(node)
+                && (!has_regions || self.region_of(*node) == other.region_of(*node))
+        };
+        self.factor == other.factor
+            && owners.len() == others.len()
+            && owners.iter().all(is_unchanged)
+    }
+
+    /// Lazily iterates over the nodes that follow the primaries in the preference list. With
+    /// replicas per region, these are only the nodes in those regions.
+    ///
+    /// The rest of the layout's list comes first, then the nodes in zones that the list does not
+    /// use, and then all others. Each partition starts at a different member, so that the hints for
+    /// a failed node are spread over the cluster.
     pub fn fallback_nodes(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + '_ {
-        self.preference_list(partition).skip(self.replicas_per_partition() as usize)
+        let first = usize::from(partition.0) * self.list_len;
+        let list = self.lists.get(first..first + self.list_len).unwrap_or(&[]);
+        let members = if list.is_empty() { &[] } else { self.members() };
+        let (before, after) = members.split_at(usize::from(partition.0) % members.len().max(1));
+        let unlisted = after.iter().chain(before).filter(move |member| {
+            !list.contains(&member.node) && self.factor.includes_region(&member.region)
+        });
+        let listed = list.iter().filter_map(|node| self.layout.member(*node));
+        let zoned: SmallVec<[&RingMember; 8]> =
+            listed.filter(|member| !member.zone.is_empty()).collect();
+        let is_zone_used = move |member: &&RingMember| {
+            zoned.iter().any(|other| other.location() == member.location())
+        };
+        let in_used_zones = unlisted.clone().filter(is_zone_used.clone());
+        let others = unlisted.filter(move |member| !is_zone_used(member)).chain(in_used_zones);
+        list.iter().copied().skip(self.replicas).chain(others.map(|member| member.node))
     }
 
     /// Iterates, in order, over the partitions of which the node is a primary.
@@ -210,103 +227,26 @@ impl Ring {
         partition_ids(self.partition_count())
             .filter(move |partition| self.primaries(*partition).contains(&node))
     }
+}
 
-    /// Lazily iterates over all members in the partition's preference order. Empty if the partition
-    /// does not exist.
-    pub(crate) fn preference_list(
-        &self,
-        partition: PartitionId,
-    ) -> impl Iterator<Item = NodeId> + '_ {
-        let exists = u32::from(partition.0) < self.partition_count();
-        let start = self.partitioning.first_token_of(partition).0;
-        let (before, after) =
-            self.claims.split_at(self.claims.partition_point(|claim| claim.token.0 < start));
-        let clockwise = after.iter().chain(before).map(|claim| claim.member as usize);
-        let check_and_mark =
-            |visited: &mut Vec<bool>, index: usize| std::mem::replace(&mut visited[index], true);
-        // The first pass over the ring selects the first node that it finds in each zone.
-        let mut zones_visited = vec![false; self.zone_count];
-        let mut zones_visited_again = zones_visited.clone();
-        let first_per_zone = clockwise
-            .clone()
-            .filter(move |index| !check_and_mark(&mut zones_visited, self.zones[*index]));
-        // The second pass visits each member once, at its first token. It skips the first member of
-        // each zone, because the first pass has already selected that member.
-        let mut visited = vec![false; self.members.len()];
-        let rest = clockwise
-            .filter(move |index| !check_and_mark(&mut visited, *index))
-            .filter(move |index| check_and_mark(&mut zones_visited_again, self.zones[*index]));
-        let list = first_per_zone.take(self.zone_count).chain(rest);
-        list.take(if exists { self.members.len() } else { 0 }).map(|index| self.members[index].node)
+/// Returns the primaries of all partitions for the given replicas per region, concatenated.
+fn join_region_lists(layout: &Layout, counts: &BTreeMap<String, u32>) -> Vec<NodeId> {
+    let tables = counts.iter().filter_map(|(region, count)| {
+        layout.region_table(region).map(|table| (table, table.depth().min(*count as usize)))
+    });
+    let tables: Vec<_> = tables.collect();
+    let mut lists = Vec::new();
+    for partition in 0..layout.partitioning().partition_count() as usize {
+        for (table, count) in &tables {
+            lists.extend_from_slice(&table.lists()[partition * table.depth()..][..*count]);
+        }
     }
+    lists
 }
 
 /// Iterates over the IDs of a ring's partitions. There are at most 32,768, so they fit in 16 bits.
 pub fn partition_ids(partitions: u32) -> impl Iterator<Item = PartitionId> + use<> {
     (0..partitions).map(|partition| PartitionId(partition as u16))
-}
-
-/// A token and the member that owns it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct TokenClaim {
-    token: Token,
-    /// The index of the member in `Ring::members`.
-    member: u32,
-}
-
-/// Returns the members sorted by node ID, or an error if they are invalid.
-fn sorted_members(members: &[RingMember]) -> Result<Vec<RingMember>, RingError> {
-    let mut sorted = members.to_vec();
-    sorted.sort_by_key(|member| member.node);
-    for member in &sorted {
-        if member.vnodes == 0 || member.vnodes > MAX_VNODES {
-            let node = member.node;
-            let got = member.vnodes;
-            return Err(RingError::VnodesOutOfRange { node, got, max_vnodes: MAX_VNODES });
-        }
-    }
-    if let Some(pair) = sorted.windows(2).find(|pair| pair[0].node == pair[1].node) {
-        return Err(RingError::DuplicateNode { node: pair[0].node });
-    }
-    let mut token_seeds: Vec<NodeId> = sorted.iter().map(|member| member.token_seed).collect();
-    token_seeds.sort_unstable();
-    match token_seeds.windows(2).find(|pair| pair[0] == pair[1]) {
-        Some(pair) => Err(RingError::DuplicateTokenSeed { token_seed: pair[0] }),
-        None => Ok(sorted),
-    }
-}
-
-/// Returns whether no node appears twice.
-fn are_distinct(nodes: &[NodeId]) -> bool {
-    nodes.iter().enumerate().all(|(index, node)| !nodes[..index].contains(node))
-}
-
-/// Returns the zone index of each member, and the number of zones.
-fn zone_indices(members: &[RingMember]) -> (Vec<usize>, usize) {
-    let mut zone_ids: BTreeMap<(&str, Option<NodeId>), usize> = BTreeMap::new();
-    let indices = members.iter().map(|member| {
-        let zone = member.zone.as_str();
-        let next = zone_ids.len();
-        *zone_ids.entry((zone, zone.is_empty().then_some(member.node))).or_insert(next)
-    });
-    (indices.collect(), zone_ids.len())
-}
-
-/// Returns the tokens of all members, each with its owner, in ring order.
-fn sorted_token_claims(members: &[RingMember]) -> Vec<TokenClaim> {
-    let mut claims: Vec<TokenClaim> = (members.iter().zip(0..))
-        .flat_map(|(member, index)| {
-            tokens_of_node(member.token_seed, member.vnodes)
-                .map(move |token| TokenClaim { token, member: index })
-        })
-        .collect();
-    claims.sort_unstable();
-    debug_assert_eq!(
-        claims.len(),
-        members.iter().map(|member| member.vnodes as usize * TOKENS_PER_VNODE).sum::<usize>(),
-        "invariant: every vnode claims the same number of tokens"
-    );
-    claims
 }
 
 /// The change in a partition's replica nodes (primaries) between two rings.

@@ -1,10 +1,10 @@
 //! Tests of the ring: golden values, lookups, and properties that hold for any members.
 
-use std::collections::BTreeSet;
-
 use proptest::prelude::*;
 
+use super::tokens::vnode_token;
 use super::*;
+use crate::types::Token;
 
 pub(super) fn member(node: u64, zone: &str, vnodes: u32) -> RingMember {
     RingMember::new(NodeId(node), zone, vnodes)
@@ -12,12 +12,39 @@ pub(super) fn member(node: u64, zone: &str, vnodes: u32) -> RingMember {
 
 impl Ring {
     pub(crate) fn contains(&self, node: NodeId) -> bool {
-        self.members.iter().any(|member| member.node == node)
+        self.members().iter().any(|member| member.node == node)
     }
 }
 
 fn build_ring(partitions: u32, replication_factor: u32, members: &[RingMember]) -> Ring {
     Ring::new(Epoch(1), partitions, replication_factor, members).expect("valid parameters")
+}
+
+pub(super) fn build_layout(
+    partitions: u32,
+    members: &[RingMember],
+    factor: &ReplicationFactor,
+) -> Layout {
+    let partitioning = Partitioning::new(partitions).expect("a power of two");
+    Layout::new(partitioning, members, [factor]).expect("valid members")
+}
+
+pub(super) fn ring_of(layout: &Layout, factor: u32) -> Ring {
+    Ring::from_layout(Epoch(1), layout, &ReplicationFactor::Total(factor))
+}
+
+/// Returns one member for each entry of `locations`, such as `eu/a`, numbered from 1.
+fn members_at(locations: &[&str]) -> Vec<RingMember> {
+    let located = |(location, node): (&&str, u64)| {
+        let (region, zone) = location.split_once('/').unwrap();
+        RingMember { region: region.to_owned(), ..member(node, zone, 128) }
+    };
+    locations.iter().zip(1..).map(located).collect()
+}
+
+fn per_region(counts: &[(&str, u32)]) -> ReplicationFactor {
+    let counts = counts.iter().map(|(region, count)| ((*region).to_owned(), *count));
+    ReplicationFactor::PerRegion(counts.collect())
 }
 
 /// Returns five members without zones, each with the default 128 vnodes.
@@ -61,47 +88,27 @@ fn key_tokens_match_recorded_values() {
     assert_eq!(token_of(&Key::from(long)), Token(0x7a43_3ca9_c49a_9347));
 }
 
-/// Nodes of different versions must agree on placement, so these values must never change.
+/// Every node computes the layout when it applies a ring change, so nodes of different versions must
+/// get the same result. Changing these values requires a new protocol version.
 #[test]
 fn replica_placement_matches_recorded_values() {
-    let tokens: Vec<u64> =
-        tokens_of_node(NodeId(1), 128).map(|token| token.0).step_by(100).take(4).collect();
-    assert_eq!(
-        tokens,
-        [
-            0x47aa_f80d_5158_a76e,
-            0xefeb_848d_dfca_aef6,
-            0x1ead_8a7b_6d67_39cd,
-            0x18a3_e3c8_58fa_267a
-        ]
-    );
-    let ring = build_ring(256, 3, &five_members());
+    let members = five_members();
+    let factor = ReplicationFactor::Total(3);
+    let mut layout = build_layout(256, &members[..1], &factor);
+    for count in 2..=members.len() {
+        layout = layout.with_members(&members[..count], [&factor]).expect("valid members");
+    }
+    let ring = Ring::from_layout(Epoch(1), &layout, &factor);
     let placed: Vec<String> = [0, 1, 100, 255]
         .map(|partition| preference_list(&ring, PartitionId(partition)))
         .iter()
         .map(|nodes| nodes.iter().map(|node| node.0.to_string()).collect())
         .collect();
-    assert_eq!(placed, ["21345", "12345", "43215", "15342"]);
-}
-
-#[test]
-fn batch_of_node_tokens_is_spread_evenly_over_the_ring() {
-    let tokens: Vec<u64> = tokens_of_node(NodeId(9), 64).map(|token| token.0).collect();
-    assert_eq!(tokens.len(), 2 * tokens::TIER_TOKENS);
-    for tier in tokens.chunks(tokens::TIER_TOKENS) {
-        let arcs: BTreeSet<u64> = tier.iter().map(|token| token >> 57).collect();
-        let strata: BTreeSet<u64> = tier.iter().map(|token| (token >> 50) & 127).collect();
-        assert_eq!((arcs.len(), strata.len()), (128, 128));
-    }
-}
-
-#[test]
-fn adding_vnodes_keeps_existing_tokens() {
-    let tokens = |vnodes| tokens_of_node(NodeId(9), vnodes).collect::<Vec<_>>();
-    let few = tokens(40);
-    let many = tokens(130);
-    assert_eq!(few, many[..few.len()]);
-    assert_eq!(many.len(), 130 * TOKENS_PER_VNODE);
+    let checksum = crc32c::crc32c(&serde_json::to_vec(&layout).unwrap());
+    assert_eq!(
+        (vnode_token(NodeId(1), 0), placed.join(" ").as_str(), checksum),
+        (Token(15_417_005_240_041_864_510), "43512 32451 24315 51423", 1_388_195_948)
+    );
 }
 
 #[test]
@@ -182,143 +189,137 @@ fn node_is_listed_as_primary_of_exactly_its_partitions() {
 }
 
 #[test]
-fn owner_changes_list_gained_and_lost_nodes() {
-    let four = build_ring(64, 3, &five_members()[..4]);
-    let five = build_ring(64, 3, &five_members());
-    assert_eq!(owner_changes(&five, &five), []);
-    let joins = owner_changes(&four, &five);
-    let leaves = owner_changes(&five, &four);
-    assert_eq!(joins.len(), five.partitions_of(NodeId(5)).count());
-    for (join, leave) in joins.iter().zip(&leaves) {
-        assert_eq!(
-            (join.partition, &join.gained, &join.lost),
-            (leave.partition, &leave.lost, &leave.gained)
-        );
-        assert_eq!((&join.gained[..], join.lost.len()), (&[NodeId(5)][..], 1));
+fn replicas_per_region_stay_in_their_regions() {
+    let members = members_at(&["eu/a", "eu/a", "eu/b", "eu/c", "us/a", "ap/a", "ap/b"]);
+    let factor = per_region(&[("eu", 3), ("sa", 1), ("us", 2)]);
+    let ring = Ring::from_layout(Epoch(1), &build_layout(16, &members, &factor), &factor);
+    assert_eq!((ring.replication_factor(), ring.replicas_per_partition()), (6, 4));
+    for partition in partition_ids(16) {
+        let list = preference_list(&ring, partition);
+        let regions: Vec<&str> = list.iter().map(|node| ring.region_of(*node)).collect();
+        assert_eq!(regions, ["eu", "eu", "eu", "us", "eu"], "even the fallbacks avoid ap");
     }
-    let from_empty = owner_changes(&build_ring(64, 3, &[]), &four);
-    assert_eq!(from_empty.len(), 64);
-    assert!(from_empty.iter().all(|found| found.gained == four.primaries(found.partition)));
+    let loads = [1, 2, 3, 4, 5, 6].map(|node| ring.partitions_of(NodeId(node)).count());
+    assert_eq!(loads, [8, 8, 16, 16, 16, 0]);
 }
 
-/// Generates members with few vnodes, arbitrary IDs, and one of four zones or no zone.
+#[test]
+fn changing_to_replicas_per_region_keeps_the_owners_in_a_single_region() {
+    let members = members_at(&["eu/a", "eu/b", "eu/c", "eu/a", "eu/b"]);
+    let total = ReplicationFactor::Total(3);
+    let joined = build_layout(64, &members[..4], &total).with_members(&members, [&total]).unwrap();
+    let factor = per_region(&[("eu", 3)]);
+    let regional = Ring::from_layout(Epoch(1), &joined.extended_for(&factor), &factor);
+    assert_eq!(owner_changes(&ring_of(&joined, 3), &regional), []);
+}
+
+#[test]
+fn fallbacks_in_unused_zones_come_first() {
+    let members = members_at(&["/a", "/a", "/b", "/b", "/c", "/c"]);
+    let ring = build_ring(16, 2, &members);
+    for partition in partition_ids(16) {
+        let list = preference_list(&ring, partition);
+        let zone = |rank: usize| ring.layout.member(list[rank]).unwrap().zone.as_str();
+        assert_eq!(BTreeSet::from([zone(0), zone(1), zone(2)]).len(), 3);
+    }
+}
+
+#[test]
+fn layout_encoding_is_compact_and_validated() {
+    let members: Vec<RingMember> = (1..=75).map(|node| member(node, "", 128)).collect();
+    let layout = build_layout(256, &members, &ReplicationFactor::Total(3));
+    let mut encoded = serde_json::to_value(&layout).unwrap();
+    assert!(encoded.to_string().len() < 2600, "{encoded}");
+    encoded["members"][0]["nodes"].as_array_mut().unwrap().pop();
+    let error = serde_json::from_value::<Layout>(encoded).unwrap_err().to_string();
+    assert!(error.contains("does not name a member"), "{error}");
+}
+
+/// Generates members with few vnodes in up to three regions, with and without zones. The IDs come
+/// from a small range, so that two generated lists have nodes in common.
 fn any_members() -> impl Strategy<Value = Vec<RingMember>> {
-    let zone = proptest::sample::select(vec!["", "", "a", "b", "c", "d"]);
-    proptest::collection::btree_map(any::<u64>(), (zone, 1u32..12), 1..9).prop_map(|members| {
-        members.into_iter().map(|(node, (zone, vnodes))| member(node, zone, vnodes)).collect()
+    let region = proptest::sample::select(vec!["eu", "eu", "eu", "us", "ap"]);
+    let zone = proptest::sample::select(vec!["", "", "a", "a", "b", "c"]);
+    let to_member = |(node, (region, zone, vnodes)): (u64, (&str, &str, u32))| RingMember {
+        region: region.to_owned(),
+        ..member(node, zone, vnodes)
+    };
+    proptest::collection::btree_map(0u64..12, (region, zone, 1u32..12), 1..9)
+        .prop_map(move |members| members.into_iter().map(to_member).collect())
+}
+
+/// Returns whether no region, and no zone within a region, has two replicas more than another one
+/// that still has an unused node.
+fn is_spread_evenly(ring: &Ring, partition: PartitionId) -> bool {
+    let is_owner = |member: &&RingMember| ring.primaries(partition).contains(&member.node);
+    let owners = || ring.members().iter().filter(is_owner);
+    let in_region = |of: &RingMember| owners().filter(|owner| owner.region == of.region).count();
+    let in_zone = |of: &RingMember| match of.zone.is_empty() {
+        true => usize::from(is_owner(&of)),
+        false => owners().filter(|owner| owner.location() == of.location()).count(),
+    };
+    ring.members().iter().filter(|member| !is_owner(member)).all(|unused| {
+        owners().all(|owner| match owner.region == unused.region {
+            true => in_zone(owner) <= in_zone(unused) + 1,
+            false => in_region(owner) <= in_region(unused) + 1,
+        })
     })
 }
 
-/// Reference implementation of the preference list: nodes sorted by the distance to their next
-/// token, with the first node of each zone in front.
-fn reference_preference_list(ring: &Ring, partition: PartitionId) -> Vec<NodeId> {
-    let start = (u128::from(partition.0) << 64) / u128::from(ring.partition_count());
-    let mut nearest: Vec<(u64, &RingMember)> = (ring.members().iter())
-        .map(|member| {
-            let tokens = tokens_of_node(member.node, member.vnodes);
-            let distances = tokens.map(|token| token.0.wrapping_sub(start as u64));
-            (distances.min().expect("every member has a token"), member)
-        })
-        .collect();
-    nearest.sort_by_key(|(distance, member)| (*distance, member.node));
-    let mut zones = BTreeSet::new();
-    let mut first = Vec::new();
-    let mut rest = Vec::new();
-    for (_, member) in nearest {
-        let new_zone = member.zone.is_empty() || zones.insert(&member.zone);
-        if new_zone { first.push(member.node) } else { rest.push(member.node) }
-    }
-    first.extend(rest);
-    first
-}
-
-/// Counts the distinct zones of the nodes. A node without a zone counts as its own zone.
-fn count_distinct_zones(ring: &Ring, nodes: &[NodeId]) -> usize {
-    let zones: BTreeSet<String> = (ring.members().iter())
-        .filter(|member| nodes.contains(&member.node))
-        .map(|member| match member.zone.as_str() {
-            "" => member.node.to_string(),
-            zone => format!("zone {zone}"),
-        })
-        .collect();
-    zones.len()
-}
-
-/// Asserts that only the joining node gains partitions, and that at most one node loses each of
-/// those partitions.
-fn assert_only_joining_node_gains_partitions(before: &Ring, after: &Ring, joiner: NodeId) {
-    let displaces = before.replicas_per_partition() == before.replication_factor();
-    let moved = owner_changes(before, after);
-    for change in &moved {
-        assert_eq!(change.gained, [joiner]);
-        assert_eq!(change.lost.len(), usize::from(displaces));
-    }
-    let gained: Vec<PartitionId> = moved.iter().map(|change| change.partition).collect();
-    assert_eq!(gained, after.partitions_of(joiner).collect::<Vec<_>>());
-}
-
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(128))]
+
     #[test]
-    fn preference_list_matches_reference(
-        members in any_members(), bits in 0u32..5, factor in 1u32..6,
+    fn every_prefix_is_spread_over_regions_and_zones(
+        before in any_members(), members in any_members(), bits in 0u32..5, depth in 1u32..6,
     ) {
-        let ring = build_ring(1 << bits, factor, &members);
-        for partition in partition_ids(ring.partition_count()) {
-            let list = preference_list(&ring, partition);
-            prop_assert_eq!(&list, &reference_preference_list(&ring, partition));
-            prop_assert_eq!(list.len(), members.len());
-            prop_assert_eq!(list.iter().collect::<BTreeSet<_>>().len(), list.len());
-            let primaries = ring.primaries(partition);
-            prop_assert_eq!(primaries.len(), members.len().min(factor as usize));
-            let all_nodes: Vec<NodeId> = members.iter().map(|member| member.node).collect();
-            let zones = count_distinct_zones(&ring, &all_nodes).min(factor as usize);
-            prop_assert_eq!(count_distinct_zones(&ring, primaries), zones);
+        let factor = ReplicationFactor::Total(depth);
+        let layout =
+            build_layout(1 << bits, &before, &factor).with_members(&members, [&factor]).unwrap();
+        for factor in 1..=depth {
+            let ring = ring_of(&layout, factor);
+            for partition in partition_ids(1 << bits) {
+                let mut list = preference_list(&ring, partition);
+                list.sort_unstable();
+                prop_assert!(list.iter().eq(members.iter().map(|member| &member.node)));
+                prop_assert_eq!(ring.primaries(partition).len(), members.len().min(factor as usize));
+                prop_assert!(is_spread_evenly(&ring, partition));
+            }
         }
     }
 
     #[test]
-    fn placement_does_not_depend_on_member_order(
+    fn layout_does_not_depend_on_member_order_and_survives_encoding(
         (members, shuffled) in any_members()
             .prop_flat_map(|members| (Just(members.clone()), Just(members).prop_shuffle())),
     ) {
-        prop_assert_eq!(build_ring(32, 3, &members), build_ring(32, 3, &shuffled));
+        let factor = per_region(&[("eu", 2), ("us", 1)]);
+        let layout = build_layout(32, &members, &factor);
+        prop_assert_eq!(&layout, &build_layout(32, &shuffled, &factor));
+        let layout = layout.extended_for(&ReplicationFactor::Total(3));
+        let encoded = serde_json::to_vec(&layout).unwrap();
+        prop_assert_eq!(serde_json::from_slice::<Layout>(&encoded).unwrap(), layout);
     }
 
     #[test]
-    fn join_and_leave_move_only_that_nodes_partitions(
-        members in any_members(),
-        bits in 0u32..7,
-        factor in 1u32..6,
+    fn replacing_a_node_or_extending_the_layout_moves_nothing_else(
+        before in any_members(),
+        mut members in any_members(),
+        bits in 0u32..8,
         which in any::<prop::sample::Index>(),
     ) {
-        let joiner = which.get(&members).node;
-        let others: Vec<RingMember> =
-            members.iter().filter(|member| member.node != joiner).cloned().collect();
-        let before = build_ring(1 << bits, factor, &others);
-        let after = build_ring(1 << bits, factor, &members);
-        assert_only_joining_node_gains_partitions(&before, &after, joiner);
-        let reversed: Vec<OwnerChange> = owner_changes(&before, &after)
-            .into_iter()
-            .map(|OwnerChange { partition, gained, lost }| OwnerChange { partition, gained: lost, lost: gained })
-            .collect();
-        prop_assert_eq!(owner_changes(&after, &before), reversed);
-    }
-
-    #[test]
-    fn join_preserves_preference_order_of_existing_nodes_without_zones(
-        members in any_members(), which in any::<prop::sample::Index>(),
-    ) {
-        let zoneless: Vec<RingMember> =
-            members.iter().map(|original| member(original.node.0, "", original.vnodes)).collect();
-        let joiner = which.get(&zoneless).node;
-        let others: Vec<RingMember> =
-            zoneless.iter().filter(|member| member.node != joiner).cloned().collect();
-        let before = build_ring(32, 3, &others);
-        let after = build_ring(32, 3, &zoneless);
-        for partition in partition_ids(before.partition_count()) {
-            let mut list = preference_list(&after, partition);
-            list.retain(|node| *node != joiner);
-            prop_assert_eq!(list, preference_list(&before, partition));
+        let factor = ReplicationFactor::Total(3);
+        let layout =
+            build_layout(1 << bits, &before, &factor).with_members(&members, [&factor]).unwrap();
+        let old = std::mem::replace(&mut which.get_mut(&mut members).node, NodeId(99));
+        let replaced = layout.with_members(&members, [&factor]).unwrap();
+        let extended = replaced.extended_for(&ReplicationFactor::Total(5));
+        let changes = owner_changes(&ring_of(&layout, 3), &ring_of(&extended, 3));
+        prop_assert_eq!(changes.len(), ring_of(&layout, 3).partitions_of(old).count());
+        for change in changes {
+            prop_assert_eq!((change.lost, change.gained), (vec![old], vec![NodeId(99)]));
         }
+        let encoded = serde_json::to_vec(&extended).unwrap();
+        prop_assert_eq!(serde_json::from_slice::<Layout>(&encoded).unwrap(), extended);
     }
 }

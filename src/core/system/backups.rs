@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::system::feed::FeedOptions;
 use crate::system::keyspace::{Keyspace, Mode, ReplicationOptions};
 use crate::system::limits::{KeyspaceLimits, LimitOptions};
+use crate::system::regions::RegionOptions;
 use crate::system::rejection::{SystemRejection, ensure};
 use crate::system::replication::Replication;
 use crate::types::{KeyspaceId, LogIndex, MergeStrategy, is_default};
@@ -129,6 +130,9 @@ pub struct RestoreTarget {
     pub shards: Option<u32>,
     /// N, R and W, used if the keyspace is created.
     pub(crate) replication: ReplicationOptions,
+    /// The region settings, used if the keyspace is created.
+    #[serde(default, skip_serializing_if = "RegionOptions::is_empty")]
+    pub(crate) regions: RegionOptions,
     pub(crate) limits: LimitOptions,
     /// The change feed settings, used if the keyspace is created.
     #[serde(default, skip_serializing_if = "FeedOptions::is_empty")]
@@ -144,12 +148,12 @@ pub struct RestoreTarget {
 impl RestoreTarget {
     /// Returns a target with the settings of the backed-up keyspace.
     pub fn new(keyspace: Keyspace, overwrite: bool) -> RestoreTarget {
-        let Keyspace { id, name, mode, shards, replication, limits, feed, .. } = keyspace;
+        let Keyspace { id, name, mode, shards, replication, regions, limits, feed, .. } = keyspace;
         let Replication { factor, read_quorum, write_quorum } = replication;
         let replication = ReplicationOptions {
             factor: Some(factor),
-            read_quorum: Some(read_quorum),
-            write_quorum: Some(write_quorum),
+            read_quorum: regions.read_level.is_none().then_some(read_quorum),
+            write_quorum: regions.write_level.is_none().then_some(write_quorum),
         };
         let KeyspaceLimits { operations_per_second, bytes_per_second } = limits;
         let limits = LimitOptions { operations_per_second, bytes_per_second };
@@ -161,6 +165,7 @@ impl RestoreTarget {
             merge,
             shards,
             replication,
+            regions: regions.into_options(),
             limits,
             feed: feed.to_options(),
             overwrite,

@@ -14,6 +14,7 @@ use crate::system::feed::FeedOptions;
 use crate::system::group_moves::GroupMove;
 use crate::system::keyspace::{Mode, ReplicationOptions};
 use crate::system::limits::LimitOptions;
+use crate::system::regions::RegionOptions;
 use crate::system::rejection::SystemRejection;
 use crate::types::{
     Epoch, GroupId, Incarnation, KeyspaceId, MergeStrategy, NodeId, PartitionId, ReplicaId,
@@ -108,15 +109,20 @@ pub enum SystemCommand {
         shards: Option<u32>,
         /// N, R and W. Absent values come from the default keyspace.
         replication: Option<ReplicationOptions>,
+        /// The replicas per region, the leader region and the default levels.
+        #[serde(default, skip_serializing_if = "RegionOptions::is_empty")]
+        regions: RegionOptions,
         limits: LimitOptions,
         #[serde(default, skip_serializing_if = "FeedOptions::is_empty")]
         feed: FeedOptions,
     },
-    /// Changes N or the rate limits of a keyspace, R and W of a quorum keyspace, or the change feed
-    /// of a strong keyspace. Absent values are left unchanged.
+    /// Changes N, the region settings or the rate limits of a keyspace, R and W of a quorum
+    /// keyspace, or the change feed of a strong keyspace. Absent values are left unchanged.
     AlterKeyspace {
         name: String,
         replication: ReplicationOptions,
+        #[serde(default, skip_serializing_if = "RegionOptions::is_empty")]
+        regions: RegionOptions,
         limits: LimitOptions,
         #[serde(default, skip_serializing_if = "FeedOptions::is_empty")]
         feed: FeedOptions,

@@ -6,14 +6,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::compatibility::ProtocolVersion;
 use crate::membership::Member;
 use crate::reaping::{ReapFloor, ReapState};
-use crate::ring::RingMember;
+use crate::ring::{Ring, RingMember};
 use crate::system::feed::FeedOptions;
 use crate::system::group_moves::pending_group_moves;
-use crate::system::keyspace::{Mode, ReplicationOptions};
+use crate::system::keyspace::{Mode, PreviousReplication, ReplicationOptions};
 use crate::system::limits::LimitOptions;
 use crate::system::member_report::MemberReport;
-use crate::system::partition_map::{MovePhase, PartitionMap};
-use crate::system::replication::{PreviousReplication, Replication};
+use crate::system::partition_map::MovePhase;
+use crate::system::regions::RegionOptions;
+use crate::system::replication::Replication;
 use crate::system::settings::ClusterSettings;
 use crate::system::transfers::next_advance_moves_command;
 use crate::system::{SystemCommand, SystemRejection, SystemReply, SystemRequest, SystemState};
@@ -30,6 +31,7 @@ pub fn member_in_zone(zone: &str) -> Member {
         incarnation: Incarnation(7),
         revision: 1,
         name: "n".to_owned(),
+        region: String::new(),
         zone: zone.to_owned(),
         vnodes: 8,
         peer_address: ([127, 0, 0, 1], 7401).into(),
@@ -67,13 +69,20 @@ impl SystemState {
     /// Returns a state with the same keyspaces, the given numbers of nodes and partitions, and no
     /// moves in progress.
     pub fn with_node_and_partition_counts(self, nodes: u64, partitions: u32) -> SystemState {
-        let layout = (1..=nodes).map(|node| RingMember::new(NodeId(node), "", 8)).collect();
+        let members: Vec<_> =
+            (1..=nodes).map(|node| RingMember::new(NodeId(node), "", 8)).collect();
         let mut state = SystemState::empty(&ClusterSettings { partitions, ..self.settings() });
         state.epoch = Epoch(1);
-        state.partition_map = PartitionMap::new(layout);
         state.keyspaces = self.keyspaces;
         state.next_keyspace = self.next_keyspace;
+        state.place_partitions_on(&members);
         state
+    }
+
+    /// Returns the ring of the named quorum keyspace that applies once all moves are complete.
+    pub fn target_ring_of(&self, name: &str) -> Ring {
+        let factor = self.keyspace_named(name).unwrap().factor();
+        Ring::from_layout(self.epoch, self.partition_map.target_layout(), &factor)
     }
 
     /// Sets the current and previous replication settings of the default keyspace.
@@ -113,6 +122,22 @@ impl ClusterFixture {
             let node = NodeId(node);
             let auto_join = true;
             cluster.apply(SystemCommand::RegisterMember { node, member, auto_join }).unwrap();
+        }
+        cluster
+    }
+
+    /// Creates a cluster with one node per entry of `locations`, numbered from 1. Each entry is a
+    /// region and a zone, such as `eu/a`.
+    pub fn with_locations(locations: &[&str]) -> ClusterFixture {
+        let mut members = locations.iter().map(|location| {
+            let (region, zone) = location.split_once('/').unwrap();
+            Member { region: region.to_owned(), ..member_in_zone(zone) }
+        });
+        let settings = sample_cluster_settings();
+        let state = SystemState::bootstrap(&settings, NodeId(1), members.next().unwrap(), VERSION);
+        let mut cluster = ClusterFixture { state: state.unwrap(), index: LogIndex(0) };
+        for (node, member) in (2..).map(NodeId).zip(members) {
+            cluster.apply(SystemCommand::RegisterMember { node, member, auto_join: true }).unwrap();
         }
         cluster
     }
@@ -224,6 +249,7 @@ pub fn create_keyspace_command(
         shards: None,
         replication,
         limits,
+        regions: RegionOptions::default(),
         feed: FeedOptions::default(),
     }
 }
@@ -237,6 +263,7 @@ pub fn create_sharded_keyspace_command(name: &str, shards: u32, factor: u32) -> 
         shards: Some(shards),
         replication: Some(replication_options(Some(factor), None, None)),
         limits: LimitOptions::default(),
+        regions: RegionOptions::default(),
         feed: FeedOptions::default(),
     }
 }
@@ -249,6 +276,18 @@ pub fn set_replication_factor_command(name: &str, factor: u32) -> SystemCommand 
         name: name.to_owned(),
         replication,
         limits,
+        regions: RegionOptions::default(),
+        feed: FeedOptions::default(),
+    }
+}
+
+/// Returns a command that changes the region settings of the named keyspace.
+pub fn alter_regions_command(name: &str, regions: RegionOptions) -> SystemCommand {
+    SystemCommand::AlterKeyspace {
+        name: name.to_owned(),
+        replication: ReplicationOptions::default(),
+        regions,
+        limits: LimitOptions::default(),
         feed: FeedOptions::default(),
     }
 }

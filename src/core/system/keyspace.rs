@@ -4,11 +4,13 @@ pub use coterie_primitives::DEFAULT_KEYSPACE_NAME;
 use serde::{Deserialize, Serialize};
 
 use crate::plant;
-use crate::ring::{Partitioning, partition_ids};
+use crate::ring::{Partitioning, ReplicationFactor, partition_ids};
 use crate::system::feed::FeedSettings;
 use crate::system::limits::KeyspaceLimits;
+use crate::system::regions::{RegionReplicas, RegionSettings};
 use crate::system::rejection::{SystemRejection, ensure};
-use crate::system::replication::{PreviousReplication, Replication, ReplicationByLayout};
+pub use crate::system::replication::ReplicationOptions;
+use crate::system::replication::{FactorByLayout, LayoutId, Replication, ReplicationByLayout};
 use crate::types::{GroupId, Key, KeyspaceId, LogIndex, MAX_SHARDS};
 
 /// The maximum number of keyspaces, not counting dropped ones. The number is limited because each
@@ -78,6 +80,9 @@ pub struct Keyspace {
     pub shards: Option<u32>,
     /// N, R and W. In a strong keyspace, R and W are a majority of N.
     pub replication: Replication,
+    /// The replicas per region, the leader region and the default levels.
+    #[serde(default, skip_serializing_if = "RegionSettings::is_unset")]
+    pub regions: RegionSettings,
     /// The replication settings from before the replication factor was last changed. They are kept
     /// until all partitions have moved to the owners for the new factor.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -113,6 +118,7 @@ impl Keyspace {
             mode,
             shards: None,
             replication,
+            regions: RegionSettings::default(),
             previous: None,
             created,
             dropped: None,
@@ -148,70 +154,45 @@ impl Keyspace {
         self.dropped.is_none()
     }
 
-    /// Returns the keyspace's N, R and W for each ring layout (the member list from which a ring is
-    /// built). The values differ between layouts only while a change of N is being rolled out.
+    /// Returns the keyspace's N, R and W for each ring layout. The values differ between layouts
+    /// only while a change of the replication factor is being rolled out.
     pub fn replication_by_layout(&self) -> ReplicationByLayout {
-        let previous = self.previous.map(|previous| (previous.layout, previous.replication));
+        let previous =
+            self.previous.as_ref().map(|previous| (previous.layout, previous.replication));
         ReplicationByLayout { current: self.replication, previous }
+    }
+
+    /// Returns the keyspace's replicas per region, or its plain N if it has none.
+    pub fn factor(&self) -> ReplicationFactor {
+        self.regions.replicas.to_factor(self.replication.factor)
+    }
+
+    /// Returns the keyspace's replication factor for each ring layout.
+    pub fn factor_by_layout(&self) -> FactorByLayout {
+        let previous = self.previous.as_ref().map(|previous| {
+            (previous.layout, previous.replicas.to_factor(previous.replication.factor))
+        });
+        FactorByLayout { current: self.factor(), previous }
     }
 
     /// Returns whether a read may miss the latest acknowledged write. Always false for a strong
     /// keyspace.
     pub fn allows_stale_reads(&self) -> bool {
-        self.mode == Mode::Quorum && self.replication.allows_stale_reads()
+        self.mode == Mode::Quorum && self.regions.allows_stale_reads(self.replication)
     }
 }
 
-/// The replication settings in a request. Each of them is optional.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ReplicationOptions {
-    /// The replication factor (N).
-    pub factor: Option<u32>,
-    /// The read quorum (R).
-    pub read_quorum: Option<u32>,
-    /// The write quorum (W).
-    pub write_quorum: Option<u32>,
-}
-
-impl ReplicationOptions {
-    /// Returns the replication settings for a new keyspace. An unspecified N is taken from
-    /// `default`. An unspecified R or W is also taken from `default` if the new keyspace has the
-    /// same N as `default`. Otherwise it is a majority of N.
-    pub(super) fn for_new_keyspace(self, default: Replication) -> Replication {
-        let factor = self.factor.unwrap_or(default.factor);
-        let same_factor = factor == default.factor;
-        self.apply_to(if same_factor {
-            default
-        } else {
-            Replication::with_majority_quorums(factor)
-        })
-    }
-
-    /// Returns `current` with the requested values applied. Absent values are left unchanged.
-    pub(super) fn apply_to(self, current: Replication) -> Replication {
-        Replication {
-            factor: self.factor.unwrap_or(current.factor),
-            read_quorum: self.read_quorum.unwrap_or(current.read_quorum),
-            write_quorum: self.write_quorum.unwrap_or(current.write_quorum),
-        }
-    }
-
-    /// Rejects an R or W other than a majority, because a strong keyspace always uses a majority.
-    pub(super) fn check_quorums_are_majorities(self, factor: u32) -> Result<(), SystemRejection> {
-        let majority = Replication::with_majority_quorums(factor).read_quorum;
-        let reason = format!("a strong keyspace with n = {factor} always uses a majority");
-        for (field, requested) in [("r", self.read_quorum), ("w", self.write_quorum)] {
-            let requested = requested.unwrap_or(majority);
-            ensure(
-                requested == majority,
-                field,
-                requested,
-                format!("{reason} of {majority}; omit it"),
-            )?;
-        }
-        Ok(())
-    }
+/// The replication settings of a keyspace before a change of N. Kept while partitions still use
+/// them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PreviousReplication {
+    /// The ID of the first ring layout that uses the new N. Layouts with lower IDs use the old N.
+    pub layout: LayoutId,
+    /// N, R and W for the partitions that are still on an older ring layout.
+    pub replication: Replication,
+    /// The replicas per region for those partitions.
+    #[serde(default, skip_serializing_if = "RegionReplicas::is_empty")]
+    pub replicas: RegionReplicas,
 }
 
 /// Validates the replication factor (N) and the read and write quorums (R and W).

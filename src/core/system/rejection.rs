@@ -61,6 +61,17 @@ pub enum SystemRejection {
     /// The change would leave no node to store the data.
     #[error("the change would leave the ring empty; at least one node must remain")]
     RingEmpty,
+    /// The change would leave a keyspace with replicas per region without any node in its regions.
+    #[error(
+        "the change would leave no node in the regions of keyspace {keyspace:?} (replicas \
+         {replicas}); first add a node in one of them, change the keyspace's replicas, or drop it"
+    )]
+    NoNodeInRegions {
+        /// The name of the keyspace.
+        keyspace: String,
+        /// The keyspace's replicas per region, such as `eu=3`.
+        replicas: String,
+    },
     /// The node still stores, or is about to receive, data that the cluster needs.
     #[error("node {node} cannot finish leaving the cluster yet: {reason}")]
     StillNeeded {

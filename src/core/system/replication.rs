@@ -1,12 +1,14 @@
 //! The replication settings of a keyspace: N, R and W.
 //!
-//! The settings are tracked for each layout (the member list from which a ring is built). After N
-//! is changed, partitions move to a new layout one at a time, so the old and the new N are both in
+//! The settings are tracked for each layout (an assignment of partitions to members). After N or
+//! the replicas per region are changed, partitions move to a new layout one at a time, so the old and the new N are both in
 //! use for a while.
 
 use serde::{Deserialize, Serialize};
 
 use crate::quorum::level::majority_size;
+use crate::ring::ReplicationFactor;
+use crate::system::rejection::{SystemRejection, ensure};
 
 /// N, R and W of a keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -42,14 +44,70 @@ impl Default for Replication {
     }
 }
 
-/// The replication settings of a keyspace before a change of N. Kept while partitions still use
-/// them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PreviousReplication {
-    /// The ID of the first ring layout that uses the new N. Layouts with lower IDs use the old N.
-    pub layout: LayoutId,
-    /// N, R and W for the partitions that are still on an older ring layout.
-    pub replication: Replication,
+/// The replication settings in a request. Each of them is optional.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReplicationOptions {
+    /// The replication factor (N).
+    pub factor: Option<u32>,
+    /// The read quorum (R).
+    pub read_quorum: Option<u32>,
+    /// The write quorum (W).
+    pub write_quorum: Option<u32>,
+}
+
+impl ReplicationOptions {
+    /// Returns the replication settings for a new keyspace. An unspecified N is taken from
+    /// `default`. An unspecified R or W is also taken from `default` if the new keyspace has the
+    /// same N as `default`. Otherwise it is a majority of N.
+    pub(super) fn for_new_keyspace(self, default: Replication) -> Replication {
+        let factor = self.factor.unwrap_or(default.factor);
+        let same_factor = factor == default.factor;
+        self.apply_to(if same_factor {
+            default
+        } else {
+            Replication::with_majority_quorums(factor)
+        })
+    }
+
+    /// Returns `current` with the requested values applied. Absent values are left unchanged.
+    pub(super) fn apply_to(self, current: Replication) -> Replication {
+        Replication {
+            factor: self.factor.unwrap_or(current.factor),
+            read_quorum: self.read_quorum.unwrap_or(current.read_quorum),
+            write_quorum: self.write_quorum.unwrap_or(current.write_quorum),
+        }
+    }
+
+    /// Returns these options with a majority of the requested N as R and W, where they are absent
+    /// and a majority in `current`.
+    pub(super) fn keeping_majorities_of(self, current: Replication) -> ReplicationOptions {
+        let keep = |requested: Option<u32>, quorum: u32| {
+            let was_majority = quorum == majority_size(current.factor);
+            requested.or(self.factor.filter(|_| was_majority).map(majority_size))
+        };
+        ReplicationOptions {
+            factor: self.factor,
+            read_quorum: keep(self.read_quorum, current.read_quorum),
+            write_quorum: keep(self.write_quorum, current.write_quorum),
+        }
+    }
+
+    /// Rejects an R or W other than a majority, because a strong keyspace always uses a majority.
+    pub(super) fn check_quorums_are_majorities(self, factor: u32) -> Result<(), SystemRejection> {
+        let majority = Replication::with_majority_quorums(factor).read_quorum;
+        let reason = format!("a strong keyspace with n = {factor} always uses a majority");
+        for (field, requested) in [("r", self.read_quorum), ("w", self.write_quorum)] {
+            let requested = requested.unwrap_or(majority);
+            ensure(
+                requested == majority,
+                field,
+                requested,
+                format!("{reason} of {majority}; omit it"),
+            )?;
+        }
+        Ok(())
+    }
 }
 
 /// A keyspace setting that has an old and a new value while a change is being rolled out. Which
@@ -63,34 +121,26 @@ pub struct ByLayout<T> {
     pub previous: Option<(LayoutId, T)>,
 }
 
-/// A keyspace's N, R and W for each ring layout (member list).
+/// A keyspace's N, R and W for each ring layout.
 pub type ReplicationByLayout = ByLayout<Replication>;
 
-/// A keyspace's replication factor (N) for each ring layout (member list).
-pub type FactorByLayout = ByLayout<u32>;
+/// A keyspace's replication factor (N, or the replicas per region) for each ring layout.
+pub type FactorByLayout = ByLayout<ReplicationFactor>;
 
-impl<T: Copy> ByLayout<T> {
+impl<T> ByLayout<T> {
     /// Returns the value that applies to partitions on the given ring layout.
-    pub(crate) fn for_layout(&self, layout: LayoutId) -> T {
-        match self.previous {
-            Some((first, previous)) if layout < first => previous,
-            _ => self.current,
+    pub(crate) fn for_layout(&self, layout: LayoutId) -> &T {
+        match &self.previous {
+            Some((first, previous)) if layout < *first => previous,
+            _ => &self.current,
         }
-    }
-}
-
-impl ReplicationByLayout {
-    /// Returns only the replication factors.
-    pub fn factors(&self) -> FactorByLayout {
-        let previous = self.previous.map(|(first, previous)| (first, previous.factor));
-        FactorByLayout { current: self.current.factor, previous }
     }
 }
 
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-/// Identifies a ring layout, which is the member list from which a ring is built.
+/// Identifies a ring layout, which is an assignment of partitions to members.
 pub struct LayoutId(pub u64);
 
 #[cfg(test)]
@@ -104,13 +154,9 @@ mod tests {
         let previous = Some((LayoutId(4), old));
         let replication = ReplicationByLayout { current: new, previous };
         for (layout, expected) in [(1, old), (3, old), (4, new), (5, new)] {
-            assert_eq!(replication.for_layout(LayoutId(layout)), expected);
-            assert_eq!(replication.factors().for_layout(LayoutId(layout)), expected.factor);
+            assert_eq!(*replication.for_layout(LayoutId(layout)), expected);
         }
         let uniform = ReplicationByLayout { current: old, previous: None };
-        assert_eq!(
-            (uniform.for_layout(LayoutId(0)), uniform.factors().for_layout(LayoutId(9))),
-            (old, 3)
-        );
+        assert_eq!(*uniform.for_layout(LayoutId(0)), old);
     }
 }

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::quorum::level::{default_quorum_size, majority_size};
+use crate::quorum::level::{Level, majority_size};
 use crate::ring::OwnerChange;
 use crate::system::command::{SystemCommand, SystemRequest};
 use crate::system::keyspace::{Keyspace, Mode};
+use crate::system::owner_quorums::OwnerThreshold;
 use crate::system::partition_map::{RingsByFactor, partition_ids};
 use crate::system::placement::GroupPlacement;
 use crate::system::rejection::SystemRejection;
-use crate::system::replication::Replication;
 use crate::system::state::SystemState;
 use crate::types::{LogIndex, NodeId};
 
@@ -55,11 +55,7 @@ pub fn plan_ring_change(
         (next, _) = next.apply(LogIndex(0), &request)?;
     }
     let rings = state.build_rings();
-    let next_rings = RingsByFactor::new(
-        next.partition_map(),
-        next.partitions(),
-        &state.quorum_replication_factors(),
-    );
+    let next_rings = RingsByFactor::new(next.partition_map(), &state.quorum_replication_factors());
     let moves = partition_ids(state.partitions()).map(|partition| {
         let layout = state.partition_map().locate_partition(partition).layout_for_reads();
         rings.owner_change(layout, &next_rings, next.partition_map().target_layout_id(), partition)
@@ -90,20 +86,26 @@ fn quorum_keyspace_risk(
     remaining: &BTreeSet<NodeId>,
 ) -> Option<DataLossRisk> {
     let replication = keyspace.replication_by_layout();
+    let factors = keyspace.factor_by_layout();
+    let level = keyspace.regions.write_level;
+    // A write was acknowledged by W of the N owners, so it is certain to survive only if at least
+    // N - W + 1 owners remain.
+    let survives = |quorum: &OwnerThreshold| {
+        quorum.owners.intersection(remaining).count() >= quorum.intersection_size()
+    };
     let mut degraded = 0;
     let mut lost = 0;
     for partition in partition_ids(state.partitions()) {
         let layout = state.partition_map().locate_partition(partition).layout_for_reads();
-        let owners = rings.owners_for_factor(replication.factors(), layout, partition);
-        let Replication { factor, write_quorum, .. } = replication.for_layout(layout);
-        let quorum = default_quorum_size(write_quorum, factor, owners.len() as u32);
-        // A write was acknowledged by W of the N owners, so it is certain to survive only if at
-        // least N - W + 1 owners remain.
-        let needed = (owners.len() + 1).saturating_sub(quorum as usize);
-        match owners.iter().filter(|node| remaining.contains(node)).count() {
-            0 => lost += 1,
-            remaining if remaining < needed => degraded += 1,
-            _ => {}
+        let ring = rings.ring(&factors, layout)?;
+        let count = replication.for_layout(layout).write_quorum;
+        let default = OwnerThreshold::of_all_owners(ring, partition, level, count);
+        let local_writes_survive = level != Some(Level::LocalQuorum)
+            || OwnerThreshold::per_region(ring, partition).values().all(survives);
+        if default.owners.is_disjoint(remaining) {
+            lost += 1;
+        } else if !survives(&default) || !local_writes_survive {
+            degraded += 1;
         }
     }
     let keyspace = keyspace.name.clone();

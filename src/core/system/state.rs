@@ -12,24 +12,24 @@ use crate::compatibility::ProtocolVersion;
 use crate::membership::Member;
 use crate::raft::membership::TargetMembership;
 use crate::reaping::ReapState;
-use crate::ring::{MAX_PARTITIONS, Partitioning, Ring, RingMember};
+use crate::ring::{MAX_PARTITIONS, Partitioning, RingMember};
 use crate::system::backups::BackupState;
 use crate::system::keyspace::{
     DEFAULT_KEYSPACE_NAME, Keyspace, Mode, SystemLogEntryRef, check_replication,
     default_shard_count,
 };
 use crate::system::member_validation::validate_member_metadata;
-use crate::system::partition_map::{Layout, PartitionMap, RingsByFactor};
+use crate::system::partition_map::{PartitionMap, RingsByFactor};
 use crate::system::placement::{GroupPlacement, allocate_replica_id};
 use crate::system::rejection::{SystemRejection, ensure};
-use crate::system::replication::{FactorByLayout, Replication, ReplicationByLayout};
+use crate::system::replication::FactorByLayout;
 use crate::system::settings::ClusterSettings;
 use crate::types::{
     ClusterId, Epoch, GroupId, Incarnation, KeyspaceId, LogIndex, NodeId, PartitionId, ReplicaId,
 };
 
 /// The version of the state encoding that this binary reads and writes.
-pub(crate) const STATE_FORMAT: u32 = 2;
+pub(crate) const STATE_FORMAT: u32 = 3;
 
 /// A member as recorded in the system state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,9 +63,9 @@ names!(RingState: Waiting = "waiting", Active = "active", Leaving = "leaving");
 impl SystemMember {
     /// Returns the member's attributes that determine the ring.
     pub(super) fn to_ring_member(&self, node: NodeId) -> RingMember {
-        let Member { zone, vnodes, .. } = &self.member;
+        let Member { region, zone, vnodes, .. } = &self.member;
         let token_seed = self.token_seed.unwrap_or(node);
-        RingMember { node, token_seed, zone: zone.clone(), vnodes: *vnodes }
+        RingMember { node, token_seed, region: region.clone(), zone: zone.clone(), vnodes: *vnodes }
     }
 }
 
@@ -155,11 +155,18 @@ impl SystemState {
         let ring_state = RingState::Active;
         let system_replica = allocate_replica_id(&mut state.next_replica);
         let entry = SystemMember { member, system_replica, ring_state, token_seed: None };
-        state.partition_map = PartitionMap::new(vec![entry.to_ring_member(bootstrap_node)]);
+        state.place_partitions_on(&[entry.to_ring_member(bootstrap_node)]);
         state.members.insert(bootstrap_node, entry);
         state.epoch = Epoch(1);
         state.version = version;
         Ok(state)
+    }
+
+    /// Replaces the partition map with one in which all partitions are placed on `members`.
+    pub(super) fn place_partitions_on(&mut self, members: &[RingMember]) {
+        let partitioning = self.partitioning_of(self.default_keyspace());
+        let factors = self.quorum_replication_factors();
+        self.partition_map = PartitionMap::new(partitioning, members, &factors);
     }
 
     /// Returns the placeholder state, without members, that a node uses until it receives the real
@@ -245,7 +252,7 @@ impl SystemState {
         ClusterSettings {
             cluster_id: self.cluster_id,
             partitions: self.partitions,
-            replication: self.default_replication(),
+            replication: self.default_keyspace().replication,
         }
     }
 
@@ -283,6 +290,17 @@ impl SystemState {
     /// Returns the members by node ID.
     pub fn members(&self) -> &BTreeMap<NodeId, SystemMember> {
         &self.members
+    }
+
+    /// Returns the region of a member. It is empty if the member has none or the node is unknown.
+    pub fn region_of(&self, node: NodeId) -> &str {
+        self.members.get(&node).map_or("", |entry| &entry.member.region)
+    }
+
+    /// Returns the named regions that have at least one member.
+    pub fn regions(&self) -> BTreeSet<&str> {
+        let regions = self.members.values().map(|entry| entry.member.region.as_str());
+        regions.filter(|region| !region.is_empty()).collect()
     }
 
     /// Returns the name of a member for use in messages, or the ID of an unknown node.
@@ -435,45 +453,37 @@ impl SystemState {
         members.next().is_none().then(|| TargetMembership { voters, learners: BTreeMap::new() })
     }
 
-    pub(super) fn default_replication(&self) -> Replication {
+    pub(super) fn default_keyspace(&self) -> &Keyspace {
         let default = self.keyspaces.get(&KeyspaceId::DEFAULT);
-        default.expect("invariant: the default keyspace cannot be dropped").replication
+        default.expect("invariant: the default keyspace cannot be dropped")
     }
 
-    /// Builds the ring that applies once all partition moves are complete, for the given
-    /// replication factor.
-    pub(crate) fn build_target_ring(&self, factor: u32) -> Ring {
-        Ring::new(self.epoch, self.partitions(), factor, self.partition_map.target_layout())
-            .expect("invariant: members and factor were validated when they were added")
+    /// Returns the named regions that have a member whose ring state is active.
+    pub(super) fn regions_on_ring(&self) -> BTreeSet<&str> {
+        let active = self.members.values().filter(|entry| entry.ring_state == RingState::Active);
+        let regions = active.map(|entry| entry.member.region.as_str());
+        regions.filter(|region| !region.is_empty()).collect()
     }
 
-    /// Returns all members whose ring state is active. The target ring is built from this list.
-    pub(super) fn active_layout(&self) -> Layout {
+    /// Returns all members whose ring state is active. These are the target layout's members.
+    pub(super) fn active_layout(&self) -> Vec<RingMember> {
         let members = self.members.iter();
         let active = members.filter(|(_, entry)| entry.ring_state == RingState::Active);
         active.map(|(node, entry)| entry.to_ring_member(*node)).collect()
     }
 
-    /// Returns the distinct replication settings of the quorum keyspaces.
-    pub(super) fn quorum_keyspace_replication_settings(&self) -> BTreeSet<ReplicationByLayout> {
-        let quorum = self.keyspaces().filter(|keyspace| keyspace.mode == Mode::Quorum);
-        quorum.map(Keyspace::replication_by_layout).collect()
+    /// Returns the live quorum keyspaces.
+    pub(super) fn quorum_keyspaces(&self) -> impl Iterator<Item = &Keyspace> {
+        self.keyspaces().filter(|keyspace| keyspace.mode == Mode::Quorum)
     }
 
     /// Returns the distinct replication factors of the quorum keyspaces.
     pub(super) fn quorum_replication_factors(&self) -> BTreeSet<FactorByLayout> {
-        self.quorum_keyspace_replication_settings()
-            .iter()
-            .map(ReplicationByLayout::factors)
-            .collect()
+        self.quorum_keyspaces().map(Keyspace::factor_by_layout).collect()
     }
 
-    /// Builds a ring for each ring layout (member list) and replication factor in use.
+    /// Builds a ring for each ring layout and replication factor in use.
     pub fn build_rings(&self) -> RingsByFactor {
-        RingsByFactor::new(
-            &self.partition_map,
-            self.partitions(),
-            &self.quorum_replication_factors(),
-        )
+        RingsByFactor::new(&self.partition_map, &self.quorum_replication_factors())
     }
 }

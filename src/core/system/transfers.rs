@@ -9,12 +9,13 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::plant;
-use crate::quorum::level::default_quorum_size;
-use crate::ring::OwnerChange;
+use crate::quorum::level::Level;
+use crate::ring::{OwnerChange, Ring};
 use crate::system::command::SystemCommand;
 use crate::system::member_report::MemberReport;
+use crate::system::owner_quorums::OwnerThreshold;
 use crate::system::partition_map::{ActiveMove, MovePhase, RingsByFactor};
-use crate::system::replication::{LayoutId, Replication};
+use crate::system::replication::LayoutId;
 use crate::system::state::SystemState;
 use crate::types::{Epoch, NodeId, PartitionId};
 
@@ -89,13 +90,22 @@ fn moves_ready_to_complete(
     rings: &RingsByFactor,
     reports: &BTreeMap<NodeId, MemberReport>,
 ) -> BTreeSet<PartitionId> {
-    let replications = state.quorum_keyspace_replication_settings();
-    let is_fenced = |partition, layout, since| {
-        replications.iter().all(|replication| {
-            let owners = rings.owners_for_factor(replication.factors(), layout, partition);
-            let Replication { factor, read_quorum, .. } = replication.for_layout(layout);
-            let read_quorum = default_quorum_size(read_quorum, factor, owners.len() as u32);
-            old_owners_are_fenced(state, reports, owners, read_quorum as usize, since)
+    // Keyspaces with the same settings have the same read quorums, so check only one of them.
+    let keyspaces = state.quorum_keyspaces().map(|keyspace| {
+        let level = keyspace.regions.read_level;
+        let replication = keyspace.replication_by_layout();
+        ((keyspace.factor_by_layout(), replication, level.map(Level::name)), level)
+    });
+    let settings: BTreeMap<_, Option<Level>> = keyspaces.collect();
+    let is_fenced = |partition, from, to, since| {
+        settings.iter().all(|((factors, replication, _), level)| {
+            let Some((old, new)) = rings.ring(factors, from).zip(rings.ring(factors, to)) else {
+                return true;
+            };
+            let count = replication.for_layout(from).read_quorum;
+            let default = OwnerThreshold::of_all_owners(old, partition, *level, count);
+            let mut quorums = outdated_local_quorums(old, new, partition).chain([default]);
+            quorums.all(|quorum| old_owners_are_fenced(state, reports, &quorum, since))
         })
     };
     let settles =
@@ -103,23 +113,40 @@ fn moves_ready_to_complete(
             MovePhase::Copying { .. } => None,
             MovePhase::Serving { since } => {
                 plant!(MoveCompletedUnfenced, return Some(partition));
-                is_fenced(partition, layout, since).then_some(partition)
+                is_fenced(partition, layout, moving.to, since).then_some(partition)
             }
         };
     state.partition_map().active_moves().filter_map(settles).collect()
 }
 
-/// Returns whether a coordinator with an outdated ring can no longer read from a partition's old
-/// owners.
+/// Returns the local quorums on the ring `old` of the regions whose owners differ on the ring `new`.
+///
+/// The other regions need no fence, because an outdated coordinator reads from the same owners that
+/// acknowledge the region's writes. A region that is cut off therefore does not hold up the moves
+/// within other regions.
+fn outdated_local_quorums<'r>(
+    old: &'r Ring,
+    new: &'r Ring,
+    partition: PartitionId,
+) -> impl Iterator<Item = OwnerThreshold> + 'r {
+    let has_regions = old.has_regions() || new.has_regions();
+    let new_quorums = OwnerThreshold::per_region(new, partition);
+    OwnerThreshold::per_region(old, partition)
+        .into_iter()
+        .filter(move |(region, quorum)| has_regions && new_quorums.get(region) != Some(quorum))
+        .map(|(_, quorum)| quorum)
+}
+
+/// Returns whether a coordinator with an outdated ring can no longer form a read quorum of a
+/// partition's old owners.
 ///
 /// Reads switched to the new owners in ring epoch `since`. An old owner that has not reached that
 /// epoch would still accept reads. This returns `true` if all such owners are down and there are
-/// fewer of them than `read_quorum`.
+/// too few of them to form `quorum`.
 fn old_owners_are_fenced(
     state: &SystemState,
     reports: &BTreeMap<NodeId, MemberReport>,
-    owners: &[NodeId],
-    read_quorum: usize,
+    quorum: &OwnerThreshold,
     since: Epoch,
 ) -> bool {
     let is_stale = |node: &&NodeId| {
@@ -127,6 +154,6 @@ fn old_owners_are_fenced(
         state.members().contains_key(node) && report.epoch < since
     };
     let is_up = |node: &&NodeId| reports.get(node).is_some_and(|report| report.up);
-    let stale: Vec<&NodeId> = owners.iter().filter(is_stale).collect();
-    stale.len() < read_quorum && !stale.iter().any(is_up)
+    let stale: Vec<&NodeId> = quorum.owners.iter().filter(is_stale).collect();
+    stale.len() < quorum.size && !stale.iter().any(is_up)
 }

@@ -1,13 +1,15 @@
 //! Chooses the voters of the system group.
 //!
-//! The system group has 1, 3 or 5 voters, spread across zones. All other members are learners. Five
-//! voters tolerate two failures. More voters would make every commit wait for more disks for little
-//! gain, and an even number tolerates no more failures than the odd number below it.
+//! The system group has 1, 3 or 5 voters, spread across regions and then across zones. All other
+//! members are learners. Five voters tolerate two failures. More voters would make every commit wait
+//! for more disks for little gain, and an even number tolerates no more failures than the odd number
+//! below it.
 //!
 //! # Invariants
 //!
 //! * The number of voters is odd and at most the number of members.
 //! * If the current voters have a live majority, so do the chosen voters.
+//! * If members are up in three or more regions, no region has a majority of the chosen voters.
 //! * Repeating the selection gives the same voters, as long as the same members are up.
 //!
 //! # Caveats
@@ -15,7 +17,7 @@
 //! The caller decides which nodes count as up. A non-voter must count as up only once it has caught
 //! up as a learner. A voter should count as down only after a long delay, because a voter that is
 //! down gets replaced. When the replaced node comes back, it takes over from another voter only if
-//! that improves the spread across zones.
+//! that improves the spread across regions or zones.
 
 #[cfg(test)]
 mod tests;
@@ -35,7 +37,8 @@ pub const MAX_VOTERS: usize = 5;
 struct VoterCandidate {
     node: NodeId,
     replica: ReplicaId,
-    /// The failure domain: the node's zone, or the node itself if it has no zone.
+    region: String,
+    /// The failure domain within the region: the node's zone, or the node itself if it has no zone.
     zone: Result<String, NodeId>,
     is_up: bool,
     is_voter: bool,
@@ -46,8 +49,8 @@ struct VoterCandidate {
 /// Returns the target voters and learners of the system group, given the live nodes and the current
 /// membership.
 ///
-/// * The voters are spread evenly across zones, with as few changes to the current voters as
-///   possible.
+/// * The voters are spread evenly across regions and then across zones, with as few changes to the
+///   current voters as possible.
 /// * Only live members replace dead voters, and the number of voters grows only if there are enough
 ///   live learners.
 /// * Without a live majority, no change can commit, so the current voters are returned.
@@ -65,9 +68,7 @@ pub fn choose_voters(
         all.iter().filter(|candidate| !candidate.is_retiring).cloned().collect();
     let candidates = if target_voter_count(&staying).is_some() { staying } else { all };
     let voters = match target_voter_count(&candidates) {
-        Some(count) if has_live_majority(state, up, current) => {
-            pick_voters_across_zones(candidates, count)
-        }
+        Some(count) if has_live_majority(state, up, current) => pick_voters(candidates, count),
         _ => current_voters(current),
     };
     let members = state.members().iter().map(|(node, entry)| (entry.system_replica, *node));
@@ -89,6 +90,7 @@ fn voter_candidates(
     let all = members.map(|(node, entry)| VoterCandidate {
         node: *node,
         replica: entry.system_replica,
+        region: entry.member.region.clone(),
         zone: match entry.member.zone.as_str() {
             "" => Err(*node),
             zone => Ok(zone.to_owned()),
@@ -104,10 +106,21 @@ fn voter_candidates(
 /// Returns how many voters the system group should have. This is the largest odd number n, up to
 /// `MAX_VOTERS`, such that there are at least n candidates and enough of them are up to form a
 /// majority of n. Returns `None` if no candidate is up.
+///
+/// Fewer voters are used if one of three or more regions would otherwise have a majority. For
+/// example, regions with three, one and one nodes get one voter each.
 fn target_voter_count(candidates: &[VoterCandidate]) -> Option<usize> {
     let up = candidates.iter().filter(|candidate| candidate.is_up).count();
     let max_count = candidates.len().min(MAX_VOTERS).min((2 * up).checked_sub(1)?);
-    Some(if max_count % 2 == 1 { max_count } else { max_count - 1 })
+    let max_count = if max_count % 2 == 1 { max_count } else { max_count - 1 };
+    let mut up_per_region: BTreeMap<&str, usize> = BTreeMap::new();
+    for candidate in candidates.iter().filter(|candidate| candidate.is_up) {
+        *up_per_region.entry(&candidate.region).or_default() += 1;
+    }
+    let survives_region_loss = |count: &usize| {
+        up_per_region.values().map(|up| (*up).min(count / 2)).sum::<usize>() >= *count
+    };
+    Some((1..=max_count).rev().step_by(2).find(survives_region_loss).unwrap_or(max_count))
 }
 
 /// Returns whether a majority of the current voters is available to commit a change.
@@ -131,32 +144,28 @@ fn current_voters(current: &Membership) -> BTreeMap<ReplicaId, NodeId> {
     nodes.map(|(replica, node)| (*replica, *node)).collect()
 }
 
-/// Greedily picks `count` voters, spread as evenly as possible across zones.
+/// Greedily picks `count` voters, spread as evenly as possible across regions and zones.
 ///
-/// Each pick comes from a zone with the fewest voters so far, and prefers a node that is already a
-/// voter. Nodes that are down are picked only when no others remain.
+/// Each pick comes from a region with the fewest voters so far, then from a zone with the fewest,
+/// and prefers a node that is already a voter. Nodes that are down are picked only when no others
+/// remain.
 ///
 /// Among all equally even choices, the result retains as many existing voters as possible. Each
 /// full pass over the zones picks one voter from every zone, so only the last, partial pass has a
 /// choice of zones. That pass prefers zones that still have an unpicked existing voter.
-fn pick_voters_across_zones(
-    candidates: Vec<VoterCandidate>,
-    count: usize,
-) -> BTreeMap<ReplicaId, NodeId> {
+fn pick_voters(candidates: Vec<VoterCandidate>, count: usize) -> BTreeMap<ReplicaId, NodeId> {
     let mut remaining = candidates;
-    let mut voters_per_zone: BTreeMap<Result<String, NodeId>, usize> = BTreeMap::new();
-    let mut voters = BTreeMap::new();
+    let mut voters: Vec<VoterCandidate> = Vec::new();
     while voters.len() < count {
         let rank = |candidate: &VoterCandidate| {
-            let in_zone = voters_per_zone.get(&candidate.zone).copied().unwrap_or(0);
-            (!candidate.is_up, in_zone, !candidate.is_voter, candidate.node)
+            let in_region = voters.iter().filter(|voter| voter.region == candidate.region);
+            let in_zone = in_region.clone().filter(|voter| voter.zone == candidate.zone).count();
+            (!candidate.is_up, in_region.count(), in_zone, !candidate.is_voter, candidate.node)
         };
         let Some(best) = (0..remaining.len()).min_by_key(|index| rank(&remaining[*index])) else {
             break;
         };
-        let best = remaining.swap_remove(best);
-        *voters_per_zone.entry(best.zone).or_default() += 1;
-        voters.insert(best.replica, best.node);
+        voters.push(remaining.swap_remove(best));
     }
-    voters
+    voters.into_iter().map(|voter| (voter.replica, voter.node)).collect()
 }

@@ -8,12 +8,14 @@
 //! * [`history`]: the recently applied entries that a node retains in memory.
 //! * [`feed`]: reads older entries from the change feed, if the keyspace has one.
 //! * [`selector`]: chooses the replica to poll, and detects when entries are lost.
+//! * [`delivery`]: divides the polled entries into messages.
 //! * [`token`]: the encoding of the positions that a client holds.
 //!
 //! Invariant: within a partition, a watch either fails with an error or receives every applied
 //! entry that changes its keys. It receives each such entry exactly once, in log order, and with
 //! all of the entry's changes to those keys. There is no order across partitions.
 
+pub mod delivery;
 pub mod feed;
 pub mod history;
 pub mod selector;

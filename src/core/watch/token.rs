@@ -10,8 +10,9 @@
 //!
 //! A token is the hex encoding of these fields, with sizes in bytes: version (1), keyspace (4),
 //! CRC32C of the watched key or prefix (4), cluster ID (8), the index of the keyspace's last restore
-//! (a protobuf varint, 1 to 10), one position per watched partition (also a varint), and the CRC32C
-//! of all preceding bytes (4). A token has about 50 characters for a key.
+//! (a protobuf varint, 1 to 10), one position per watched partition (also a varint), the number of
+//! partly delivered entries followed by the partition and the delivered events of each (all varints),
+//! and the CRC32C of all preceding bytes (4). A token has about 50 characters for a key.
 //!
 //! During the initial snapshot, the [`SnapshotProgress`] precedes the checksum: the number of
 //! pending partitions and the revision of each (all varints), and the last key that was read.
@@ -44,6 +45,9 @@ pub struct WatchOrigin {
 pub struct ResumePoint {
     /// The position in each watched partition.
     pub positions: WatchPositions,
+    /// For each partition in which the entry after the position was delivered only in part, the
+    /// number of its events that were delivered.
+    pub delivered_events: BTreeMap<PartitionId, usize>,
     /// The unsent part of the initial snapshot. `None` if it is complete or was not requested.
     pub snapshot: Option<SnapshotProgress>,
 }
@@ -63,6 +67,11 @@ pub fn encode(target: &WatchTarget, origin: WatchOrigin, point: &ResumePoint) ->
     bytes.extend(origin.cluster.0.to_be_bytes());
     for index in std::iter::once(&origin.last_restore).chain(point.positions.values()) {
         put_varint(index.0, &mut bytes);
+    }
+    put_varint(point.delivered_events.len() as u64, &mut bytes);
+    for (partition, count) in &point.delivered_events {
+        put_varint(partition.0.into(), &mut bytes);
+        put_varint(*count as u64, &mut bytes);
     }
     if let Some(SnapshotProgress { pending, after }) = &point.snapshot {
         put_varint(pending.len() as u64, &mut bytes);
@@ -94,8 +103,15 @@ pub fn decode(
     for partition in target.selection.candidate_partitions(partitioning) {
         positions.insert(partition, LogIndex(take_varint(&mut rest)?));
     }
+    let mut delivered_events = BTreeMap::new();
+    for _ in 0..take_varint(&mut rest)? {
+        let partition = u16::try_from(take_varint(&mut rest)?).ok().map(PartitionId);
+        let partition = partition.filter(|partition| positions.contains_key(partition));
+        let count = take_varint(&mut rest)? as usize;
+        delivered_events.insert(partition.ok_or(CursorError::Malformed)?, count);
+    }
     let snapshot = (!rest.is_empty()).then(|| decode_snapshot(rest, &positions)).transpose()?;
-    Ok(Some(ResumePoint { positions, snapshot }))
+    Ok(Some(ResumePoint { positions, delivered_events, snapshot }))
 }
 
 fn decode_snapshot(
@@ -156,7 +172,7 @@ mod tests {
 
     fn sample_token() -> String {
         let positions = (0..16).map(|number| (PartitionId(number), LogIndex(100))).collect();
-        encode(&prefix_target("user:"), ORIGIN, &ResumePoint { positions, snapshot: None })
+        encode(&prefix_target("user:"), ORIGIN, &ResumePoint { positions, ..Default::default() })
     }
 
     #[test]
@@ -199,6 +215,11 @@ mod tests {
         fn watch_positions_round_trip_through_resume_token(
             indexes in proptest::collection::vec(any::<u64>(), 16),
             small in any::<bool>(),
+            delivered_events in proptest::collection::btree_map(
+                (0..16_u16).prop_map(PartitionId),
+                1..1000_usize,
+                0..3,
+            ),
             first_pending in proptest::option::of(0..=16_u16),
             after in proptest::option::of(proptest::collection::vec(any::<u8>(), 1..9)),
         ) {
@@ -210,7 +231,7 @@ mod tests {
                 let pending = pending.map(|(shard, index)| (*shard, Revision(!index.0))).collect();
                 SnapshotProgress { pending, after: after.map(|key| Key::new(&key)) }
             });
-            let point = ResumePoint { positions, snapshot };
+            let point = ResumePoint { positions, delivered_events, snapshot };
             let text = encode(&prefix_target("user:"), ORIGIN, &point);
             prop_assert_eq!(decode_for(&text, &prefix_target("user:"), ORIGIN), Ok(Some(point)));
         }

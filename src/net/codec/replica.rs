@@ -1,11 +1,14 @@
 //! Encoding of quorum replica messages: reads, writes, scans, lists and Merkle tree exchanges.
 
 use bytes::Bytes;
+use coterie_core::exchange::schedule::ReplicaPair;
+use coterie_core::hints::missed_writes::MissedWrite;
 use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::{
-    CrdtUpdate, CrdtUpdateReply, List, ListPage, ListRange, ListReply, RangeDigest, Read, ReadMode,
-    ReadReply, RecordOrVersion, ReplicaReadResult, Scan, ScanPage, ScanReply, TreeQuery, TreeReply,
-    TreeRequest, TreeResult, VersionPage, VersionRank, Write, WriteAck, WriteReply,
+    CrdtUpdate, CrdtUpdateReply, FanOutFailure, FanOutWrite, ForwardedWrite, List, ListPage,
+    ListRange, ListReply, RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion,
+    ReplicaReadResult, Scan, ScanPage, ScanReply, TreeQuery, TreeReply, TreeRequest, TreeResult,
+    VersionPage, VersionRank, Write, WriteAck, WriteReply,
 };
 use coterie_core::types::{Record, Row, Version};
 use coterie_core::version::dvv::Context;
@@ -21,6 +24,11 @@ wire_structs! {
     Write { request, row, epoch, hint_for, seen, class, time_left }
     WriteReply { request, outcome }
     WriteAck { conflict, rank }
+    FanOutWrite { write, targets }
+    ForwardedWrite { coordinator, write }
+    FanOutFailure { request, targets }
+    MissedWrite { pair, since_ms }
+    ReplicaPair { keyspace, partition, peer }
     CrdtUpdate { request, keyspace, key, change, context, epoch, time_left }
     CrdtUpdateReply { request, outcome }
 

@@ -1,11 +1,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::exchange::schedule::ReplicaPair;
 use coterie_core::group::verification::RowCondition;
+use coterie_core::hints::missed_writes::MissedWrite;
 use coterie_core::message::{
-    CrdtUpdate, CrdtUpdateReply, OpaqueMessage, RangeDigest, Read, ReadMode, ReadReply,
-    RecordOrVersion, ReplicaReadResult, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply,
-    SnapshotRejection, TrafficClass, VersionRank, Write,
+    CrdtUpdate, CrdtUpdateReply, FanOutFailure, FanOutWrite, ForwardedWrite, OpaqueMessage,
+    RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion, ReplicaReadResult, ReplicaRejection,
+    RequestId, Scan, ScanPage, ScanReply, SnapshotRejection, TrafficClass, VersionRank, Write,
 };
 use coterie_core::raft::message::Body;
 use coterie_core::types::tampering::any_tampered_copy;
@@ -66,6 +68,26 @@ fn write_request_strategy() -> impl Strategy<Value = Message> {
             })
         },
     )
+}
+
+fn cross_region_message_strategy() -> impl Strategy<Value = Message> {
+    let nodes = prop::collection::vec(any::<u64>().prop_map(NodeId), 0..4);
+    let ids = any::<(u64, u16, u64)>();
+    (write_request_strategy(), nodes, ids, 0..4).prop_map(|(message, targets, ids, kind)| {
+        let Message::Write(write) = message else { unreachable!("the strategy creates writes") };
+        let (node, partition, since_ms) = ids;
+        let node = NodeId(node);
+        match kind {
+            0 => Message::FanOutWrite(Box::new(FanOutWrite { write, targets })),
+            1 => Message::ForwardedWrite(Box::new(ForwardedWrite { coordinator: node, write })),
+            2 => Message::FanOutFailure(FanOutFailure { request: write.request, targets }),
+            _ => {
+                let partition = PartitionId(partition);
+                let pair = ReplicaPair { keyspace: write.row.keyspace, partition, peer: node };
+                Message::MissedWrites(vec![MissedWrite { pair, since_ms }])
+            }
+        }
+    })
 }
 
 fn write_reply_strategy() -> impl Strategy<Value = Message> {
@@ -237,6 +259,7 @@ fn message_strategy() -> impl Strategy<Value = Message> {
     prop_oneof![
         write_request_strategy(),
         write_reply_strategy(),
+        cross_region_message_strategy(),
         crdt_update_strategy(),
         crdt_update_reply_strategy(),
         read_request_strategy(),

@@ -64,6 +64,14 @@ pub enum FrameDecodeError {
     /// The frame contains data that belongs to no message.
     #[error("unexpected data after the last message")]
     TrailingData,
+    /// A compressed frame would expand beyond the limit.
+    #[error("Frame.compressed expands to {length} bytes, but the maximum is {max}")]
+    DecompressedTooLarge {
+        /// The declared size of the decompressed frame, in bytes.
+        length: u64,
+        /// The limit, in bytes.
+        max: usize,
+    },
     /// The frame contains a handshake message.
     #[error("unexpected Hello after the handshake")]
     UnexpectedHello,

@@ -67,6 +67,15 @@ pub trait ConnectionHandler: Send + Sync {
         connection: &Arc<ConnectionState>,
     ) -> ResponseFuture;
 
+    /// Returns the port's current connection limit, if the handler determines it. Called at least
+    /// once per second.
+    fn connection_limit(&self) -> Option<usize> {
+        None
+    }
+
+    /// Adjusts the HTTP settings of a new connection.
+    fn configure_connection(&self, _protocol: &mut HttpServerBuilder) {}
+
     /// Called when a connection from the given address is rejected, because its TLS handshake
     /// failed or it uses plaintext although TLS is required.
     fn on_connection_rejected(&self, _from: Option<SocketAddr>) {}
@@ -123,14 +132,18 @@ pub async fn serve(
     let mut ticker = tokio::time::interval(Duration::from_secs(1));
     tokio::pin!(shutdown);
     loop {
+        if let Some(limit) = handler.connection_limit() {
+            connections.set_limit(limit);
+        }
         tokio::select! { biased;
             () = &mut shutdown => break,
             Some(result) = tasks.join_next() => log_task_panic(result),
             _ = ticker.tick() => connections.tick(),
-            stream = accept_with_retry(&listener), if tasks.len() < connections.max + SPARE_CONNECTIONS => {
+            stream = accept_with_retry(&listener), if tasks.len() < connections.limit() + SPARE_CONNECTIONS => {
+                let mut protocol = protocol.clone();
+                handler.configure_connection(&mut protocol);
                 let guard = connections.register();
                 let service = ConnectionService { handler: Arc::clone(&handler), guard, rejection: None };
-                let protocol = protocol.clone();
                 let listener_tls = listener_tls.clone();
                 tasks.spawn(serve_connection(stream, protocol, service, listener_tls, stopped.clone()));
             }

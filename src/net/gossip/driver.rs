@@ -1,17 +1,18 @@
 //! The gossip task. Publishes this node's metadata, turns gossip state into the list of discovered
 //! nodes, and restarts the gossip server when it fails.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use chitchat::{Chitchat, ChitchatHandle, ChitchatId, NodeState};
+use chitchat::{Chitchat, ChitchatHandle, ChitchatId, NodeState, Version};
 use coterie_core::types::NodeId;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::gossip::liveness::{Liveness, NodeGossipState, SuspectedNodes};
+use crate::gossip::pacing::GossipPacer;
 use crate::gossip::{
     GOSSIP_INTERVAL, GossipOptions, LEAVING_KEY, METADATA_KEY, serialize_metadata,
     spawn_gossip_server, split_seeds_into_ips_and_host_names,
@@ -28,9 +29,15 @@ const SEED_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for resolving the host name of one seed.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How often to check whether a node that has missed heartbeats has been silent for long enough to
-/// be declared dead.
-const SUSPICION_INTERVAL: Duration = Duration::from_millis(200);
+/// How often the discovered nodes are recomputed while updates arrive or a node is suspected.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The number of seed addresses that are contacted regardless of pacing. A host name may resolve to
+/// all nodes of a large cluster.
+const UNPACED_SEEDS: usize = 3;
+
+/// Maximum number of nodes that are notified directly of a shutdown. They inform the others.
+const MAX_SHUTDOWN_RECIPIENTS: usize = 16;
 
 const RESTART_DELAY: Duration = Duration::from_millis(250);
 
@@ -53,6 +60,10 @@ pub(crate) struct GossipDriver {
     pub(super) published: String,
     pub(super) discovered: watch::Sender<Arc<Vec<DiscoveredNode>>>,
     pub(super) health: watch::Sender<DiscoveryHealth>,
+    pub(super) pacer: Arc<GossipPacer>,
+    /// The metadata of each known generation, with the version of the state that it was parsed
+    /// from. Only state that has changed is parsed again.
+    pub(super) parsed: BTreeMap<ChitchatId, (Version, NodeMetadata)>,
     /// The number of crashes and failed starts of the gossip server since it last ran for
     /// [`STABLE_AFTER_RESTART`] without failing.
     pub(super) failures: u32,
@@ -109,7 +120,8 @@ impl GossipDriver {
                 .extend(addresses_in_same_ip_family(&self.discovered.borrow(), options.listen));
             options.seeds.sort_unstable();
             options.seeds.dedup();
-            match spawn_gossip_server(options).await {
+            self.pacer.on_change();
+            match spawn_gossip_server(options, &self.pacer).await {
                 Ok(handle) => {
                     self.published = serialize_metadata(&options.metadata);
                     self.handle = handle;
@@ -129,7 +141,14 @@ impl GossipDriver {
         let mut live = self.handle.chitchat().lock().await.live_nodes_watcher();
         let mut terminated = std::pin::pin!(self.handle.termination_watcher());
         let mut seed_ticker = interval_skipping_missed_ticks(SEED_INTERVAL_ALONE);
-        let mut suspicion_ticker = interval_skipping_missed_ticks(SUSPICION_INTERVAL);
+        let mut refresh_ticker = interval_skipping_missed_ticks(REFRESH_INTERVAL);
+        // `live` reports nothing about a node that is not alive yet, but its arrival must be spread
+        // promptly. Listen for all updates too.
+        let updated = Arc::new(Notify::new());
+        let notifier = Arc::clone(&updated);
+        let _listener =
+            self.handle.chitchat().lock().await.subscribe_event("", move |_| notifier.notify_one());
+        let mut has_updates = false;
         loop {
             tokio::select! {
                 biased;
@@ -147,7 +166,9 @@ impl GossipDriver {
                     }
                     self.refresh_discovered_nodes().await;
                 }
-                _ = suspicion_ticker.tick(), if !self.suspicions.is_empty() => {
+                () = updated.notified(), if !has_updates => has_updates = true,
+                _ = refresh_ticker.tick(), if has_updates || !self.suspicions.is_empty() => {
+                    has_updates = false;
                     self.suspicions.tick();
                     self.refresh_discovered_nodes().await;
                 }
@@ -182,6 +203,7 @@ impl GossipDriver {
         let chitchat = self.handle.chitchat();
         let node_states = self.collect_node_gossip_states(&*chitchat.lock().await);
         let discovered = self.suspicions.evaluate_liveness(node_states, &self.discovered.borrow());
+        self.pacer.set_node_count(discovered.len());
         self.discovered.send_if_modified(|current| {
             let changed = **current != discovered;
             if changed {
@@ -198,6 +220,7 @@ impl GossipDriver {
         let local = chitchat.self_chitchat_id();
         let live: BTreeSet<&ChitchatId> = chitchat.live_nodes().collect();
         let mut node_states = Vec::new();
+        let mut previous = std::mem::take(&mut self.parsed);
         for (id, state) in chitchat.node_states() {
             if id.node_id == local.node_id && id.generation_id > local.generation_id {
                 self.warn_once_about_invalid_state(
@@ -211,19 +234,38 @@ impl GossipDriver {
                 (None, true) => Liveness::Alive,
                 (None, false) => Liveness::Silent,
             };
-            match parse_node_metadata(id, state) {
-                Ok(None) => {}
-                Ok(Some(metadata)) => {
-                    node_states.push(NodeGossipState {
-                        generation: id.generation_id,
-                        metadata,
-                        liveness,
-                    });
-                }
-                Err(problem) => self.warn_once_about_invalid_state(id, &problem.to_string()),
-            }
+            let metadata = match previous.remove(id) {
+                Some((version, metadata)) if version == state.max_version() => Some(metadata),
+                outdated => self.on_state_changed(state, outdated.map(|(_, metadata)| metadata)),
+            };
+            let Some(metadata) = metadata else { continue };
+            self.parsed.insert(id.clone(), (state.max_version(), metadata.clone()));
+            let generation = id.generation_id;
+            let heartbeat = state.heartbeat().into();
+            node_states.push(NodeGossipState { generation, heartbeat, metadata, liveness });
         }
         node_states
+    }
+
+    /// Parses gossip state that has changed, and speeds gossip up if the change is urgent. `before`
+    /// is the previous metadata of the same generation. Returns `None` if the metadata is missing
+    /// or invalid.
+    fn on_state_changed(
+        &mut self,
+        state: &NodeState,
+        before: Option<NodeMetadata>,
+    ) -> Option<NodeMetadata> {
+        let id = state.chitchat_id();
+        let metadata = parse_node_metadata(id, state).unwrap_or_else(|problem| {
+            self.warn_once_about_invalid_state(id, &problem.to_string());
+            None
+        })?;
+        if state.contains_key(LEAVING_KEY)
+            || before.is_none_or(|before| is_urgent_change(&before, &metadata))
+        {
+            self.pacer.on_change();
+        }
+        Some(metadata)
     }
 
     fn warn_once_about_invalid_state(&mut self, id: &ChitchatId, problem: &str) {
@@ -243,6 +285,7 @@ impl GossipDriver {
 
     /// Resolves the seed host names and gossips with the resulting addresses.
     async fn contact_seeds(&self, names: &[String]) {
+        self.pacer.exempt_next(UNPACED_SEEDS);
         for name in names {
             match tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(name)).await {
                 Ok(Ok(addresses)) => addresses.for_each(|address| self.gossip_with(address)),
@@ -269,18 +312,27 @@ impl GossipDriver {
         let mark = |chitchat: &mut Chitchat| {
             chitchat.self_node_state().set(LEAVING_KEY, "1");
             let others = chitchat.live_nodes().map(|id| id.gossip_advertise_addr);
-            others.filter(|address| *address != local).collect::<BTreeSet<SocketAddr>>()
+            let others = others.filter(|address| *address != local);
+            others.take(MAX_SHUTDOWN_RECIPIENTS).collect::<BTreeSet<SocketAddr>>()
         };
         let others = self.handle.with_chitchat(mark).await;
         if others.is_empty() {
             return;
         }
+        self.pacer.on_change();
+        self.pacer.exempt_next(others.len());
         others.into_iter().for_each(|address| self.gossip_with(address));
         // Wait one gossip interval, so that the exchanges started above can deliver the shutdown
         // announcement. If a datagram is lost, the periodic gossip round within this interval sends
         // the announcement again.
         tokio::time::sleep(GOSSIP_INTERVAL).await;
     }
+}
+
+/// Returns whether a change of metadata should speed gossip up. The request rate changes
+/// all the time and is only displayed, so it spreads at the paced rate.
+fn is_urgent_change(before: &NodeMetadata, after: &NodeMetadata) -> bool {
+    *before != NodeMetadata { load_per_second: before.load_per_second, ..after.clone() }
 }
 
 /// Returns the addresses of the discovered nodes that are in the same IP family as `listen`.

@@ -1,29 +1,33 @@
 //! Authenticated encryption of gossip datagrams.
 //!
-//! An encrypted (sealed) datagram is a nonce followed by the message, encrypted with this cluster's
-//! gossip key (see `coterie_core::sealing`). The nonce consists of a random per-process sender ID
+//! An encrypted (sealed) datagram is a nonce followed by a message fragment, encrypted with this
+//! cluster's gossip key (see `coterie_core::sealing`). The nonce consists of a random per-process sender ID
 //! and a datagram counter, so it is never reused.
 //!
-//! To detect replays, a receiver remembers the highest counter from each sender. A process that has
+//! To detect replays, a receiver remembers the recent counters from each sender. A process that has
 //! just started remembers none, so it may accept a replayed datagram if the encryption key is still
 //! valid. Such a datagram cannot overwrite newer state, because chitchat's heartbeats and versions
 //! only increase, and state from an earlier run of a node is ignored. At worst, gossip reports a
 //! dead node as alive for a while, even though this node has no peer connection to it.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use coterie_core::access::{GossipKey, GossipKeys};
 use coterie_core::sealing::{NONCE_BYTES, SecretKey};
 use coterie_core::types::ClusterId;
 use parking_lot::Mutex;
 
-use crate::gossip::decompression::has_too_many_blocks;
+use crate::gossip::fragments::{FRAGMENT_PREFIX, MAX_FRAGMENTS};
 
 /// Length of the sender ID in a nonce. The counter follows it.
 const SENDER_BYTES: usize = 16;
 
-/// The magic number at the start of a chitchat message.
-const MAGIC: [u8; 2] = 45_139_u16.to_le_bytes();
+/// How far a datagram's counter may be behind the sender's highest one. The window lets the
+/// fragments of a message arrive in any order.
+const REPLAY_WINDOW: u64 = u64::BITS as u64;
+
+const _: () = assert!(MAX_FRAGMENTS as u64 <= REPLAY_WINDOW, "a message must fit in the window");
 
 /// Maximum number of senders tracked for replay detection. Each start of a node counts as a new
 /// sender. When the limit is reached, all senders are forgotten.
@@ -39,6 +43,7 @@ const REJECTION_REPORT_THRESHOLD: u64 = 100;
 pub struct GossipSealer {
     cluster_id: [u8; 8],
     sender: [u8; SENDER_BYTES],
+    next_message_id: AtomicU32,
     state: Mutex<SealerState>,
 }
 
@@ -50,10 +55,35 @@ struct SealerState {
     keys: Option<GossipKeys>,
     /// The number of encrypted datagrams produced so far, which is used as the counter in nonces.
     sent: u64,
-    /// The highest datagram counter received from each sender ID, used to detect replays.
-    last_counters: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// The datagram counters received from each sender ID, used to detect replays.
+    received: BTreeMap<[u8; SENDER_BYTES], ReplayWindow>,
     rejected: u64,
     consecutive_rejections: u64,
+}
+
+/// The recent datagram counters of one sender (RFC 4303, section 3.4.3).
+#[derive(Debug, Default)]
+struct ReplayWindow {
+    highest: u64,
+    /// Bit `n` is set if the counter `highest - n` has been received.
+    seen: u64,
+}
+
+impl ReplayWindow {
+    /// Records a counter. Returns false if it has been received before, or is too old to know.
+    fn record_if_new(&mut self, counter: u64) -> bool {
+        if counter > self.highest {
+            let advance = counter - self.highest;
+            self.seen = if advance < REPLAY_WINDOW { self.seen << advance } else { 0 };
+            self.highest = counter;
+        }
+        let age = self.highest - counter;
+        let is_new = age < REPLAY_WINDOW && self.seen & (1 << age) == 0;
+        if is_new {
+            self.seen |= 1 << age;
+        }
+        is_new
+    }
 }
 
 impl GossipSealer {
@@ -61,7 +91,18 @@ impl GossipSealer {
     /// unique to this process, or nonces would be reused.
     pub fn new(cluster_id: ClusterId, random: [u64; 2]) -> GossipSealer {
         let sender = (u128::from(random[0]) << 64 | u128::from(random[1])).to_be_bytes();
-        GossipSealer { cluster_id: cluster_id.0.to_be_bytes(), sender, state: Mutex::default() }
+        GossipSealer {
+            cluster_id: cluster_id.0.to_be_bytes(),
+            sender,
+            next_message_id: AtomicU32::new(random[1] as u32),
+            state: Mutex::default(),
+        }
+    }
+
+    /// Returns the ID for the fragments of a new message. IDs start at a random value, so that a
+    /// receiver does not combine fragments from before and after a restart.
+    pub(super) fn next_message_id(&self) -> u32 {
+        self.next_message_id.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Adopts `keys` if they are newer than the current ones.
@@ -135,29 +176,25 @@ impl SealerState {
             secret_key(key).open(nonce, cluster_id, sealed)
         };
         match valid_keys.iter().flatten().find_map(unseal) {
-            Some(message) => self.record_nonce_if_new(&datagram[..NONCE_BYTES]).then_some(message),
+            Some(message) => {
+                let (sender, rest) = datagram.split_first_chunk()?;
+                let counter = u64::from_be_bytes(*rest.first_chunk()?);
+                self.record_nonce_if_new(*sender, counter).then_some(message)
+            }
             None => {
-                let is_plaintext = valid_keys.contains(&None) && datagram.starts_with(&MAGIC);
-                (is_plaintext && !has_too_many_blocks(datagram)).then(|| datagram.to_vec())
+                let is_plaintext =
+                    valid_keys.contains(&None) && datagram.starts_with(&FRAGMENT_PREFIX);
+                is_plaintext.then(|| datagram.to_vec())
             }
         }
     }
 
-    /// Records a nonce, and returns whether its counter is higher than all earlier ones from the
-    /// same sender. A reordered datagram therefore counts as a replay, which is harmless because
-    /// gossip keeps resending its state.
-    fn record_nonce_if_new(&mut self, nonce: &[u8]) -> bool {
-        let (sender, count) = nonce.split_at(SENDER_BYTES);
-        if self.last_counters.len() >= MAX_SENDERS {
-            self.last_counters.clear();
+    /// Records a nonce. Returns false if it may be a replay.
+    fn record_nonce_if_new(&mut self, sender: [u8; SENDER_BYTES], counter: u64) -> bool {
+        if self.received.len() >= MAX_SENDERS {
+            self.received.clear();
         }
-        // Counters are fixed-length and big-endian, so byte order equals numeric order.
-        let last = self.last_counters.entry(sender.to_vec()).or_default();
-        let is_new = &last[..] < count;
-        if is_new {
-            *last = count.to_vec();
-        }
-        is_new
+        self.received.entry(sender).or_default().record_if_new(counter)
     }
 }
 
@@ -170,16 +207,17 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::gossip::fragments::SEALING_OVERHEAD_BYTES;
     use crate::gossip::tests::{gossip_keys, sealer_with_keys};
 
-    const MESSAGE: &[u8] = &[0x53, 0xb0, 1, 2, 3];
+    const MESSAGE: &[u8] = &[FRAGMENT_PREFIX[0], FRAGMENT_PREFIX[1], 1, 2, 3];
 
     #[test]
     fn only_datagrams_from_cluster_members_are_accepted() {
         let receiver = sealer_with_keys(4);
         for key_count in [3, 4, 5] {
             let datagram = sealer_with_keys(key_count).encrypt_and_authenticate(MESSAGE).unwrap();
-            assert_eq!(datagram.len(), MESSAGE.len() + 40);
+            assert_eq!(datagram.len(), MESSAGE.len() + SEALING_OVERHEAD_BYTES);
             assert_eq!(
                 receiver.authenticate_and_decrypt(&datagram).as_deref(),
                 Some(MESSAGE),
@@ -208,14 +246,15 @@ mod tests {
     }
 
     #[test]
-    fn reordered_datagram_is_rejected() {
+    fn reordered_datagram_is_accepted_once_unless_it_is_too_old() {
         let sender = sealer_with_keys(3);
         let receiver = sealer_with_keys(3);
         let datagrams: Vec<_> =
             (0..300).map(|_| sender.encrypt_and_authenticate(MESSAGE).unwrap()).collect();
-        assert!(receiver.authenticate_and_decrypt(&datagrams[254]).is_some());
-        assert!(receiver.authenticate_and_decrypt(&datagrams[299]).is_some());
-        assert!(receiver.authenticate_and_decrypt(&datagrams[298]).is_none());
+        let is_accepted =
+            |index: usize| receiver.authenticate_and_decrypt(&datagrams[index]).is_some();
+        assert_eq!([100, 254, 299, 298, 236].map(is_accepted), [true; 5]);
+        assert_eq!([100, 254, 299, 298, 236, 235].map(is_accepted), [false; 6]);
     }
 
     #[test]

@@ -1,12 +1,15 @@
-//! A chitchat transport that encrypts outgoing datagrams and decrypts incoming ones.
+//! The chitchat transport. It paces, compacts, splits and encrypts outgoing messages, and reverses
+//! the last three steps for incoming ones.
 //!
-//! Encryption needs the serialized bytes of a message, but chitchat serializes messages only inside
+//! These steps need the serialized bytes of a message, but chitchat serializes messages only inside
 //! its own UDP socket type. As a workaround, one such socket (the codec) is bound to a loopback
 //! port and paired with a plain UDP socket (the relay):
 //!
 //! * For an outgoing message, the codec sends the message to the relay. The bytes that the relay
-//!   receives are encrypted and sent to the network.
-//! * An incoming datagram is decrypted, and the relay sends it to the codec, which decodes it.
+//!   receives are converted to datagrams and sent to the network.
+//! * An incoming message is reassembled, and the relay sends it to the codec, which decodes it.
+//!
+//! The datagrams between these two sockets may be large, but never leave the loopback interface.
 //!
 //! Limitation: other local processes can reach the codec's port. Their messages are ignored, but
 //! only after being decoded. At worst, such a message can exhaust memory or crash the gossip
@@ -16,31 +19,36 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context;
 use async_trait::async_trait;
-use chitchat::ChitchatEnvelope;
 use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport, UdpSocket as Codec};
+use chitchat::{ChitchatEnvelope, ChitchatMessage};
 use futures_util::FutureExt;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
+use crate::gossip::digest::DigestCodec;
+use crate::gossip::fragments::{MAX_MESSAGE_BYTES, Reassembler, split_message};
+use crate::gossip::pacing::GossipPacer;
 use crate::gossip::sealer::GossipSealer;
-
-/// The maximum UDP payload size. Encryption adds 40 bytes to a gossip message, and a message that
-/// then exceeds this size is not sent. That only happens in a cluster of several hundred nodes.
-const MAX_DATAGRAM_BYTES: usize = 65_507;
 
 /// Timeout for passing a message over loopback between the two local sockets that encode and decode
 /// gossip messages (see the module documentation). Chitchat's socket silently drops a message that
 /// it cannot decode, so without a timeout the wait might never end.
 const RELAY_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// A chitchat transport whose sockets encrypt and decrypt datagrams with the given sealer.
-pub(super) struct EncryptedGossipTransport(pub(super) Arc<GossipSealer>);
+/// Opens the socket of a chitchat server.
+pub(super) struct GossipTransport {
+    pub(super) sealer: Arc<GossipSealer>,
+    pub(super) pacer: Arc<GossipPacer>,
+}
 
-/// A chitchat socket that encrypts outgoing datagrams, and authenticates and decrypts incoming
-/// ones.
-struct EncryptedGossipSocket {
+/// A chitchat socket that sends and receives messages as small, encrypted datagrams.
+struct GossipSocket {
     sealer: Arc<GossipSealer>,
+    pacer: Arc<GossipPacer>,
+    digests: DigestCodec,
+    reassembler: Reassembler,
     /// The socket that exchanges datagrams with other nodes.
     external: UdpSocket,
     /// Chitchat's own socket, on loopback. It serializes and deserializes messages.
@@ -56,7 +64,7 @@ struct EncryptedGossipSocket {
 }
 
 #[async_trait]
-impl Transport for EncryptedGossipTransport {
+impl Transport for GossipTransport {
     async fn open(&self, listen: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let external = UdpSocket::bind(listen).await?;
         let loopback = match listen {
@@ -66,20 +74,23 @@ impl Transport for EncryptedGossipTransport {
         let codec = Codec::open((loopback, 0).into()).await?;
         let relay = UdpSocket::bind((loopback, 0)).await?;
         relay.connect(codec.local_addr()?).await?;
-        Ok(Box::new(EncryptedGossipSocket {
-            sealer: Arc::clone(&self.0),
+        Ok(Box::new(GossipSocket {
+            sealer: Arc::clone(&self.sealer),
+            pacer: Arc::clone(&self.pacer),
+            digests: DigestCodec::default(),
+            reassembler: Reassembler::default(),
             external,
             codec,
             relay_address: relay.local_addr()?,
             relay,
-            buffer: vec![0; MAX_DATAGRAM_BYTES],
+            buffer: vec![0; MAX_MESSAGE_BYTES],
             pending_sender: None,
         }))
     }
 }
 
 #[async_trait]
-impl Socket for EncryptedGossipSocket {
+impl Socket for GossipSocket {
     fn local_addr(&self) -> anyhow::Result<SocketAddr> {
         Ok(self.external.local_addr()?)
     }
@@ -89,6 +100,9 @@ impl Socket for EncryptedGossipSocket {
         to: SocketAddr,
         message: ChitchatEnvelope,
     ) -> anyhow::Result<SendOutcome> {
+        if matches!(message.message, ChitchatMessage::Syn { .. }) && !self.pacer.admit_exchange() {
+            return Ok(SendOutcome { num_bytes_sent: 0 });
+        }
         // Serialize the message by sending it from chitchat's socket to the loopback relay socket.
         // First discard anything left in the relay socket by an earlier call that timed out.
         // Otherwise this and every later call would read the previous call's message instead of its
@@ -96,10 +110,13 @@ impl Socket for EncryptedGossipSocket {
         while self.relay.try_recv(&mut self.buffer).is_ok() {}
         self.codec.send(self.relay_address, message).await?;
         let length = timeout(RELAY_TIMEOUT, self.relay.recv(&mut self.buffer)).await??;
-        let num_bytes_sent = match self.sealer.encrypt_and_authenticate(&self.buffer[..length]) {
-            Some(datagram) => self.external.send_to(&datagram, to).await?,
-            None => 0,
-        };
+        let compact = self.digests.compact(&self.buffer[..length]);
+        let compact = compact.context("cannot convert a gossip message to its compact form")?;
+        let mut num_bytes_sent = 0;
+        for fragment in split_message(self.sealer.next_message_id(), &compact) {
+            let Some(datagram) = self.sealer.encrypt_and_authenticate(&fragment) else { break };
+            num_bytes_sent += self.external.send_to(&datagram, to).await?;
+        }
         Ok(SendOutcome { num_bytes_sent })
     }
 
@@ -122,12 +139,15 @@ impl Socket for EncryptedGossipSocket {
     }
 }
 
-impl EncryptedGossipSocket {
-    /// Receives the next datagram from the network. If it is authentic, passes the decrypted
-    /// message to chitchat's own socket for decoding.
+impl GossipSocket {
+    /// Receives the next datagram from the network. If it is authentic and completes a message,
+    /// passes that message to chitchat's own socket for decoding.
     async fn receive_and_decrypt_datagram(&mut self) -> anyhow::Result<()> {
         let (length, from) = self.external.recv_from(&mut self.buffer).await?;
-        if let Some(message) = self.sealer.authenticate_and_decrypt(&self.buffer[..length]) {
+        if let Some(fragment) = self.sealer.authenticate_and_decrypt(&self.buffer[..length])
+            && let Some(compact) = self.reassembler.add_fragment(from, &fragment)
+            && let Some(message) = self.digests.expand(&compact)
+        {
             // If an earlier `recv` timed out waiting for a message to be decoded, that message may
             // have arrived since. Discard it, so that it is not attributed to this datagram's
             // sender.

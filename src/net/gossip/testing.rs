@@ -17,6 +17,7 @@ pub fn test_node_metadata(node: u64) -> NodeMetadata {
         name: format!("node-{node}"),
         peer_address: address,
         client_address: address,
+        region: String::new(),
         zone: String::new(),
         vnodes: 128,
         epoch: Epoch(3),

@@ -9,6 +9,8 @@ use coterie_core::types::tampering::any_tampered_copy;
 use coterie_test_support::ports::free_address;
 use proptest::prelude::*;
 
+use super::digest::DigestCodec;
+use super::fragments::{MAX_DATAGRAM_BYTES, Reassembler, split_message};
 use super::testing::test_node_metadata;
 use super::*;
 
@@ -186,10 +188,26 @@ async fn bind_error_includes_the_address() {
     assert!(error.to_string().contains(&listen.to_string()), "{error}");
 }
 
-/// Builds a SYN-ACK message in the wire format of chitchat 0.13. Its digest (the list of known
-/// nodes) contains only the node `id`, and its delta (the state updates) consists of `operations`.
+/// Chitchat's shortest message, which has no effect.
+const BAD_CLUSTER: &[u8] = &[0x53, 0xb0, 0, 3];
+
+/// Converts a message in the format of chitchat 0.13 to plaintext datagrams.
+fn to_fragments(message: &[u8]) -> Vec<Vec<u8>> {
+    split_message(0, &DigestCodec::default().compact(message).unwrap()).collect()
+}
+
+/// Builds a plaintext datagram with a SYN-ACK message. Its digest (the list of known nodes)
+/// contains only the node `id`, and its delta (the state updates) consists of `operations`.
 fn encode_syn_ack(id: &[u8], operations: &[u8]) -> Vec<u8> {
-    let digest = [&1_u16.to_le_bytes()[..], id, &1_u64.to_le_bytes(), &[0; 16]].concat();
+    to_fragments(&chitchat_syn_ack(&[id], operations)).remove(0)
+}
+
+/// Builds a SYN-ACK message in the format of chitchat 0.13.
+fn chitchat_syn_ack(ids: &[&[u8]], operations: &[u8]) -> Vec<u8> {
+    let mut digest = u16::try_from(ids.len()).unwrap().to_le_bytes().to_vec();
+    for id in ids {
+        digest.extend([id, &1_u64.to_le_bytes()[..], &[0; 16]].concat());
+    }
     let length = u16::try_from(operations.len()).unwrap().to_le_bytes();
     let delta = [&[2][..], &length, operations, &[0]].concat();
     [&45_139_u16.to_le_bytes()[..], &[0, 1], &digest, &delta].concat()
@@ -201,12 +219,16 @@ fn encode_string(text: &str) -> Vec<u8> {
 
 /// Encodes a node ID in chitchat's wire format.
 fn encode_node_id(node: u64, address: SocketAddr) -> Vec<u8> {
+    encode_generation_id(node, 1, address)
+}
+
+fn encode_generation_id(node: u64, generation: u64, address: SocketAddr) -> Vec<u8> {
     let ip_bytes = match address.ip() {
         IpAddr::V4(ip) => [&[4][..], &ip.octets()].concat(),
         IpAddr::V6(ip) => [&[6][..], &ip.octets()].concat(),
     };
     let name = encode_string(&NodeId(node).to_string());
-    [&name[..], &1_u64.to_le_bytes(), &ip_bytes, &address.port().to_le_bytes()].concat()
+    [&name[..], &generation.to_le_bytes(), &ip_bytes, &address.port().to_le_bytes()].concat()
 }
 
 /// Encodes a chitchat state update that sets `key` to "1" at `version` in the gossip state of the
@@ -251,13 +273,15 @@ async fn wait_for_gossip_restart(nodes: &[ChitchatDiscovery], restarted: usize) 
 
 /// Sends `datagrams` to a socket, then checks that it still receives a valid message from a member.
 async fn assert_socket_still_receives_after(key_count: u64, datagrams: &[Vec<u8>]) {
-    const BAD_CLUSTER: &[u8] = &[0x53, 0xb0, 0, 3];
     let address = free_address();
-    let mut socket =
-        EncryptedGossipTransport(sealer_with_keys(key_count)).open(address).await.unwrap();
+    let pacer = Arc::new(GossipPacer::new(1));
+    let transport = GossipTransport { sealer: sealer_with_keys(key_count), pacer };
+    let mut socket = transport.open(address).await.unwrap();
     datagrams.iter().for_each(|datagram| send_datagram(datagram, address));
     send_datagram(
-        &sealer_with_keys(key_count).encrypt_and_authenticate(BAD_CLUSTER).unwrap(),
+        &sealer_with_keys(key_count)
+            .encrypt_and_authenticate(&to_fragments(BAD_CLUSTER)[0])
+            .unwrap(),
         address,
     );
     let receiving = async {
@@ -319,33 +343,6 @@ async fn node_recovers_from_a_forged_shutdown_announcement() {
     }
 }
 
-#[test]
-fn plaintext_decompression_bomb_is_rejected() {
-    // A chitchat block that contains 64 KiB of zeros, compressed to 11 bytes.
-    const COMPRESSED_BLOCK: &[u8] =
-        &[1, 11, 0, 0x28, 0xb5, 0x2f, 0xfd, 0x60, 0xff, 0xfe, 0xfb, 0xff, 7, 0];
-    let syn_ack_from = |address: IpAddr| {
-        let mut message = encode_syn_ack(&encode_node_id(2, (address, 2).into()), &[]);
-        message.truncate(message.len() - 4);
-        message
-    };
-    let heads = [
-        syn_ack_from(Ipv4Addr::LOCALHOST.into()),
-        syn_ack_from(std::net::Ipv6Addr::LOCALHOST.into()),
-        // Two more message headers: a chitchat ACK, and a SYN of protocol version 1. In both, the
-        // compressed blocks directly follow the header.
-        vec![0x53, 0xb0, 0, 2],
-        vec![0x53, 0xb0, 1, 0],
-    ];
-    for head in heads {
-        for (blocks, is_accepted) in [(0, true), (32, true), (33, false), (4000, false)] {
-            let datagram = [&head[..], &COMPRESSED_BLOCK.repeat(blocks), &[0]].concat();
-            let message = sealer_with_keys(0).authenticate_and_decrypt(&datagram);
-            assert_eq!(message.is_some(), is_accepted, "{blocks} blocks after {head:?}");
-        }
-    }
-}
-
 #[tokio::test]
 async fn encrypted_gossip_rejects_non_members() {
     let (nodes, addresses) = start_three_nodes(3).await;
@@ -368,7 +365,8 @@ async fn encrypted_gossip_rejects_non_members() {
         }
         // Encrypt a harmless message (chitchat's `BadCluster`) with a valid key, and send it twice.
         // The second copy must be rejected as a replay.
-        let member = sealer_with_keys(3).encrypt_and_authenticate(&[0x53, 0xb0, 0, 3]).unwrap();
+        let member =
+            sealer_with_keys(3).encrypt_and_authenticate(&to_fragments(BAD_CLUSTER)[0]).unwrap();
         send_datagram(&member, *address);
         send_datagram(&member, *address);
     }
@@ -394,4 +392,67 @@ async fn gossip_continues_during_key_rotation() {
         assert_eq!(node.health(), DiscoveryHealth::default());
         node.stop().await;
     }
+}
+
+#[tokio::test]
+async fn datagrams_stay_small_with_many_members_and_generations() {
+    const MEMBERS: usize = 300;
+    const GENERATIONS: u64 = 3;
+    let address = free_address();
+    let node = ChitchatDiscovery::start(gossip_options(3, 1, address, &[])).await.unwrap();
+    // One socket represents all other members.
+    let peer = tokio::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let peer_address = peer.local_addr().unwrap();
+    let sealer = sealer_with_keys(3);
+    let mut reassembler = Reassembler::default();
+    let mut buffer = vec![0; 1 << 16];
+    for generation in 1..=GENERATIONS {
+        let ids: Vec<Vec<u8>> = (2..MEMBERS as u64 + 2)
+            .map(|member| encode_generation_id(member, generation, peer_address))
+            .collect();
+        let message = chitchat_syn_ack(&ids.iter().map(Vec::as_slice).collect::<Vec<_>>(), &[]);
+        for fragment in to_fragments(&message) {
+            let datagram = sealer.encrypt_and_authenticate(&fragment).unwrap();
+            peer.send_to(&datagram, address).await.unwrap();
+        }
+        // Wait for a digest that lists the new generation.
+        let receiving = async {
+            loop {
+                let length = peer.recv(&mut buffer).await.unwrap();
+                assert!(length <= MAX_DATAGRAM_BYTES, "a datagram has {length} bytes");
+                let fragment = sealer.authenticate_and_decrypt(&buffer[..length]).unwrap();
+                let Some(compact) = reassembler.add_fragment(address, &fragment) else { continue };
+                let message = DigestCodec::default().expand(&compact).unwrap();
+                if message.windows(ids[0].len()).any(|window| window == ids[0]) {
+                    return compact;
+                }
+            }
+        };
+        let compact = tokio::time::timeout(TIMEOUT, receiving).await.expect("a digest arrives");
+        let entries = usize::from(u16::from_le_bytes([compact[4], compact[5]]));
+        assert_eq!(entries, MEMBERS + 1, "superseded generations should not be listed");
+        assert!(compact.len() > 4 * MAX_DATAGRAM_BYTES);
+    }
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn paced_cluster_spreads_changes_and_detects_a_killed_node() {
+    const NODES: u64 = 16;
+    assert!(pacing::stride_for(NODES as usize) > 1);
+    let seed = free_address();
+    let mut nodes = Vec::new();
+    for node in 1..=NODES {
+        let listen = if node == 1 { seed } else { free_address() };
+        nodes.push(
+            ChitchatDiscovery::start(gossip_options(3, node, listen, &[seed])).await.unwrap(),
+        );
+    }
+    wait_for_metadata_propagation(&nodes, 42).await;
+    stop_without_announcement(nodes.pop().unwrap()).await;
+    let expected: Vec<_> = (1..=NODES).map(|node| (node, node != NODES)).collect();
+    for node in &nodes {
+        wait_for_nodes(node, &expected, 2 * TIMEOUT).await;
+    }
+    futures_util::future::join_all(nodes.iter().map(ChitchatDiscovery::stop)).await;
 }

@@ -18,6 +18,12 @@ const MESSAGE_OVERHEAD_BYTES: usize = 64;
 pub fn estimated_message_bytes(message: &Message) -> usize {
     let payload = match message {
         Message::Write(write) => write.row.cost_bytes(),
+        Message::FanOutWrite(fan_out) => {
+            fan_out.write.row.cost_bytes() + size_of_val(&fan_out.targets[..])
+        }
+        Message::ForwardedWrite(forwarded) => forwarded.write.row.cost_bytes(),
+        Message::FanOutFailure(failure) => size_of_val(&failure.targets[..]),
+        Message::MissedWrites(missed) => size_of_val(&missed[..]),
         Message::CrdtUpdate(update) => {
             let context = update.context.as_ref().map_or(0, Context::size_bytes);
             update.key.0.len() + update.change.size_bytes() + context

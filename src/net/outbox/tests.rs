@@ -56,7 +56,7 @@ fn drain_next_frame(outbox: &Outbox) -> Option<Vec<Message>> {
 
 #[test]
 fn messages_drain_by_traffic_class_priority_then_in_fifo_order() {
-    let outbox = Outbox::default();
+    let outbox = Outbox::new(1);
     for (index, class) in TrafficClass::ALL.into_iter().rev().enumerate() {
         outbox.push(PEER, class, new_write_reply(index as u64 * 10)).unwrap();
         outbox.push(PEER, class, new_write_reply(index as u64 * 10 + 1)).unwrap();
@@ -68,8 +68,18 @@ fn messages_drain_by_traffic_class_priority_then_in_fifo_order() {
 }
 
 #[test]
+fn client_queue_shrinks_with_the_number_of_peers() {
+    let write = new_write_request(MIB - 1024);
+    let capacity = |peers| {
+        let outbox = Outbox::new(peers);
+        (0..).take_while(|_| outbox.push(PEER, TrafficClass::Client, write.clone()).is_ok()).count()
+    };
+    assert_eq!([0, 16, 32, 300].map(capacity), [32, 32, 16, 8]);
+}
+
+#[test]
 fn client_message_overtakes_queued_repairs() {
-    let outbox = Outbox::default();
+    let outbox = Outbox::new(1);
     for request in 0..2000 {
         outbox.push(PEER, TrafficClass::Repair, new_write_reply(request)).unwrap();
     }
@@ -83,7 +93,7 @@ fn client_message_overtakes_queued_repairs() {
 
 #[test]
 fn frame_size_is_limited_except_for_a_single_message() {
-    let outbox = Outbox::default();
+    let outbox = Outbox::new(1);
     for value_bytes in [100 * 1024, 100 * 1024, 100 * 1024, 2 * MIB] {
         outbox.push(PEER, TrafficClass::Client, new_write_request(value_bytes)).unwrap();
     }
@@ -94,7 +104,7 @@ fn frame_size_is_limited_except_for_a_single_message() {
 
 #[test]
 fn full_queue_does_not_affect_other_traffic_classes() {
-    let outbox = Outbox::default();
+    let outbox = Outbox::new(1);
     let max_messages = QUEUE_LIMITS[TrafficClass::Repair as usize].max_messages;
     for request in 0..max_messages {
         outbox.push(PEER, TrafficClass::Repair, new_write_reply(request as u64)).unwrap();
@@ -109,7 +119,7 @@ fn full_queue_does_not_affect_other_traffic_classes() {
 
 #[test]
 fn byte_limit_is_enforced_and_released_on_drain() {
-    let outbox = Outbox::default();
+    let outbox = Outbox::new(1);
     let large = QUEUE_LIMITS[TrafficClass::Hint as usize].max_bytes;
     assert_eq!(
         outbox.push(PEER, TrafficClass::Hint, new_write_request(large)),
@@ -126,7 +136,7 @@ fn byte_limit_is_enforced_and_released_on_drain() {
 
 #[test]
 fn waiting_stream_is_woken_once_per_burst_of_messages() {
-    let outbox = Outbox::default();
+    let outbox = Outbox::new(1);
     let waker = Arc::new(CountingWaker::default());
     let task = Waker::from(Arc::clone(&waker));
     assert_eq!(outbox.poll_ready(&mut Context::from_waker(&task)), Poll::Pending);
@@ -140,8 +150,8 @@ fn waiting_stream_is_woken_once_per_burst_of_messages() {
 
 #[test]
 fn graceful_close_keeps_queued_messages_and_abort_drops_them() {
-    let finished = Outbox::default();
-    let aborted = Outbox::default();
+    let finished = Outbox::new(1);
+    let aborted = Outbox::new(1);
     for outbox in [&finished, &aborted] {
         outbox.push(PEER, TrafficClass::Client, new_write_reply(1)).unwrap();
     }

@@ -1,14 +1,17 @@
 //! The state and the sending half of one peer stream.
 
 use std::future::poll_fn;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use coterie_core::message::Message;
 use coterie_core::types::NodeId;
 use parking_lot::Mutex;
+use prost::Message as _;
 use tokio_util::sync::CancellationToken;
 
 use crate::codec::FrameEncoder;
+use crate::codec::compression::compress;
 use crate::outbox::Outbox;
 use crate::proto::Frame;
 use crate::tls::peer_certificate::PeerCertificate;
@@ -21,6 +24,8 @@ pub(crate) struct Connection {
     /// The peer's certificate.
     pub(crate) certificate: Arc<Mutex<PeerCertificate>>,
     pub(crate) counters: Arc<Mutex<PeerStats>>,
+    /// Whether the peer is in another region. Set when the handshake completes.
+    pub(crate) is_cross_region: AtomicBool,
     pub(crate) outbox: Outbox,
     /// Canceled when the connection closes.
     pub(crate) closed: CancellationToken,
@@ -54,7 +59,7 @@ impl FrameSender {
     /// Waits for the next frame. Returns `None` once the connection is closed and the outbox is
     /// empty.
     pub(crate) async fn next_frame(mut self) -> Option<(Frame, Self)> {
-        let Connection { outbox, counters, .. } = &*self.connection;
+        let Connection { outbox, counters, is_cross_region, .. } = &*self.connection;
         outbox.drain_one_frame(&mut self.batch);
         if self.batch.is_empty() {
             poll_fn(|context| outbox.poll_ready(context)).await;
@@ -75,8 +80,15 @@ impl FrameSender {
             counters.frames_sent += 1;
             counters.messages_sent += self.batch.len() as u64;
         }
-        let frame = self.encoder.encode(&self.batch);
+        let mut frame = self.encoder.encode(&self.batch);
         self.batch.clear();
+        if is_cross_region.load(Ordering::Relaxed) {
+            let uncompressed_bytes = frame.encoded_len();
+            frame = compress(frame);
+            let mut counters = counters.lock();
+            counters.uncompressed_bytes_sent += uncompressed_bytes as u64;
+            counters.compressed_bytes_sent += frame.encoded_len() as u64;
+        }
         Some((frame, self))
     }
 }

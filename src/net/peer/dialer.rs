@@ -13,8 +13,8 @@ use tonic::{Code, Status, Streaming};
 
 use crate::peer::handshake;
 use crate::peer::link::{
-    CONNECTION_WINDOW_BYTES, HANDSHAKE_TIMEOUT, HTTP2_FRAME_BYTES, KEEP_ALIVE_INTERVAL,
-    KEEP_ALIVE_TIMEOUT, MAX_PEER_FRAME_BYTES, PeerInfo, STREAM_WINDOW_BYTES, format_error_chain,
+    CONNECTION_WINDOW_BYTES, HANDSHAKE_TIMEOUT, HTTP2_FRAME_BYTES, KEEP_ALIVE_TIMEOUT,
+    MAX_PEER_FRAME_BYTES, PeerInfo, STREAM_WINDOW_BYTES, format_error_chain, keep_alive_interval,
 };
 use crate::peer::registry::{PeerConnectionGuard, PeerRegistry};
 use crate::proto::Frame;
@@ -39,17 +39,17 @@ const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How long a peer stream must stay up for the reconnect backoff to be reset.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 
-/// Opens a gRPC channel to a node.
+/// Opens a gRPC channel to a node, for a single request.
 pub(crate) async fn connect(address: SocketAddr, connector: Connector) -> Result<Channel, Error> {
-    configured_peer_endpoint(address).connect_with_connector(connector).await
+    configured_peer_endpoint(address, 1).connect_with_connector(connector).await
 }
 
-/// Returns the endpoint for `address`, with the HTTP/2 settings for peer connections.
-fn configured_peer_endpoint(address: SocketAddr) -> Endpoint {
+/// Returns the endpoint for `address`, with the HTTP/2 settings of a node that has `peers` peers.
+fn configured_peer_endpoint(address: SocketAddr, peers: usize) -> Endpoint {
     Endpoint::from_shared(format!("http://{address}"))
         .expect("invariant: a socket address is a valid URI authority")
         .connect_timeout(CONNECT_TIMEOUT)
-        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .http2_keep_alive_interval(keep_alive_interval(peers))
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
@@ -183,10 +183,12 @@ impl PeerDialer {
         let peer = NodeDnsName { node: self.peer, cluster: self.registry.local.cluster_id };
         let connector = self.registry.tls.peer_connector().with_expected_node(peer);
         let certificate = Arc::clone(&connector.peer_certificate);
-        let channel =
-            connect(address, connector).await.map_err(|error| DialOutcome::Unreachable {
+        let endpoint = configured_peer_endpoint(address, self.registry.peer_count());
+        let channel = endpoint.connect_with_connector(connector).await.map_err(|error| {
+            DialOutcome::Unreachable {
                 cause: format!("cannot connect: {}", format_error_chain(&error)),
-            })?;
+            }
+        })?;
         let guard = self.registry.create_connection(self.peer, certificate);
         let handshake = self.perform_handshake(channel, &guard);
         let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;

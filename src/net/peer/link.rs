@@ -7,8 +7,22 @@ use coterie_core::compatibility::AdvertisedVersions;
 use coterie_core::types::MAX_ROW_BYTES;
 use coterie_core::types::{ClusterId, Incarnation, NodeId};
 
-/// How often an idle connection is pinged.
-pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest interval between pings on an idle connection, which applies in small clusters.
+const MIN_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The longest interval between pings. It bounds how long a silent peer keeps its connection.
+const MAX_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The number of pings per second that a node sends to all its peers together, if that is possible
+/// within the bounds on the interval.
+const PINGS_PER_SECOND: u64 = 16;
+
+/// Returns how often a node with this many peers pings an idle connection. The interval of a
+/// connection is fixed when the connection opens.
+pub(crate) fn keep_alive_interval(peers: usize) -> Duration {
+    let interval = Duration::from_millis(peers as u64 * 1000 / PINGS_PER_SECOND);
+    interval.clamp(MIN_KEEP_ALIVE_INTERVAL, MAX_KEEP_ALIVE_INTERVAL)
+}
 
 /// How long to wait for a ping response before closing the connection.
 pub(crate) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -45,6 +59,8 @@ pub struct PeerInfo {
     pub incarnation: Incarnation,
     /// The node's human-readable name.
     pub name: String,
+    /// The node's region, or empty if it has none.
+    pub region: String,
     /// The number of partitions in the ring. Nodes with different partition counts must not
     /// connect.
     pub partitions: u32,

@@ -10,10 +10,11 @@
 //! * Each connection has its own send queue (outbox). Queued messages are lost when the connection
 //!   fails, which is reported through [`Inbox::on_disconnected`]. All messages are idempotent and
 //!   are retried by their senders.
+//! * Frames to a peer in another region are compressed.
 //! * The transport owns all its tasks, and [`PeerTransport::stop`] joins them.
 //!
-//! Limitation: HTTP/2 pings take up to about 4 s to detect a dead connection. Until then, messages
-//! to the peer are queued and count as sent.
+//! Limitation: HTTP/2 pings take up to about 4 s to detect a dead connection, and up to 13 s in a
+//! large cluster. Until then, messages to the peer are queued and count as sent.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -35,6 +36,7 @@ use crate::tls::peer_certificate::MemberKeys;
 use crate::transport::{Inbox, PeerStats, SendError, SendInterceptor, Transport};
 
 mod connection;
+mod delay;
 mod dialer;
 pub mod enrollment;
 mod handshake;
@@ -72,6 +74,12 @@ impl PeerTransport {
             listed_peers: Mutex::default(),
             interceptor: OnceLock::new(),
         })
+    }
+
+    /// Delays the messages that arrive from other regions by `latency`, on all connections that are
+    /// opened from now on. This simulates a multi-region cluster on one machine.
+    pub fn simulate_region_latency(&self, latency: Duration) {
+        *self.registry.simulated_region_latency.lock() = latency;
     }
 
     /// Stops the transport. Sends the queued messages for up to `STOP_GRACE`, then closes all

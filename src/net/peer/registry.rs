@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::future::ready;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use coterie_core::compatibility::ProtocolVersion;
 use coterie_core::types::NodeId;
@@ -14,7 +16,9 @@ use tonic::codegen::BoxStream;
 use tonic::{Status, Streaming};
 
 use crate::codec;
+use crate::outbox::Outbox;
 use crate::peer::connection::{Connection, FrameSender};
+use crate::peer::delay::delayed;
 use crate::peer::handshake::{self, HandshakeError};
 use crate::peer::link::{PeerInfo, format_error_chain};
 use crate::peer::rejections::PeerRejectionLog;
@@ -33,6 +37,8 @@ pub(crate) struct PeerRegistry {
     pub(crate) tls: Arc<NodeTls>,
     /// The protocol version that this node currently uses and announces in handshakes.
     pub(crate) active_version: Mutex<ProtocolVersion>,
+    /// The artificial delay of frames from other regions. Normally zero.
+    pub(crate) simulated_region_latency: Mutex<Duration>,
     pub(crate) tasks: TransportTasks,
     pub(crate) rejections: PeerRejectionLog,
     inbox: Arc<dyn Inbox>,
@@ -56,6 +62,7 @@ impl PeerRegistry {
             active_version: Mutex::new(local.versions.active),
             local,
             tls,
+            simulated_region_latency: Mutex::default(),
             tasks: TransportTasks::new(),
             rejections: PeerRejectionLog::default(),
             inbox,
@@ -80,6 +87,11 @@ impl PeerRegistry {
         // connection.
         let _guard = self.notify_lock.lock();
         self.live_connections.read().values().map(Arc::clone).collect()
+    }
+
+    /// Returns the number of nodes in the peer list, whether or not they are connected.
+    pub(crate) fn peer_count(&self) -> usize {
+        self.counters.lock().len()
     }
 
     /// Starts keeping traffic counters for a node that was added to the peer list.
@@ -111,9 +123,15 @@ impl PeerRegistry {
         certificate: Arc<Mutex<PeerCertificate>>,
     ) -> PeerConnectionGuard {
         let counters = self.counters.lock().get(&peer).map(Arc::clone).unwrap_or_default();
-        let (outbox, closed, settings_warning) = Default::default();
-        let connection =
-            Arc::new(Connection { peer, certificate, counters, outbox, closed, settings_warning });
+        let connection = Arc::new(Connection {
+            peer,
+            certificate,
+            counters,
+            is_cross_region: Default::default(),
+            outbox: Outbox::new(self.peer_count()),
+            closed: Default::default(),
+            settings_warning: Default::default(),
+        });
         PeerConnectionGuard { registry: Arc::clone(self), connection }
     }
 
@@ -216,14 +234,25 @@ impl PeerConnectionGuard {
     /// Fails if a frame cannot be decoded.
     pub(crate) async fn receive_until_closed(
         &self,
-        mut incoming: Streaming<Frame>,
+        incoming: Streaming<Frame>,
+    ) -> Result<(), MalformedFrame> {
+        let latency = *self.registry.simulated_region_latency.lock();
+        if self.connection.is_cross_region.load(Ordering::Relaxed) && !latency.is_zero() {
+            return self.receive_frames(Box::pin(delayed(incoming, latency))).await;
+        }
+        self.receive_frames(incoming).await
+    }
+
+    async fn receive_frames(
+        &self,
+        mut incoming: impl Stream<Item = Result<Frame, Status>> + Unpin,
     ) -> Result<(), MalformedFrame> {
         let Connection { peer, counters, closed, .. } = &*self.connection;
         let mut on_close = pin!(closed.cancelled());
         loop {
             let next = tokio::select! {
                 biased;
-                next = incoming.message() => next,
+                next = incoming.next() => next.transpose(),
                 () = &mut on_close => return Ok(()),
             };
             let frame = match next {
@@ -255,6 +284,8 @@ impl PeerConnectionGuard {
     /// Makes the connection available for sending, replacing any previous one. Returns false if the
     /// transport is stopping.
     pub(crate) fn attach(&self, peer: &PeerInfo) -> bool {
+        let is_cross_region = peer.region != self.registry.local.region;
+        self.connection.is_cross_region.store(is_cross_region, Ordering::Relaxed);
         let attached = self.registry.register_connection(&self.connection);
         if attached {
             let id = peer.node_id;

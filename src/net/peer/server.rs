@@ -28,8 +28,8 @@ use crate::connections::port::{self, ConnectionHandler, HttpServerBuilder, error
 use crate::connections::{self, ConnectionState, PortConnections};
 use crate::peer::introduce::ClusterInfo;
 use crate::peer::link::{
-    CONNECTION_WINDOW_BYTES, HANDSHAKE_TIMEOUT, HTTP2_FRAME_BYTES, KEEP_ALIVE_INTERVAL,
-    KEEP_ALIVE_TIMEOUT, MAX_PEER_FRAME_BYTES, STREAM_WINDOW_BYTES,
+    CONNECTION_WINDOW_BYTES, HANDSHAKE_TIMEOUT, HTTP2_FRAME_BYTES, KEEP_ALIVE_TIMEOUT,
+    MAX_PEER_FRAME_BYTES, STREAM_WINDOW_BYTES, keep_alive_interval,
 };
 use crate::peer::{PeerTransport, enrollment, introduce};
 use crate::proto::peer_server::{Peer, PeerServer as PeerService};
@@ -41,9 +41,9 @@ use crate::tls::{NodeTls, PortKind};
 /// How long [`serve`] waits for connections to close on shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
-/// Maximum number of connections to the peer port: enough for one per member of a large cluster,
-/// plus the short-lived connections of joining nodes that request cluster information.
-const MAX_PEER_CONNECTIONS: usize = 128;
+/// The number of connections that the peer port allows in addition to one per peer. They are for
+/// nodes that are not known yet, and for requests for cluster information.
+const MAX_EXTRA_CONNECTIONS: usize = 128;
 
 /// Maximum number of bytes that a node may send before the handshake completes. The handshake
 /// message (`Hello`) is only a few hundred bytes.
@@ -109,6 +109,10 @@ impl PeerServer {
         let _ = self.transport.set(transport);
     }
 
+    fn peer_count(&self) -> usize {
+        self.transport.get().map_or(0, |transport| transport.registry.peer_count())
+    }
+
     /// Removes from `introduction` the information that the requesting `node` is not allowed to
     /// see. A node that was removed from the cluster learns of its own removal, but receives no
     /// member list and no gossip keys.
@@ -154,16 +158,16 @@ pub async fn serve(
 ) {
     // Until a peer has completed the handshake, the port's budget for unauthenticated clients
     // limits its memory. Afterward, flow control and the outbox do.
-    let connections = PortConnections::new(MAX_PEER_CONNECTIONS, ByteBudget::unlimited());
+    let connections = PortConnections::new(MAX_EXTRA_CONNECTIONS, ByteBudget::unlimited());
     let limits = Arc::new(BodyLimits {
         budget: Arc::clone(&connections.pending),
         max_request_bytes: MAX_HELLO_BYTES,
         max_request_time: HANDSHAKE_TIMEOUT,
         reject: |exceeded| Status::resource_exhausted(exceeded.to_string()),
     });
-    let info_provider = Arc::clone(&server.info_provider);
-    let service = PeerService::from_arc(server).max_decoding_message_size(MAX_PEER_FRAME_BYTES);
-    let handler = Arc::new(PeerHandler { service, info_provider, limits });
+    let service =
+        PeerService::from_arc(Arc::clone(&server)).max_decoding_message_size(MAX_PEER_FRAME_BYTES);
+    let handler = Arc::new(PeerHandler { service, server, limits });
     let listener_tls = (tls, PortKind::Peers);
     port::serve(
         listener,
@@ -189,7 +193,6 @@ fn peer_http_server_builder() -> HttpServerBuilder {
     http_builder
         .http2()
         .timer(TokioTimer::new())
-        .keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -215,7 +218,7 @@ fn wrong_port_response(
 /// (`Hello`), the size of the request body and the time allowed to receive it are limited.
 struct PeerHandler {
     service: PeerService<PeerServer>,
-    info_provider: Arc<dyn ClusterInfoProvider>,
+    server: Arc<PeerServer>,
     limits: Arc<BodyLimits>,
 }
 
@@ -232,7 +235,7 @@ impl ConnectionHandler for PeerHandler {
             request.version() != Version::HTTP_2 || request.headers().contains_key(header::ORIGIN);
         if may_be_browser || service != Some(PeerService::<PeerServer>::NAME) {
             let rejection =
-                wrong_port_response(request.headers(), self.info_provider.client_address());
+                wrong_port_response(request.headers(), self.server.info_provider.client_address());
             return ResponseFuture::rejection(Box::pin(std::future::ready(Ok(rejection))), from);
         }
         let exemption = LimitExemption::default();
@@ -243,8 +246,16 @@ impl ConnectionHandler for PeerHandler {
         ResponseFuture::unauthenticated(self.service.clone().call(request), from, Some(exemption))
     }
 
+    fn connection_limit(&self) -> Option<usize> {
+        Some(self.server.peer_count() + MAX_EXTRA_CONNECTIONS)
+    }
+
+    fn configure_connection(&self, protocol: &mut HttpServerBuilder) {
+        protocol.http2().keep_alive_interval(keep_alive_interval(self.server.peer_count()));
+    }
+
     fn on_connection_rejected(&self, from: Option<SocketAddr>) {
-        self.info_provider.on_connection_rejected(from);
+        self.server.info_provider.on_connection_rejected(from);
     }
 }
 

@@ -47,11 +47,13 @@ use crate::backup::manifest::BackupPart;
 use crate::backups::{BackupFileJob, BackupJobError, BackupWorker};
 use crate::config::Limits;
 use crate::context::env::run_blocking;
+use crate::quorum::rule::level_for_backups;
 use crate::raft::client::GroupRoute;
 use crate::raft::outgoing::KeyspaceCopyHandle;
 use crate::raft::strong::{
     MAX_TRANSACTION_BYTES, StrongKeyspaceCoordinator, check_disk_space, raise_group_revision,
 };
+use crate::topology::AccessKind;
 
 /// Maximum size of one page of rows that a backup reads.
 const PAGE_BYTES: u32 = 256 << 10;
@@ -227,7 +229,8 @@ impl BackupWorker {
         };
         let since = incremental_start();
         let now_ms = self.ownership.replica.clock.expiry_check_ms();
-        let options = request_options_for_keyspace(keyspace, Guarantee::Default);
+        let guarantee = Guarantee::for_quorum(self.quorum_size(keyspace, AccessKind::Read), None);
+        let options = request_options_for_keyspace(keyspace, guarantee);
         let mut after = None;
         let mut done = false;
         while !done {
@@ -442,6 +445,7 @@ impl BackupWorker {
                 Err(
                     error @ (RequestError::Invalid { .. }
                     | RequestError::TooLarge { .. }
+                    | RequestError::TransactionTooLarge { .. }
                     | RequestError::WrongValue { .. }
                     | RequestError::Session(_)
                     | RequestError::ConditionFailed { .. }),
@@ -552,7 +556,7 @@ impl BackupWorker {
                 Guarantee::Quorum { replicas, sloppy: Some(false) },
             )
         };
-        let default_level = options(None);
+        let default_level = options(self.quorum_size(keyspace, AccessKind::Write));
         let all_replicas = options(Some(QuorumSize::Level(Level::All)));
         let now_ms = self.ownership.replica.clock.expiry_check_ms();
         let merge = keyspace.id.merge_strategy();
@@ -586,6 +590,13 @@ impl BackupWorker {
             result?;
         }
         Ok(restored)
+    }
+
+    /// Returns the quorum with which to back up or restore a quorum keyspace, or `None` for the
+    /// keyspace's default.
+    fn quorum_size(&self, keyspace: &Keyspace, access: AccessKind) -> Option<QuorumSize> {
+        let topology = self.ownership.topology.load();
+        level_for_backups(topology.placement(keyspace.id)?, access).map(QuorumSize::Level)
     }
 
     /// Writes one row and returns its size once enough replicas have acknowledged it.

@@ -194,8 +194,13 @@ settings! {
             "Sample this fraction (0 to 1) of the requests that have no traceparent header";
     }
     "ring" {
+        "region" "REGION" config.region as TEXT,
+            "Place the node in this region, such as a data center. Keyspaces can set their \
+             replicas per region, and local consistency levels stay within one";
         "zone" "ZONE" config.zone as TEXT,
             "Place the node in this failure domain. Replicas are spread across zones";
+        "simulated-region-latency" "DURATION" config.simulated_region_latency as DURATION,
+            "For testing, delay peer messages from other regions by this long";
         "vnodes" "COUNT" config.vnodes as number(),
             "Use this many virtual nodes at a capacity of 1";
         "capacity" "WEIGHT" config.capacity as DECIMAL,

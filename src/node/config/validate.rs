@@ -5,7 +5,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use coterie_core::ring::{MAX_PARTITIONS, MAX_VNODES};
-use coterie_core::system::member_validation::MAX_LABEL_BYTES;
+use coterie_core::system::member_validation::{
+    MAX_LABEL_BYTES, is_valid_region_name, region_name_requirement,
+};
 use coterie_core::system::replication::Replication;
 use coterie_net::tls::TlsMode;
 use coterie_net::tls::TlsOptions;
@@ -172,6 +174,8 @@ fn check_ring_settings(config: &Config) -> Result<(), ConfigError> {
         "empty",
         "provide a name, or omit the setting",
     )?;
+    let is_valid_region = is_valid_region_name(&config.region);
+    require_valid_setting(is_valid_region, "region", &config.region, region_name_requirement())?;
     check_label_syntax("zone", &config.zone)?;
     require_valid_setting(config.expected_nodes > 0, "expected-nodes", 0, "must be at least 1")?;
     let vnodes = (1..=MAX_VNODES).contains(&config.vnodes);
@@ -458,6 +462,7 @@ mod tests {
             (|c| c.capacity = 0.0, "capacity is 0"),
             (|c| c.capacity = f64::NAN, "capacity is NaN"),
             (|c| c.capacity = 1e6, "capacity is 1000000"),
+            (|c| c.region = "eu=1".into(), "region is eu=1"),
             (|c| c.zone = "a b".into(), "zone is a b"),
             (|c| c.name = "x".repeat(65), "name is xxx"),
             (|c| c.name = String::new(), "name is empty"),

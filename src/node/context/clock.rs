@@ -1,8 +1,8 @@
 //! The node's skew-corrected wall clock and its hybrid logical clock (HLC).
 //!
-//! Every second the node sends its wall clock reading to its peers. If there are at least three
-//! nodes and only this node's clock disagrees with the others, the node uses the peers' time
-//! instead and logs a warning.
+//! Every second the node sends its wall clock reading to up to 16 peers, in rotation. If there are
+//! at least three nodes and only this node's clock disagrees with the others, the node uses the
+//! peers' time instead and logs a warning.
 //!
 //! Code that persists a time, or makes another decision that cannot be undone, uses the confirmed
 //! time instead (see [`ConfirmedTime`]).
@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use coterie_core::clock_skew::{ClockReading, ConfirmedTime, PeerClocks};
 use coterie_core::hlc::Hlc;
+use coterie_core::membership::rotation::members_in_round;
 use coterie_core::message::{Message, TrafficClass};
 use coterie_core::types::{NodeId, Timestamp};
 use coterie_net::transport::Transport;
@@ -157,12 +158,17 @@ impl Clock {
         self.skew.lock().ahead_ms
     }
 
+    /// Returns the network round-trip time to `peer`, as measured by the exchange of clock readings.
+    pub(crate) fn round_trip_to(&self, peer: NodeId) -> Option<Duration> {
+        self.peers.read().round_trip(peer)
+    }
+
     /// Returns a warning if the wall clock is skewed.
     pub(crate) fn skew_warning(&self) -> Option<String> {
         Some(*self.skew.lock()).filter(|skew| skew.ahead_ms != 0).map(describe_skew)
     }
 
-    /// Periodically sends the clock reading to all live peers and checks for skew. Also refreshes
+    /// Periodically sends the clock reading to live peers and checks for skew. Also refreshes
     /// the set of members whose clocks confirm the time.
     pub(crate) async fn run(
         self: Arc<Self>,
@@ -171,10 +177,10 @@ impl Clock {
         other_members: impl Fn() -> BTreeSet<NodeId>,
     ) {
         let mut skewed_checks = 0;
-        loop {
+        for round in 0.. {
             *self.other_members.write() = Some(other_members());
-            for peer in live_peers() {
-                self.send_clock_reading(&*transport, peer);
+            for peer in members_in_round(&live_peers(), round) {
+                self.send_clock_reading(&*transport, *peer);
             }
             let skew = self.measure_skew();
             skewed_checks = if skew.ahead_ms == 0 { 0 } else { skewed_checks + 1 };

@@ -67,6 +67,7 @@ mod tests {
     use coterie_core::system::feed::FeedOptions;
     use coterie_core::system::keyspace::Mode;
     use coterie_core::system::limits::LimitOptions;
+    use coterie_core::system::regions::RegionOptions;
     use coterie_core::system::{SystemCommand, fixtures};
     use coterie_core::types::MergeStrategy;
 
@@ -87,6 +88,7 @@ mod tests {
                 merge: MergeStrategy::Lww,
                 replication: None,
                 limits: LimitOptions { operations_per_second, bytes_per_second },
+                regions: RegionOptions::default(),
                 feed: FeedOptions::default(),
             }
         }))

@@ -17,7 +17,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::kv::{RequestError, RequestOptions};
+use coterie_core::kv::{QuorumSize, RequestError, RequestOptions};
 use coterie_core::message::{Message, RequestId, Write};
 use coterie_core::trace::TraceParent;
 use coterie_core::types::{Moment, NodeId};
@@ -130,6 +130,9 @@ impl Tracer {
             parent.filter(|parent| parent.sampled)?,
         );
         span.record.keyspace = (keyspace.len() <= MAX_NAME_BYTES).then(|| keyspace.to_owned());
+        if let Some(QuorumSize::Level(level)) = options.guarantee.quorum_size() {
+            span.record.level = Some(level.name());
+        }
         Some(Box::new(RequestSpan { tracer: Arc::clone(self), span }))
     }
 
@@ -164,6 +167,12 @@ impl Tracer {
     /// Starts the span of a write to the local replica, if the request is traced.
     pub(crate) fn on_local_write(&self, write: &Write) {
         self.start_client_span(self.local_id, (write.request, WRITE_SPAN, write.time_left));
+    }
+
+    /// Starts the span of a write that another node forwards to `replica`, if the request is
+    /// traced. The replica's response ends it. The replica records no span of its own.
+    pub(crate) fn on_forwarded_write(&self, replica: NodeId, write: &Write) {
+        self.start_client_span(replica, (write.request, WRITE_SPAN, write.time_left));
     }
 
     /// Ends the span of a write to the local replica.
@@ -209,6 +218,7 @@ impl Tracer {
             start_us: env.wall_us(),
             duration: None,
             keyspace: None,
+            level: None,
             peer: None,
             result: None,
             error: Some("no response".into()),
@@ -345,6 +355,9 @@ type ReplicaRequestInfo = (RequestId, &'static str, Duration);
 fn replica_request_info(message: &Message) -> Option<ReplicaRequestInfo> {
     match message {
         Message::Write(inner) => Some((inner.request, WRITE_SPAN, inner.time_left)),
+        Message::FanOutWrite(inner) => {
+            Some((inner.write.request, WRITE_SPAN, inner.write.time_left))
+        }
         Message::Read(inner) => Some((inner.request, READ_SPAN, inner.time_left)),
         Message::CrdtUpdate(inner) => Some((inner.request, CRDT_UPDATE_SPAN, inner.time_left)),
         Message::List(inner) => Some((inner.request, LIST_SPAN, inner.time_left)),

@@ -175,6 +175,7 @@ mod tests {
             incarnation: Incarnation(1),
             revision: 1,
             name: "n".to_owned(),
+            region: String::new(),
             zone: String::new(),
             vnodes: 8,
             peer_address: ([127, 0, 0, 1], 7401).into(),

@@ -1,6 +1,7 @@
 //! The limits that a protocol server checks for a client, and the errors that report them.
 
 use coterie_core::kv::RequestError;
+use coterie_net::bodies::DroppedResponse;
 use coterie_net::connections::ConnectionState;
 
 use crate::config::Limits;
@@ -18,7 +19,7 @@ pub fn check_connection_limit(
     if connection.is_within_connection_limit() {
         return Ok(());
     }
-    Err(RequestError::Overloaded { limit: "--max-connections", max: node.clients.max })
+    Err(RequestError::Overloaded { limit: "--max-connections", max: node.clients.limit() })
 }
 
 /// Checks the number of keys, operations or set elements in the request field `field`.
@@ -46,10 +47,15 @@ pub fn memory_budget_exhausted_error(max: usize) -> RequestError {
     RequestError::Overloaded { limit: "--max-pending-bytes", max }
 }
 
-/// Returns the error to send instead of a response that would exceed the node's memory budget
-/// (`max` bytes) for unsent responses.
-pub fn response_dropped_error(is_read_only: bool, max: usize) -> RequestError {
-    let rejection = memory_budget_exhausted_error(max);
+/// Returns the error to send instead of a response that would exceed the node's memory budget for
+/// unsent responses.
+pub fn response_dropped_error(dropped: DroppedResponse) -> RequestError {
+    let DroppedResponse { bytes, max_bytes, is_read_only } = dropped;
+    if is_read_only && bytes > max_bytes {
+        // The response can never fit, so the client must not retry.
+        return RequestError::ResponseTooLarge { max: max_bytes, got: bytes };
+    }
+    let rejection = memory_budget_exhausted_error(max_bytes);
     if is_read_only {
         return rejection;
     }
@@ -63,6 +69,15 @@ pub fn response_dropped_error(is_read_only: bool, max: usize) -> RequestError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn dropped_read_is_retryable_only_if_it_can_fit() {
+        let code = |bytes, is_read_only| {
+            response_dropped_error(DroppedResponse { bytes, max_bytes: 10, is_read_only }).code()
+        };
+        assert_eq!([code(10, true), code(11, true)], ["overloaded", "too_large"]);
+        assert_eq!([code(10, false), code(11, false)], ["unfinished"; 2]);
+    }
 
     #[test]
     fn oversized_batch_error_names_limit_and_count() {

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::disk_stall::{DiskStallDetector, SAMPLE_INTERVAL};
+use coterie_core::distance::{Distances, Location};
 use coterie_core::kv::RequestError;
 use coterie_core::membership::Member;
+use coterie_core::system::state::SystemMember;
 use coterie_core::system::{SystemCommand, SystemReply, SystemState};
 use coterie_core::types::NodeId;
 
@@ -26,6 +28,9 @@ use crate::topology::members::MembershipTracker;
 
 /// How often a node updates the request rate that it reports through gossip.
 const LOAD_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How often the node recomputes the network distances to the other members.
+const DISTANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay before retrying this node's registration with the system group.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -94,6 +99,7 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
         }
     };
     tasks.spawn_until_stop(Arc::clone(&attached.refill).refill_partitions(completed));
+    tasks.spawn_until_stop(track_distances(Arc::clone(&node.dispatcher)));
     tasks.spawn_until_stop(monitor_disk_stalls(Arc::clone(&node.dispatcher)));
     tasks.spawn_until_stop(run_load_gossip(Arc::clone(&node.dispatcher)));
     if let Some(tracer) = node.local.tracer.clone() {
@@ -130,6 +136,30 @@ async fn export_traces(tracer: Arc<Tracer>, members: Arc<MembershipTracker>, mut
         tracer.expire_open_spans();
         tracer.queue.send_batch(members.member_set()).await;
     }
+}
+
+/// Periodically recomputes the network distances to the other members.
+async fn track_distances(dispatcher: Arc<Dispatcher>) {
+    let Some(attached) = dispatcher.attached.get() else { return };
+    let replica = &attached.ownership.replica;
+    loop {
+        let state = Arc::clone(&attached.topology.load().state);
+        if let Some(local) = state.members().get(&attached.ownership.local_id) {
+            let members = state.members().iter().map(|(id, entry)| (*id, location_of(entry)));
+            let round_trip = |node| replica.clock.round_trip_to(node);
+            let distances = Arc::new(Distances::new(location_of(local), members, round_trip));
+            let latencies = &attached.coordinator.latencies;
+            latencies.reads.lock().set_distances(Arc::clone(&distances));
+            latencies.writes.lock().set_distances(Arc::clone(&distances));
+            attached.topology.set_distances(distances);
+        }
+        drop(state);
+        replica.env.sleep_until(replica.env.now() + DISTANCE_INTERVAL).await;
+    }
+}
+
+fn location_of(entry: &SystemMember) -> Location<'_> {
+    Location { region: &entry.member.region, zone: &entry.member.zone }
 }
 
 /// Watches the progress of WAL commits, and announces when the disk stalls or recovers.

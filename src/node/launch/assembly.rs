@@ -241,6 +241,7 @@ fn build_coordinator(
         handoff: Arc::clone(handoff),
         latencies: ReplicaLatencies::default(),
         missed_writes: Mutex::default(),
+        suspect_forwarders: Mutex::default(),
         deadlines: DeadlineTimer::new(),
         writes: PendingOperations::new(local.env.random()),
         reads: PendingOperations::new(local.env.random()),

@@ -10,9 +10,9 @@
 //!   cluster has a member at its address.
 //!
 //! The check therefore uses the unary RPC that returns a node's cluster settings and member list
-//! (`ClusterInfo`). It queries every disconnected member, and every address at which other nodes
-//! list this node. If this node is the only member of its cluster, the check also queries the seeds
-//! and the nodes that recently queried this node.
+//! (`ClusterInfo`). It queries the disconnected members, at most 16 per second, and every address at
+//! which other nodes list this node. If this node is the only member of its cluster, the check also
+//! queries the seeds and the nodes that recently queried this node.
 //!
 //! The same RPC is used to recover the gossip keys. A node that has been down for days has no valid
 //! gossip key. It would normally get the keys from the system group, but if the members' addresses
@@ -26,6 +26,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use coterie_core::membership::rotation::{MAX_MEMBERS_PER_ROUND, members_in_round};
 use coterie_core::types::{ClusterId, NodeId};
 use coterie_net::gossip::GossipSealer;
 use coterie_net::peer::introduce::{ClusterInfo, fetch_cluster_info};
@@ -83,7 +84,11 @@ impl RemovalCheck {
     pub(crate) async fn verify_at_startup(&self, node: &Node) -> bool {
         let known = node.local.identity.get().members;
         let is_alone = known.iter().all(|(member, _)| member == self.node);
-        let addresses = known.iter().map(|(_, member)| member.peer_address.to_string()).collect();
+        // Each response lists all members, so querying all of them would have quadratic cost.
+        let others = known.iter().filter(|(member, _)| *member != self.node);
+        let members = others.take(MAX_MEMBERS_PER_ROUND).map(|(_, member)| member);
+        let members = members.chain(known.get(self.node));
+        let addresses = members.map(|member| member.peer_address.to_string()).collect();
         match self.check_addresses(addresses, is_alone).await {
             None => return true,
             Some(MembershipProblem::Removed) => {
@@ -108,7 +113,7 @@ impl RemovalCheck {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 let node = node.upgrade()?;
                 let attached = node.dispatcher.attached.get()?;
-                let (addresses, is_alone) = self.addresses_to_check(attached);
+                let (addresses, is_alone) = self.addresses_to_check(attached, round);
                 let key_source = self.next_gossip_key_source(attached, round);
                 // Release the strong reference to the node, so that the network calls below do not
                 // keep it alive during shutdown.
@@ -142,29 +147,41 @@ impl RemovalCheck {
     }
 
     /// Returns the peer addresses that the membership check should query, and whether this node is
-    /// the only member. The addresses are those of the disconnected members, plus the one that the
-    /// cluster has on record for this node.
-    fn addresses_to_check(&self, attached: &ClusterComponents) -> (BTreeSet<String>, bool) {
+    /// the only member. The addresses are those of the disconnected members whose turn it is, plus
+    /// the one that the cluster has on record for this node.
+    fn addresses_to_check(
+        &self,
+        attached: &ClusterComponents,
+        round: usize,
+    ) -> (BTreeSet<String>, bool) {
         let others = attached.members.other_members();
         let is_alone = others.is_empty();
-        let disconnected =
-            others.into_iter().filter(|(peer, _)| !attached.transport.is_connected(*peer));
+        let disconnected: Vec<_> = others
+            .into_iter()
+            .filter(|(peer, _)| !attached.transport.is_connected(*peer))
+            .collect();
         let local_address =
             attached.members.member_set().get(self.node).map(|member| member.peer_address);
-        let addresses = disconnected.map(|(_, address)| address).chain(local_address);
+        let addresses = members_in_round(&disconnected, round)
+            .map(|(_, address)| *address)
+            .chain(local_address);
         (addresses.map(|address| address.to_string()).collect(), is_alone)
     }
 
     /// Picks a seed or member to fetch gossip keys from, round robin. Returns `None` if all members
-    /// are connected.
+    /// are connected. A node with many connections also skips rounds, because it almost certainly
+    /// receives the keys from the system group.
     fn next_gossip_key_source(&self, attached: &ClusterComponents, round: usize) -> Option<String> {
         let others = attached.members.other_members();
-        if others.iter().all(|(peer, _)| attached.transport.is_connected(*peer)) {
+        let connected = others.iter().filter(|(peer, _)| attached.transport.is_connected(*peer));
+        let connected = connected.count();
+        let period = 1 + connected / MAX_MEMBERS_PER_ROUND;
+        if connected == others.len() || !round.is_multiple_of(period) {
             return None;
         }
         let others = others.iter().map(|(_, address)| address.to_string());
         let all: Vec<String> = self.seeds.iter().cloned().chain(others).collect();
-        all.get(round % all.len()).cloned()
+        all.get(round / period % all.len()).cloned()
     }
 
     /// Requests cluster information from the node at `address`. Returns `None` if the request
@@ -338,6 +355,7 @@ mod tests {
                 incarnation: Incarnation(1),
                 revision: 1,
                 name: format!("n{}", node.0),
+                region: String::new(),
                 zone: String::new(),
                 vnodes: 1,
                 peer_address: localhost(*port),

@@ -32,7 +32,9 @@ pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
         nodes.iter().filter_map(check).collect()
     };
     let mut findings = for_each_node(&check_storage_failed);
-    findings.extend(find_down_nodes(overview));
+    let down_regions = down_regions(nodes);
+    findings.extend(down_regions.iter().map(|region| describe_down_region(overview, region)));
+    findings.extend(find_down_nodes(overview, &down_regions));
     findings.extend(for_each_node(&check_node_unresponsive));
     findings.extend(find_broken_links(nodes));
     findings.extend(for_each_node(&check_disk_full));
@@ -93,8 +95,34 @@ fn check_storage_failed(node: &Member) -> Option<Finding> {
     Some(new_node_finding(node, "failed", text, "Check its disk, then restart it."))
 }
 
-fn find_down_nodes(overview: &Overview) -> Option<Finding> {
-    let down: Vec<&Member> = overview.nodes.iter().filter(|node| node.state == "down").collect();
+/// Returns the regions in which every member is down.
+fn down_regions(nodes: &[Member]) -> BTreeSet<&str> {
+    let mut regions: BTreeSet<&str> = nodes.iter().map(|node| node.region.as_str()).collect();
+    for node in nodes.iter().filter(|node| node.state != "down" || node.region.is_empty()) {
+        regions.remove(node.region.as_str());
+    }
+    regions
+}
+
+fn describe_down_region(overview: &Overview, region: &str) -> Finding {
+    let members = overview.nodes.iter().filter(|node| node.region == region);
+    let names: Vec<String> = members.map(|node| node.name.clone()).collect();
+    let text = format!(
+        "region {region} ({}) is down, or {} is cut off from it",
+        join_names(&names),
+        overview.reported_by
+    );
+    let remedy = "Check the network between the regions, and run `coterie --node ADDRESS status` \
+                  against a node in that region. Remove its nodes only if they are permanently \
+                  lost, because they may have writes that no other region has.";
+    new_finding("region_down", names, text, remedy)
+}
+
+/// Reports the members that are down, except for those in `down_regions`.
+fn find_down_nodes(overview: &Overview, down_regions: &BTreeSet<&str>) -> Option<Finding> {
+    let is_reported =
+        |node: &&Member| node.state == "down" && !down_regions.contains(&*node.region);
+    let down: Vec<&Member> = overview.nodes.iter().filter(is_reported).collect();
     let names: Vec<String> = down.iter().map(|node| node.name.clone()).collect();
     let (verb, pronoun, name) = match names.as_slice() {
         [] => return None,
@@ -258,7 +286,10 @@ fn find_critical_zones(overview: &Overview) -> Option<Finding> {
         zones => format!("zones {} each hold", join_names(zones)),
     };
     let text = format!("{subject} too many replicas for the cluster to survive a zone failure");
-    let remedy = "Spread the nodes over at least three zones.";
+    let remedy = match tolerance.regions.is_empty() {
+        true => "Spread the nodes over at least three zones.",
+        false => "Spread the nodes of each region over at least three zones.",
+    };
     Some(new_finding("zones", Vec::new(), text, remedy))
 }
 

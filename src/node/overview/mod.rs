@@ -15,7 +15,7 @@ pub mod testing;
 use std::collections::BTreeMap;
 
 use coterie_core::types::ROW_OVERHEAD_BYTES;
-use coterie_proto::v1::{KeyspaceReport, Member, NodeReport, Overview};
+use coterie_proto::v1::{KeyspaceReport, Member, NodeReport, Overview, RegionLag};
 use prost::Message;
 
 pub use self::findings::join_names;
@@ -43,8 +43,9 @@ pub(crate) fn aggregate_reports(overview: &mut Overview) {
         overview.fault_tolerance = None;
     }
     sum_reports(overview);
+    overview.replication_lag = highest_replication_lag(&overview.nodes);
     overview.findings = findings::diagnose(overview);
-    overview.recommendations = recommendations::recommend(&overview.nodes);
+    overview.recommendations = recommendations::recommend(overview);
     overview.health = String::from(match overview.findings.is_empty() {
         _ if !overview.is_fully_available() => "outage",
         true => "ok",
@@ -130,6 +131,17 @@ fn cross_check_reports(overview: &mut Overview) {
     }
 }
 
+/// Returns the highest lag that any member reports for each region.
+fn highest_replication_lag(nodes: &[Member]) -> Vec<RegionLag> {
+    let mut highest = BTreeMap::<&str, u64>::new();
+    for RegionLag { region, lag_ms } in reports(nodes).flat_map(|report| &report.replication_lag) {
+        let highest_ms = highest.entry(region).or_default();
+        *highest_ms = (*highest_ms).max(*lag_ms);
+    }
+    let describe = |(region, lag_ms): (&str, u64)| RegionLag { region: region.to_owned(), lag_ms };
+    highest.into_iter().map(describe).collect()
+}
+
 /// Returns the number of partitions, or 0 if the responding node has not joined a cluster.
 fn partition_count(overview: &Overview) -> u32 {
     overview.quorums.as_ref().map_or(0, |quorums| quorums.partitions)
@@ -148,6 +160,7 @@ fn sum_reports(overview: &mut Overview) {
                 name: keyspace.name.clone(),
                 kind: keyspace.kind.clone(),
                 replicas: keyspace.replicas,
+                region_replicas: keyspace.region_replicas.clone(),
                 shards: keyspace.shards,
                 ..KeyspaceReport::default()
             };

@@ -3,7 +3,9 @@
 //! Unlike a finding, a recommendation does not affect the cluster's health, so it does not hold up
 //! a rolling restart that waits for `OK`.
 
-use coterie_proto::v1::{EngineReport, Finding, Member};
+use std::collections::BTreeSet;
+
+use coterie_proto::v1::{EngineReport, Finding, Member, Overview};
 use coterie_storage::EngineKind;
 
 use crate::config::units::human_size;
@@ -21,15 +23,30 @@ const MIN_SIGNIFICANT_BYTES: u64 = 128 << 20;
 const MIGRATION_REMEDY: &str = "Stop the node and run `coterie engine migrate --to lsm`, one node \
                                 at a time.";
 
-/// Returns at most one recommendation for each member.
-pub(super) fn recommend(nodes: &[Member]) -> Vec<Finding> {
+/// Returns the recommendations for the cluster, and at most one for each member.
+pub(super) fn recommend(overview: &Overview) -> Vec<Finding> {
     let for_node = |node: &Member| {
         let engine = node.report.as_ref()?.engine.as_ref()?;
         let (kind, text) = find_reason_to_leave_sled(&node.name, engine)?;
         let nodes = vec![node.name.clone()];
         Some(Finding { kind: kind.to_owned(), nodes, text, remedy: MIGRATION_REMEDY.to_owned() })
     };
-    nodes.iter().filter_map(for_node).collect()
+    let for_nodes = overview.nodes.iter().filter_map(for_node);
+    recommend_third_region(&overview.nodes).into_iter().chain(for_nodes).collect()
+}
+
+/// Recommends a third region if there are exactly two, because one of them then has a majority of
+/// the system group's voters.
+fn recommend_third_region(nodes: &[Member]) -> Option<Finding> {
+    let regions: BTreeSet<&str> = nodes.iter().map(|node| node.region.as_str()).collect();
+    let text = "the cluster has two regions, so one of them has a majority of the system group's \
+                voters; while that region is down, members and keyspaces cannot be changed";
+    (regions.len() == 2).then(|| Finding {
+        kind: "two_regions".to_owned(),
+        nodes: Vec::new(),
+        text: text.to_owned(),
+        remedy: "Add a node in a third region.".to_owned(),
+    })
 }
 
 /// Returns the kind and the text of a recommendation to migrate the node named `node`.

@@ -122,6 +122,28 @@ fn equally_slow_disks_are_reported_only_above_absolute_threshold() {
 }
 
 #[test]
+fn region_is_reported_down_only_if_all_its_members_are() {
+    let mut overview = healthy_cluster_overview(6);
+    for (node, region) in overview.nodes.iter_mut().zip(["eu", "eu", "us", "us", "ap", "ap"]) {
+        node.region = region.to_owned();
+    }
+    assert_eq!(aggregate_overview(overview.clone()).recommendations, []);
+    (2..5).for_each(|index| kill_node(&mut overview.nodes, index));
+    let findings = aggregate_overview(overview).findings;
+    let findings = Vec::from_iter(findings.iter().map(|it| (&*it.kind, it.nodes.join(" "))));
+    assert_eq!(findings, [("region_down", "n3 n4".to_owned()), ("down", "n5".to_owned())]);
+}
+
+#[test]
+fn two_regions_are_healthy_but_a_third_is_recommended() {
+    let mut overview = healthy_cluster_overview(2);
+    overview.nodes[0].region = "eu".to_owned();
+    overview.nodes[1].region = "us".to_owned();
+    let overview = aggregate_overview(overview);
+    assert_eq!((&*overview.health, &*overview.recommendations[0].kind), ("ok", "two_regions"));
+}
+
+#[test]
 fn broken_links_are_grouped_by_common_node() {
     let mut overview = healthy_cluster_overview(5);
     (1..4).for_each(|other| disconnect_nodes(&mut overview.nodes, 4, other));

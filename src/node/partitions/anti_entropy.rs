@@ -12,6 +12,7 @@
 //! Partitions that are being transferred are skipped, and so are replicas that are refilling
 //! (copying their partitions back after data loss). Transfers and refills copy all rows anyway.
 
+mod missed_writes;
 mod runs;
 pub(crate) mod serving;
 mod status;
@@ -163,6 +164,7 @@ impl AntiEntropy {
     /// Runs each exchange when it becomes due according to the schedule.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut last_topology = None;
+        let mut check_missed_writes_at = self.gate.env.now();
         loop {
             self.schedule
                 .lock()
@@ -170,9 +172,9 @@ impl AntiEntropy {
             self.refresh_replica_pairs(&mut last_topology);
             // If a hint for a peer was lost, that peer has missed a write. Compare the affected
             // partitions with it now instead of waiting for their regular turn.
-            let lost = std::mem::take(&mut *self.handoff.lost_hint_pairs.lock());
-            if !lost.is_empty() {
-                self.schedule.lock().mark_urgent(|pair| lost.contains(pair), self.gate.env.now());
+            if self.gate.env.now() >= check_missed_writes_at {
+                check_missed_writes_at = self.gate.env.now() + POLL_INTERVAL;
+                self.schedule_missed_writes();
             }
             let due = match self.gate.replica.has_all_data() {
                 true => {
@@ -184,10 +186,9 @@ impl AntiEntropy {
                 self.compare_replica_pairs(due).await;
                 continue;
             }
-            let wake_at = self.next_wakeup_time();
+            let wake_at = self.next_wakeup_time().min(check_missed_writes_at);
             tokio::select! { biased;
                 () = self.wakeup.notified() => {}
-                () = self.handoff.hint_lost.notified() => {}
                 () = self.gate.env.sleep_until(wake_at) => {}
             }
         }
@@ -305,6 +306,7 @@ impl AntiEntropy {
         let mut exchange = Exchange::new(pair.keyspace.merge_strategy(), delivered_before);
         let mut outcome = ExchangeStats::default();
         let mut fence = Timestamp::default();
+        self.handoff.missed_writes.lock().on_exchange_started(pair);
         loop {
             match exchange.poll(self.gate.env.now()) {
                 ExchangeEffect::Request(query) => {
@@ -338,6 +340,7 @@ impl AntiEntropy {
                     // that, so that tombstones up to this timestamp can eventually be purged.
                     if summary.unconfirmed == 0 {
                         self.sync_marks.lock().insert(pair, SyncMark { at: fence, epoch });
+                        self.handoff.missed_writes.lock().on_exchange_completed(pair);
                     }
                     return Ok(ExchangeStats { differing: summary.differing, ..outcome });
                 }

@@ -3,8 +3,10 @@
 //! ([`crate::partitions::transfers`]).
 //!
 //! A partition is copied from one source node at a time. The copy is complete when the set of fully
-//! copied sources overlaps every possible write quorum of the keyspace's default size, because
-//! those sources then hold every acknowledged write between them. A source that is refilling or has
+//! copied sources overlaps every possible write quorum of the keyspace's default size, and every
+//! local quorum of this node's region, because those sources then hold every acknowledged write
+//! between them.
+//! A source that is refilling or has
 //! corrupt rows does not count toward that set. If all sources have been copied, the copy is
 //! complete regardless, because no other node has more data.
 
@@ -18,7 +20,10 @@ use coterie_core::message::{
 };
 use coterie_core::plant;
 use coterie_core::reaping::{ReapFloor, masking_tombstone};
-use coterie_core::types::{Epoch, Key, KeyspacePartition, Moment, NodeId, Record, Row, Timestamp};
+use coterie_core::ring::Ring;
+use coterie_core::types::{
+    Epoch, Key, KeyspacePartition, Moment, NodeId, PartitionId, Record, Row, Timestamp,
+};
 use coterie_core::version::merging::is_valid_record;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -462,18 +467,43 @@ fn build_scan_request(partition_key: KeyspacePartition, after: Option<Key>, epoc
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct CopySources {
     pub(super) sources: BTreeSet<NodeId>,
-    /// The source nodes that took part in the partition's write quorums, and therefore hold
-    /// acknowledged writes.
-    pub(super) holders: BTreeSet<NodeId>,
-    /// How many of `holders` must be copied completely so that the copy includes every acknowledged
-    /// write.
-    pub(super) required: usize,
+    /// One entry for each kind of write quorum whose acknowledged writes the copy must include.
+    pub(super) overlaps: Vec<QuorumOverlap>,
     /// The source nodes that will delete the partition after the transfer. Each must be copied,
     /// even if it is down and the transfer has to wait for it.
     pub(super) leaving: BTreeSet<NodeId>,
 }
 
+/// The sources that it takes to overlap every write quorum of one kind.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct QuorumOverlap {
+    /// The source nodes that count toward these quorums, and therefore hold their writes.
+    pub(super) holders: BTreeSet<NodeId>,
+    /// How many of `holders` must be copied completely.
+    pub(super) required: usize,
+}
+
 impl CopySources {
+    /// Returns the sources in the order in which to copy them. `ring` has the sources' regions.
+    ///
+    /// The first source sends most of the rows, so the sources in `region` come first. Apart from
+    /// that, the list is rotated by the partition number to spread the load.
+    pub(super) fn in_copy_order(
+        &self,
+        partition: PartitionId,
+        ring: &Ring,
+        region: &str,
+    ) -> Vec<NodeId> {
+        let (mut near, mut far): (Vec<NodeId>, Vec<NodeId>) =
+            self.sources.iter().partition(|source| ring.region_of(**source) == region);
+        for sources in [&mut near, &mut far] {
+            let first = usize::from(partition.0) % sources.len().max(1);
+            sources.rotate_left(first);
+        }
+        near.extend(far);
+        near
+    }
+
     /// Returns true if the copy is complete, given each source's result and connectivity.
     pub(super) fn is_copy_complete(
         &self,
@@ -487,17 +517,19 @@ impl CopySources {
         }
         let is_complete =
             |source: &&NodeId| result_of(**source) == Some(SourceCopyResult::Complete);
-        let complete = self.holders.iter().filter(is_complete).count();
-        plant!(SyncedAfterOneSource if complete > 0, return true);
+        plant!(SyncedAfterOneSource if self.sources.iter().any(|source| is_complete(&source)), return true);
+        let is_overlapped = |overlap: &QuorumOverlap| {
+            overlap.holders.iter().filter(is_complete).count() >= overlap.required
+        };
         // Some source nodes have not been copied. The copy is still complete if both of these
         // conditions hold:
         //
-        // 1. At least `required` of the `holders` were copied completely. The copy then includes
-        //    every acknowledged write.
+        // 1. The completely copied sources overlap every write quorum. The copy then includes every
+        //    acknowledged write.
         // 2. Each source has been copied if it is connected or is giving up the partition. Such a
         //    source may have writes that did not reach a quorum.
         let missed = self.sources.iter().any(|source| !is_copied(source) && connected(*source));
-        complete >= self.required && !missed && self.leaving.iter().all(is_copied)
+        self.overlaps.iter().all(is_overlapped) && !missed && self.leaving.iter().all(is_copied)
     }
 }
 

@@ -1,10 +1,9 @@
 //! Refills a node that has lost its data, by copying its partitions back from other nodes.
 //!
 //! The node refills each quorum keyspace partition for which it is a primary. It copies rows from
-//! the other primaries, and from the nodes that would be primaries without it. Its responses count
-//! toward read quorums only after it has copied from enough of these sources. Together, the copied
+//! the other primaries. Its responses count toward read quorums only after it has copied from enough of these sources. Together, the copied
 //! sources must hold every write that was acknowledged with the keyspace's default write quorum
-//! (W).
+//! (W), or by a local quorum in the node's region.
 //!
 //! The node may itself have been one of the W replicas that acknowledged a write. Such a write
 //! survives on one replica fewer, so the node must copy from one more primary than a quorum read
@@ -19,12 +18,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::ring::Ring;
-use coterie_core::system::replication::LayoutId;
+use coterie_core::system::owner_quorums::OwnerThreshold;
 use coterie_core::types::{Epoch, KeyspacePartition, NodeId, PartitionId};
 
-use crate::partitions::copying::{CopySources, PartitionCopier};
-use crate::topology::Topology;
+use crate::partitions::copying::{CopySources, PartitionCopier, QuorumOverlap};
+use crate::topology::{Placement, Topology};
 
 /// The delay before retrying sources that are unavailable.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -74,8 +72,12 @@ impl PartitionCopier {
     /// fails is skipped until the next call.
     async fn copy_from_pending_sources(&self, plan: &RefillPlan) {
         let mut failed_sources = BTreeSet::new();
+        let topology = self.gate.topology.load();
+        let region = topology.region_of(self.gate.local_id);
         for (partition_key, copy_sources) in plan {
-            let sources = copy_sources.sources.iter().copied();
+            let partition = partition_key.1;
+            let ring = topology.default_placement().ring_for_reads(partition);
+            let sources = copy_sources.in_copy_order(partition, ring, region);
             self.copy_from_sources(*partition_key, sources, Epoch(0), &mut failed_sources).await;
         }
     }
@@ -86,25 +88,10 @@ type RefillPlan = BTreeMap<KeyspacePartition, CopySources>;
 
 /// Plans the refill of every partition that the local node is a primary of.
 fn plan_refill(topology: &Topology, local_id: NodeId) -> RefillPlan {
-    // Building the ring without this node is expensive, so cache the result. Keyspaces share a ring
-    // if they have the same `LayoutId` (which identifies a member list) and replication factor.
-    let mut rings_before: BTreeMap<(LayoutId, u32), Ring> = BTreeMap::new();
-    let mut plan = RefillPlan::new();
-    for (partition_key, placement) in topology.keyspace_partitions() {
-        let partition = partition_key.1;
-        let ring = placement.ring_for_reads(partition);
-        if ring.primaries(partition).contains(&local_id) {
-            let cache_key = (placement.layout_for_reads(partition), ring.replication_factor());
-            let ring_before =
-                rings_before.entry(cache_key).or_insert_with(|| ring_without_node(ring, local_id));
-            let write_quorum = placement.default_write_quorum(ring);
-            plan.insert(
-                partition_key,
-                sources_for_refill(ring, ring_before, write_quorum, partition, local_id),
-            );
-        }
-    }
-    plan
+    let sources = topology.keyspace_partitions().filter_map(|(partition_key, placement)| {
+        Some((partition_key, sources_for_refill(placement, partition_key.1, local_id)?))
+    });
+    sources.collect()
 }
 
 fn partition_source_pairs(plan: &RefillPlan) -> impl Iterator<Item = (KeyspacePartition, NodeId)> {
@@ -114,35 +101,31 @@ fn partition_source_pairs(plan: &RefillPlan) -> impl Iterator<Item = (KeyspacePa
 }
 
 /// Returns the nodes from which to copy a partition during a refill, and how many of them must be
-/// copied. `ring_before` is the ring without this node.
+/// copied. Returns `None` if this node is not a primary of the partition.
 ///
 /// A write that this node acknowledged before losing its data may survive on only W - 1 other
 /// primaries. To be sure of copying from at least one of them, this node may skip at most W - 2 of
 /// the other primaries. A write that only this node acknowledged is lost in any case.
 fn sources_for_refill(
-    ring: &Ring,
-    ring_before: &Ring,
-    write_quorum: usize,
+    placement: &Placement,
     partition: PartitionId,
     local_id: NodeId,
-) -> CopySources {
-    let others = ring.primaries(partition).iter().copied().filter(|node| *node != local_id);
-    let holders: BTreeSet<NodeId> = others.collect();
-    let required = holders.len().saturating_sub(write_quorum.saturating_sub(1)) + 1;
-    let sources = ring_before.primaries(partition).iter().chain(&holders).copied().collect();
-    CopySources {
-        sources,
-        required: required.min(holders.len()),
-        holders,
-        leaving: BTreeSet::new(),
+) -> Option<CopySources> {
+    let ring = placement.ring_for_reads(partition);
+    let primaries = ring.primaries(partition);
+    if !primaries.contains(&local_id) {
+        return None;
     }
-}
-
-fn ring_without_node(ring: &Ring, node: NodeId) -> Ring {
-    let others: Vec<_> =
-        ring.members().iter().filter(|member| member.node != node).cloned().collect();
-    Ring::new(ring.epoch(), ring.partition_count(), ring.replication_factor(), &others)
-        .expect("invariant: a valid ring stays valid after removing a member")
+    let sources: BTreeSet<NodeId> =
+        primaries.iter().copied().filter(|node| *node != local_id).collect();
+    let overlap = |quorum: OwnerThreshold| {
+        let holders = &quorum.owners & &sources;
+        QuorumOverlap { required: quorum.intersection_size().min(holders.len()), holders }
+    };
+    let region = ring.has_regions().then(|| ring.region_of(local_id));
+    let quorums = placement.write_quorums_to_copy(ring, partition, region);
+    let overlaps = quorums.into_iter().map(overlap).collect();
+    Some(CopySources { sources, overlaps, leaving: BTreeSet::new() })
 }
 
 #[cfg(test)]

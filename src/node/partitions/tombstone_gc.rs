@@ -24,7 +24,7 @@
 //! Strong keyspaces have no reap floors, because their Raft logs determine the state of each row.
 //! [`crate::partitions::shard_sweep`] deletes their tombstones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ use coterie_core::reaping::{FENCE_STEPS, ReapFloor, SyncMark, partition_sync_mar
 use coterie_core::system::SystemCommand;
 use coterie_core::system::partition_map::partition_ids;
 use coterie_core::throttle::Throttle;
-use coterie_core::types::{Key, KeyspacePartition, Moment, PartitionId, Timestamp};
+use coterie_core::types::{Key, KeyspacePartition, Moment, NodeId, PartitionId, Timestamp};
 use coterie_proto::v1::Activity;
 use coterie_storage::store::StoreError;
 use coterie_storage::wal::WalRecord;
@@ -43,6 +43,7 @@ use parking_lot::Mutex;
 use crate::config::units::human_millis;
 use crate::context::env::run_blocking;
 use crate::context::tasks::StopSignal;
+use crate::overview::join_names;
 use crate::partitions::anti_entropy::{AntiEntropy, replica_pairs};
 use crate::raft::startup::GroupHandles;
 use crate::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
@@ -93,6 +94,13 @@ struct TombstoneSweep {
     cursor: Option<(KeyspacePartition, ReapFloor, Option<Key>)>,
 }
 
+/// The local partitions whose reap floors cannot rise, because an owner is unreachable.
+#[derive(Debug, Default)]
+pub(crate) struct PausedPartitions {
+    pub(crate) count: usize,
+    unreachable_owners: BTreeSet<NodeId>,
+}
+
 /// The tombstone GC task of a node.
 pub(crate) struct TombstoneGc {
     /// The local replica, wrapped in the partition ownership checks. Also gives access to the
@@ -139,7 +147,45 @@ impl TombstoneGc {
         }
     }
 
+    /// Returns the local partitions in which tombstone GC is paused.
+    pub(crate) fn paused_partitions(&self) -> PausedPartitions {
+        let topology = self.gate.topology.load();
+        let mut paused = PausedPartitions::default();
+        if self.gate.fence.reap_after.is_zero() || topology.members.is_subset(&topology.up) {
+            return paused;
+        }
+        for partition in self.owned_partitions(&topology) {
+            // All keyspaces share a partition's floor, so the owners in each of them must report.
+            let owners = topology.placements().flat_map(|(_, placement)| {
+                placement.rings_for_writes(partition).current.primaries(partition)
+            });
+            let mut unreachable = owners.filter(|owner| !topology.up.contains(owner)).peekable();
+            paused.count += usize::from(unreachable.peek().is_some());
+            paused.unreachable_owners.extend(unreachable);
+        }
+        paused
+    }
+
+    /// Returns the lowest reap floor among the local partitions. It is zero until each has one.
+    pub(crate) fn oldest_floor(&self) -> Timestamp {
+        let topology = self.gate.topology.load();
+        let owned = self.owned_partitions(&topology).into_iter();
+        owned.map(|partition| topology.reap_floor(partition).at).min().unwrap_or_default()
+    }
+
+    fn owned_partitions(&self, topology: &Topology) -> BTreeSet<PartitionId> {
+        let owned = topology.partitions_owned_by(self.gate.local_id);
+        owned.map(|((_, partition), ..)| partition).collect()
+    }
+
     pub(crate) fn activity_status(&self) -> Activity {
+        let paused = self.paused_partitions();
+        if paused.count > 0 {
+            let cause =
+                describe_unreachable(&self.gate.topology.load(), &paused.unreachable_owners);
+            let detail = format!("paused for {} partitions because {cause}", paused.count);
+            return Activity::new("reaping", "waiting", detail);
+        }
         let gc_state = self.gc_state.lock();
         let waiting = gc_state
             .floors
@@ -419,4 +465,19 @@ impl TombstoneGc {
         sweep.cursor = Some((partition_key, floor, after));
         Ok(false)
     }
+}
+
+/// Describes unreachable nodes. A region in which no member is up is named instead of its nodes.
+fn describe_unreachable(topology: &Topology, nodes: &BTreeSet<NodeId>) -> String {
+    let live_regions: BTreeSet<&str> =
+        topology.up.iter().map(|node| topology.region_of(*node)).collect();
+    let describe = |node: &NodeId| match topology.region_of(*node) {
+        region if region.is_empty() || live_regions.contains(region) => {
+            topology.state.node_name(*node)
+        }
+        region => format!("region {region}"),
+    };
+    let names = Vec::from_iter(nodes.iter().map(describe).collect::<BTreeSet<String>>());
+    let verb = if names.len() == 1 { "is" } else { "are" };
+    format!("{} {verb} unreachable", join_names(&names))
 }

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::ring::Ring;
+use coterie_core::system::owner_quorums::OwnerThreshold;
 use coterie_core::system::partition_map::MovePhase;
 use coterie_core::system::{SystemCommand, SystemState};
 use coterie_core::types::{Epoch, KeyspacePartition, NodeId, PartitionId};
@@ -23,7 +24,7 @@ use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
 
 use crate::config::units::human_size;
-use crate::partitions::copying::{CopySources, PartitionCopier};
+use crate::partitions::copying::{CopySources, PartitionCopier, QuorumOverlap};
 use crate::raft::startup::GroupHandles;
 use crate::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
 use crate::topology::members::MembershipTracker;
@@ -158,14 +159,11 @@ impl TransferReceiver {
     /// was prepared. Returns `true` if the copy is complete.
     async fn receive_partition(&self, partition: PartitionId, since: Epoch) -> bool {
         let gate = &self.copier.gate;
-        for (partition_key, copy_sources) in
-            self.copy_sources_by_keyspace(&gate.topology.load(), partition)
-        {
-            // Rotate the list of source nodes by the partition number. The first source sends most
-            // of the rows, so this spreads the load over the sources.
-            let mut sources: Vec<NodeId> = copy_sources.sources.into_iter().collect();
-            let first = usize::from(partition.0) % sources.len().max(1);
-            sources.rotate_left(first);
+        let topology = gate.topology.load();
+        let region = topology.region_of(gate.local_id);
+        let ring = topology.default_placement().rings_for_writes(partition).current;
+        for (partition_key, copy_sources) in self.copy_sources_by_keyspace(&topology, partition) {
+            let sources = copy_sources.in_copy_order(partition, ring, region);
             self.copier
                 .copy_from_sources(partition_key, sources, since, &mut BTreeSet::new())
                 .await;
@@ -204,11 +202,8 @@ fn incoming_partitions(state: &SystemState, local_id: NodeId) -> IncomingPartiti
 /// Returns the nodes from which this node copies a transferred partition: the current owners other
 /// than this node. Owners that were removed from the cluster are excluded.
 ///
-/// The result's `required` field is the number of sources that must be copied so that the copied
-/// sources overlap every default write quorum.
-///
-/// There are no sources if the transfer changes neither the partition's owners in this keyspace nor
-/// its replication factor, or if this node is not among the new owners.
+/// There are no sources if the transfer does not change the partition's quorums in this keyspace,
+/// or if this node is not among the new owners.
 fn sources_for_transfer(
     placement: &Placement,
     partition: PartitionId,
@@ -224,24 +219,25 @@ fn sources_for_transfer(
     let sources: BTreeSet<NodeId> = others.filter(is_member).collect();
     // Each acknowledged write is on at least W owners, so the copy still sees every such write if
     // it skips W - 1 owners.
-    let skippable = placement.default_write_quorum(current).saturating_sub(1);
-    // If this node is already an owner, its own rows count as one source.
-    let local_count = usize::from(owners.contains(&local_id));
-    let required = owners.len().saturating_sub(skippable + local_count).min(sources.len());
+    let overlap = |quorum: OwnerThreshold| {
+        let holders = &quorum.owners & &sources;
+        // If this node is already an owner, its own rows count as one source.
+        let local_count = usize::from(quorum.owners.contains(&local_id));
+        let required = quorum.intersection_size().saturating_sub(local_count).min(holders.len());
+        QuorumOverlap { holders, required }
+    };
+    let region = (current.has_regions() || next.has_regions()).then(|| next.region_of(local_id));
+    let quorums = placement.write_quorums_to_copy(current, partition, region);
+    let overlaps = quorums.into_iter().map(overlap).collect();
     let stays = |node: &NodeId| next.primaries(partition).contains(node);
     let leaving = sources.iter().copied().filter(|node| !stays(node)).collect();
-    CopySources { holders: sources.clone(), sources, required, leaving }
+    CopySources { sources, overlaps, leaving }
 }
 
 /// Returns whether `local_id` must copy the partition. It must if it owns the partition in the
-/// `next` ring, and the two rings differ in the partition's owners or replication factor.
+/// `next` ring, and the two rings differ in the partition's quorums.
 fn needs_copy(current: &Ring, next: &Ring, partition: PartitionId, local_id: NodeId) -> bool {
-    let owners_of =
-        |ring: &Ring| ring.primaries(partition).iter().copied().collect::<BTreeSet<NodeId>>();
-    let factor_changes = current.replication_factor() != next.replication_factor();
-    let current = owners_of(current);
-    let next = owners_of(next);
-    next.contains(&local_id) && (next != current || factor_changes)
+    next.primaries(partition).contains(&local_id) && !current.has_same_quorums(next, partition)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coterie_core::kv::error::KeyspaceFeature;
-use coterie_core::kv::{Receipt, RequestError, RequestOptions};
+use coterie_core::kv::{Receipt, RequestError};
 use coterie_core::message::{
     CrdtUpdate, CrdtUpdateReply, Message, ReplicaRejection, RequestId, TrafficClass,
 };
@@ -101,8 +101,7 @@ impl Coordinator {
         key_request: &KeyRequest<'_>,
         context: Option<Context>,
     ) -> Result<(Option<Context>, Option<Record>), RequestError> {
-        let keyspace = key_request.options.keyspace.clone();
-        let options = RequestOptions { keyspace, ..Default::default() };
+        let options = self.preparatory_read_options(key_request)?;
         let read =
             self.read_row(&KeyRequest { options: &options, ..*key_request }, context.clone()).await;
         // Nothing has been written yet, so a failed read has no effect.
@@ -144,7 +143,7 @@ impl Coordinator {
                 return Err(self.record_error(error, started));
             }
             update.epoch = plan.epoch;
-            let required = plan.setup.required;
+            let required = plan.summary.required;
             let mut rejections = Vec::new();
             // Try one owner at a time. Continue only after a rejection that guarantees that the
             // update was not applied.
@@ -187,16 +186,16 @@ impl Coordinator {
     }
 
     /// Returns the key's reachable owners, in the order in which to try them. During a partition
-    /// transfer, only the current owners are included, not the future ones.
+    /// transfer, only the current owners are included, not the future ones. At a local level, only
+    /// those in this node's region are.
     fn candidate_owners(
         &self,
         setup: WriteParams,
         avoided: &BTreeSet<NodeId>,
         now: Moment,
     ) -> Vec<NodeId> {
-        let WriteParams { mut primaries, next_owners, .. } = setup;
-        primaries.truncate(next_owners.map_or(usize::MAX, |next_owners| next_owners.first_set_len));
-        primaries.retain(|primary| primary.reachable);
+        let owners = setup.authoritative_primaries().positions().map(|at| setup.primaries[at]);
+        let mut primaries: ReplicaList<_> = owners.filter(|primary| primary.reachable).collect();
         self.order_replicas(&mut primaries, 1, now);
         order_avoided_nodes_last(primaries, avoided)
     }

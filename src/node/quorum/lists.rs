@@ -16,6 +16,7 @@ use coterie_core::message::{
 use coterie_core::quorum::listing::{
     ListEffect, ListParams, ListQuorum, MergedPage, PageRequest, PartitionQuorum,
 };
+use coterie_core::quorum::owners::OwnerRole;
 use coterie_core::quorum::{ReplicaList, has_rejection};
 use coterie_core::types::{Epoch, Key, KeyspaceId, Moment, NodeId, PartitionId};
 use coterie_net::transport::SendError;
@@ -24,7 +25,7 @@ use tokio::sync::Semaphore;
 
 use crate::context::env::run_blocking;
 use crate::peers::calls::PeerCalls;
-use crate::quorum::{Coordinator, keyspace_placement};
+use crate::quorum::Coordinator;
 use crate::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
 use crate::topology::AccessKind;
 
@@ -207,15 +208,20 @@ impl Coordinator {
         let started = self.gate.env.now();
         loop {
             let topology = self.gate.topology.load();
-            let placement = keyspace_placement(&topology, keyspace, options)?;
+            let rule = self.quorum_rule(&topology, keyspace, AccessKind::Read, options)?;
             let mut quorums = Vec::with_capacity(partitions.len());
             for partition in partitions.iter().copied() {
-                let ring = placement.ring_for_reads(partition);
-                let size = options.guarantee.quorum_size();
-                let required = placement.quorum_size(AccessKind::Read, ring, size)?;
-                let mut primaries = ReplicaList::new();
-                self.append_missing_owners(&mut primaries, &topology.up, ring.primaries(partition));
-                quorums.push(PartitionQuorum { partition, primaries, required });
+                let ring = rule.placement.ring_for_reads(partition);
+                let mut owners = ReplicaList::new();
+                self.append_missing_owners(&mut owners, &topology.up, ring.primaries(partition));
+                for quorum in rule.quorums(ring, partition, &owners, OwnerRole::Authoritative)? {
+                    let primaries = quorum.members.positions().map(|at| owners[at]).collect();
+                    quorums.push(PartitionQuorum {
+                        partition,
+                        primaries,
+                        required: quorum.required,
+                    });
+                }
             }
             let unavailable = quorums.iter().find(|quorum| {
                 let reachable = quorum.primaries.iter().filter(|primary| primary.reachable);
@@ -238,7 +244,10 @@ impl Coordinator {
                 self.gate.env.sleep_until(retry_at).await;
             } else {
                 let error = match unavailable {
-                    Some(partition) => self.with_unreachable_replicas(error, keyspace, partition),
+                    Some(partition) => {
+                        let access = AccessKind::Read;
+                        self.with_unreachable_replicas(error, keyspace, partition, access, options)
+                    }
                     None => error,
                 };
                 self.wait_for_newer_ring(error, epoch, started, deadline).await?;
@@ -257,10 +266,15 @@ impl Coordinator {
         }
         let required = quorums.iter().map(|quorum| quorum.required).min()?;
         let hedge_after = self.order_replicas(&mut nodes, required, self.gate.env.now());
-        for quorum in quorums {
+        for quorum in quorums.iter_mut() {
             quorum.primaries.sort_by_key(|primary| nodes.iter().position(|node| node == primary));
         }
-        hedge_after.map(|after| after.max(MIN_HEDGE_DELAY))
+        let contacted = quorums.iter().flat_map(|quorum| {
+            let reachable = quorum.primaries.iter().filter(|primary| primary.reachable);
+            reachable.take(quorum.required as usize).map(|primary| primary.node)
+        });
+        let network_delay = self.latencies.reads.lock().network_delay(contacted);
+        hedge_after.map(|after| after.max(MIN_HEDGE_DELAY + network_delay))
     }
 
     /// Reads `keys` so that read repair updates the stale replicas found by a listing. Reads at

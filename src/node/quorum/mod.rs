@@ -15,6 +15,7 @@ mod crdt_write;
 pub(crate) mod deadlines;
 pub(crate) mod lists;
 mod read;
+pub(crate) mod rule;
 mod write;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -22,9 +23,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use coterie_core::kv::error::{KeyspaceFeature, ReplicaOutage};
-use coterie_core::kv::{Operation, Reply, Request, RequestError, RequestOptions, SetUpdate};
+use coterie_core::kv::{
+    Guarantee, Operation, QuorumSize, Reply, Request, RequestError, RequestOptions, SetUpdate,
+};
 use coterie_core::latency::LatencyTracker;
 use coterie_core::message::{ReplicaRejection, RequestId, WriteAck};
+use coterie_core::quorum::fan_out::SuspectForwarders;
 use coterie_core::quorum::{PrimaryReplica, ReplicaList, has_rejection};
 use coterie_core::types::{
     Epoch, Incarnation, Key, KeyspaceId, MergeStrategy, Moment, NodeId, PartitionId,
@@ -34,6 +38,7 @@ use coterie_core::version::{counter, set};
 use parking_lot::Mutex;
 
 use self::read::ReadOperation;
+use self::rule::{QuorumRule, level_for_preparatory_read};
 use self::write::WriteOperation;
 use crate::context::tasks::StopSignal;
 use crate::hints::HintedHandoff;
@@ -41,7 +46,7 @@ use crate::peers::calls::PeerCalls;
 use crate::peers::pending::{PendingOperations, RequestKind};
 use crate::quorum::deadlines::DeadlineTimer;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
-use crate::topology::{Placement, Topology};
+use crate::topology::{AccessKind, Topology};
 
 /// Limits how many requests may keep waiting for slow replicas after the client has received its
 /// response. The limit is this factor times `max_requests_in_flight`.
@@ -65,6 +70,8 @@ pub(crate) struct Coordinator {
     pub(crate) latencies: ReplicaLatencies,
     /// The replicas that have recently missed a write from this node, and when they last did.
     pub(crate) missed_writes: Mutex<BTreeMap<NodeId, Moment>>,
+    /// The replicas in other regions that should not forward this node's writes.
+    pub(crate) suspect_forwarders: Mutex<SuspectForwarders>,
     /// Fires at the earliest timer in `writes` and `reads`.
     pub(crate) deadlines: DeadlineTimer,
     /// The writes in flight. Operations are boxed, so that the tables stay compact: they are
@@ -103,7 +110,9 @@ impl Coordinator {
         let key_request = self.new_key_request(keyspace, &request.key, &request.options);
         self.execute_operation(&key_request, &request.operation).await.map_err(|error| {
             let partition = self.gate.topology.load().ring.partition_of(&request.key);
-            self.with_unreachable_replicas(error, keyspace, partition)
+            let is_read = matches!(request.operation, Operation::Get { .. } | Operation::Exists);
+            let access = if is_read { AccessKind::Read } else { AccessKind::Write };
+            self.with_unreachable_replicas(error, keyspace, partition, access, &request.options)
         })
     }
 
@@ -161,6 +170,38 @@ impl Coordinator {
         KeyRequest { keyspace, key, options, started, deadline }
     }
 
+    /// Returns the rule that determines the quorums of a request, or an error if the keyspace does
+    /// not exist.
+    fn quorum_rule<'t>(
+        &self,
+        topology: &'t Topology,
+        keyspace: KeyspaceId,
+        access: AccessKind,
+        options: &RequestOptions,
+    ) -> Result<QuorumRule<'t>, RequestError> {
+        let unknown = || RequestError::UnknownKeyspace { name: options.keyspace_name().to_owned() };
+        let placement = topology.placement(keyspace).ok_or_else(unknown)?;
+        let requested = options.guarantee.quorum_size();
+        Ok(QuorumRule::new(topology, placement, access, requested, self.gate.local_id))
+    }
+
+    /// Returns the options for a read that prepares the write `key_request`.
+    fn preparatory_read_options(
+        &self,
+        key_request: &KeyRequest<'_>,
+    ) -> Result<RequestOptions, RequestError> {
+        let KeyRequest { keyspace, options, .. } = *key_request;
+        let topology = self.gate.topology.load();
+        let write = self.quorum_rule(&topology, keyspace, AccessKind::Write, options)?;
+        let default_read = write.placement.default_level(AccessKind::Read);
+        let level = level_for_preparatory_read(write.level(), default_read);
+        Ok(RequestOptions {
+            keyspace: options.keyspace.clone(),
+            guarantee: Guarantee::for_quorum(level.map(QuorumSize::Level), None),
+            ..RequestOptions::default()
+        })
+    }
+
     /// Routes a replica's reply to the write, read repair or hint that it belongs to.
     pub(crate) fn on_write_reply(
         &self,
@@ -187,7 +228,7 @@ impl Coordinator {
     pub(crate) fn on_disconnected(&self, peer: NodeId) {
         let now = self.gate.env.now();
         for op_id in self.writes.op_ids() {
-            self.apply_write_event(op_id, now, |core| core.on_connection_lost(peer, now));
+            self.on_write_connection_lost(op_id, peer, now);
         }
         for op_id in self.reads.op_ids() {
             self.apply_read_event(op_id, now, |core| core.on_connection_lost(peer, now));
@@ -197,9 +238,8 @@ impl Coordinator {
     /// Fires the timers of reads and writes until shutdown.
     pub(crate) async fn run_deadline_timers(self: Arc<Self>, stop: StopSignal) {
         let fire_timers = |now| {
-            let next_write = self.writes.fire_expired_timers(now, |op_id| {
-                self.apply_write_event(op_id, now, |core| core.on_tick(now));
-            });
+            let next_write =
+                self.writes.fire_expired_timers(now, |op_id| self.on_write_timer(op_id, now));
             let next_read =
                 self.reads.fire_expired_timers(now, |op_id| self.on_read_deadline(op_id, now));
             for next in [next_write, next_read].into_iter().flatten() {
@@ -292,16 +332,20 @@ impl Coordinator {
     }
 
     /// If `error` is [`RequestError::QuorumUnavailable`], adds the names of the partition's
-    /// unreachable replicas to it. Other errors are returned unchanged.
+    /// unreachable replicas to it. At a local level, it names only replicas in this node's region.
+    /// Other errors are returned unchanged.
     fn with_unreachable_replicas(
         &self,
         mut error: RequestError,
         keyspace: KeyspaceId,
         partition: PartitionId,
+        access: AccessKind,
+        options: &RequestOptions,
     ) -> RequestError {
         let RequestError::QuorumUnavailable { outage, .. } = &mut error else { return error };
         let topology = self.gate.topology.load();
-        let Some(placement) = topology.placement(keyspace) else { return error };
+        let Ok(rule) = self.quorum_rule(&topology, keyspace, access, options) else { return error };
+        let placement = rule.placement;
         let mut owners = ReplicaList::new();
         for ring in
             [Some(placement.ring_for_reads(partition)), placement.write_only_ring(partition)]
@@ -309,6 +353,9 @@ impl Coordinator {
                 .flatten()
         {
             self.append_missing_owners(&mut owners, &topology.up, ring.primaries(partition));
+        }
+        if let Some(region) = rule.confining_region() {
+            owners.retain(|owner| topology.region_of(owner.node) == region);
         }
         let down = owners.iter().filter(|owner| !owner.reachable);
         let names = down.map(|owner| topology.state.node_name(owner.node));
@@ -345,6 +392,8 @@ pub(crate) struct LatencySummary {
     pub(crate) read: Option<Duration>,
     /// The mean time that the replica takes to acknowledge a write.
     pub(crate) write: Option<Duration>,
+    /// The part of both latencies that is due to the replica's distance.
+    pub(crate) baseline: Duration,
     /// Whether this replica serves reads or writes much more slowly than another replica.
     pub(crate) slow: bool,
 }
@@ -356,20 +405,10 @@ impl ReplicaLatencies {
         LatencySummary {
             read: reads.mean_latency(node, now),
             write: writes.mean_latency(node, now),
+            baseline: reads.baseline(node),
             slow: reads.is_slow(node, now) || writes.is_slow(node, now),
         }
     }
-}
-
-/// Returns the replica placement of `keyspace`, or an error if the keyspace does not exist.
-fn keyspace_placement<'t>(
-    topology: &'t Topology,
-    keyspace: KeyspaceId,
-    options: &RequestOptions,
-) -> Result<&'t Placement, RequestError> {
-    topology
-        .placement(keyspace)
-        .ok_or_else(|| RequestError::UnknownKeyspace { name: options.keyspace_name().to_owned() })
 }
 
 #[cfg(test)]

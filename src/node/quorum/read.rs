@@ -10,9 +10,8 @@ use coterie_core::message::{
     WriteAck,
 };
 use coterie_core::plant;
-use coterie_core::quorum::level::{
-    Outcome, PrimaryReplica, ReplicaList, TransferOwnerSet, majority_size,
-};
+use coterie_core::quorum::level::{Outcome, PrimaryReplica, ReplicaList};
+use coterie_core::quorum::owners::{OwnerQuorums, OwnerRole, ReplicaSet};
 use coterie_core::quorum::read::{ReadEffect, ReadParams, ReadQuorum, ReadSuccess};
 use coterie_core::quorum::timeout_error;
 use coterie_core::types::{MergeStrategy, Moment, NodeId, PartitionId, Record, Row, Version};
@@ -25,11 +24,12 @@ use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
 use crate::context::traces::{READ_SPAN, Span};
-use crate::quorum::{Coordinator, KeyRequest, RequestKind, keyspace_placement};
+use crate::quorum::rule::QuorumRule;
+use crate::quorum::{Coordinator, KeyRequest, RequestKind};
 use crate::replica::KeyLookup;
 use crate::replica::committer::ReplyTo;
 use crate::replica::ownership_check::RejectReason;
-use crate::topology::{AccessKind, Placement, Topology};
+use crate::topology::{AccessKind, Topology};
 
 /// The result of one attempt of a quorum read.
 type ReadResult = Result<ReadSuccess, RequestError>;
@@ -84,28 +84,21 @@ impl Coordinator {
         let KeyRequest { keyspace, options, started, deadline, .. } = *key_request;
         loop {
             let topology = self.gate.topology.load();
-            let placement = keyspace_placement(&topology, keyspace, options)?;
-            let partition = placement.ring.partition_of(key_request.key);
-            let ring = placement.ring_for_reads(partition);
-            let required =
-                placement.quorum_size(AccessKind::Read, ring, options.guarantee.quorum_size())?;
+            let rule = self.quorum_rule(&topology, keyspace, AccessKind::Read, options)?;
+            let partition = rule.placement.ring.partition_of(key_request.key);
+            let summary = rule.summarize(rule.placement.ring_for_reads(partition), partition)?;
             let key = key_request.key.clone();
             let want = ReadMode::Value;
             let epoch = topology.epoch;
             let lookup = KeyLookup { keyspace, partition, key, want, epoch, deadline };
-            let seen = seen.as_ref();
-            let setup =
-                self.plan_read(&topology, placement, partition, required, key_request, seen);
+            let setup = self.plan_read(&topology, &rule, partition, key_request, seen.as_ref())?;
             let error = match self.start_read_attempt(setup, lookup, started).await {
                 Ok(ReadSuccess { record, responded: acknowledged, repaired, .. }) => {
                     let receipt = Receipt {
                         version: record.as_ref().map(|record| record.version),
-                        required,
-                        replicas: ring.replicas_per_partition(),
                         acknowledged,
                         repaired,
-                        under_replicated: placement.is_under_replicated_on(ring),
-                        ..Receipt::default()
+                        ..summary.to_receipt(&topology, self.gate.local_id)
                     };
                     return Ok((record, receipt));
                 }
@@ -115,8 +108,8 @@ impl Coordinator {
         }
     }
 
-    /// Returns the newest version of a key on W replicas, or on a majority if that is fewer. Does
-    /// not read the value or repair replicas.
+    /// Returns the newest version of a key on each of a write's quorums: on W replicas, or on a
+    /// majority if that is fewer. Does not read the value or repair replicas.
     pub(super) async fn fetch_newest_version(
         &self,
         topology: &Topology,
@@ -125,23 +118,17 @@ impl Coordinator {
     ) -> Result<Option<Version>, RequestError> {
         let KeyRequest { keyspace, key, options, .. } = *key_request;
         let now = self.gate.env.now();
-        let placement = keyspace_placement(topology, keyspace, options)?;
-        let partition = placement.ring.partition_of(key);
-        let ring = placement.ring_for_reads(partition);
-        let required = placement
-            .quorum_size(AccessKind::Write, ring, options.guarantee.quorum_size())?
-            .min(majority_size(ring.replicas_per_partition()));
-        let mut primaries = ReplicaList::new();
-        self.append_missing_owners(&mut primaries, &topology.up, ring.primaries(partition));
-        let hedge_after = self.order_replicas(&mut primaries, required, now);
-        let setup = ReadParams {
-            primaries,
-            required,
-            version_only: true,
-            hedge_after,
-            deadline,
-            ..ReadParams::default()
-        };
+        let rule = self.quorum_rule(topology, keyspace, AccessKind::Write, options)?;
+        let partition = rule.placement.ring.partition_of(key);
+        let ring = rule.placement.ring_for_reads(partition);
+        let setup = self.select_replicas(topology, ring.primaries(partition), now, |primaries| {
+            let mut quorums = rule.quorums(ring, partition, primaries, OwnerRole::Authoritative)?;
+            for quorum in &mut quorums {
+                quorum.required = quorum.required.min(quorum.majority());
+            }
+            Ok(quorums)
+        });
+        let setup = ReadParams { version_only: true, deadline, ..setup? };
         let key = key.clone();
         let want = ReadMode::Version;
         let lookup = KeyLookup { keyspace, partition, key, want, epoch: topology.epoch, deadline };
@@ -152,35 +139,30 @@ impl Coordinator {
     fn plan_read(
         &self,
         topology: &Topology,
-        placement: &Placement,
+        rule: &QuorumRule<'_>,
         partition: PartitionId,
-        required: u32,
         key_request: &KeyRequest<'_>,
         seen: Option<&Context>,
-    ) -> ReadParams {
+    ) -> Result<ReadParams, RequestError> {
         let KeyRequest { keyspace, options, started, deadline, .. } = *key_request;
-        let ring = placement.ring_for_reads(partition);
-        let mut primaries = ReplicaList::new();
-        self.append_missing_owners(&mut primaries, &topology.up, ring.primaries(partition));
-        let hedge_after = self.order_replicas(&mut primaries, required, started);
+        let ring = rule.placement.ring_for_reads(partition);
+        let ReadParams { mut primaries, mut quorums, hedge_after, .. } =
+            self.select_replicas(topology, ring.primaries(partition), started, |primaries| {
+                rule.quorums(ring, partition, primaries, OwnerRole::Authoritative)
+            })?;
         // During a transfer, the partition has an old and a new set of owners. This read queries
         // one set, but a later read may query the other. A majority read must therefore also make
         // sure that its result is stored on a quorum of the other set. Otherwise a later majority
         // read could return an older value than this one.
-        let is_majority = required >= majority_size(ring.replicas_per_partition());
-        let other = placement.write_only_ring(partition).filter(|_| is_majority);
-        let second_owners = other.map(|other| {
-            let first_set_len = primaries.len();
-            let owners = other.primaries(partition).to_vec();
-            self.append_missing_owners(&mut primaries, &topology.up, &owners);
-            // If the other owner set has fewer replicas than the requested quorum, require all of
-            // its replicas.
-            let required =
-                placement.quorum_size(AccessKind::Read, other, options.guarantee.quorum_size());
-            let required = required.unwrap_or(other.replicas_per_partition());
-            TransferOwnerSet { first_set_len, owners, required }
-        });
-        let blocking_repair = required > 1 || second_owners.is_some();
+        let is_majority = quorums.iter().all(|quorum| quorum.required >= quorum.majority());
+        if let Some(other) = rule.placement.write_only_ring(partition)
+            && is_majority
+            && rule.has_eligible_owner(other, partition)
+        {
+            self.append_missing_owners(&mut primaries, &topology.up, other.primaries(partition));
+            quorums.extend(rule.quorums(other, partition, &primaries, OwnerRole::Secondary)?);
+        }
+        let blocking_repair = quorums.len() > 1 || quorums[0].required > 1;
         let version_seen = options.last_seen_version().unwrap_or_default();
         let at_least = version_seen.filter(|seen| {
             // Do not wait for a version at or below the reap floor (the timestamp up to which
@@ -196,18 +178,50 @@ impl Coordinator {
             .map(|seen| seen.retain_entries_later_than(topology.reap_floor(partition).at));
         let seen = seen.filter(|context| !context.is_empty());
         plant!(ContextIgnored, let seen = None);
-        ReadParams {
+        Ok(ReadParams {
             primaries,
-            required,
+            quorums,
             merge: keyspace.merge_strategy(),
             at_least,
             seen,
             blocking_repair,
             version_only: false,
-            second_owners,
             hedge_after,
             deadline,
+        })
+    }
+
+    /// Returns read parameters in which the primaries, the quorums and the hedge delay are set. The
+    /// primaries are those of `owners` that belong to a quorum, in the order in which to contact
+    /// them. `quorums_among` returns the quorums for a list of primaries.
+    fn select_replicas(
+        &self,
+        topology: &Topology,
+        owners: &[NodeId],
+        now: Moment,
+        quorums_among: impl Fn(&[PrimaryReplica]) -> Result<OwnerQuorums, RequestError>,
+    ) -> Result<ReadParams, RequestError> {
+        let mut primaries = ReplicaList::new();
+        self.append_missing_owners(&mut primaries, &topology.up, owners);
+        let mut quorums = quorums_among(&primaries)?;
+        let is_by_region = quorums.len() > 1 || quorums[0].members.len() as usize != owners.len();
+        if is_by_region {
+            let members = ReplicaSet::members_of(&quorums);
+            primaries = members.positions().map(|position| primaries[position]).collect();
         }
+        let required = quorums.iter().map(|quorum| quorum.required).sum();
+        let mut hedge_after = self.order_replicas(&mut primaries, required, now);
+        if quorums.len() > 1 {
+            // The read waits for every region, not only for the nearest replicas.
+            let nodes = primaries.iter().map(|primary| primary.node);
+            let network_delay = self.latencies.reads.lock().network_delay(nodes);
+            hedge_after = hedge_after.map(|after| after.max(network_delay));
+        }
+        if is_by_region {
+            // Quorums refer to the primaries by position, and the positions have changed.
+            quorums = quorums_among(&primaries)?;
+        }
+        Ok(ReadParams { primaries, quorums, hedge_after, ..ReadParams::default() })
     }
 
     /// Sorts replicas into the order in which to contact them. Returns how long to wait before also
@@ -226,8 +240,12 @@ impl Coordinator {
         let remote = &mut primaries[local_count..];
         let mut latencies = self.latencies.reads.lock();
         latencies.sort_by_latency(remote, |primary| primary.node, now);
-        (remote.len() + local_count > required as usize)
-            .then(|| latencies.hedge_delay(remote.iter().map(|p| p.node), now))
+        (remote.len() + local_count > required as usize).then(|| {
+            let reachable = remote.iter().filter(|primary| primary.reachable);
+            let contacted = reachable.take((required as usize).saturating_sub(local_count));
+            latencies.hedge_delay(remote.iter().map(|primary| primary.node), now)
+                + latencies.network_delay(contacted.map(|primary| primary.node))
+        })
     }
 
     /// Starts one attempt of a read, and returns a future for its result.
@@ -241,7 +259,7 @@ impl Coordinator {
         lookup: KeyLookup,
         started: Moment,
     ) -> impl Future<Output = ReadResult> + use<> {
-        let required = setup.required;
+        let required = setup.quorums[0].required;
         let mut core = ReadQuorum::new(setup, started);
         let mut effects = ReadEffects::new();
         let mut decided = None;

@@ -1,19 +1,23 @@
 //! Coordinates quorum writes: assigns a version, sends the row to all replicas, responds after W
 //! acknowledgments, and stores hints for replicas that miss the write.
 
+mod fan_out;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::kv::{Receipt, Reply, RequestError, RequestOptions};
 use coterie_core::message::{
-    Message, ReplicaRejection, RequestId, TrafficClass, VersionRank, Write, WriteAck,
+    FanOutWrite, Message, ReplicaRejection, RequestId, TrafficClass, VersionRank, Write, WriteAck,
 };
 use coterie_core::plant;
-use coterie_core::quorum::level::{Outcome, ReplicaList, TransferOwnerSet};
+use coterie_core::quorum::fan_out::{FanOut, Route, resend_delay};
+use coterie_core::quorum::level::{Outcome, ReplicaList};
+use coterie_core::quorum::owners::{OwnerRole, ReplicaSet};
 use coterie_core::quorum::timeout_error;
 use coterie_core::quorum::write::{
-    WriteEffect, WriteError, WriteParams, WriteQuorum, WriteSuccess,
+    Fallback, WriteEffect, WriteError, WriteParams, WriteQuorum, WriteSuccess,
 };
 use coterie_core::ttl::expiry_from_ttl;
 use coterie_core::types::{Epoch, Moment, NodeId, PartitionId, Record, Row, Timestamp, Version};
@@ -21,7 +25,8 @@ use coterie_core::version::dvv::Context;
 use coterie_net::transport::SendError;
 use tokio::sync::oneshot;
 
-use crate::quorum::{Coordinator, KeyRequest, RequestKind, keyspace_placement};
+use crate::quorum::rule::QuorumSummary;
+use crate::quorum::{Coordinator, KeyRequest, RequestKind};
 use crate::replica::committer::ReplyTo;
 use crate::replica::ownership_check::RejectReason;
 use crate::topology::{AccessKind, Topology, WriteRings};
@@ -38,16 +43,15 @@ pub(super) struct WritePlan {
     pub(super) setup: WriteParams,
     pub(super) partition: PartitionId,
     pub(super) epoch: Epoch,
-    /// The number of replicas of the key, for the receipt.
-    replicas: u32,
-    /// Whether the key has fewer replicas than the replication factor, for the receipt.
-    under_replicated: bool,
+    pub(super) summary: QuorumSummary,
 }
 
 /// A quorum write in flight.
 pub(crate) struct WriteOperation {
     /// The state machine of the write, which performs no I/O.
     core: WriteQuorum,
+    /// The progress toward the replicas in other regions, if there are any.
+    fan_out: Option<FanOut>,
     /// The kind that is encoded in the request IDs sent to replicas. It distinguishes new writes
     /// from rows restored from a backup.
     kind: RequestKind,
@@ -59,6 +63,8 @@ pub(crate) struct WriteOperation {
     /// client had not seen.
     conflicts: BTreeSet<Version>,
     partition: PartitionId,
+    /// When this attempt was sent. Replica latencies count from here, because the request may
+    /// already have spent a round trip to a distant replica on a version fetch.
     started: Moment,
     deadline: Moment,
     /// The channel that delivers the result to the client's task. `None` once the client has its
@@ -72,7 +78,9 @@ pub(crate) struct WriteOperation {
 /// An effect of the state machine, with the data needed to execute it outside the lock.
 enum WriteAction {
     Send { to: NodeId, write: Write, partition: PartitionId },
+    FanOut { to: NodeId, fan_out: Box<FanOutWrite> },
     Hint { target: NodeId, row: Row, waited: Duration },
+    Missed { target: NodeId, row: Row },
 }
 
 impl Coordinator {
@@ -133,9 +141,23 @@ impl Coordinator {
                 is_version_fetched = Box::pin(fetch).await;
             }
             plan.setup.is_version_fetched = is_version_fetched;
-            let attempt = self.start_write_attempt(plan, key_request, record.clone(), kind);
+            let summary = plan.summary;
+            let attempt =
+                self.start_write_attempt(&topology, plan, key_request, record.clone(), kind);
             let (error, newer) = match attempt.await {
-                Ok(receipt) => return Ok(receipt),
+                Ok((success, unseen)) => {
+                    // The receipt counts the partition's current replicas, so it lists only those.
+                    let WriteSuccess { acknowledged, hinted, fallbacks, .. } =
+                        success.for_current_owners();
+                    return Ok(Receipt {
+                        version: Some(record.version),
+                        acknowledged,
+                        hinted,
+                        fallbacks,
+                        unseen,
+                        ..summary.to_receipt(&topology, self.gate.local_id)
+                    });
+                }
                 Err(error) => error,
             };
             // Once an attempt may have been applied, no later attempt can report a definite
@@ -220,61 +242,64 @@ impl Coordinator {
         key_request: &KeyRequest<'_>,
     ) -> Result<WritePlan, RequestError> {
         let KeyRequest { keyspace, key, options, deadline, .. } = *key_request;
-        let placement = keyspace_placement(topology, keyspace, options)?;
-        let partition = placement.ring.partition_of(key);
-        let WriteRings { current, next: next_owners } = placement.rings_for_writes(partition);
-        plant!(WritesToOldOwnersOnly, let next_owners = None);
-        let requested = options.guarantee.quorum_size();
-        let required = placement.quorum_size(AccessKind::Write, current, requested)?;
-        let sloppy = options.guarantee.sloppy_override().unwrap_or(self.sloppy);
-        let mut primaries = ReplicaList::new();
-        self.append_missing_owners(&mut primaries, &topology.up, current.primaries(partition));
+        let rule = self.quorum_rule(topology, keyspace, AccessKind::Write, options)?;
+        let partition = rule.placement.ring.partition_of(key);
+        let WriteRings { current, next } = rule.placement.rings_for_writes(partition);
+        plant!(WritesToOldOwnersOnly, let next = None);
         // While the partition is being transferred, its future owners also receive the write and
-        // must reach their own quorum. If there are fewer future owners than the requested quorum,
-        // all of them are required.
-        let next_owners = next_owners.map(|ring| {
-            let first_set_len = primaries.len();
-            let owners = ring.primaries(partition).to_vec();
-            self.append_missing_owners(&mut primaries, &topology.up, &owners);
-            let required = placement.quorum_size(AccessKind::Write, ring, requested);
-            let required = required.unwrap_or(ring.replicas_per_partition());
-            TransferOwnerSet { first_set_len, owners, required }
-        });
+        // must reach their own quorum.
+        let mut primaries = ReplicaList::new();
+        for ring in std::iter::once(current).chain(next) {
+            self.append_missing_owners(&mut primaries, &topology.up, ring.primaries(partition));
+        }
+        // At a local level, both sets need an owner in this region. Without a current one, readers
+        // of the current owners could miss the write. Without a future one, the write could be
+        // deleted with the only replicas that acknowledged it.
+        let mut quorums = rule.quorums(current, partition, &primaries, OwnerRole::Authoritative)?;
+        if let Some(ring) = next {
+            quorums.extend(rule.quorums(ring, partition, &primaries, OwnerRole::Secondary)?);
+        }
         // The fallbacks of a sloppy quorum are the reachable nodes in the preference list that are
-        // neither current nor future owners.
+        // neither current nor future owners. Each substitutes only within its own region.
+        let sloppy = options.guarantee.sloppy_override().unwrap_or(self.sloppy);
         let mut fallbacks = Vec::new();
         if sloppy && current.members().len() > current.primaries(partition).len() {
-            fallbacks.extend(current.fallback_nodes(partition).filter(|node| {
+            let available = current.fallback_nodes(partition).filter(|node| {
                 self.is_reachable(&topology.up, *node)
                     && primaries.iter().all(|primary| primary.node != *node)
+            });
+            let regions: ReplicaList<&str> =
+                primaries.iter().map(|primary| topology.region_of(primary.node)).collect();
+            fallbacks.extend(available.map(|node| {
+                let region = topology.region_of(node);
+                let substitutes_for = ReplicaSet::matching(&regions, |other| *other == region);
+                Fallback { node, substitutes_for }
             }));
         }
         let setup = WriteParams {
             primaries,
             fallbacks,
-            required,
-            next_owners,
+            quorums,
             sloppy,
             is_version_fetched: false,
             deadline,
         };
-        let replicas = current.replicas_per_partition();
-        let under_replicated = placement.is_under_replicated_on(current);
-        Ok(WritePlan { setup, partition, epoch: topology.epoch, replicas, under_replicated })
+        let summary = rule.summarize(current, partition)?;
+        Ok(WritePlan { setup, partition, epoch: topology.epoch, summary })
     }
 
     /// Starts one attempt of a write, and returns a future for its result.
     fn start_write_attempt(
         &self,
+        topology: &Topology,
         plan: WritePlan,
         key_request: &KeyRequest<'_>,
         record: Record,
         kind: RequestKind,
-    ) -> impl Future<Output = Result<Receipt, WriteError>> + use<> {
+    ) -> impl Future<Output = WriteResult> + use<> {
         let KeyRequest { keyspace, key, options, started, deadline } = *key_request;
-        let WritePlan { setup, partition, epoch, replicas, under_replicated } = plan;
-        let required = setup.required;
-        let version = record.version;
+        let WritePlan { setup, partition, epoch, summary } = plan;
+        let required = summary.required;
         let write = Write {
             request: RequestId(0),
             row: Row { keyspace, key: key.clone(), record },
@@ -284,40 +309,34 @@ impl Coordinator {
             class: TrafficClass::Client,
             time_left: Duration::ZERO,
         };
+        let fan_out = self.plan_fan_out(topology, &setup.primaries);
+        let now = self.gate.env.now();
+        let timer = match fan_out.as_ref().is_some_and(FanOut::has_targets) {
+            true => now + resend_delay(deadline.since(now)),
+            false => deadline,
+        };
         let (client, result) = oneshot::channel();
         let operation = Box::new(WriteOperation {
             core: WriteQuorum::new(setup, started),
+            fan_out,
             kind,
             write,
             conflicts: BTreeSet::new(),
             partition,
-            started,
+            started: now,
             deadline,
             client: Some(client),
             rejected_hints: Vec::new(),
         });
-        let op_id = self.writes.insert_with_timer(operation, Some(deadline));
-        self.deadlines.schedule(deadline);
+        let op_id = self.writes.insert_with_timer(operation, Some(timer));
+        self.deadlines.schedule(timer);
         // Poll the write's state machine once, with no event, so that it sends the initial
         // requests. The operation is already registered, so replies can find it.
-        self.apply_write_event(op_id, self.gate.env.now(), |_| {});
+        self.apply_write_event(op_id, now, |_| {});
         async move {
             // The sender is dropped without a result only if the node shuts down.
             let lost = |_| Err((timeout_error(required, 0, Outcome::Unknown), None));
-            let (success, unseen) = result.await.unwrap_or_else(lost)?;
-            // The receipt counts the partition's current replicas, so it lists only those.
-            let WriteSuccess { acknowledged, hinted, fallbacks, .. } = success.for_current_owners();
-            Ok(Receipt {
-                version: Some(version),
-                required,
-                replicas,
-                acknowledged,
-                hinted,
-                fallbacks,
-                under_replicated,
-                unseen,
-                ..Receipt::default()
-            })
+            result.await.unwrap_or_else(lost)
         }
     }
 
@@ -343,9 +362,8 @@ impl Coordinator {
         if matches!(outcome, Err(_) | Ok(WriteAck { rank: VersionRank::Unknown, .. })) {
             self.record_missed_write(from);
         }
-        let started = self.apply_write_event(op_id, now, |core| match outcome {
-            Ok(WriteAck { rank, .. }) => core.on_ack(from, rank, now),
-            Err(rejection) => core.on_rejection(from, rejection, now),
+        let started = self.update_write(op_id, now, |operation, actions| {
+            operation.on_response(from, outcome, now, actions);
         });
         if let (Some(started), Ok(_)) = (started, outcome) {
             self.latencies.writes.lock().on_response(from, now.since(started), now);
@@ -360,10 +378,20 @@ impl Coordinator {
         now: Moment,
         event: impl FnOnce(&mut WriteQuorum),
     ) -> Option<Moment> {
+        self.update_write(op_id, now, |operation, _| event(&mut operation.core))
+    }
+
+    /// Like [`Coordinator::apply_write_event`], for an event that may add actions of its own.
+    fn update_write(
+        &self,
+        op_id: u64,
+        now: Moment,
+        event: impl FnOnce(&mut WriteOperation, &mut ReplicaList<WriteAction>),
+    ) -> Option<Moment> {
         let mut actions = ReplicaList::new();
         let (awaits_replicas, started) = self.writes.with_operation(op_id, |operation| {
             let was_waiting = operation.client.is_some();
-            event(&mut operation.core);
+            event(operation, &mut actions);
             operation.drain_effects(op_id, now, &mut actions);
             let done = operation.core.is_done();
             let awaits_replicas = was_waiting && operation.client.is_none() && !done;
@@ -398,17 +426,11 @@ impl Coordinator {
                 let sent =
                     self.calls.transport.send(to, TrafficClass::Client, Message::Write(write));
                 if let Err(error) = sent {
-                    self.record_missed_write(to);
-                    self.apply_write_event(op_id, now, |core| match error {
-                        SendError::NotConnected { .. } => core.on_send_failed(to, now),
-                        // Report a full send queue as an overloaded replica. No hint is stored for
-                        // an overloaded replica.
-                        SendError::QueueFull { .. } => {
-                            core.on_rejection(to, ReplicaRejection::Overloaded, now);
-                        }
-                    });
+                    self.on_write_send_error(op_id, to, error, now);
                 }
             }
+            WriteAction::FanOut { to, fan_out } => self.send_fan_out(op_id, to, fan_out, now),
+            WriteAction::Missed { target, row } => self.handoff.record_missed_row(target, &row),
             WriteAction::Hint { target, row, waited } => {
                 if self.calls.transport.is_connected(target) {
                     // The target is connected but has not acknowledged the write, so record the
@@ -424,6 +446,21 @@ impl Coordinator {
                 }
             }
         }
+    }
+
+    /// Handles a write that was definitely not sent to `to`.
+    fn on_write_send_error(&self, op_id: u64, to: NodeId, error: SendError, now: Moment) {
+        self.record_missed_write(to);
+        self.update_write(op_id, now, |operation, actions| match error {
+            SendError::NotConnected { .. } => {
+                operation.fan_out.iter_mut().for_each(|fan_out| fan_out.on_send_failed(to));
+                operation.core.on_send_failed(to, now);
+            }
+            // Report a full send queue as an overloaded replica.
+            SendError::QueueFull { .. } => {
+                operation.on_response(to, Err(ReplicaRejection::Overloaded), now, actions);
+            }
+        });
     }
 
     /// Applies a write on this node. If this node is a fallback for an unavailable primary, the
@@ -466,9 +503,8 @@ impl Coordinator {
             return Ok(());
         }
         let options = RequestOptions {
-            keyspace: key_request.options.keyspace.clone(),
             causal_token: key_request.options.causal_token.clone(),
-            ..RequestOptions::default()
+            ..self.preparatory_read_options(key_request)?
         };
         match Box::pin(self.read_row(&KeyRequest { options: &options, ..*key_request }, seen)).await
         {
@@ -489,10 +525,21 @@ impl WriteOperation {
         while let Some(effect) = self.core.poll() {
             match effect {
                 WriteEffect::Send { to, hint_for } => {
-                    let request = self.kind.request_id(op_id);
-                    let time_left = self.deadline.since(now);
-                    let write = Write { request, hint_for, time_left, ..self.write.clone() };
-                    actions.push(WriteAction::Send { to, write, partition: self.partition });
+                    let write = self.write_message(op_id, hint_for, now);
+                    match self.fan_out.as_mut().map_or(Route::Direct, |it| it.start_delivery(to)) {
+                        Route::Direct => {
+                            actions.push(WriteAction::Send {
+                                to,
+                                write,
+                                partition: self.partition,
+                            });
+                        }
+                        Route::Forwarder(targets) => {
+                            let fan_out = Box::new(FanOutWrite { write, targets });
+                            actions.push(WriteAction::FanOut { to, fan_out });
+                        }
+                        Route::Forwarded => {}
+                    }
                 }
                 WriteEffect::Hint { target } => {
                     let row = self.write.row.clone();
@@ -502,6 +549,13 @@ impl WriteOperation {
                 WriteEffect::Respond(result) => self.respond_to_client(result),
             }
         }
+    }
+
+    /// Returns the message for a replica, or for a fallback that substitutes for `hint_for`.
+    fn write_message(&self, op_id: u64, hint_for: Option<NodeId>, now: Moment) -> Write {
+        let request = self.kind.request_id(op_id);
+        let time_left = self.deadline.since(now);
+        Write { request, hint_for, time_left, ..self.write.clone() }
     }
 
     fn respond_to_client(&mut self, result: Result<WriteSuccess, WriteError>) {

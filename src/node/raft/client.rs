@@ -330,8 +330,9 @@ impl GroupClient {
         node == self.local_id || transport.is_connected(node) && transport.has_registered_key(node)
     }
 
-    /// Returns the nodes that may have a replica of the group, with this node first. Nodes whose
-    /// disk has stalled come last, because they apply no new entries.
+    /// Returns the nodes that may have a replica of the group, nearest first: this node, its zone,
+    /// its region, and then by round-trip time. A stale read is served by the first one that can.
+    /// Nodes whose disk has stalled come last, because they apply no new entries.
     pub(crate) fn candidate_nodes(&self, group: GroupId) -> Vec<NodeId> {
         let state = self.gateway.durable_system_state();
         let placement = state.as_ref().and_then(|state| state.groups().get(&group));
@@ -340,7 +341,11 @@ impl GroupClient {
             None => self.topology.load().members.iter().copied().collect(),
         };
         let topology = self.topology.load();
-        nodes.sort_by_key(|node| (topology.stalled.contains(node), *node != self.local_id, *node));
+        let distances = self.topology.distances();
+        nodes.sort_by_key(|node| {
+            let distance = distances.to(*node).sort_key();
+            (topology.stalled.contains(node), *node != self.local_id, distance, *node)
+        });
         nodes
     }
 

@@ -26,6 +26,7 @@ use coterie_storage::wal::{GroupChange, GroupRecord, WalRecord};
 use crate::context::observer::AppliedEntry;
 use crate::raft::batch::{AppliedChanges, WalBatch};
 use crate::raft::fetch::{FetchTracker, RowFetch};
+use crate::raft::in_flight::InFlightEstimate;
 use crate::raft::incoming::{ChunkAction, IncomingSnapshot};
 use crate::raft::machine::GroupStateMachine;
 use crate::raft::overlay::{GroupRows, RowOverlay};
@@ -118,6 +119,7 @@ pub(crate) struct GroupReplica {
     pub(super) shrink: Option<PendingShrink>,
     /// The term in which this replica last proposed feed settings, and their generation.
     pub(super) proposed_feed: Option<(Term, u64)>,
+    pub(super) in_flight_estimate: InFlightEstimate,
 }
 
 /// The state from which a replica starts.
@@ -182,6 +184,7 @@ impl GroupReplica {
             snapshot_requests: 0,
             shrink: None,
             proposed_feed: None,
+            in_flight_estimate: InFlightEstimate::default(),
         }
     }
 

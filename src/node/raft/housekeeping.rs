@@ -15,9 +15,11 @@ use coterie_core::message::{
     Forward, GroupRequest, Message, SnapshotRejection, SnapshotReply, TrafficClass,
 };
 use coterie_core::plant;
+use coterie_core::raft::ElectionHints;
 use coterie_core::raft::membership::{Membership, TargetMembership};
 use coterie_core::system::group_moves::{group_moves_to_start, is_majority_up};
 use coterie_core::system::placement::GroupPlacement;
+use coterie_core::system::planner::is_in_leader_region;
 use coterie_core::system::voters::choose_voters;
 use coterie_core::system::{SystemCommand, SystemRequest, SystemState};
 use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId, Timestamp};
@@ -29,9 +31,11 @@ use crate::raft::gateway::DriverEvent;
 use crate::raft::group::{GroupReplica, ReplicaInitialState};
 use crate::raft::open;
 use crate::raft::pending::Requester;
+use crate::raft::timers::duration_to_ticks;
 use crate::replica::group_rows::GroupError;
 
-/// A learner can be promoted once it is at most this many entries behind.
+/// A learner can be promoted once it is at most this many entries behind, in addition to those that
+/// are in flight because of its distance.
 const MAX_CATCH_UP_ENTRIES: u64 = 64;
 
 /// Maximum number of groups, among those that a node leads, that move to other nodes at once.
@@ -70,6 +74,7 @@ impl RaftDriver {
         }
         self.advance_forced_recoveries(&state);
         self.host.track_shrinks(&state);
+        self.apply_distances_to_groups(&state);
         self.reconcile_memberships(&state);
         self.transfer_leadership_from_replicas_awaiting_snapshot();
         self.balance_leaders(&state);
@@ -265,6 +270,31 @@ impl RaftDriver {
                 TrafficClass::Transfer,
                 Message::SnapshotReply(reply),
             );
+        }
+    }
+
+    /// Passes the leader region and the distances to the other replicas to each group.
+    fn apply_distances_to_groups(&mut self, state: &SystemState) {
+        let distances = self.deps.topology.distances();
+        let now = self.host.now;
+        for group in self.host.groups.values_mut() {
+            let log = group.raft.log();
+            let membership = log.membership();
+            let mut hints = ElectionHints::default();
+            let mut max_round_trip = Duration::ZERO;
+            for (replica, node) in &membership.nodes {
+                let round_trip = distances.round_trip_to(*node);
+                max_round_trip = max_round_trip.max(round_trip);
+                if membership.voters.contains(replica) {
+                    hints.round_trip_ticks =
+                        hints.round_trip_ticks.max(duration_to_ticks(round_trip));
+                    hints
+                        .preferred
+                        .extend(is_in_leader_region(state, group.id, *node).then_some(*replica));
+                }
+            }
+            group.in_flight_estimate.update(log.last_index(), now, max_round_trip);
+            group.raft.set_election_hints(hints);
         }
     }
 
@@ -472,10 +502,11 @@ fn leads_group_with_assigned_membership(group: &GroupReplica, state: &SystemStat
 }
 
 /// Returns whether `replica` is at most [`MAX_CATCH_UP_ENTRIES`] entries behind the end of the
-/// leader's log. `group` is the leader's replica.
+/// leader's log, apart from the entries in flight. `group` is the leader's replica.
 pub(super) fn is_caught_up(group: &GroupReplica, replica: Option<ReplicaId>) -> bool {
     let matched = replica.and_then(|replica| group.match_index_of(replica)).unwrap_or(LogIndex(0));
-    matched.0 + MAX_CATCH_UP_ENTRIES >= group.raft.log().last_index().0 && matched > LogIndex(0)
+    let max_lag = MAX_CATCH_UP_ENTRIES + group.in_flight_estimate.entries();
+    matched.0 + max_lag >= group.raft.log().last_index().0 && matched > LogIndex(0)
 }
 
 /// Returns the nodes in `up` that are eligible to be voters of the system group: current voters,

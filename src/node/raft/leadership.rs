@@ -1,7 +1,8 @@
 //! Balances Raft leadership across nodes.
 //!
 //! The system group assigns each group a preferred leader, which gets the leadership once it has
-//! been up for several seconds. Until then, the next node in the group's preference order leads.
+//! been up for several seconds. Until then, the next node in the group's preference order leads. That
+//! order starts with the nodes in the keyspace's leader region.
 //!
 //! Leadership also moves away from drained nodes, from nodes whose disk has stalled, and from
 //! replicas with inconsistent rows. After a leadership transfer, a cooldown keeps the balancer from
@@ -13,8 +14,7 @@ use std::collections::BTreeSet;
 use coterie_core::kv::RequestError;
 use coterie_core::plant;
 use coterie_core::system::SystemState;
-use coterie_core::system::placement::GroupPlacement;
-use coterie_core::system::planner::leader_preference_order;
+use coterie_core::system::planner::{is_in_leader_region, leader_preference_order};
 use coterie_core::types::{GroupId, NodeId, ReplicaId};
 
 use crate::raft::cooldowns::AUTO_TRANSFER_COOLDOWN;
@@ -72,7 +72,7 @@ impl RaftDriver {
             group.raft.is_leader() && !self.transfer_cooldowns.is_active(group.id, self.host.now)
         };
         let preferred = |group: &GroupReplica| {
-            let node = self.preferred_leader(group, state.groups().get(&group.id)?)?;
+            let node = self.preferred_leader(group, state)?;
             (node != self.deps.local_id).then_some((group.id, node))
         };
         let moves = self.host.groups.values().filter(movable).filter_map(preferred);
@@ -191,17 +191,20 @@ impl RaftDriver {
     /// preference order that hosts a voter and is not drained. A node other than the local node
     /// qualifies only if it has also been up for [`MIN_UP_ROUNDS`] housekeeping rounds and its log
     /// is up to date.
-    fn preferred_leader(&self, group: &GroupReplica, placement: &GroupPlacement) -> Option<NodeId> {
+    fn preferred_leader(&self, group: &GroupReplica, state: &SystemState) -> Option<NodeId> {
+        let placement = state.groups().get(&group.id)?;
         let local_id = self.deps.local_id;
         let preferred = placement.preferred_leader;
         if preferred == local_id && !placement.is_moving() {
             return Some(local_id);
         }
-        let mut nodes = leader_preference_order(group.id, Some(preferred), placement.nodes());
+        let mut nodes = leader_preference_order(state, group.id, placement.nodes());
         // The preferred leader of a moving group may not be a voter yet. Keep the leadership until
-        // it is, instead of transferring it twice.
+        // it is, instead of transferring it twice, unless a transfer brings it into the leader
+        // region.
         if placement.is_moving() {
-            nodes.sort_by_key(|node| (*node != preferred, *node != local_id));
+            let is_outside = |node: &NodeId| !is_in_leader_region(state, group.id, *node);
+            nodes.sort_by_key(|node| (*node != preferred, is_outside(node), *node != local_id));
         }
         let topology = self.deps.topology.load();
         nodes.into_iter().filter(|node| !topology.drained.contains(node)).find(|node| {
@@ -238,9 +241,10 @@ impl RaftDriver {
 
     /// Sorts the nodes of a group by their preference as its leader.
     fn order_by_leader_preference(&self, group: GroupId, nodes: BTreeSet<NodeId>) -> Vec<NodeId> {
-        let state = self.latest_system_state();
-        let preferred = state.and_then(|state| Some(state.groups().get(&group)?.preferred_leader));
-        leader_preference_order(group, preferred, nodes)
+        match self.latest_system_state() {
+            Some(state) => leader_preference_order(&state, group, nodes),
+            None => nodes.into_iter().collect(),
+        }
     }
 
     /// Returns whether a replica has nearly the whole log and is not receiving a snapshot from this

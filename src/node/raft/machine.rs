@@ -135,6 +135,15 @@ impl GroupStateMachine {
         }
     }
 
+    /// Returns the row of the system state, if an entry has changed the state since the last call.
+    ///
+    /// [`GroupStateMachine::apply`] does not return this row. It holds the whole state, so encoding
+    /// it for each entry would make a burst of commands expensive in a large cluster.
+    pub(crate) fn take_changed_system_state(&mut self) -> Option<Row> {
+        let GroupStateMachine::System(machine) = self else { return None };
+        std::mem::take(&mut machine.has_changed).then(|| machine.system_state_row())?
+    }
+
     /// Marks the replica as corrupt if `error` reports a corrupt row. The verifier repairs it.
     pub(crate) fn on_read_error(&mut self, error: &GroupError) {
         if let GroupStateMachine::Strong(machine) = self
@@ -213,12 +222,14 @@ pub(crate) struct SystemStateMachine {
     /// The current cluster metadata, or `None` if this is a new replica that has not received its
     /// first snapshot yet.
     pub(crate) state: Option<Arc<SystemState>>,
+    /// Whether an entry has changed `state` since its row was last written.
+    has_changed: bool,
     applied: AppliedState,
 }
 
 impl SystemStateMachine {
     pub(crate) fn new(state: Option<SystemState>, applied: AppliedState) -> SystemStateMachine {
-        SystemStateMachine { state: state.map(Arc::new), applied }
+        SystemStateMachine { state: state.map(Arc::new), has_changed: false, applied }
     }
 
     fn system_state_row(&self) -> Option<Row> {
@@ -247,7 +258,6 @@ impl SystemStateMachine {
 
     fn apply(&mut self, entry: &Entry) -> Result<ApplyOutput, GroupError> {
         let mut reply = None;
-        let mut rows = EntryRows::new();
         let mut next = None;
         if let Payload::Command(command) = &entry.payload {
             let state = self.state.as_ref().ok_or_else(|| GroupError::Entry {
@@ -272,9 +282,9 @@ impl SystemStateMachine {
         }
         if let Some(next) = next {
             self.state = Some(next);
-            rows.extend(self.system_state_row());
+            self.has_changed = true;
         }
-        Ok((reply, rows))
+        Ok((reply, EntryRows::new()))
     }
 }
 

@@ -25,6 +25,7 @@ pub(crate) mod group;
 pub(crate) mod host;
 mod housekeeping;
 mod idle_rounds;
+mod in_flight;
 mod incoming;
 mod leadership;
 pub(crate) mod machine;

@@ -16,6 +16,7 @@ use coterie_core::group::cross_shard::{
 use coterie_core::group::machine::MAX_TXN_RESULT_BYTES;
 use coterie_core::group::reply::{CommandReply as GroupReply, TxnOpResult};
 use coterie_core::group::stored::StoredValue;
+use coterie_core::group::value::find_bound_violation;
 use coterie_core::kv::{
     Guarantee, Operation, Receipt, Reply, Request, RequestError, RequestOptions,
 };
@@ -77,8 +78,16 @@ pub(crate) fn check_result_size(
         }
     }
     let size = sizes.iter().map(|(key, value_bytes)| key.0.len() + value_bytes).sum();
-    let limit = "the transaction size limit";
-    if size > max { Err(RequestError::TooLarge { limit, max, got: size }) } else { Ok(()) }
+    if size <= max {
+        return Ok(());
+    }
+    let is_estimate = operations.iter().any(|(key, action)| {
+        sizes[key] == max_value_bytes && action.max_result_bytes(usize::MAX) == usize::MAX
+    });
+    Err(match is_estimate {
+        true => RequestError::TransactionTooLarge { max, got: size, max_value_bytes },
+        false => RequestError::TooLarge { limit: "the transaction size limit", max, got: size },
+    })
 }
 
 /// Rejects a transaction across shards that has too many distinct keys.
@@ -218,7 +227,7 @@ impl StrongKeyspaceCoordinator<'_> {
             RequestError::WrongValue { problem, .. } if is_single => {
                 RequestError::WrongValue { operation_index: None, problem }
             }
-            error => error,
+            error => add_violated_bound(error, command),
         })?;
         let Write(operations) = &command.operation else {
             unreachable!("invariant: a prepared write has a write command")
@@ -271,7 +280,9 @@ impl StrongKeyspaceCoordinator<'_> {
                 let error = to_request_error(rejection);
                 return Err(self.unknown_if(coordinator.is_in_doubt(), write, error));
             }
-            Ok(Err(rejection)) => return Err(to_request_error(rejection)),
+            Ok(Err(rejection)) => {
+                return Err(add_violated_bound(to_request_error(rejection), command));
+            }
             Err(error) if error.outcome() == Outcome::Unknown => return Err(error),
             Err(error) => {
                 let error = self.dropped_keyspace_error(group).unwrap_or(error);
@@ -663,11 +674,24 @@ fn has_written_any_key(read_only: impl Iterator<Item = bool>, results: &[TxnOpRe
     results.is_empty() || read_only.zip(results).any(changed)
 }
 
+/// If `error` reports that a bounded increment of `command` failed, adds the bound to it.
+fn add_violated_bound(mut error: RequestError, command: &Command) -> RequestError {
+    if let RequestError::ConditionFailed { operation_index, current, violated_bound } = &mut error
+        && let Some(operation) = command.operation.ops().get(*operation_index)
+        && let Action::BoundedAdd { by, bounds } = operation.action
+    {
+        *violated_bound = find_bound_violation(current.as_ref(), by, bounds).map(Box::new);
+    }
+    error
+}
+
 fn to_request_error(rejection: WriteRejection) -> RequestError {
     match rejection {
-        WriteRejection::ConditionFailed { op_index, current } => {
-            RequestError::ConditionFailed { operation_index: op_index, current }
-        }
+        WriteRejection::ConditionFailed { op_index, current } => RequestError::ConditionFailed {
+            operation_index: op_index,
+            current,
+            violated_bound: None,
+        },
         WriteRejection::ValueTooLarge { bytes, max_bytes, .. } => RequestError::TooLarge {
             limit: match max_bytes {
                 MAX_TXN_RESULT_BYTES => "the transaction size limit",
@@ -771,8 +795,10 @@ mod tests {
         );
         let two = [append("a"), put("a"), append("b")];
         let rejected =
-            RequestError::TooLarge { limit: "the transaction size limit", max: 201, got: 202 };
+            RequestError::TransactionTooLarge { max: 201, got: 202, max_value_bytes: 100 };
         assert_eq!(check_result_size(&two, 100, 201), Err(rejected));
         assert_eq!(check_result_size(&two, 100, 202), Ok(()));
+        let exact = check_result_size(&puts_and_deletes, 100, 12);
+        assert!(matches!(exact, Err(RequestError::TooLarge { got: 13, .. })), "{exact:?}");
     }
 }

@@ -96,7 +96,9 @@ impl SystemClient {
         let key = SystemStateMachine::system_state_key();
         let consistency = Consistency::Linearizable;
         let group_request = || GroupRequest::Read { keyspace, key: key.clone(), consistency };
-        let deadline = self.client.env.now() + SYSTEM_READ_TIMEOUT;
+        // The read may need a redirect, a message to the leader, and two heartbeat rounds.
+        let network_delay = 4 * self.client.topology.distances().max_round_trip();
+        let deadline = self.client.env.now() + SYSTEM_READ_TIMEOUT + network_delay;
         let result = self.client.send(GroupId::SYSTEM, &group_request, deadline, true).await;
         let GroupResponse::Read { record, .. } = result.ok()?.response else { return None };
         SystemStateMachine::decode_system_state(record.as_ref()).ok()?

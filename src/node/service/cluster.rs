@@ -219,6 +219,7 @@ impl ClusterService {
             name: config.name.clone(),
             peer_address: config.peer_advertise.unwrap_or(config.peer_listen),
             client_address: config.advertise.unwrap_or(config.listen),
+            region: config.region.clone(),
             zone: config.zone.clone(),
             vnodes: vnode_count_for_capacity(config.vnodes, config.capacity),
             members_digest: 0,

@@ -69,6 +69,8 @@ pub struct PreferenceListEntryView {
     pub state: String,
     /// The address at which the member accepts client requests.
     pub client_address: SocketAddr,
+    /// The member's region, or empty if it has none.
+    pub region: String,
 }
 
 /// The copies of one key on all its replicas.
@@ -272,6 +274,7 @@ fn owner_views(
             role,
             state: attached.members.liveness(node).name().to_owned(),
             client_address: member.client_address,
+            region: member.region.clone(),
         })
     };
     owners.filter_map(owner).collect()

@@ -155,7 +155,8 @@ impl KvService {
         check_disk_space(operations, &self.local.health, self.local.identity.node_id())
     }
 
-    /// Checks the caller's permissions for each key of a request.
+    /// Checks the caller's permissions for each key of a request. In a transaction, only the
+    /// operations that can modify their key need write permission.
     pub(crate) fn authorize_keys(
         &self,
         attached: &ClusterComponents,
@@ -170,11 +171,17 @@ impl KvService {
         plant!(ReadsUnchecked, let reads = false);
         let caller = request.options.caller.as_deref();
         let now_ms = self.local.env.wall_ms();
-        request.try_for_each_key(|key, _| {
+        let authorize = |key: &Key, writes| {
             let required = RequiredAccess::Keys { keyspace, prefix: key.as_bytes(), reads, writes };
             state.access().authorize(caller, required, now_ms)?;
             Ok(())
-        })
+        };
+        match &request.operation {
+            Operation::Transact(operations) => operations
+                .iter()
+                .try_for_each(|(key, action)| authorize(key, !action.is_read_only())),
+            _ => authorize(&request.key, writes),
+        }
     }
 
     /// Checks the caller's permissions for all items of a batch.

@@ -129,7 +129,7 @@ pub struct ListedRow {
     /// The number of siblings (concurrently written values), if there is more than one. In that
     /// case, `value` holds the most recently written sibling.
     pub siblings: Option<u32>,
-    /// Whether the value is a set, encoded as a JSON array. Strong keyspaces only.
+    /// Whether the value is a set, encoded as a JSON array.
     pub is_set: bool,
 }
 
@@ -379,7 +379,8 @@ impl ListingService {
         };
         let row = |(key, record): (Key, Record)| {
             let row = to_listed_row(key.clone(), record, merge, keys_only, wall_ms)?;
-            Some((key, ListedRow { is_set: sets.binary_search(&row.key).is_ok(), ..row }))
+            let is_set = row.is_set || sets.binary_search(&row.key).is_ok();
+            Some((key, ListedRow { is_set, ..row }))
         };
         Ok(Page { rows: rows.into_iter().filter_map(row).collect(), reached })
     }
@@ -423,7 +424,8 @@ fn to_listed_row(
     };
     let value = value.map(|value| (!keys_only).then_some(value))?;
     let siblings = Some(siblings.len() as u32).filter(|siblings| *siblings > 1);
-    Some(ListedRow { key, value, version, expires_at, siblings, is_set: false })
+    let is_set = merge == MergeStrategy::Set;
+    Some(ListedRow { key, value, version, expires_at, siblings, is_set })
 }
 
 /// Returns the maximum number of keys that the request lists or counts.

@@ -11,6 +11,7 @@ mod gauges;
 mod groups;
 mod members;
 mod quorums;
+mod replication_lag;
 mod sampler;
 mod warnings;
 
@@ -257,6 +258,7 @@ impl ReportService {
             disk_full: local.health.is_disk_full(),
             disk_stalled: local.health.is_disk_stalled(),
             clock_error_ms: local.clock.skew_ms(),
+            replication_lag: attached.map(replication_lag::replication_lag).unwrap_or_default(),
             keyspaces,
             ..NodeReport::default()
         };
@@ -296,6 +298,7 @@ impl ReportService {
                 name: keyspace.name.clone(),
                 kind: kind.to_owned(),
                 replicas: keyspace.replication.factor,
+                region_replicas: keyspace.regions.replicas.clone().into(),
                 shards: keyspace.shards,
                 partitions,
                 keys: size.keys,

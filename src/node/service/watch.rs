@@ -15,6 +15,7 @@
 mod shard_reader;
 
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +27,7 @@ use coterie_core::message::{GroupRequest, GroupResponse};
 use coterie_core::system::SystemState;
 use coterie_core::system::keyspace::Keyspace;
 use coterie_core::types::{GroupId, Key, KeyspaceId, LogIndex, Moment, PartitionId};
+use coterie_core::watch::delivery::{MessageCapacity, UndeliveredPage};
 use coterie_core::watch::selector::{ReplicaSelector, WatchAction};
 use coterie_core::watch::token::{
     self, ResumePoint, SnapshotProgress, WatchOrigin, WatchPositions,
@@ -53,9 +55,9 @@ use crate::telemetry::OperationKind;
 /// How long a watch may be idle before the client is sent a progress message.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Target size of a watch message. No more events are added to a message once it has reached this
-/// size.
-const TARGET_MESSAGE_BYTES: usize = 1 << 20;
+/// Maximum size of the changes in a watch message, unless it has only one event. This is well below
+/// the 4 MiB that gRPC libraries accept by default.
+const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
 /// How long a poll waits for changes while the watch catches up after its snapshot. Even an empty
 /// response advances the position, which may complete the snapshot.
@@ -93,6 +95,8 @@ pub struct WatchMessage {
     pub update: WatchUpdate,
     /// The resume token for continuing the watch after this message.
     pub token: String,
+    /// See [`Watch::is_partial`].
+    pub is_partial: bool,
 }
 
 /// The content of a watch message.
@@ -113,7 +117,8 @@ pub enum WatchUpdate {
     Ended(RequestError),
 }
 
-/// The changes that one Raft log entry made. They were applied atomically.
+/// The changes that one Raft log entry made. They were applied atomically. An entry that is too
+/// large for one message is delivered in several parts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntryChanges {
     /// The shard whose Raft log contains the entry.
@@ -244,8 +249,11 @@ pub struct Watch {
     /// The client's resume token, if it has another origin. The watch returns it unchanged, so that
     /// a client that resumes again is also notified of the loss.
     foreign_token: Option<String>,
-    /// One poll for each shard. Empty until the snapshot has been read.
+    /// One poll for each shard, except that of `undelivered`. Empty until the snapshot has been
+    /// read.
     polls: FuturesUnordered<PollFuture>,
+    /// The rest of a page that did not fit in the last message, and the replica to poll after it.
+    undelivered: Option<(UndeliveredPage, ReplicaSelector)>,
     /// The update that ends the watch. It is held back until the changes that were collected before
     /// it have been sent to the client.
     final_update: Option<WatchUpdate>,
@@ -382,6 +390,7 @@ impl WatchService {
             point: point.unwrap_or_default(),
             snapshot_end: WatchPositions::new(),
             polls: FuturesUnordered::new(),
+            undelivered: None,
             final_update: foreign_token
                 .is_some()
                 .then_some(WatchUpdate::Lost(WatchLoss::OtherOrigin)),
@@ -408,7 +417,7 @@ async fn fetch_start_point(
         pending: current.iter().map(|(shard, (_, revision))| (*shard, *revision)).collect(),
         after: None,
     });
-    Ok(ResumePoint { positions, snapshot })
+    Ok(ResumePoint { positions, snapshot, ..ResumePoint::default() })
 }
 
 impl Watch {
@@ -422,6 +431,12 @@ impl Watch {
     /// irrelevant.
     pub fn positions(&self) -> &WatchPositions {
         &self.point.positions
+    }
+
+    /// Returns whether the events so far include only a part of a log entry's changes, because they
+    /// did not fit in one message.
+    pub fn is_partial(&self) -> bool {
+        !self.point.delivered_events.is_empty()
     }
 
     /// Returns the next message, or `None` after the last one. A message arrives at least every ten
@@ -455,7 +470,7 @@ impl Watch {
             WatchUpdate::SnapshotComplete | WatchUpdate::Progress | WatchUpdate::Ended(_) => {}
         }
         self.last_message_at = self.local.env.now();
-        Some(WatchMessage { update, token: self.resume_token() })
+        Some(WatchMessage { update, token: self.resume_token(), is_partial: self.is_partial() })
     }
 
     /// Returns the next update of the initial snapshot, or `None` if there is nothing left to read.
@@ -505,7 +520,7 @@ impl Watch {
     }
 
     async fn wait_for_update(&mut self) -> WatchUpdate {
-        if self.polls.is_empty() {
+        if self.polls.is_empty() && self.undelivered.is_none() {
             for shard in self.point.positions.keys() {
                 self.start_poll(*shard, ReplicaSelector::default());
             }
@@ -513,6 +528,7 @@ impl Watch {
         let progress_deadline = self.last_message_at + PROGRESS_INTERVAL;
         loop {
             if self.point.snapshot.is_some()
+                && !self.is_partial()
                 && !self.snapshot_end.keys().any(|shard| self.is_catching_up(*shard))
             {
                 self.point.snapshot = None;
@@ -527,6 +543,7 @@ impl Watch {
                 // When the system state changes, recheck the caller's permission right away, even
                 // if no watched key has changed.
                 Ok(()) = self.system_changes.changed() => None,
+                () = ready(()), if self.undelivered.is_some() => None,
                 polled = self.polls.next() => Some(
                     polled.expect("invariant: every partition has a poll in flight until the watch ends"),
                 ),
@@ -541,7 +558,7 @@ impl Watch {
             if self.context.has_restore_started() {
                 return WatchUpdate::Lost(WatchLoss::OtherOrigin);
             }
-            let changes = polled.map(|polled| self.collect_changes(polled)).unwrap_or_default();
+            let changes = self.collect_changes(polled);
             if !changes.is_empty() {
                 return WatchUpdate::Changes(changes);
             }
@@ -551,31 +568,50 @@ impl Watch {
         }
     }
 
-    /// Collects the changes from the poll result `first` and from any other polls that have already
-    /// completed. Starts the next poll for each shard whose result was collected.
-    fn collect_changes(&mut self, first: PollResult) -> Vec<LogEntryChanges> {
+    /// Collects the changes for one message: from the undelivered page or the poll result `first`,
+    /// and then from any other polls that have already completed. Starts the next poll for each
+    /// shard whose page is exhausted.
+    fn collect_changes(&mut self, first: Option<PollResult>) -> Vec<LogEntryChanges> {
         let mut changes = Vec::new();
-        let mut bytes = 0;
-        let mut polled = Some(first);
-        while let Some(PollResult { partition, source, outcome }) = polled.take() {
-            let position = self.point.positions.get(&partition).copied().unwrap_or_default();
-            let (entries, through) = match outcome {
-                Ok(page) => page,
-                Err(oldest) => {
-                    let lost = LostWatchPosition { partition, position, oldest };
-                    self.final_update = Some(WatchUpdate::Lost(WatchLoss::NotRetained(lost)));
-                    return changes;
-                }
-            };
-            self.point.positions.insert(partition, through);
-            self.start_poll(partition, source);
-            bytes += entries.iter().map(WatchEntry::estimated_size_bytes).sum::<usize>();
+        let mut capacity = MessageCapacity::new(MAX_MESSAGE_BYTES);
+        let mut next = match first {
+            Some(polled) => self.accept_poll_result(polled),
+            None => self.undelivered.take(),
+        };
+        while let Some((mut page, source)) = next {
+            let partition = page.partition();
+            let entries = page.take_changes(&mut capacity, &mut self.point);
             changes.extend(entries.into_iter().map(|entry| LogEntryChanges { partition, entry }));
-            if bytes < TARGET_MESSAGE_BYTES {
-                polled = self.polls.next().now_or_never().flatten();
+            if !page.is_empty() {
+                self.undelivered = Some((page, source));
+                break;
             }
+            self.start_poll(partition, source);
+            let polled = self.polls.next().now_or_never().flatten();
+            next = polled.and_then(|polled| self.accept_poll_result(polled));
         }
         changes
+    }
+
+    /// Returns the page of a completed poll. If the changes are no longer retained, records that
+    /// the watch is lost and returns `None`.
+    fn accept_poll_result(
+        &mut self,
+        polled: PollResult,
+    ) -> Option<(UndeliveredPage, ReplicaSelector)> {
+        debug_assert!(self.undelivered.is_none(), "invariant: pages are delivered one at a time");
+        let PollResult { partition, source, outcome } = polled;
+        match outcome {
+            Ok((entries, through)) => {
+                Some((UndeliveredPage::new(partition, entries, through, &self.point), source))
+            }
+            Err(oldest) => {
+                let position = self.point.positions.get(&partition).copied().unwrap_or_default();
+                let lost = LostWatchPosition { partition, position, oldest };
+                self.final_update = Some(WatchUpdate::Lost(WatchLoss::NotRetained(lost)));
+                None
+            }
+        }
     }
 }
 

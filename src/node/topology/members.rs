@@ -143,7 +143,7 @@ impl MembershipTracker {
             state: Arc::new(SystemState::empty(settings)),
             is_leaving: false,
         };
-        let topology = Arc::new(TopologyCell::new(build_topology(&inner)?));
+        let topology = Arc::new(TopologyCell::new(build_topology(&inner, None)?));
         let shared = Arc::clone(&topology);
         let inner = Mutex::new(inner);
         let changed = Notify::new();
@@ -157,9 +157,12 @@ impl MembershipTracker {
         // Persist in a separate loop, so that a stalled disk does not hold up gossip updates.
         let updated = Notify::new();
         let persist = async {
+            let mut persisted = None;
             loop {
                 updated.notified().await;
-                self.persist_member_set().await;
+                if persisted.as_ref() != Some(&self.inner.lock().view.members) {
+                    persisted = self.persist_member_set().await;
+                }
             }
         };
         tokio::select! { biased;
@@ -373,11 +376,17 @@ impl MembershipTracker {
         self.inner.lock().discovered.values().filter(|entry| entry.alive).count()
     }
 
+    /// Applies the result of gossip, and the current state of the peer streams.
+    ///
+    /// This runs for every gossip update and every connection event. Most of them change neither
+    /// liveness nor an address, and then cost only one comparison per node.
     fn on_nodes_discovered(&self, discovered: &[DiscoveredNode]) {
         let now = self.deps.env.now();
+        let is_connected = |node| self.deps.transport.is_connected(node);
+        if update_in_place(&mut self.inner.lock().discovered, discovered, is_connected) {
+            return self.gossip_oldest_request_epoch();
+        }
         self.apply_membership_change(false, |inner| {
-            let transport = &self.deps.transport;
-            let is_connected = |node| transport.is_connected(node);
             let discovered =
                 correct_liveness_with_connections(discovered, &inner.discovered, is_connected);
             let gossiped: Vec<GossipEntry> = discovered.values().map(to_gossip_entry).collect();
@@ -412,10 +421,11 @@ impl MembershipTracker {
             let stalled = nodes_reporting(inner, |metadata| metadata.disk_stalled);
             (live_members(inner), drained, stalled, inner.state.epoch())
         };
-        let set_before = inner.view.members.clone();
+        // Only the system state changes the member set.
+        let set_before = is_new_system_state.then(|| inner.view.members.clone());
         let view_before = view(&inner);
         change(&mut inner);
-        let set_changed = inner.view.members != set_before;
+        let set_changed = set_before.is_some_and(|before| inner.view.members != before);
         let changed = set_changed || view(&inner) != view_before;
         // Replace the topology for every new system state, even if placement and liveness are
         // unchanged. Some tasks learn about system state changes only by waiting for a new
@@ -436,7 +446,7 @@ impl MembershipTracker {
         if inner.view.members.is_removed(inner.metadata.node_id) {
             self.deps.health.disable(inner.removal_message());
         }
-        match build_topology(inner) {
+        match build_topology(inner, Some(&self.topology.load())) {
             Ok(topology) => {
                 // Store the topology before advancing the ring epoch. A request that pins the new
                 // epoch is then guaranteed to load the new ring.
@@ -479,16 +489,18 @@ impl MembershipTracker {
         });
     }
 
-    async fn persist_member_set(&self) {
-        let set = self.inner.lock().view.members.clone();
+    /// Persists the member set, and returns it if that succeeded.
+    async fn persist_member_set(&self) -> Option<MemberSet> {
+        let set = self.member_set();
         let identity = Arc::clone(&self.deps.identity);
         let persisted = run_blocking(&*self.deps.env, move || {
-            identity.update(|identity| identity.members = set)
+            identity.update(|identity| identity.members = set.clone()).map(|_| set)
         })
         .await;
-        if let Err(error) = persisted {
+        if let Err(error) = &persisted {
             tracing::error!(%error, "failed to persist the member set; will retry");
         }
+        persisted.ok()
     }
 }
 
@@ -532,6 +544,33 @@ fn correct_liveness_with_connections(
     previous.chain(gossiped).map(|entry| (entry.metadata.node_id, entry)).collect()
 }
 
+/// Copies gossiped metadata to `known`, unless the topology or the peer list may have to change.
+/// Returns whether `known` is now up to date.
+fn update_in_place(
+    known: &mut BTreeMap<NodeId, DiscoveredNode>,
+    gossiped: &[DiscoveredNode],
+    is_connected: impl Fn(NodeId) -> bool,
+) -> bool {
+    let routing_state = |metadata: &NodeMetadata| {
+        let NodeMetadata { node_id, incarnation, revision, drained, disk_stalled, .. } = *metadata;
+        (node_id, incarnation, revision, drained, disk_stalled)
+    };
+    let is_equivalent = |(known, entry): (&DiscoveredNode, &DiscoveredNode)| {
+        routing_state(&known.metadata) == routing_state(&entry.metadata)
+            && known.metadata.peer_address == entry.metadata.peer_address
+            && known.alive == (entry.alive || is_connected(entry.metadata.node_id))
+    };
+    if known.len() != gossiped.len() || !known.values().zip(gossiped).all(is_equivalent) {
+        return false;
+    }
+    for (known, entry) in known.values_mut().zip(gossiped) {
+        if known.metadata != entry.metadata {
+            known.metadata = entry.metadata.clone();
+        }
+    }
+    true
+}
+
 fn to_gossip_entry(entry: &DiscoveredNode) -> GossipEntry {
     let NodeMetadata { node_id, incarnation, .. } = entry.metadata;
     GossipEntry { node: node_id, incarnation, alive: entry.alive }
@@ -543,6 +582,7 @@ pub(crate) fn to_member(metadata: &NodeMetadata) -> Member {
         incarnation: metadata.incarnation,
         revision: metadata.revision,
         name: metadata.name.clone(),
+        region: metadata.region.clone(),
         zone: metadata.zone.clone(),
         vnodes: metadata.vnodes,
         peer_address: metadata.peer_address,
@@ -555,13 +595,21 @@ fn member_set_from_state(state: &SystemState) -> MemberSet {
     MemberSet { members: members.collect(), removed: state.removed_nodes().clone() }
 }
 
-fn build_topology(inner: &MembershipState) -> Result<Topology, RingError> {
+/// Builds the topology, and reuses the placements of `previous` if the system state is unchanged.
+fn build_topology(
+    inner: &MembershipState,
+    previous: Option<&Topology>,
+) -> Result<Topology, RingError> {
     let up = live_members(inner).into_iter().collect();
     let members = inner.view.members.iter().map(|(node, _)| node).collect();
     let local = inner.state.members().get(&inner.metadata.node_id);
     let is_registered =
         local.is_some_and(|local| local.member.incarnation == inner.metadata.incarnation);
-    let mut topology = Topology::new(&inner.state, members, up, is_registered)?;
+    let mut topology = match previous.filter(|previous| Arc::ptr_eq(&previous.state, &inner.state))
+    {
+        Some(previous) => previous.with_members(members, up, is_registered),
+        None => Topology::new(&inner.state, members, up, is_registered)?,
+    };
     topology.drained = nodes_reporting(inner, |metadata| metadata.drained);
     topology.stalled = nodes_reporting(inner, |metadata| metadata.disk_stalled);
     Ok(topology)
@@ -572,6 +620,27 @@ mod tests {
     use coterie_net::gossip::testing::test_node_metadata;
 
     use super::*;
+
+    #[test]
+    fn only_updates_that_cannot_affect_routing_are_applied_in_place() {
+        let node = |node| DiscoveredNode { metadata: test_node_metadata(node), alive: true };
+        let is_applied = |is_connected: bool, change: fn(&mut Vec<DiscoveredNode>)| {
+            let mut known = [1, 2].map(|id| (NodeId(id), node(id))).into();
+            let mut gossiped = vec![node(1), node(2)];
+            change(&mut gossiped);
+            let is_applied = update_in_place(&mut known, &gossiped, |_| is_connected);
+            assert!(!is_applied || known[&NodeId(2)].metadata == gossiped[1].metadata);
+            is_applied
+        };
+        assert!(is_applied(false, |nodes| nodes[1].metadata.epoch = Epoch(9)));
+        assert!(is_applied(true, |nodes| nodes[1].alive = false));
+        assert!(!is_applied(false, |nodes| nodes[1].alive = false));
+        assert!(!is_applied(true, |nodes| nodes[1].metadata.drained = true));
+        assert!(!is_applied(true, |nodes| nodes[1].metadata.disk_stalled = true));
+        assert!(!is_applied(true, |nodes| nodes[1].metadata.revision += 1));
+        assert!(!is_applied(true, |nodes| nodes[1].metadata.node_id = NodeId(3)));
+        assert!(!is_applied(true, |nodes| nodes.truncate(1)));
+    }
 
     #[test]
     fn node_with_open_stream_is_alive_despite_gossip() {

@@ -2,9 +2,10 @@
 
 use coterie_core::quorum::level::Level;
 use coterie_core::system::feed::FeedOptions;
+use coterie_core::system::keyspace::PreviousReplication;
 use coterie_core::system::keyspace::ReplicationOptions;
 use coterie_core::system::limits::LimitOptions;
-use coterie_core::system::replication::PreviousReplication;
+use coterie_core::system::regions::{RegionOptions, RegionReplicas};
 use coterie_core::system::settings::ClusterSettings;
 use coterie_core::system::transfers::next_advance_moves_command;
 use coterie_core::system::{SystemCommand, fixtures};
@@ -42,6 +43,7 @@ pub(crate) fn create_keyspace_command(
         replication: requested,
         limits,
         shards: None,
+        regions: RegionOptions::default(),
         feed: FeedOptions::default(),
     }
 }
@@ -56,6 +58,42 @@ pub(crate) fn state_after_commands(commands: Vec<SystemCommand>) -> SystemState 
 pub(crate) fn build_test_topology(keyspaces: SystemState, nodes: u64) -> Topology {
     let state = Arc::new(keyspaces.with_node_and_partition_counts(nodes, PARTITIONS));
     Topology::new(&state, BTreeSet::new(), BTreeSet::new(), true).unwrap()
+}
+
+/// Returns a cluster with nodes 1 to 3 in `eu` and nodes 4 to 6 in `us`. The default keyspace has
+/// three replicas in each region, and the given default write level.
+pub(crate) fn cluster_in_two_regions(write_level: Option<Level>) -> fixtures::ClusterFixture {
+    let mut cluster =
+        fixtures::ClusterFixture::with_locations(&["eu/", "eu/", "eu/", "us/", "us/", "us/"]);
+    cluster.complete_all_moves();
+    let replicas = Some("eu=3,us=3".parse().unwrap());
+    let regions = RegionOptions { replicas, write_level, ..RegionOptions::default() };
+    cluster.apply(fixtures::alter_regions_command("default", regions)).unwrap();
+    cluster.complete_all_moves();
+    cluster
+}
+
+pub(crate) fn topology_of(cluster: &fixtures::ClusterFixture) -> Topology {
+    Topology::new(&Arc::new(cluster.state.clone()), BTreeSet::new(), BTreeSet::new(), true).unwrap()
+}
+
+#[test]
+fn old_ring_keeps_its_quorums_if_replicas_per_region_change_with_the_same_total() {
+    let mut cluster = cluster_in_two_regions(None);
+    cluster.apply(fixtures::set_replication_factor_command("default", 6)).unwrap();
+    let alter = SystemCommand::AlterKeyspace {
+        name: "default".to_owned(),
+        replication: fixtures::replication_options(None, None, Some(5)),
+        limits: LimitOptions::default(),
+        regions: RegionOptions::default(),
+        feed: FeedOptions::default(),
+    };
+    cluster.apply(alter).unwrap();
+    let topology = topology_of(&cluster);
+    let placement = topology.default_placement();
+    let write_quorum = |ring| placement.quorum_size(AccessKind::Write, ring, None).unwrap();
+    assert_eq!(write_quorum(placement.ring_for_reads(PartitionId(0))), 4);
+    assert_eq!(write_quorum(&placement.ring), 5);
 }
 
 #[test]
@@ -119,7 +157,13 @@ fn altered_replication_applies_to_the_next_topology() {
     let alter = |name: &str, replication| {
         let name = name.to_owned();
         let limits = LimitOptions::default();
-        SystemCommand::AlterKeyspace { name, replication, limits, feed: FeedOptions::default() }
+        SystemCommand::AlterKeyspace {
+            name,
+            replication,
+            limits,
+            regions: RegionOptions::default(),
+            feed: FeedOptions::default(),
+        }
     };
     let keyspaces = state_after_commands(vec![
         create_keyspace_command("a", Mode::Quorum, Some(new_replication_options(3, 2, 2))),
@@ -143,6 +187,7 @@ fn each_ring_keeps_its_quorums_during_replication_factor_change() {
         name,
         replication: new_replication_options(5, 2, 4),
         limits,
+        regions: RegionOptions::default(),
         feed: FeedOptions::default(),
     };
     cluster.apply(alter).unwrap();
@@ -163,7 +208,7 @@ fn each_ring_keeps_its_quorums_during_replication_factor_change() {
             ring.primaries(partition).len(),
             r.unwrap(),
             w.unwrap(),
-            placement.default_write_quorum(ring),
+            placement.write_quorums_to_copy(ring, partition, None)[0].size,
         )
     };
     assert_eq!((quorums(current), quorums(next)), ((3, 2, 2, 2), (5, 2, 4, 4)));
@@ -213,8 +258,11 @@ fn quorum_above_old_replication_factor_means_all_replicas_on_unmoved_partitions(
     // rejected. The cluster has `nodes` nodes, N is changing from 3 to `factor`, and no partition
     // has moved yet.
     let needed = |factor: u32, nodes: u64, quorum: u32| {
-        let previous =
-            PreviousReplication { layout: LayoutId(2), replication: new_replication(3, 2, 2) };
+        let previous = PreviousReplication {
+            layout: LayoutId(2),
+            replication: new_replication(3, 2, 2),
+            replicas: RegionReplicas::default(),
+        };
         let changes = (factor != 3).then_some(previous);
         let keyspaces = state_after_commands(vec![])
             .with_default_replication(Replication::with_majority_quorums(factor), changes);

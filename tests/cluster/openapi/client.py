@@ -8,6 +8,7 @@ against their schemas.
 
 import json
 import sys
+import time
 from http import HTTPStatus
 
 import jsonschema_rs
@@ -93,7 +94,7 @@ def check_rare_responses():
         {"key": "{t}a", "put": "1"},
         {"key": "{t}a", "read": True},
         {"key": "{t}n", "add": 2},
-        {"key": "{t}n", "expires_at_ms": 4_000_000_000_000},
+        {"key": "{t}n", "expires_at_ms": int(time.time() + 3600) * 1000},
         {"key": "{t}s", "change_set": {"add": ["x"]}},
     ]
     batch = [

@@ -47,7 +47,16 @@ async fn check_concurrent_buyers_do_not_oversell(keyspace: &Keyspace) {
     let order = keyspace.transact().put("{stock}order", "placed");
     let error = order.bounded_increment("stock", -1, 0, None).await.expect_err("sold out");
     assert!(matches!(error, ClientError::ConditionFailed { operation_index: 1, .. }), "{error:?}");
+    assert!(error.to_string().ends_with("would be -1, which is below min (0)"), "{error}");
     assert_eq!(keyspace.exists("{stock}order").await, Ok(false));
+
+    // The bound is also named for a missing key, in any shard.
+    for number in 0..8 {
+        let order = keyspace.transact().put("{stock}order", "placed");
+        let error = order.bounded_increment(format!("seats{number}"), 3, None, 2).await;
+        let error = error.expect_err("too many").to_string();
+        assert!(error.ends_with("would be 3, which is above max (2)"), "{error}");
+    }
 }
 
 async fn check_client_comparisons(keyspace: &Keyspace) {

@@ -1,5 +1,7 @@
 //! Tests of integers, sets and expiring values in strong keyspaces.
 
+use std::time::{SystemTime, UNIX_EPOCH};
+
 use coterie_proto::v1::{self, operation};
 use coterie_test_support::harness::{
     Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
@@ -137,7 +139,17 @@ fn check_transaction_with_mixed_operations(cluster: &Cluster) {
         let add = add.iter().map(|element| (*element).to_owned()).collect();
         operation::Action::ChangeSet(v1::SetChange { add, ..Default::default() })
     };
-    let expiry_ms = 4_102_444_800_000;
+    let operations = vec![operation("n", operation::Action::ExpiresAtMs(u64::MAX))];
+    let request = v1::TransactRequest { keyspace: NAME.to_owned(), operations, session: None };
+    let status = grpc.block_on(grpc.kv().transact(request)).expect_err("beyond the TTL limit");
+    assert_eq!(status.code(), Code::InvalidArgument, "{status}");
+    let body = json!({ "operations": [{ "key": "n", "expires_at_ms": u64::MAX }] }).to_string();
+    let path = format!("/v1/{NAME}");
+    cluster.nodes[0].http_request("POST", &path, &[], body.as_bytes()).expect_status(400);
+
+    #[expect(clippy::disallowed_methods, reason = "real nodes use the real clock")]
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("a time after 1970");
+    let expiry_ms = (now.as_secs() + 3600) * 1000;
     let operations = vec![
         operation("n", operation::Action::Add(5)),
         operation("n", operation::Action::ExpiresAtMs(expiry_ms)),

@@ -15,10 +15,10 @@ use coterie_proto::v1::watch_request::Selection;
 use coterie_proto::v1::watch_response::Kind;
 use coterie_test_support::binary::coterie_command;
 use coterie_test_support::harness::{
-    Cluster, GrpcClients, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+    Cluster, GrpcClients, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
 };
 use parking_lot::Mutex;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tonic::{Code, Status, Streaming};
 
 use super::{
@@ -97,6 +97,69 @@ fn watch_delivers_in_order_and_resumes_from_token() {
     {
         assert!(metrics.contains(name), "{name} is missing");
     }
+}
+
+#[test]
+fn large_transaction_is_watched_in_parts_and_its_oversized_read_is_rejected() {
+    const KEYS: [&str; 6] = ["b0", "b1", "b2", "b3", "b4", "b5"];
+    // The values exceed both the budget of 8 MiB and the default message limit of gRPC. In JSON,
+    // each of them exceeds the budget on its own.
+    let arguments = ["--partitions=8", "--max-pending-bytes=8MiB", "--max-value-size=2MiB"];
+    let cluster = Cluster::start_with(1, &arguments);
+    let node = &cluster.nodes[0];
+    let create = ["keyspace", "create", NAME, "--mode=strong", "--shards=1", "--feed-retention=1h"];
+    assert_eq!(run_coterie_cli(node, &create).0, 0);
+    wait_until_serving(node);
+    for key in KEYS {
+        wait_until("the node has memory for the value", WAIT_TIMEOUT, || {
+            let reply = node.put(&key_path(key), &"\0".repeat(1_500_000));
+            if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
+        });
+    }
+    let grpc = node.grpc_clients();
+    let transact = |action: Action| {
+        let operation = |key: &str| v1::Operation {
+            key: key.to_owned(),
+            action: Some(action.clone()),
+            ..Default::default()
+        };
+        let operations = KEYS.map(operation).into();
+        let request = v1::TransactRequest { keyspace: NAME.to_owned(), operations, session: None };
+        grpc.block_on(grpc.kv().transact(request)).map(drop)
+    };
+    let mut token =
+        next_non_progress_message(&grpc, &mut start_watch(&grpc, None, "").expect("a watch")).token;
+    transact(Action::TtlMs(900_000)).expect("written");
+    node.put(&key_path("later"), "v").expect_status(200);
+
+    // Resume after every message, with the same token over HTTP and gRPC.
+    for key in KEYS.into_iter().chain(["later"]) {
+        let is_partial = KEYS[..KEYS.len() - 1].contains(&key);
+        wait_until("the node has memory for the next line", WAIT_TIMEOUT, || {
+            let mut lines = watch_over_http(node, &format!("/v1/{NAME}?watch=true&from={token}"));
+            let line = lines.nth(1).expect("a line");
+            if line["type"] == "ended" {
+                return Err(line);
+            }
+            assert!(line["events"][0]["key"] == key && (line["partial"] == true) == is_partial);
+            Ok(())
+        });
+        let message = wait_for("the node has memory for the next message", WAIT_TIMEOUT, || {
+            let mut stream = start_watch(&grpc, None, &token)?;
+            grpc.block_on(stream.message())?;
+            grpc.block_on(stream.message())?.ok_or_else(|| Status::aborted("ended"))
+        });
+        assert_eq!(message.partial, is_partial);
+        token.clone_from(&message.token);
+        let keys: Vec<String> = change_events(message).into_iter().map(|(key, ..)| key).collect();
+        assert_eq!(keys, [key]);
+    }
+
+    let status = transact(Action::Read(true)).expect_err("the response can never fit");
+    assert_eq!(status.metadata().get("coterie-code").expect("a code"), "too_large", "{status}");
+    let body = json!({ "operations": [{ "key": KEYS[0], "read": true }] }).to_string();
+    let reply = node.http_request("POST", &format!("/v1/{NAME}"), &[], body.as_bytes());
+    assert_eq!(reply.expect_status(413).json()["outcome"], "not-attempted");
 }
 
 #[test]

@@ -1,13 +1,16 @@
 //! Partition moves in which a coordinator or an owner has a stale ring. Most scenarios use one
 //! replica per key, so that any mistake is visible immediately.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::planted::PlantedBug;
+use coterie_core::system::SystemCommand;
 use coterie_core::system::partition_map::MovePhase;
 use coterie_core::system::replication::Replication;
+use coterie_core::system::ring_change_plan::plan_ring_change;
 use coterie_core::types::{Key, PartitionId};
 use coterie_node::service::Node;
 use coterie_node::service::ring_admin::RingChange;
@@ -130,7 +133,9 @@ impl PartitionMoveFixture {
             state.is_some_and(|state| {
                 let mut moving = state.partition_map().active_moves();
                 let phase = moving.find(|(partition, ..)| *partition == self.partition);
-                let settled = state.partition_map().is_settled();
+                // Other partitions may stay in transfer, because a lagging node owns them.
+                let location = state.partition_map().locate_partition(self.partition);
+                let settled = location.layout == state.partition_map().target_layout_id();
                 let started = state.members().len() == SPEC.machines;
                 started
                     && (phase.is_some() || settled)
@@ -152,6 +157,41 @@ pub(crate) async fn predict_keys_that_move(
     spec: ClusterSpec,
     joiner: usize,
 ) -> Vec<(Key, PartitionId, usize)> {
+    let (cluster, moved) = simulate_join(spec, joiner).await;
+    cluster.shut_down();
+    moved
+}
+
+/// Like [`predict_keys_that_move`], but returns only the keys that go back to the same machine if
+/// `joiner` leaves again.
+pub(crate) async fn predict_keys_that_move_and_return(
+    spec: ClusterSpec,
+    joiner: usize,
+) -> Vec<(Key, PartitionId, usize)> {
+    let (cluster, mut moved) = simulate_join(spec, joiner).await;
+    let ids = cluster.node_ids();
+    let state =
+        cluster.running_nodes()[0].cluster().system_state().expect("the cluster has formed");
+    let leave = SystemCommand::ChangeRing {
+        join: BTreeSet::new(),
+        leave: BTreeSet::from([ids[&joiner]]),
+        replace: BTreeMap::new(),
+        expected_epoch: None,
+    };
+    let plan = plan_ring_change(&state, &[leave], &BTreeSet::new()).expect("the node may leave");
+    moved.retain(|(_, partition, lost)| {
+        let mut changes = plan.moves.iter();
+        changes.any(|change| change.partition == *partition && change.gained.contains(&ids[lost]))
+    });
+    cluster.shut_down();
+    moved
+}
+
+/// Runs the join in a new cluster. Returns the cluster and the result of [`predict_keys_that_move`].
+async fn simulate_join(
+    spec: ClusterSpec,
+    joiner: usize,
+) -> (Arc<Cluster>, Vec<(Key, PartitionId, usize)>) {
     let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
     start_initial_nodes(&cluster).await;
     let keys = (0..500).map(|number| Key::from(format!("k{number}")));
@@ -167,8 +207,7 @@ pub(crate) async fn predict_keys_that_move(
         lost.filter(|_| after.contains(&joiner)).map(|lost| (key, partition, lost))
     });
     let moved = moved.collect();
-    cluster.shut_down();
-    moved
+    (cluster, moved)
 }
 
 fn is_copying_phase(phase: Option<&MovePhase>) -> bool {

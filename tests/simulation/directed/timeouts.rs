@@ -11,6 +11,7 @@ use coterie_core::system::SystemCommand;
 use coterie_core::system::feed::FeedOptions;
 use coterie_core::system::keyspace::Mode;
 use coterie_core::system::limits::LimitOptions;
+use coterie_core::system::regions::RegionOptions;
 use coterie_core::types::{Key, MergeStrategy};
 use coterie_node::service::ring_admin::RingChange;
 use coterie_test_support::rng::SimRng;
@@ -59,6 +60,7 @@ fn keyspace_lookup_counts_toward_the_request_timeout() {
             shards: None,
             replication: None,
             limits: LimitOptions::default(),
+            regions: RegionOptions::default(),
             feed: FeedOptions::default(),
         };
         retry(&cluster, || nodes[leader].cluster().propose(create.clone()))

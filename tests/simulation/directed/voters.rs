@@ -8,6 +8,7 @@ use coterie_core::system::SystemCommand;
 use coterie_core::system::feed::FeedOptions;
 use coterie_core::system::keyspace::Mode;
 use coterie_core::system::limits::LimitOptions;
+use coterie_core::system::regions::RegionOptions;
 use coterie_core::system::voters::MAX_VOTERS;
 use coterie_core::types::MergeStrategy;
 use coterie_node::service::Node;
@@ -71,6 +72,7 @@ async fn system_group_can_commit(cluster: &Cluster, node: &Node) -> bool {
         shards: None,
         replication: None,
         limits: LimitOptions::default(),
+        regions: RegionOptions::default(),
         feed: FeedOptions::default(),
     };
     retry(cluster, || node.cluster().propose(command.clone())).await.is_ok()

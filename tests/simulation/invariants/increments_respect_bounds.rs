@@ -68,7 +68,11 @@ mod tests {
     fn fails_when_allowed_increment_is_rejected() {
         let rejected = |value: &'static str| {
             let current = Some(StoredValue { value: Some(value.into()), ..Default::default() });
-            AttemptResult::Error(RequestError::ConditionFailed { operation_index: 0, current })
+            AttemptResult::Error(RequestError::ConditionFailed {
+                operation_index: 0,
+                current,
+                violated_bound: None,
+            })
         };
         assert_eq!(["0", "1"].map(rejected).map(violation_count), [0, 1]);
     }

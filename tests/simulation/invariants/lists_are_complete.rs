@@ -1,4 +1,4 @@
-//! A listing at QUORUM is complete. If a write was acknowledged before the listing started, and its
+//! A listing at QUORUM or LOCAL_QUORUM is complete. If a write was acknowledged before the listing started, and its
 //! key has not been deleted since, the listing contains the key at that version or a newer one. The
 //! listing contains each key once, in key order, and only values that were written.
 //!
@@ -24,14 +24,13 @@ pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
     let in_default_keyspace =
         |operation: &&Operation| keyspaces::keyspace_of_key(&operation.key).is_none();
     let operations: Vec<&Operation> = run.operations.iter().filter(in_default_keyspace).collect();
-    let factor = run.altered_replication.map(|replication| replication.factor);
-    run.lists.iter().flat_map(|listed| check_one_listing(listed, &operations, factor)).collect()
+    run.lists.iter().flat_map(|listed| check_one_listing(run, listed, &operations)).collect()
 }
 
 fn check_one_listing(
+    run: &RecordedRun,
     listed: &ListResult,
     operations: &[&Operation],
-    altered: Option<u32>,
 ) -> Vec<String> {
     let mut rows: BTreeMap<&Key, &ListedRow> = BTreeMap::new();
     let mut violations = Vec::new();
@@ -46,7 +45,7 @@ fn check_one_listing(
             violations.push(format!("{row:?} is listed but was never written"));
         }
     }
-    let overlapping = operations.iter().filter(|write| overlaps_list_quorum(write, altered));
+    let overlapping = operations.iter().filter(|write| overlaps_list_quorum(run, write, listed));
     let missed =
         overlapping.filter_map(|write| check_write_is_listed(write, &rows, listed, operations));
     violations.extend(missed);
@@ -59,11 +58,19 @@ fn could_have_written(put: &Operation, row: &ListedRow, listed: &ListResult) -> 
     put.key == row.key && put.invoked < listed.completed_at && row.value.as_ref() == Some(value)
 }
 
-/// Returns whether the quorum of `write` must overlap the read quorum of a listing at QUORUM. If
-/// the replication factor was changed during the run, `altered` is the new factor. The quorums must
-/// then overlap under both the old and the new factor.
-fn overlaps_list_quorum(write: &Operation, altered: Option<u32>) -> bool {
-    write.write_receipt().is_some_and(|written| {
+/// Returns whether the quorum of `write` must overlap the read quorum of a listing. If the
+/// replication factor was changed during the run, they must overlap under both the old and the new
+/// factor.
+fn overlaps_list_quorum(run: &RecordedRun, write: &Operation, listed: &ListResult) -> bool {
+    if let Some(region) = listed.region {
+        return match run.regions.level_of(write) {
+            Some(Level::LocalQuorum) => run.regions.region_of(write) == region,
+            level => matches!(level, Some(Level::EachQuorum | Level::All)),
+        };
+    }
+    let regional = run.regions.setup.keyspace(None).and_then(|keyspace| keyspace.final_factor());
+    let altered = run.altered_replication.map(|replication| replication.factor).or(regional);
+    write.write_receipt().filter(|written| written.region.is_none()).is_some_and(|written| {
         let factors = [Some(written.replicas), altered].into_iter().flatten();
         let mut quorums =
             factors.map(|n| (required_replicas(Level::Quorum, n), n.max(written.replicas)));
@@ -132,8 +139,12 @@ mod tests {
             is_set: false,
             siblings: None,
         };
-        let lists =
-            vec![ListResult { started_at, completed_at, rows: rows.iter().map(row).collect() }];
+        let lists = vec![ListResult {
+            region: None,
+            started_at,
+            completed_at,
+            rows: rows.iter().map(row).collect(),
+        }];
         check(&RecordedRun { lists, ..recorded_run(operations) }).len()
     }
 

@@ -14,16 +14,20 @@ pub(crate) mod acknowledged_write_is_never_lost;
 pub(crate) mod cluster_serves_after_healing;
 pub(crate) mod consecutive_quorums_overlap;
 pub(crate) mod disks_are_encrypted;
+pub(crate) mod each_quorum_overlaps_every_region;
 pub(crate) mod elections_are_safe;
 pub(crate) mod errors_are_accurate;
 pub(crate) mod expiry_follows_the_log;
 pub(crate) mod groups_serve_after_healing;
+pub(crate) mod healthy_regions_serve_local_levels;
 pub(crate) mod healthy_replicas_pass_verification;
 pub(crate) mod hints_drain_after_healing;
 pub(crate) mod increments_are_counted_once;
 pub(crate) mod increments_respect_bounds;
 pub(crate) mod later_writes_supersede;
+pub(crate) mod levels_count_the_right_regions;
 pub(crate) mod lists_are_complete;
+pub(crate) mod local_quorum_reads_see_local_writes;
 pub(crate) mod overwritten_values_never_reappear;
 pub(crate) mod permissions_are_enforced;
 pub(crate) mod quorum_read_sees_acknowledged_quorum_write;
@@ -66,6 +70,10 @@ const POST_RUN_INVARIANTS: &[(&str, InvariantCheck)] = &[
     (groups_serve_after_healing::NAME, groups_serve_after_healing::check),
     (hints_drain_after_healing::NAME, hints_drain_after_healing::check),
     (later_writes_supersede::NAME, later_writes_supersede::check),
+    (each_quorum_overlaps_every_region::NAME, each_quorum_overlaps_every_region::check),
+    (healthy_regions_serve_local_levels::NAME, healthy_regions_serve_local_levels::check),
+    (levels_count_the_right_regions::NAME, levels_count_the_right_regions::check),
+    (local_quorum_reads_see_local_writes::NAME, local_quorum_reads_see_local_writes::check),
     (lists_are_complete::NAME, lists_are_complete::check),
     (expiry_follows_the_log::NAME, expiry_follows_the_log::check),
     (overwritten_values_never_reappear::NAME, overwritten_values_never_reappear::check),

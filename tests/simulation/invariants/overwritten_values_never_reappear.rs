@@ -8,13 +8,17 @@
 //! read. Two rules together prevent that. First, a read returns a value only after that value has
 //! been the newest on a majority of replicas. Second, a write is retried only if its value cannot
 //! have been the newest on a majority.
+//!
+//! With regions, the invariant covers only requests whose quorums overlap.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coterie_core::types::Key;
 
-use crate::history::{Operation, RecordedRun, quorums_overlap, required_a_majority};
+use crate::history::{
+    Operation, RecordedRun, majorities_overlap, quorums_overlap, required_a_majority,
+};
 
 pub(crate) const NAME: &str = "overwritten_values_never_reappear";
 
@@ -23,32 +27,36 @@ pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
     // Find the read that first returned each value. Any overwrite between two reads of a value also
     // follows the first read, so it is enough to compare later reads with that one.
     let mut first_reads: BTreeMap<(&Key, &Bytes), &Operation> = BTreeMap::new();
-    for (read, value) in majority_reads(run) {
+    let reads = run.majority_reads();
+    for &(read, value) in &reads {
         let first = first_reads.entry((&read.key, value)).or_insert(read);
         if read.completed < first.completed {
             *first = read;
         }
     }
-    let check_read = |(late, value): (&Operation, &Bytes)| {
-        check_reappearance(run, first_reads[&(&late.key, value)], late)
+    let check_read = |&(late, value): &(&Operation, &Bytes)| {
+        check_reappearance(run, &reads, first_reads[&(&late.key, value)], late)
     };
-    majority_reads(run).filter_map(check_read).collect()
-}
-
-/// Returns the majority reads that found a value.
-fn majority_reads(run: &RecordedRun) -> impl Iterator<Item = (&Operation, &Bytes)> {
-    run.operations.iter().filter_map(|read| {
-        let result = read.read_response().filter(|result| required_a_majority(&result.receipt))?;
-        Some((read, result.value.as_ref()?))
-    })
+    reads.iter().filter_map(check_read).collect()
 }
 
 /// Given two reads `early` and `late` that returned the same value, returns a violation if that
 /// value was overwritten between them.
-fn check_reappearance(run: &RecordedRun, early: &Operation, late: &Operation) -> Option<String> {
+fn check_reappearance(
+    run: &RecordedRun,
+    reads: &[(&Operation, &Bytes)],
+    early: &Operation,
+    late: &Operation,
+) -> Option<String> {
     let value = late.read_response()?.value.as_ref()?;
-    let is_between = |op: &Operation| op.key == late.key && early.precedes(op) && op.precedes(late);
-    let other = majority_reads(run).find(|(read, other)| *other != value && is_between(read));
+    let is_ordered = |first: &Operation, second: &Operation| {
+        let receipts = first.receipt().zip(second.receipt());
+        first.precedes(second)
+            && receipts.is_some_and(|(one, other)| majorities_overlap(one, other))
+    };
+    let is_between =
+        |op: &Operation| op.key == late.key && is_ordered(early, op) && is_ordered(op, late);
+    let other = reads.iter().find(|(read, other)| *other != value && is_between(read));
     if let Some((_, other)) = other.filter(|_| run.destroyed.is_empty()) {
         return Some(format!(
             "{}: {value:?} was read, then {other:?}, then the first value again",

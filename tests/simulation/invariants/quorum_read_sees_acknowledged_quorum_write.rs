@@ -16,38 +16,10 @@ pub(crate) const NAME: &str = "quorum_read_sees_acknowledged_quorum_write";
 
 /// Returns a violation for each quorum read that missed an earlier acknowledged quorum write.
 pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
-    let reads = run.operations.iter().filter(|operation| operation.read_response().is_some());
-    reads
-        .flat_map(|read| {
-            let writes = run.operations.iter();
-            writes.filter_map(|write| check_read_sees_write(run, write, read))
-        })
-        .collect()
-}
-
-fn check_read_sees_write(run: &RecordedRun, write: &Operation, read: &Operation) -> Option<String> {
-    let written = write.write_receipt()?;
-    let result = read.read_response()?;
-    let found = result.receipt.version;
-    let is_reaped = || {
-        run.may_be_explained_by_tombstone_purge(&read.key, found, written.version.expect("a write"))
-    };
-    let applies = write.key == read.key
-        && write.precedes(read)
-        && written.fallbacks.is_empty()
-        && (quorums_overlap(written, &result.receipt)
-            || both_use_default_quorums(run, write, read))
-        && (run.destroyed.is_empty() || run.is_durable(written));
-    (applies && found < written.version && !is_reaped()).then(|| {
-        format!(
-            "{}: a write with W={} was acknowledged at {:?}, but a later read with R={} returned \
-             {:?}",
-            read.key,
-            written.required,
-            written.version,
-            result.receipt.required,
-            result.receipt.version
-        )
+    run.find_missed_writes(|write, read| {
+        let receipts = write.receipt().zip(read.receipt());
+        receipts.is_some_and(|(written, found)| quorums_overlap(written, found))
+            || both_use_default_quorums(run, write, read)
     })
 }
 

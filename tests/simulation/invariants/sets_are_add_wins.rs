@@ -51,7 +51,12 @@ impl MultiValueOp for CounterOrSetOp {
             (Some(seen), _) => seen.contains(element),
             (None, CrdtResult::Changed(receipt)) => {
                 let read = visibility.run.crdts.read_quorum.min(receipt.replicas);
-                let overlaps = receipt.required + read > receipt.replicas;
+                // A removal at a local level observes only the additions in its region.
+                let has_same_scope = match &removal.result {
+                    CrdtResult::Changed(removed) => removed.region == receipt.region,
+                    _ => receipt.region.is_none(),
+                };
+                let overlaps = has_same_scope && receipt.required + read > receipt.replicas;
                 overlaps && put.completed < removal.invoked && visibility.run.is_durable(receipt)
             }
             _ => false,

@@ -165,7 +165,11 @@ mod tests {
         let violation_count = |index| {
             let check_of = |key| (Key::from(key), Action::Check(Precondition::Absent));
             let request = StrongRequest::Write(vec![check_of("{p}-left"), check_of("{p}-right")]);
-            let error = RequestError::ConditionFailed { operation_index: index, current: None };
+            let error = RequestError::ConditionFailed {
+                operation_index: index,
+                current: None,
+                violated_bound: None,
+            };
             check(&recorded_run_from_commands(vec![recorded_command(
                 request,
                 1..2,

@@ -16,7 +16,6 @@ use std::collections::BTreeMap;
 use coterie_core::types::{Expiry, Key, Version};
 
 use crate::history::{Action, Operation, RecordedRun};
-use crate::requests::Receipt;
 
 pub(crate) const NAME: &str = "values_expire_on_time";
 
@@ -50,13 +49,8 @@ fn find_conflicting_expiries(evidence: &RecordedRun) -> Vec<String> {
 }
 
 fn reported_expiry(operation: &Operation) -> Option<ReportedExpiry<'_>> {
-    let receipt = receipt_of_operation(operation)?;
+    let receipt = operation.receipt()?;
     Some((&operation.key, receipt.version?, receipt.expires_at))
-}
-
-fn receipt_of_operation(operation: &Operation) -> Option<&Receipt> {
-    let read = operation.read_response().map(|result| &result.receipt);
-    operation.write_receipt().or(read)
 }
 
 /// Returns the range of wall-clock times, in Unix milliseconds, that any node could have read

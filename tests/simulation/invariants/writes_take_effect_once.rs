@@ -6,14 +6,14 @@
 //! the newest on a majority.
 //!
 //! Runs in which a node lost its data are not checked, because that node no longer knows which
-//! versions it has served.
+//! versions it has served. With regions, only reads whose quorum overlaps the write's are checked.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coterie_core::types::{Key, Version};
 
-use crate::history::{Action, Operation, RecordedRun, required_a_majority};
+use crate::history::{Action, RecordedRun};
 
 pub(crate) const NAME: &str = "writes_take_effect_once";
 
@@ -23,23 +23,18 @@ pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
         return Vec::new();
     }
     let mut versions: BTreeMap<(&Key, &Bytes), Version> = BTreeMap::new();
-    let violations = run.operations.iter().filter_map(|operation| {
-        let (value, version) = observed_value(operation)?;
+    let puts = run.operations.iter().filter_map(|put| match &put.action {
+        Action::Put(value) => Some((put, value)),
+        Action::Delete | Action::Get => None,
+    });
+    let violations = puts.chain(run.majority_reads()).filter_map(|(operation, value)| {
+        let version = operation.receipt()?.version?;
         let first = *versions.entry((&operation.key, value)).or_insert(version);
         (first != version).then(|| {
             format!("{}: {value:?} took effect as {first:?} and as {version:?}", operation.key)
         })
     });
     violations.collect()
-}
-
-/// Returns the value and version of an acknowledged put or of a majority read.
-fn observed_value(operation: &Operation) -> Option<(&Bytes, Version)> {
-    if let Action::Put(value) = &operation.action {
-        return Some((value, operation.write_receipt()?.version?));
-    }
-    let read = operation.read_response().filter(|read| required_a_majority(&read.receipt))?;
-    Some((read.value.as_ref()?, read.receipt.version?))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coterie_core::types::NodeId;
 
-use super::{InterfaceEvent, Network, NetworkState};
+use super::{InterfaceEvent, Network, NetworkState, round_up};
 
 /// The minimum and maximum time to establish a connection, in milliseconds.
 const CONNECT_MS: (u64, u64) = (10, 300);
@@ -42,7 +42,7 @@ impl NetworkState {
         incarnation: u64,
         to: NodeId,
     ) -> Option<usize> {
-        let target = self.interfaces.iter().position(|interface| interface.node_id == Some(to))?;
+        let target = *self.machines_by_node.get(&to)?;
         let current = self.interfaces[machine].incarnation == incarnation;
         (current && self.endpoints.contains_key(&(machine, target))).then_some(target)
     }
@@ -82,12 +82,12 @@ impl NetworkState {
         self.rng.between(low, high)
     }
 
-    /// Returns the pairs of machines that need to be connected or disconnected, each with the delay
-    /// until that happens. Marks those pairs as pending, so that they are not scheduled twice.
-    fn pending_connection_changes(&mut self) -> Vec<((usize, usize), Duration)> {
-        let machines = self.interfaces.len();
-        let pairs: Vec<(usize, usize)> =
-            (0..machines).flat_map(|a| (0..machines).map(move |b| (a, b))).collect();
+    /// Returns which of `pairs` need to be connected or disconnected, each with the delay until that
+    /// happens. Marks those pairs as pending, so that they are not scheduled twice.
+    fn pending_connection_changes(
+        &mut self,
+        pairs: impl IntoIterator<Item = (usize, usize)>,
+    ) -> Vec<((usize, usize), Duration)> {
         let mut transitions = Vec::new();
         for (a, b) in pairs.into_iter().filter(|(a, b)| a != b) {
             let pair = (a, b);
@@ -130,19 +130,40 @@ impl Network {
         if interface.incarnation != incarnation {
             return;
         }
-        if let Some(running) = &mut interface.running {
-            running.peers = peers;
+        match &mut interface.running {
+            Some(running) if running.peers != peers => running.peers = peers,
+            _ => return,
         }
         drop(state);
-        self.update_connections();
+        self.update_connections_of(machine);
     }
 
-    /// Schedules connects and disconnects after a change to the network.
-    pub(super) fn update_connections(self: &Arc<Self>) {
-        let transitions = self.state.lock().pending_connection_changes();
+    /// Schedules connects and disconnects after a change to one machine.
+    pub(super) fn update_connections_of(self: &Arc<Self>, machine: usize) {
+        let machines = self.state.lock().interfaces.len();
+        let from_lower = (0..machine).map(|other| (other, machine));
+        let outgoing = (0..machines).map(|other| (machine, other));
+        let from_higher = (machine + 1..machines).map(|other| (other, machine));
+        self.schedule_connection_changes(from_lower.chain(outgoing).chain(from_higher));
+    }
+
+    /// Schedules a connect or disconnect after a change to the link between two machines.
+    pub(super) fn update_connection(self: &Arc<Self>, a: usize, b: usize) {
+        self.schedule_connection_changes([(a.min(b), a.max(b)), (a.max(b), a.min(b))]);
+    }
+
+    fn schedule_connection_changes(
+        self: &Arc<Self>,
+        pairs: impl IntoIterator<Item = (usize, usize)>,
+    ) {
+        let mut state = self.state.lock();
+        let transitions = state.pending_connection_changes(pairs);
+        let step = state.connection_step;
+        drop(state);
         for ((a, b), delay) in transitions {
             let network = self.clone();
-            self.scheduler.schedule_after(delay, move || network.apply_connection_change(a, b));
+            let moment = round_up(self.scheduler.now() + delay, step);
+            self.scheduler.schedule_at(moment, move || network.apply_connection_change(a, b));
         }
     }
 
@@ -170,6 +191,6 @@ impl Network {
             ));
             self.dispatch(machine, event);
         }
-        self.update_connections();
+        self.update_connection(a, b);
     }
 }

@@ -76,6 +76,7 @@ impl LinearizabilityHistories {
                 AttemptResult::Error(RequestError::ConditionFailed {
                     operation_index: index,
                     current,
+                    ..
                 }),
             ) => {
                 // A command with a failed condition changes nothing and returns the key's current

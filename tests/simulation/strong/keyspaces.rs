@@ -16,6 +16,7 @@ use coterie_core::system::SystemCommand;
 use coterie_core::system::feed::FeedOptions;
 use coterie_core::system::keyspace::{Keyspace, Mode, ReplicationOptions};
 use coterie_core::system::limits::LimitOptions;
+use coterie_core::system::regions::RegionOptions;
 use coterie_core::types::{GroupId, Key, MergeStrategy};
 use coterie_test_support::rng::SimRng;
 
@@ -58,6 +59,7 @@ impl KeyspaceSpec {
             shards: self.shards,
             replication: self.factor.map(replication_options),
             limits: LimitOptions::default(),
+            regions: RegionOptions::default(),
             feed: FeedOptions::default(),
         }
     }
@@ -159,6 +161,7 @@ pub(crate) async fn change_factor(cluster: Arc<Cluster>, name: &'static str, fac
         name: name.to_owned(),
         replication,
         limits,
+        regions: RegionOptions::default(),
         feed: FeedOptions::default(),
     };
     for attempt in 0..MAX_ATTEMPTS {
@@ -177,6 +180,7 @@ pub(crate) async fn alter_feed(cluster: &Cluster, feed: FeedOptions) {
         name: KEYSPACE.to_owned(),
         replication: ReplicationOptions::default(),
         limits: LimitOptions::default(),
+        regions: RegionOptions::default(),
         feed,
     };
     assert!(propose(cluster, 0, alter).await, "failed to set {feed:?}");

@@ -11,8 +11,8 @@ Key = str | bytes
 """A key. Text is encoded as UTF-8."""
 Value = str | bytes
 """A value. Text is encoded as UTF-8."""
-Level = Literal["one", "quorum", "all"]
-"""How many replicas must respond in a quorum keyspace."""
+Level = Literal["one", "quorum", "all", "local_one", "local_quorum", "each_quorum"]
+"""Which replicas must respond in a quorum keyspace. "Local" refers to the client's region."""
 Consistency = Literal["linearizable", "lease", "stale"]
 """The freshness of a read in a strong keyspace."""
 
@@ -139,6 +139,8 @@ class ChangeBatch:
     """Pass this as `resume_from` to continue after this batch."""
     snapshot_complete: bool
     """Whether the events so far add up to the current data. True once in a snapshot watch."""
+    partial: bool
+    """Whether the events so far include only a part of a transaction whose changes exceed 1 MiB."""
 
 
 @dataclass(frozen=True)
@@ -193,7 +195,8 @@ def batch_from_response(response: watch_pb2.WatchResponse) -> ChangeBatch:
         )
         for event in response.changes.events
     ]
-    return ChangeBatch(events, response.token, response.HasField("snapshot_complete"))
+    snapshot_complete = response.HasField("snapshot_complete")
+    return ChangeBatch(events, response.token, snapshot_complete, response.partial)
 
 
 def transaction_result(response: kv_pb2.TransactResponse) -> TransactionResult:

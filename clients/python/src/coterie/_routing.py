@@ -1,4 +1,8 @@
-"""Chooses the node for a request: the shard's leader if it is known, otherwise each node in turn.
+"""Chooses the node for a request: the shard's leader if it is known, otherwise a nearby node.
+
+The nearest nodes are used in turn: those in the client's zone, then those in its region, then all
+others. A request at a local level never leaves the region, because the coordinator's region
+determines which replicas form its quorum.
 
 The routing table learns from member lists, from the leaders that responses name, and from nodes
 that do not respond. This module performs no I/O.
@@ -10,14 +14,15 @@ import random
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterable
 from dataclasses import dataclass
+from enum import IntEnum
 from typing import NamedTuple
 
 import mmh3
 
 from coterie._errors import Outcome
 from coterie._retry import AttemptError
+from coterie.v1 import status_pb2
 
 # An unresponsive node is avoided for this many seconds, which doubles with each further failure.
 MIN_NODE_BACKOFF = 0.5
@@ -46,6 +51,24 @@ def shard_number(key: bytes, shard_count: int) -> int:
     return mmh3.hash128(hashed, signed=False) * shard_count >> 128
 
 
+@dataclass(frozen=True)
+class Locality:
+    """The configured location of a client. See `Client`."""
+
+    region: str | None = None
+    zone: str | None = None
+    region_failover: bool = False
+
+
+class Proximity(IntEnum):
+    """How near a node is to the client, nearest first."""
+
+    SAME_ZONE = 0
+    SAME_REGION = 1
+    # The node is, or may be, in another region.
+    REMOTE = 2
+
+
 @dataclass
 class NodeHealth:
     backoff: float = 0
@@ -55,34 +78,71 @@ class NodeHealth:
 class RoutingTable:
     """The known nodes and shard leaders. Thread-safe."""
 
-    def __init__(self, seeds: list[str], discovery: bool) -> None:
+    def __init__(self, seeds: list[str], discovery: bool, locality: Locality) -> None:
         self._lock = threading.Lock()
         self._seeds = seeds
         self._discovery = discovery
         self._nodes = {address: NodeHealth() for address in seeds}
         self._leaders: dict[Shard, str] = {}
+        self._locality = locality
+        # The configured region, or else that of the first seed that responds.
+        self._region = locality.region
+        self._has_members = False
+        self._proximities: dict[str, Proximity] = {}
+        # The proximity of nodes that cannot be matched to a member, such as seeds with host names.
+        self._unmatched_proximity = Proximity.REMOTE if locality.region else Proximity.SAME_REGION
         # Start at a random node, so that short-lived clients spread their load.
         self._turn = random.randrange(len(seeds))
         self._refreshed_at = -math.inf
         self._max_members_age = MAX_MEMBERS_AGE
 
-    def addresses(self) -> list[str]:
-        with self._lock:
-            return list(self._nodes)
+    @property
+    def region(self) -> str | None:
+        return self._region
 
-    def choose_node(self, shard: Shard | None, attempts: Counter[str]) -> str:
-        """Returns the node for the next attempt of a call that has made `attempts` so far."""
+    def addresses(self, is_local: bool = False) -> list[str]:
+        """Returns the nodes that may receive a request, which may be at a local level."""
+        with self._lock:
+            return self._candidates(is_local)
+
+    def _candidates(self, is_local: bool) -> list[str]:
+        if not is_local or self._locality.region_failover:
+            return list(self._nodes)
+        return [address for address in self._nodes if self._proximity(address) < Proximity.REMOTE]
+
+    def _proximity(self, address: str) -> Proximity:
+        return self._proximities.get(address, self._unmatched_proximity)
+
+    def choose_node(
+        self, shard: Shard | None, attempts: Counter[str], is_local: bool = False
+    ) -> str | None:
+        """Returns the node for the next attempt of a call that has made `attempts` so far.
+
+        Returns `None` if the call must stay in the client's region, and no known node is in it.
+        """
         now = time.monotonic()
         with self._lock:
             leader = self._leaders.get(shard) if shard else None
             if leader in self._nodes and self._nodes[leader].avoid_until <= now:
                 return leader
-            addresses = list(self._nodes)
-            self._turn = (self._turn + 1) % len(addresses)
-            return min(
-                addresses[self._turn :] + addresses[: self._turn],
-                key=lambda address: (self._nodes[address].avoid_until > now, attempts[address]),
-            )
+            ranks = {
+                node: (self._nodes[node].avoid_until > now, attempts[node], self._proximity(node))
+                for node in self._candidates(is_local)
+            }
+            if not ranks:
+                return None
+            best_rank = min(ranks.values())
+            best = [node for node, rank in ranks.items() if rank == best_rank]
+            # Until the members are known, the seeds are tried in the configured order, which makes
+            # the default region predictable.
+            if self._discovery and not self._has_members:
+                return best[0]
+            self._turn += 1
+            return best[self._turn % len(best)]
+
+    def needs_members(self) -> bool:
+        """Returns whether the client has a region, but does not know which nodes are in it."""
+        return self._locality.region is not None and not self._has_members
 
     def claim_refresh(self) -> bool:
         """Returns whether the caller should fetch the member list. Only one caller gets `True`."""
@@ -95,12 +155,31 @@ class RoutingTable:
             self._max_members_age = MIN_MEMBERS_AGE
             return True
 
-    def update_members(self, members: Iterable[str]) -> None:
+    def update_members(self, report: status_pb2.NodeReport) -> None:
         """Replaces the discovered nodes. The seeds are always kept."""
-        addresses = self._seeds + [address for address in members if is_connectable(address)]
+        advertised = [member.client_address for member in report.members]
+        addresses = self._seeds + [address for address in advertised if is_connectable(address)]
         with self._lock:
             self._nodes = {address: self._nodes.get(address, NodeHealth()) for address in addresses}
             self._max_members_age = MAX_MEMBERS_AGE
+            self._update_proximities(report)
+            self._has_members = True
+
+    def _update_proximities(self, report: status_pb2.NodeReport) -> None:
+        regions = {member.node_id: member.region for member in report.members}
+        # A default region is kept while it has members, even if they are all down.
+        if self._locality.region is None and self._region not in regions.values():
+            self._region = regions.get(report.node_id, "")
+        is_only_region = all(region == self._region for region in regions.values())
+        self._unmatched_proximity = Proximity.SAME_REGION if is_only_region else Proximity.REMOTE
+        self._proximities = {
+            member.client_address: self._proximity_of_member(member) for member in report.members
+        }
+
+    def _proximity_of_member(self, member: status_pb2.Member) -> Proximity:
+        if member.region != self._region:
+            return Proximity.REMOTE
+        return Proximity.SAME_ZONE if member.zone == self._locality.zone else Proximity.SAME_REGION
 
     def on_response(self, address: str, shard: Shard | None, leader: str | None) -> None:
         with self._lock:

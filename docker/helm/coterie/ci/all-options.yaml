@@ -2,6 +2,7 @@
 replicas: 5
 image: { repository: registry.example/coterie, tag: test, pullSecrets: [registry] }
 storage: { size: 100Gi, className: fast }
+region: eu
 zones: { required: true }
 tls:
   certManager:

@@ -55,6 +55,9 @@ spec:
             - --expected-nodes=3
             # Bootstraps only if all three seeds report that they are new.
             - --bootstrap-node={{ $name }}-0
+            {{- with .Values.region }}
+            - --region={{ . }}
+            {{- end }}
             {{- if .Values.backups.encryptionKeySecret }}
             - --backup-key-file=/backup-key/key
             {{- end }}

@@ -16,6 +16,7 @@ fn owners_convert_to_proto() {
         role: "fallback",
         state: "down".to_owned(),
         client_address: loopback_address(2),
+        region: "eu".to_owned(),
     };
     let proto: v1::OwnersResponse = KeyOwners {
         key: "k".into(),
@@ -31,6 +32,7 @@ fn owners_convert_to_proto() {
         role: "fallback".to_owned(),
         state: "down".to_owned(),
         client_address: "127.0.0.1:2".to_owned(),
+        region: "eu".to_owned(),
     };
     assert_eq!((proto.key.as_str(), proto.token, proto.partition), ("k", u64::MAX, 7));
     assert_eq!(proto.owners, [owner]);

@@ -94,8 +94,9 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
              and any other bytes.",
         ),
         "level" => (
-            one_of(&["one", "quorum", "all"]),
-            "The number of replicas that must respond. Quorum keyspaces only.",
+            one_of(&["one", "quorum", "all", "local_one", "local_quorum", "each_quorum"]),
+            "The replicas that must respond. The local levels count only those in the region of \
+             the node that receives the request. Quorum keyspaces only.",
         ),
         "r" => (positive(), "The read quorum (R). Overrides `level`. Quorum keyspaces only."),
         "w" => (positive(), "The write quorum (W). Overrides `level`. Quorum keyspaces only."),

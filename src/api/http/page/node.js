@@ -16,6 +16,7 @@ function identityFacts(node) {
     "Node ID": h("code", {}, node.node_id),
     "Client address": node.client_address,
     "Peer address": node.peer_address,
+    Region: node.region,
     Zone: node.zone,
     Version: report?.binary_version,
     "Storage engine": report?.engine?.name,

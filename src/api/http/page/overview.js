@@ -5,7 +5,7 @@ import { getJson } from "./api.js";
 import { createLoadCharts } from "./chart.js";
 import { badge, card, dot, h, pageHeader, pageUrl, setContent, statTile, table, withCodeSpans } from "./dom.js";
 import { eventList } from "./events.js";
-import { formatCount, formatDuration, formatKeyspaceKind, formatLatency, formatSize, plural } from "./format.js";
+import { formatCount, formatDuration, formatKeyspaceKind, formatLatency, formatRegionReplicas, formatSize, plural } from "./format.js";
 import { drawRing, nodeColor, shardAvailability } from "./ring.js";
 
 const MAX_DEGRADED_LINES = 6;
@@ -66,14 +66,24 @@ export function loadTiles(load) {
   ];
 }
 
-function summaryTiles({ nodes, keyspaces, load }) {
+// Returns a tile with the highest replication lag and the lag of each region, or nothing without regions.
+function replicationLagTile(lags = []) {
+  const detail = lags.map(({ region, lag_ms }) => `${formatDuration(lag_ms)} to ${region}`).join(", ");
+  return lags.length > 0 && statTile("Replication lag", formatDuration(Math.max(...lags.map(({ lag_ms }) => lag_ms))), detail);
+}
+
+function summaryTiles({ nodes, keyspaces, load, replication_lag }) {
   const sum = (field) => keyspaces.reduce((total, keyspace) => total + keyspace[field], 0);
-  const zones = new Set(nodes.map((node) => node.zone).filter(Boolean));
+  // Zones in different regions may have the same name.
+  const zones = new Set(nodes.filter((node) => node.zone).map((node) => `${node.region}/${node.zone}`));
+  const regions = new Set(nodes.map((node) => node.region).filter(Boolean));
+  const domains = [regions.size && plural(regions.size, "region"), zones.size && plural(zones.size, "zone")].filter(Boolean);
   const up = nodes.filter((node) => node.state === "up").length;
   return [
-    statTile("Nodes up", `${up} of ${nodes.length}`, zones.size ? `in ${plural(zones.size, "zone")}` : "no zones configured"),
+    statTile("Nodes up", `${up} of ${nodes.length}`, domains.length ? `in ${domains.join(" and ")}` : "no zones configured"),
     loadTiles(load),
     statTile("Keys", formatCount(sum("keys")), `${formatSize(sum("data_bytes"))} in ${plural(keyspaces.length, "keyspace")}`),
+    replicationLagTile(replication_lag),
   ];
 }
 
@@ -82,6 +92,7 @@ function nodeTable({ nodes, findings }) {
   return table(nodes, {
     Node: (node) => h("a", { href: pageUrl("node", { id: node.node_id }) }, dot(nodeColor(node, nodes), node.name)),
     State: (node) => stateBadge(node, findings),
+    ...(nodes.some((node) => node.region) && { Region: (node) => node.region }),
     Zone: (node) => node.zone || null,
     Version: reported((report) => report.binary_version),
     ">Uptime": reported((report) => formatDuration(report.uptime_ms)),
@@ -98,7 +109,7 @@ export function keyspaceTable(keyspaces) {
     Keyspace: ({ name }) => h("a", { href: pageUrl("keys", { keyspace: name }) }, name),
     Kind: ({ kind }) => formatKeyspaceKind(kind),
     ">Shards": ({ shards }) => shards,
-    ">Replicas": ({ replicas }) => replicas,
+    ">Replicas": ({ replicas, region_replicas }) => (region_replicas ? formatRegionReplicas(region_replicas) : replicas),
     ">Keys": ({ keys }) => formatCount(keys),
     ">Data": ({ data_bytes }) => formatSize(data_bytes),
     ">Reads/s": ({ load }) => formatCount(load.reads_per_second),

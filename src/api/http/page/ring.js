@@ -54,7 +54,8 @@ function nodeLabel({ node, start, share }) {
   // Names and zones usually differ at their end.
   const shorten = (text, length) => (text.length > length ? `…${text.slice(1 - length)}` : text);
   const percent = `${Math.round(100 * share)}%`;
-  const detail = node.state !== "up" ? node.state : node.zone ? `${percent} · ${shorten(node.zone, MAX_ZONE_LENGTH)}` : percent;
+  const domain = [node.region, node.zone].filter(Boolean).join("/");
+  const detail = node.state !== "up" ? node.state : domain ? `${percent} · ${shorten(domain, MAX_ZONE_LENGTH)}` : percent;
   return svg("g", { "text-anchor": anchor },
     svg("text", { x, y, class: "name" }, shorten(node.name, MAX_NAME_LENGTH)),
     svg("text", { x, y: y + 15, class: node.state === "up" ? "detail" : "detail down" }, detail));
@@ -83,7 +84,11 @@ function faultTolerance({ fault_tolerance: tolerance }) {
     .filter((loss) => loss.unavailable_partitions || loss.unavailable_shards).map((loss) => loss.zone);
   const zones = critical.length ? `, but not of zone ${critical.join(" or ")}`
     : tolerance.zones.length ? ", or of any one zone" : "";
-  return `The cluster tolerates the loss of any ${nodes}${zones}.`;
+  const criticalRegions = tolerance.regions
+    .filter((loss) => loss.unavailable_partitions || loss.unavailable_shards).map((loss) => loss.region);
+  const regions = criticalRegions.length ? ` Losing region ${criticalRegions.join(" or ")} makes keys unavailable.`
+    : tolerance.regions.length ? " It tolerates the loss of any one region." : "";
+  return `The cluster tolerates the loss of any ${nodes}${zones}.${regions}`;
 }
 
 export function shardAvailability({ shards, available_shards }) {
@@ -92,7 +97,7 @@ export function shardAvailability({ shards, available_shards }) {
 
 export function drawRing(overview, { partitions, summary }) {
   if (!partitions.length) return h("p", { class: "placeholder" }, "This node has not joined a cluster.");
-  const byZone = overview.nodes.toSorted((a, b) => a.zone.localeCompare(b.zone));
+  const byZone = overview.nodes.toSorted((a, b) => (a.region ?? "").localeCompare(b.region ?? "") || a.zone.localeCompare(b.zone));
   const nodeArcs = layOut(byZone.map((node) => ({ node, size: node.partitions })));
   const health = partitionHealth(overview, partitions.length);
   const available = partitions.length - health.at(-1).size;

@@ -148,6 +148,7 @@ function metadata(receipt, inspection) {
   return factList({
     Version: receipt.version && h("code", {}, receipt.version),
     TTL: receipt.version && expiry,
+    "Read at": receipt.region && `${receipt.level} in region ${receipt.region}`,
     [inspection?.mode === "strong" ? "Shard" : "Partition"]: inspection?.partition,
   });
 }
@@ -161,6 +162,7 @@ function replicaSection({ agree, summary, replicas }) {
     h("p", { id: "agreement", class: agree ? "note" : "banner warning" }, capitalize(summary)),
     table(replicas, {
       Node: ({ name }) => name,
+      ...(replicas.some(({ region }) => region) && { Region: ({ region }) => region }),
       Role: ({ role }) => role,
       State: state,
       Version: ({ version }) => version && h("code", { class: "long" }, version),

@@ -275,3 +275,21 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn partition_with_quorum_per_region_is_listed_in_full_from_each() {
+    let quorum = |node| PartitionQuorum {
+        partition: PartitionId(0),
+        primaries: [PrimaryReplica { node: NodeId(node), reachable: true }].into_iter().collect(),
+        required: 1,
+    };
+    let params = ListParams { partitions: vec![quorum(1), quorum(2)], ..list_params(&[], 1) };
+    let mut list = ListQuorum::new(params, Moment(0));
+    assert_eq!(drain_effects(&mut list), [send_request_effect(1), send_request_effect(2)]);
+    list.on_page(0, parse_page("a1 b2"), Moment(1));
+    assert_eq!(drain_effects(&mut list), []);
+    list.on_page(1, parse_page("a1"), Moment(1));
+    let stale = BTreeSet::from([Key::from("b")]);
+    let merged = MergedPage { rows: parse_page("a1 b2").rows, complete_up_to: None, stale };
+    assert_eq!(drain_effects(&mut list), [ListEffect::Respond(Ok(merged))]);
+}

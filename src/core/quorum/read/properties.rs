@@ -6,7 +6,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::quorum::script::DEADLINE;
+use crate::quorum::script::{DEADLINE, any_quorums};
 use crate::types::{Incarnation, MergeStrategy, Timestamp};
 
 /// A random test event. The first number selects the kind of event, and the second selects the
@@ -123,6 +123,7 @@ impl ReadModel {
             self.setup.primaries.iter().any(reachable),
             "request sent to unreachable node {to}"
         );
+        assert!(self.setup.is_in_quorum(&to), "request sent to {to}, which is in no quorum");
         assert!(self.pending.insert(to), "second request sent to {to} while one is in flight");
         self.requests.push((to, ModelRequest::Read(want)));
     }
@@ -162,14 +163,12 @@ impl ReadModel {
     /// Checks that a successful read is consistent with the responses that the replicas sent.
     fn check_success(&self, success: &ReadSuccess) {
         let responded: BTreeSet<NodeId> = success.responded.iter().copied().collect();
-        assert!(responded.len() >= self.setup.required as usize);
         assert_eq!(responded.len(), success.responded.len());
         assert!(responded.is_subset(&self.counted));
-        assert!(
-            responded
-                .iter()
-                .all(|node| self.setup.first_owner_set().any(|primary| primary.node == *node))
-        );
+        let responders = ReplicaSet::of_nodes(&self.setup.primaries, &success.responded);
+        let authoritative = || self.setup.quorums.iter().filter(|quorum| quorum.is_authoritative());
+        assert!(authoritative().all(|quorum| quorum.is_met_by(responders)));
+        assert_eq!(responders & ReplicaSet::members_of(authoritative()), responders);
         assert_eq!(
             version_of(&success.record),
             self.newest,
@@ -357,13 +356,8 @@ impl ReadModel {
 }
 
 impl ReadParams {
-    /// Returns the primaries of the first owner set. Unless a second owner set is given, these are
-    /// all primaries.
-    fn first_owner_set(&self) -> impl Iterator<Item = &PrimaryReplica> {
-        let all = self.primaries.len();
-        self.primaries
-            .iter()
-            .take(self.second_owners.as_ref().map_or(all, |owners| owners.first_set_len))
+    fn is_in_quorum(&self, node: &NodeId) -> bool {
+        self.owner_sets_with_quorum_sizes().iter().any(|(nodes, _)| nodes.contains(node))
     }
 
     fn is_reachable(&self, node: &NodeId) -> bool {
@@ -372,12 +366,11 @@ impl ReadParams {
 
     /// Returns each owner set with its quorum size.
     fn owner_sets_with_quorum_sizes(&self) -> Vec<(Vec<NodeId>, usize)> {
-        let first_set = self.first_owner_set().map(|primary| primary.node).collect();
-        let second_set = self
-            .second_owners
-            .iter()
-            .map(|owners| (owners.owners.clone(), owners.required as usize));
-        std::iter::once((first_set, self.required as usize)).chain(second_set).collect()
+        let describe = |quorum: &OwnerQuorum| {
+            let nodes = quorum.members.positions().map(|position| self.primaries[position].node);
+            (nodes.collect(), quorum.required as usize)
+        };
+        self.quorums.iter().map(describe).collect()
     }
 }
 
@@ -392,26 +385,19 @@ impl ModelReplica {
 }
 
 prop_compose! {
-    fn any_read_params()(
-        reachable in prop::collection::vec(prop::bool::weighted(0.8), 1..6),
-        required in 1u32..5,
-        blocking_repair: bool,
-        (hedge, seen) in any::<(bool, bool)>(),
+    fn any_read_params()(len in 1usize..8)(
+        reachable in prop::collection::vec(prop::bool::weighted(0.85), len),
+        (quorums, _) in any_quorums(len),
+        (blocking_repair, hedge, seen) in any::<(bool, bool, bool)>(),
         at_least in 1u64..7,
-        (first_set, owned) in (1usize..5, prop::collection::vec(any::<bool>(), 6)),
-        hold in prop::option::of(1u32..4),
     ) -> ReadParams {
         let primary = |(at, reachable): (usize, &bool)| {
             PrimaryReplica { node: NodeId(at as u64 + 1), reachable: *reachable }
         };
-        let first_set = first_set.min(reachable.len());
-        let nodes = (0..reachable.len()).filter(|at| *at >= first_set || owned[*at]);
-        let owners: Vec<NodeId> = nodes.map(|at| NodeId(at as u64 + 1)).collect();
-        let hold = hold.filter(|_| blocking_repair);
+        let quorums = quorums.into_iter();
         ReadParams {
-            second_owners: hold.map(|required| TransferOwnerSet { first_set_len: first_set, owners, required }),
             primaries: reachable.iter().enumerate().map(primary).collect(),
-            required,
+            quorums: quorums.filter(|quorum| blocking_repair || quorum.is_authoritative()).collect(),
             merge: MergeStrategy::Lww,
             seen: None,
             at_least: seen.then(|| record_at_timestamp(at_least).version),
@@ -426,7 +412,7 @@ prop_compose! {
 /// Generates the initial timestamp of each primary. The range is small, so that replicas often
 /// agree.
 fn any_initial_timestamps(choices: std::ops::Range<u64>) -> impl Strategy<Value = Vec<u64>> {
-    prop::collection::vec(choices, 6)
+    prop::collection::vec(choices, 7)
 }
 
 proptest! {
@@ -458,7 +444,7 @@ proptest! {
         model.deliver_all_messages();
         let is_behind = matches!(model.response, Some(Err(RequestError::ContextNotReached { .. })));
         prop_assert_eq!(matches!(model.response, Some(Ok(_))), enough && !is_behind);
-        let reached = model.nodes.iter().filter(|(node, _)| setup.is_reachable(node));
+        let reached = model.nodes.iter().filter(|(node, _)| setup.is_reachable(node) && setup.is_in_quorum(node));
         let newest = reached.filter_map(|(_, node)| version_of(&node.record)).max();
         prop_assert!(!is_behind || newest < setup.at_least || model.overwritten);
         prop_assert!(model.read.is_done());

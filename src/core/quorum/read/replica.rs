@@ -42,26 +42,10 @@ pub(super) enum RepairState {
     Failed,
 }
 
-/// The role of a replica in a read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ReadRole {
-    /// The replica's response counts toward R.
-    Responder,
-    /// The replica belongs to the set of owners that does not serve this read during a partition
-    /// transfer. It must store the result, because later reads may be sent to that set.
-    SecondOwner,
-}
-
-impl ReadRole {
-    pub(super) const ALL: [ReadRole; 2] = [ReadRole::Responder, ReadRole::SecondOwner];
-}
-
 /// The progress of a quorum read on one replica: its request, its response and any repair.
 #[derive(Clone, Debug)]
 pub(super) struct ReadReplicaState {
     pub(super) node: NodeId,
-    /// Whether the replica has each [`ReadRole`], indexed by role.
-    roles: [bool; 2],
     reachable: bool,
     /// Whether the replica was ever sent a request.
     contacted: bool,
@@ -82,10 +66,9 @@ pub(super) struct ReadReplicaState {
 }
 
 impl ReadReplicaState {
-    pub(super) fn new(primary: &PrimaryReplica, roles: [bool; 2]) -> Self {
+    pub(super) fn new(primary: &PrimaryReplica) -> Self {
         ReadReplicaState {
             node: primary.node,
-            roles,
             reachable: primary.reachable,
             contacted: false,
             request: RequestState::None,
@@ -97,10 +80,6 @@ impl ReadReplicaState {
             excluded: false,
             repair: RepairState::None,
         }
-    }
-
-    pub(super) fn has_role(&self, role: ReadRole) -> bool {
-        self.roles[role as usize]
     }
 
     pub(super) fn counts_toward_quorum(&self) -> bool {

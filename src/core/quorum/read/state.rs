@@ -1,10 +1,11 @@
 //! Queries on the state of a read: what is known about the replicas, and what is still missing.
 
 use super::ReadQuorum;
-use super::replica::{ReadReplicaState, ReadRole, RepairState, ResponseState};
+use super::replica::{ReadReplicaState, RepairState, ResponseState};
 use crate::kv::RequestError;
 use crate::message::{ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection};
-use crate::types::{NodeId, Record, Version};
+use crate::quorum::owners::{OwnerQuorum, ReplicaSet};
+use crate::types::{Record, Version};
 use crate::version::dvv::{Context, Siblings};
 use crate::version::merging::{is_valid_record, merge_records};
 
@@ -15,32 +16,28 @@ impl ReadQuorum {
         !matches!(&found.record, Some(RecordOrVersion::Record(record)) if !is_valid_record(self.setup.merge, record))
     }
 
-    /// Counts the replicas that have `role` and match `predicate`.
-    pub(super) fn count_replicas(
+    /// Returns the replicas that match `predicate`.
+    pub(super) fn replicas_where(
         &self,
-        role: ReadRole,
         predicate: impl Fn(&ReadReplicaState) -> bool,
-    ) -> usize {
-        self.replicas.iter().filter(|replica| replica.has_role(role) && predicate(replica)).count()
+    ) -> ReplicaSet {
+        ReplicaSet::matching(&self.replicas, predicate)
     }
 
-    /// Returns true if the replicas that have `role` and match `predicate` form a quorum.
-    pub(super) fn has_quorum(
-        &self,
-        role: ReadRole,
-        predicate: impl Fn(&ReadReplicaState) -> bool,
-    ) -> bool {
-        self.count_replicas(role, predicate) >= self.required[role as usize]
+    /// Returns the quorums whose owners must respond to the read.
+    pub(super) fn authoritative_quorums(&self) -> impl Iterator<Item = &OwnerQuorum> {
+        self.setup.quorums.iter().filter(|quorum| quorum.is_authoritative())
     }
 
-    /// Returns the number of responses that count toward the read quorum (R).
-    pub(super) fn quorum_response_count(&self) -> usize {
-        self.count_replicas(ReadRole::Responder, ReadReplicaState::counts_toward_quorum)
+    /// Returns the replicas that have responded and are not refilling.
+    pub(super) fn counted_responses(&self) -> ReplicaSet {
+        self.replicas_where(ReadReplicaState::counts_toward_quorum)
     }
 
     /// Returns true if enough replicas have responded to meet the read quorum (R).
     pub(super) fn has_read_quorum(&self) -> bool {
-        self.has_quorum(ReadRole::Responder, ReadReplicaState::counts_toward_quorum)
+        let responses = self.counted_responses();
+        self.authoritative_quorums().all(|quorum| quorum.is_met_by(responses))
     }
 
     /// Returns true if `replica` is known to store the newest version that this read has seen so
@@ -101,14 +98,6 @@ impl ReadQuorum {
             self.replicas.iter().filter(|replica| replica.is_version_known()).count() as u32;
         let error = RequestError::ContextNotReached { required_version, newest, responded };
         (newest < Some(required_version) || seen.is_some()).then_some(error)
-    }
-
-    /// Returns the IDs of the replicas that match `predicate`.
-    pub(super) fn nodes_matching(
-        &self,
-        predicate: impl Fn(&ReadReplicaState) -> bool,
-    ) -> impl Iterator<Item = NodeId> {
-        self.replicas.iter().filter(move |replica| predicate(replica)).map(|r| r.node)
     }
 
     /// Merges the version or full record that a replica returned into the newest version and record

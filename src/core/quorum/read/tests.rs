@@ -1,4 +1,5 @@
 mod at_least;
+mod regions;
 mod repair;
 mod transfer;
 
@@ -113,7 +114,7 @@ fn format_record(record: &Record) -> String {
 /// Starts a read from the setup line of a script. The line's keywords are:
 ///
 /// * `primaries`: the key's replicas.
-/// * `r`: the read quorum.
+/// * `r`: the read quorum, unless the line names a level.
 /// * `least`: the minimum version that the client requires.
 /// * `blocking`: read repair completes before the response.
 /// * `hedge`: the hedging delay in milliseconds.
@@ -121,25 +122,20 @@ fn format_record(record: &Record) -> String {
 ///   primaries in the first owner set, the nodes of the second owner set, and the quorum of the
 ///   second set.
 fn start_read(setup: &str) -> ScriptedRead {
+    let keywords = script::QuorumKeywords {
+        size: "r",
+        first_set_len: "first",
+        second_set: "second",
+        second_size: "hold",
+    };
     let read = ReadParams {
         primaries: script::parse_primaries(setup),
-        required: script::first_number_after_keyword(setup, "r").expect("r") as u32,
+        quorums: script::parse_quorums(setup, keywords),
         at_least: script::first_number_after_keyword(setup, "least").map(version_at),
         merge: MergeStrategy::Lww,
         seen: None,
         blocking_repair: setup.contains("blocking"),
         version_only: false,
-        second_owners: script::first_number_after_keyword(setup, "first").map(|first_set_len| {
-            TransferOwnerSet {
-                first_set_len: first_set_len as usize,
-                owners: script::numbers_after_keyword(setup, "second")
-                    .iter()
-                    .map(|n| NodeId(*n as u64))
-                    .collect(),
-                required: script::first_number_after_keyword(setup, "hold")
-                    .expect("quorum size of the second owner set") as u32,
-            }
-        }),
         hedge_after: script::first_number_after_keyword(setup, "hedge").map(Duration::from_millis),
         deadline: DEADLINE,
     };

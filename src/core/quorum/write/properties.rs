@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::*;
-use crate::quorum::script::DEADLINE;
+use crate::quorum::script::{DEADLINE, any_quorums};
 
 /// A random test event. The first number selects the kind of event, and the second selects the
 /// in-flight message that it affects.
@@ -67,10 +67,25 @@ impl WriteModel {
                 WriteEffect::Respond(response) => self.check_response(response),
             }
         }
+        assert!(self.response.is_some() || !self.has_reached_asynchronous_replica());
     }
 
     fn find_primary(&self, node: NodeId) -> Option<&PrimaryReplica> {
         self.setup.primaries.iter().find(|primary| primary.node == node)
+    }
+
+    fn nodes(&self, primaries: ReplicaSet) -> BTreeSet<NodeId> {
+        primaries.positions().map(|position| self.setup.primaries[position].node).collect()
+    }
+
+    fn is_synchronous(&self, node: NodeId) -> bool {
+        self.nodes(ReplicaSet::members_of(&self.setup.quorums)).contains(&node)
+    }
+
+    /// Returns whether an asynchronous replica was sent the write or has a hint.
+    fn has_reached_asynchronous_replica(&self) -> bool {
+        let mut targets = self.sent.union(&self.hints);
+        targets.any(|node| self.find_primary(*node).is_some() && !self.is_synchronous(*node))
     }
 
     fn check_send_effect(&mut self, to: NodeId, hint_for: Option<NodeId>) {
@@ -79,8 +94,10 @@ impl WriteModel {
         match hint_for {
             None => assert!(self.find_primary(to).is_some_and(|primary| primary.reachable)),
             Some(target) => {
-                assert!(self.setup.sloppy && self.setup.fallbacks.contains(&to));
-                assert!(self.find_primary(target).is_some());
+                let fallback = self.setup.fallbacks.iter().find(|fallback| fallback.node == to);
+                let eligible = fallback.expect("a fallback").substitutes_for;
+                assert!(self.setup.sloppy && self.nodes(eligible).contains(&target));
+                assert!(self.is_synchronous(target));
             }
         }
         self.in_flight.push((to, hint_for));
@@ -97,14 +114,13 @@ impl WriteModel {
     fn check_response(&mut self, response: Result<WriteSuccess, WriteError>) {
         assert!(self.response.is_none(), "the write responded twice");
         if let Err((_, Some(_))) = &response {
-            let transfer = self.setup.next_owners.as_ref();
-            let owners = transfer.map_or(self.setup.primaries.len(), |next| next.first_set_len);
-            let current = self.setup.primaries.iter().take(owners);
-            let may_serve = current.filter(|primary| !self.superseded.contains(&primary.node));
-            assert!(
-                2 * may_serve.count() <= owners,
-                "a retry is allowed although a majority may have served the write"
-            );
+            for quorum in &self.setup.quorums {
+                let owners = self.nodes(quorum.members);
+                assert!(
+                    2 * owners.difference(&self.superseded).count() <= owners.len(),
+                    "a retry is allowed although a majority may have served the write"
+                );
+            }
         }
         match &response {
             Ok(success) => self.check_success(success),
@@ -123,38 +139,22 @@ impl WriteModel {
     fn check_success(&self, success: &WriteSuccess) {
         let distinct: BTreeSet<NodeId> = success.acknowledged.iter().copied().collect();
         assert_eq!(distinct.len(), success.acknowledged.len());
-        assert!(distinct.len() >= self.setup.required as usize);
-        // The write must have been the newest version on min(W, majority) replicas.
-        let required = self.setup.required as usize;
-        let required_newest = |replicas: usize| required.min(replicas / 2 + 1);
-        if self.setup.next_owners.is_none() {
-            let newest = distinct.difference(&self.superseded).count();
+        let primary_of = |node: &NodeId| {
+            let hint = self.acked.iter().find(|(acked, target)| acked == node && target.is_some());
+            hint.and_then(|(_, target)| *target).unwrap_or(*node)
+        };
+        let stored: BTreeSet<NodeId> = distinct.iter().map(primary_of).collect();
+        assert!(stored.iter().all(|node| self.is_synchronous(*node)));
+        for quorum in &self.setup.quorums {
+            let owners = self.nodes(quorum.members);
+            let stored = &owners & &stored;
+            assert!(stored.len() >= quorum.required as usize, "too few owners acknowledged");
+            // The write must have been the newest version on min(W, majority) replicas.
+            let required_newest = (quorum.required as usize).min(owners.len() / 2 + 1);
             assert!(
-                newest >= required_newest(self.setup.primaries.len()),
+                !quorum.is_authoritative()
+                    || stored.difference(&self.superseded).count() >= required_newest,
                 "the write was the newest on too few replicas"
-            );
-        }
-        if let Some(next_owners) = &self.setup.next_owners {
-            let primary_of = |node: &NodeId| {
-                let hint =
-                    self.acked.iter().find(|(acked, target)| acked == node && target.is_some());
-                hint.and_then(|(_, target)| *target).unwrap_or(*node)
-            };
-            let slots: BTreeSet<NodeId> = distinct.iter().map(primary_of).collect();
-            let current = self.setup.primaries.iter().take(next_owners.first_set_len);
-            let current = current.filter(|primary| slots.contains(&primary.node));
-            let newest =
-                current.clone().filter(|primary| !self.superseded.contains(&primary.node)).count();
-            assert!(
-                newest >= required_newest(next_owners.first_set_len),
-                "the write was the newest on too few current owners"
-            );
-            let current = current.count();
-            let next_count = next_owners.owners.iter().filter(|node| slots.contains(node)).count();
-            assert!(current >= required, "too few current owners acknowledged");
-            assert!(
-                next_count >= next_owners.required as usize,
-                "too few next owners acknowledged"
             );
         }
         for node in &distinct {
@@ -202,7 +202,9 @@ impl WriteModel {
             }
             5 | 6 => {
                 let rejection = ReplicaRejection::ALL[index % ReplicaRejection::ALL.len()];
-                if hint_for.is_none() && rejection_prevents_hint(rejection) {
+                if hint_for.is_none()
+                    && rejection_prevents_hint(rejection, self.is_synchronous(node))
+                {
                     self.overloaded.insert(node);
                 }
                 self.may_exist |= rejection.is_in_doubt();
@@ -240,11 +242,14 @@ impl WriteModel {
             assert!(self.applied.is_empty() && self.hints.is_empty(), "{response:?}");
             return;
         }
+        let is_retried = matches!(response, Err((_, Some(_))));
+        assert!(!(is_retried && self.has_reached_asynchronous_replica()));
         for PrimaryReplica { node, .. } in self.setup.primaries.iter().filter(|_| self.may_exist) {
             let covered = self.acked.iter().any(|(_, hint_target)| *hint_target == Some(*node))
                 || self.acked.contains(&(*node, None))
                 || self.hints.contains(node)
-                || self.overloaded.contains(node);
+                || self.overloaded.contains(node)
+                || (is_retried && !self.is_synchronous(*node));
             assert!(
                 covered,
                 "{node} has neither the write nor a hint, although the write may exist"
@@ -254,27 +259,23 @@ impl WriteModel {
 }
 
 prop_compose! {
-    fn any_write_params()(
-        reachable in prop::collection::vec(prop::bool::weighted(0.7), 1..6),
-        fallbacks in 0u64..4,
-        required in 1u32..5,
-        sloppy: bool,
-        moves in prop::option::of((1usize..4, 0usize..4, 1u32..4)),
+    fn any_write_params()(len in 1usize..8)(
+        reachable in prop::collection::vec(prop::bool::weighted(0.8), len),
+        (quorums, regions) in any_quorums(len),
+        fallback_regions in prop::collection::vec(prop::sample::select(&["0", "1"][..]), 0..4),
+        sloppy in any::<bool>(),
     ) -> WriteParams {
         let primary = |(at, reachable): (usize, &bool)| {
             PrimaryReplica { node: NodeId(at as u64 + 1), reachable: *reachable }
         };
-        let primaries: ReplicaList<_> = reachable.iter().enumerate().map(primary).collect();
-        let next_owners = moves.map(|(current, shared, required)| {
-            let first_set_len = current.min(primaries.len());
-            let owners = primaries.iter().skip(first_set_len.saturating_sub(shared)).map(|p| p.node);
-            TransferOwnerSet { first_set_len, owners: owners.collect(), required }
-        });
+        let fallback = |(at, region): (usize, &&str)| Fallback {
+            node: NodeId(100 + at as u64),
+            substitutes_for: ReplicaSet::matching(&regions, |other| other == region),
+        };
         WriteParams {
-            primaries,
-            next_owners,
-            fallbacks: (0..fallbacks).map(|at| NodeId(100 + at)).collect(),
-            required,
+            primaries: reachable.iter().enumerate().map(primary).collect(),
+            fallbacks: fallback_regions.iter().enumerate().map(fallback).collect(),
+            quorums,
             sloppy,
             is_version_fetched: false,
             deadline: DEADLINE,
@@ -301,15 +302,24 @@ proptest! {
         setup in any_write_params(),
         order in prop::collection::vec(any::<usize>(), 20),
     ) {
-        let setup = WriteParams { next_owners: None, ..setup };
-        let up = setup.primaries.iter().filter(|primary| primary.reachable).count();
-        let substitutes = (setup.primaries.len() - up).min(setup.fallbacks.len());
-        let counting = up + if setup.sloppy { substitutes } else { 0 };
+        let mut setup = setup;
+        setup.quorums.retain(|quorum| quorum.is_authoritative());
+        let up = setup.reachable_primaries();
+        let is_available = |quorum: &OwnerQuorum| {
+            // Fallbacks with the same set of primaries are in the same region.
+            let substitutes = setup.fallbacks.iter().enumerate().filter(|(at, fallback)| {
+                let region = fallback.substitutes_for;
+                let earlier = setup.fallbacks[..*at].iter().filter(|f| f.substitutes_for == region);
+                (earlier.count() as u32) < quorum.count(region) - quorum.count(region & up)
+            });
+            let substitutes = if setup.sloppy { substitutes.count() as u32 } else { 0 };
+            quorum.count(up) + substitutes >= quorum.required
+        };
         let mut model = WriteModel::new(setup.clone());
         order.into_iter().for_each(|index| model.apply_event((2, index - index % 7 + 2)));
         prop_assert_eq!(
             matches!(model.response, Some(Ok(_))),
-            counting >= setup.required as usize
+            setup.quorums.iter().all(is_available)
         );
         prop_assert!(model.write.is_done(), "all contacted nodes have replied");
     }

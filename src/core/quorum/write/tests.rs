@@ -20,6 +20,7 @@ impl ScriptedStateMachine for WriteQuorum {
             }
             "unsent" => self.on_send_failed(script::parse_node(words.next()), now),
             "lost" => self.on_connection_lost(script::parse_node(words.next()), now),
+            "duplicate" => self.on_duplicate_sent(),
             "tick" => self.on_tick(now),
             "deadline" => self.on_tick(DEADLINE),
             "late-ack" => {
@@ -78,28 +79,33 @@ fn start_write(setup: &str) -> WriteQuorum {
     WriteQuorum::new(parse_write_params(setup), Moment(0))
 }
 
+/// Parses a script's setup line. For a moving partition, `current 3 next 2 3 4 cw 2` means that the
+/// first three primaries are the current owners, that nodes 2, 3 and 4 are the next owners, and
+/// that two of those must also acknowledge the write.
 fn parse_write_params(setup: &str) -> WriteParams {
+    let primaries = script::parse_primaries(setup);
+    let fallback = |number: i64| {
+        let node = NodeId(number.unsigned_abs());
+        let substitutes_for = ReplicaSet::matching(&primaries, |primary| {
+            script::region_of(primary.node) == script::region_of(node)
+        });
+        Fallback { node, substitutes_for }
+    };
     let fallbacks = script::numbers_after_keyword(setup, "fallbacks");
+    let keywords = script::QuorumKeywords {
+        size: "w",
+        first_set_len: "current",
+        second_set: "next",
+        second_size: "cw",
+    };
     WriteParams {
-        next_owners: parse_next_owners(setup),
-        primaries: script::parse_primaries(setup),
-        fallbacks: fallbacks.into_iter().map(|n| NodeId(n.unsigned_abs())).collect(),
-        required: script::first_number_after_keyword(setup, "w").expect("w") as u32,
+        fallbacks: fallbacks.into_iter().map(fallback).collect(),
+        primaries,
+        quorums: script::parse_quorums(setup, keywords),
         sloppy: setup.contains("sloppy"),
         is_version_fetched: setup.contains("fetched"),
         deadline: DEADLINE,
     }
-}
-
-/// Parses the partition's next owners from a script's setup line. For example, `current 3 next 2 3
-/// 4 cw 2` means that the first three primaries are the current owners, that nodes 2, 3 and 4 are
-/// the next owners, and that two of those must also acknowledge the write.
-fn parse_next_owners(setup: &str) -> Option<TransferOwnerSet> {
-    let first_set_len = script::first_number_after_keyword(setup, "current")? as usize;
-    let owners = script::numbers_after_keyword(setup, "next");
-    let owners = owners.into_iter().map(|n| NodeId(n.unsigned_abs())).collect();
-    let required = script::first_number_after_keyword(setup, "cw").expect("cw") as u32;
-    Some(TransferOwnerSet { first_set_len, owners, required })
 }
 
 fn run_write_script(text: &str) {
@@ -214,6 +220,11 @@ fn version_is_fetched_only_if_replies_may_be_inconclusive() {
         ("primaries 1 -2 -3 w 1", true),
         ("primaries 1 2 -3 fallbacks 4 w 2 sloppy", false),
         ("primaries 1 2 3 4 w 2 current 3 next 2 3 4 cw 2", true),
+        ("primaries 1 2 3 -11 -12 -13 local_quorum", false),
+        ("primaries 1 2 -3 11 12 13 local_quorum", true),
+        ("primaries 1 2 -3 11 fallbacks 14 local_quorum sloppy", true),
+        ("primaries 1 2 3 11 12 13 each_quorum", true),
+        ("primaries 1 2 3 11 -12 -13 each_quorum", false),
     ];
     for (setup, expected) in cases {
         let is_responsive = |node| node != NodeId(9);
@@ -425,6 +436,27 @@ fn rejection_reason_decides_whether_hint_is_stored() {
 }
 
 #[test]
+fn rejected_write_has_an_unknown_outcome_if_it_was_sent_twice() {
+    run_write_script(
+        "primaries 1 w 1 > send 1
+         duplicate > -
+         reject 1 Overloaded > failed 0/1 unknown [1:Overloaded]; done",
+    );
+}
+
+#[test]
+fn second_acknowledgment_does_not_make_a_write_look_superseded() {
+    run_write_script(
+        "primaries 1 2 3 w 2 > send 1; send 2; send 3
+         duplicate > -
+         ack 2 > -
+         ack 2 below:7 > -
+         ack 3 below:7 > -
+         ack 1 > ok [1 2]; done",
+    );
+}
+
+#[test]
 fn overloaded_primary_gets_no_fallback() {
     run_write_script(
         "primaries 1 2 3 fallbacks 4 5 w 2 sloppy > send 1; send 2; send 3
@@ -582,5 +614,114 @@ fn queued_fallback_send_is_canceled_on_failure() {
     assert_eq!(
         (write.poll_effect_as_text().as_deref(), write.poll(), write.is_done()),
         (expected, None, true)
+    );
+}
+
+#[test]
+fn local_write_goes_to_other_regions_once_it_is_acknowledged() {
+    run_write_script(
+        "primaries 11 1 12 2 -13 3 local_quorum > send 1; send 2; send 3
+         ack 1 > -
+         ack 2 > send 11; send 12; hint 13; ok [1 2] hinted [13]
+         ack 3 > -
+         ack 11 below:7 > -
+         deadline > hint 12; done",
+    );
+    run_write_script(
+        "primaries 1 2 11 local_one > send 1; send 2
+         ack 2 > send 11; ok [2]",
+    );
+}
+
+#[test]
+fn other_regions_do_not_count_toward_local_level() {
+    run_write_script("primaries 1 -2 -3 11 12 13 local_quorum > unavailable 1/2; done");
+    run_write_script("primaries -1 11 fallbacks 12 local_one sloppy > unavailable 0/1; done");
+    run_write_script(
+        "primaries 1 2 -3 11 12 local_quorum > send 1; send 2
+         ack 1 > hint 3
+         deadline > hint 2; hint 11; hint 12; timeout 1/2 unknown; done",
+    );
+}
+
+#[test]
+fn overloaded_replica_in_other_region_is_hinted() {
+    run_write_script(
+        "primaries 1 11 12 13 local_quorum > send 1
+         ack 1 > send 11; send 12; send 13; ok [1]
+         reject 11 Overloaded > hint 11
+         reject 12 Expired > hint 12
+         reject 13 KeyspaceDropped > done",
+    );
+}
+
+#[test]
+fn rejected_local_write_leaves_no_trace_in_other_regions() {
+    run_write_script(
+        "primaries 1 11 -12 local_quorum > send 1
+         reject 1 Overloaded > failed 0/1 failed [1:Overloaded]; done",
+    );
+}
+
+#[test]
+fn superseded_version_stays_in_its_region() {
+    run_write_script(
+        "primaries 1 2 3 11 12 -13 local_quorum > send 1; send 2; send 3
+         ack 1 below:7 > -
+         ack 2 below:9 > superseded 0/2 by 9
+         deadline > hint 3; done",
+    );
+}
+
+#[test]
+fn fallback_comes_from_region_of_its_primary() {
+    run_write_script(
+        "primaries 1 -2 11 -12 fallbacks 14 4 each_quorum sloppy \
+         > send 1; send 4 for 2; send 11; send 14 for 12",
+    );
+    run_write_script(
+        "primaries 1 -2 11 -12 fallbacks 14 4 local_quorum sloppy > send 1; send 4 for 2
+         ack 1 > -
+         ack 4 > send 11; hint 12; ok [1 4] hinted [2 12] fallbacks [4]",
+    );
+    run_write_script("primaries 1 -11 -12 fallbacks 4 5 w 2 sloppy > unavailable 1/2; done");
+}
+
+#[test]
+fn each_quorum_needs_majority_in_every_region() {
+    run_write_script(
+        "primaries 1 2 3 11 12 13 each_quorum fetched \
+         > send 1; send 2; send 3; send 11; send 12; send 13
+         ack 1 > -
+         ack 2 > -
+         ack 3 > -
+         ack 11 > -
+         ack 13 > ok [1 2 3 11 13]",
+    );
+    run_write_script("primaries 1 2 3 11 -12 -13 each_quorum > unavailable 1/2; done");
+}
+
+#[test]
+fn each_quorum_write_is_retried_only_if_no_region_can_serve_it() {
+    run_write_script(
+        "primaries 1 11 each_quorum > send 1; send 11
+         ack 1 below:7 > -
+         ack 11 > failed 0/1 unknown [1:Superseded]; done",
+    );
+    run_write_script(
+        "primaries 1 11 each_quorum > send 1; send 11
+         ack 1 below:7 > -
+         ack 11 below:7 > superseded 0/1 by 7; done",
+    );
+}
+
+#[test]
+fn local_write_during_transfer_needs_old_and_new_local_owners() {
+    run_write_script(
+        "primaries 1 2 3 11 4 12 local_quorum current 4 next 2 3 4 12 \
+         > send 1; send 2; send 3; send 4
+         ack 1 > -
+         ack 2 > -
+         ack 4 > send 11; send 12; ok [1 2 4]",
     );
 }

@@ -252,6 +252,25 @@ fn lost_probe_is_retried_after_a_late_heartbeat_response() {
     assert_eq!(respond_to_earlier_round(), [], "one retry per heartbeat interval");
 }
 
+/// Regression test: appends to a follower whose round trip exceeded the heartbeat interval were
+/// never checked for loss, because none of its responses was to the latest heartbeat.
+#[test]
+fn lost_append_is_resent_although_heartbeat_responses_are_late() {
+    let (mut raft, term) = established_leader(&[1]);
+    propose(&mut raft, "lost");
+    run_until_idle(&mut raft);
+    let mut sent = Vec::new();
+    for previous_round in 1..=3 {
+        raft.tick(raft.next_timer_deadline());
+        run_until_idle(&mut raft);
+        let body = Body::HeartbeatReply { round: previous_round, last: LogIndex(2) };
+        sent.push(summarize_appends(&deliver_and_collect_replies(&mut raft, 2, term, body)));
+    }
+    // The second response is to a heartbeat that was sent before the first check, so the append
+    // could still be in flight.
+    assert_eq!(sent, [vec![], vec![], vec![(2, 2, 1)]]);
+}
+
 #[test]
 fn proposal_is_rejected_by_non_leader_or_when_too_much_is_uncommitted() {
     let mut raft = replica_with_log_terms(&[1]);

@@ -7,6 +7,7 @@ mod durability;
 mod elections;
 mod group;
 mod leaders;
+mod learners;
 mod quiet;
 mod random;
 mod reads;

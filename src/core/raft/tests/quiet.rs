@@ -213,6 +213,23 @@ fn one_closed_connection_causes_no_election() {
 }
 
 #[test]
+fn preferred_followers_campaign_first_and_a_round_trip_apart() {
+    let delay_of = |replica: u64| {
+        let state = restored_state(membership(&[1, 2, 3, 4, 5], &[]), &[1]);
+        let options = RaftOptions { election_ticks: 100, ..options() };
+        let mut raft = Raft::new(id(replica), options, state, 7, 0);
+        let preferred = vec![id(4), id(5)];
+        raft.set_election_hints(crate::raft::ElectionHints { preferred, round_trip_ticks: 3 });
+        deliver_and_collect_replies(&mut raft, 5, 1, heartbeat_body(1, 1));
+        raft.on_leader_disconnected(GROUP);
+        raft.next_timer_deadline() - LEASE_TICKS
+    };
+    let mut others = [1, 2, 3].map(delay_of);
+    others.sort_unstable();
+    assert_eq!((delay_of(4), others), (1, [6, 11, 16]));
+}
+
+#[test]
 fn leader_contact_cancels_an_early_election() {
     let state = restored_state(membership(&[1, 2, 3], &[]), &[1]);
     let mut raft = Raft::new(id(1), options(), state, 7, 0);

@@ -250,6 +250,26 @@ fn response_from_before_restart_does_not_prove_freshness() {
     assert_eq!(raft.staleness_bound(), None);
 }
 
+/// Regression test: a restarted follower of a busy group sent all stale reads to the leader until
+/// the next election.
+#[test]
+fn restarted_follower_proves_freshness_once_it_has_acknowledged_a_new_entry() {
+    let mut raft = replica_with_log_terms(&[1]);
+    let append = append_request_body(log_position(1, 1), vec![entry(2, 1)], 1);
+    deliver_and_collect_replies(&mut raft, 2, 1, append);
+    let mut bound_after = |round: u64| {
+        raft.now = 10 * round;
+        let commit = LogIndex(2);
+        let confirmed_round = round - 1;
+        let heartbeat =
+            Heartbeat { commit, round, fresh_commit: commit, confirmed_round, quorum_age_ticks: 0 };
+        deliver_and_collect_replies(&mut raft, 2, 1, Body::Heartbeat(heartbeat));
+        raft.staleness_bound()
+    };
+    assert_eq!(bound_after(20), None, "round 19 may have begun before the restart");
+    assert_eq!(bound_after(21), Some(Freshness { tick: 199, commit: LogIndex(2) }));
+}
+
 #[test]
 fn heartbeats_carry_each_followers_staleness_bound() {
     let mut raft = established_leader(test_raft_options());

@@ -3,6 +3,7 @@
 use crate::system::apply::keyspaces::KeyspaceOptions;
 use crate::system::backups::{BackupCommand, RestoreTarget};
 use crate::system::command::{ApplyResult, SystemReply};
+use crate::system::regions::RegionReplicas;
 use crate::system::rejection::{SystemRejection, ensure};
 use crate::system::state::SystemState;
 use crate::types::{KeyspaceId, LogIndex};
@@ -60,6 +61,22 @@ impl SystemState {
         self.backups.restored.insert(keyspace, index);
     }
 
+    /// Rejects creating a keyspace whose backed-up settings name a region that the cluster lacks.
+    /// Placing the data elsewhere could violate the reason for which it was confined.
+    fn check_restored_regions_exist(&self, target: &RestoreTarget) -> Result<(), SystemRejection> {
+        let known = self.regions_on_ring();
+        let replicas = target.regions.replicas.iter().flat_map(RegionReplicas::iter);
+        let mut named =
+            replicas.map(|(region, _)| region).chain(target.regions.leader_region.as_deref());
+        let Some(region) = named.find(|region| !known.contains(region)) else { return Ok(()) };
+        let reason = format!(
+            "the backup places the keyspace in region {region:?}, which has no node on the ring; \
+             add such a node, or create the keyspace with other settings and restore with \
+             --overwrite"
+        );
+        ensure(false, "name", &target.name, reason)
+    }
+
     /// Returns the keyspace to restore into, and creates it if needed.
     ///
     /// Restoring into an existing keyspace normally requires `--overwrite`. Resuming an unfinished
@@ -77,17 +94,20 @@ impl SystemState {
             merge,
             shards,
             replication,
+            regions,
             limits,
             feed,
             overwrite,
             reinstate_grants,
         } = target;
         let Some(existing) = self.keyspace_named(name) else {
+            self.check_restored_regions_exist(target)?;
             let options = KeyspaceOptions {
                 mode: *mode,
                 merge: *merge,
                 shards: *shards,
                 replication: *replication,
+                regions: regions.clone(),
                 limits: *limits,
                 feed: *feed,
             };

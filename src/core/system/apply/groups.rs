@@ -4,7 +4,7 @@
 //! Forced recovery is for any group that has permanently lost its majority, including the system
 //! group itself. See `raft::recovery`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::reaping::SyncMark;
 use crate::ring::RingMember;
@@ -224,12 +224,17 @@ impl SystemState {
     }
 }
 
-/// Returns a node that can hold a group in place of `removed` until the group has converged.
+/// Returns a node that can hold a group in place of `removed` until the group has converged. Nodes
+/// in the regions of the group's target are preferred, because its keyspace may be confined to them.
 fn interim_node(
     placement: &GroupPlacement,
     removed: NodeId,
     ring: &[RingMember],
 ) -> Option<NodeId> {
-    let mut nodes = ring.iter().map(|member| member.node);
-    nodes.find(|node| *node != removed && !placement.former_nodes.contains(node))
+    let target = placement.target_nodes();
+    let targets = ring.iter().filter(|member| target.contains(&member.node));
+    let regions: BTreeSet<&str> = targets.map(|member| member.region.as_str()).collect();
+    let is_usable = |node: NodeId| node != removed && !placement.former_nodes.contains(&node);
+    let usable = ring.iter().filter(|member| is_usable(member.node));
+    usable.min_by_key(|member| !regions.contains(member.region.as_str())).map(|member| member.node)
 }

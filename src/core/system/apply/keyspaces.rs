@@ -4,17 +4,19 @@ use std::collections::BTreeSet;
 
 use crate::access::AccessCommand;
 use crate::plant;
+use crate::quorum::level::majority_size;
 use crate::system::command::{ApplyResult, SystemReply};
 use crate::system::feed::FeedOptions;
 use crate::system::keyspace::{
-    Keyspace, MAX_DROPPED_KEYSPACES, MAX_KEYSPACES, MAX_TOTAL_SHARDS, Mode,
+    Keyspace, MAX_DROPPED_KEYSPACES, MAX_KEYSPACES, MAX_TOTAL_SHARDS, Mode, PreviousReplication,
     RESERVED_KEYSPACE_NAMES, ReplicationOptions, SystemLogEntryRef, check_replication,
     check_replication_factor, check_shard_count,
 };
 use crate::system::limits::LimitOptions;
 use crate::system::planner::PlanScope;
+use crate::system::regions::{RegionOptions, RegionSettings};
 use crate::system::rejection::{SystemRejection, check_name, ensure};
-use crate::system::replication::{PreviousReplication, Replication};
+use crate::system::replication::Replication;
 use crate::system::state::SystemState;
 use crate::types::{KeyspaceId, LogIndex, MergeStrategy};
 
@@ -28,6 +30,7 @@ pub(super) struct KeyspaceOptions {
     pub(super) merge: MergeStrategy,
     pub(super) shards: Option<u32>,
     pub(super) replication: ReplicationOptions,
+    pub(super) regions: RegionOptions,
     pub(super) limits: LimitOptions,
     pub(super) feed: FeedOptions,
 }
@@ -42,7 +45,8 @@ impl SystemState {
         name: &str,
         options: KeyspaceOptions,
     ) -> ApplyResult {
-        let KeyspaceOptions { mode, merge, shards, replication: requested, limits, feed } = options;
+        let KeyspaceOptions { mode, merge, shards, replication: requested, regions, limits, feed } =
+            options;
         if let Some(existing) =
             self.find_keyspace_id(|keyspace| keyspace.created.is_from_request(request_id))
         {
@@ -53,11 +57,7 @@ impl SystemState {
         let reason =
             "strong keyspaces have no conflicts to merge; omit the merge type, or use mode quorum";
         ensure(is_merge_allowed, "merge type", merge.name(), reason)?;
-        let replication = match mode {
-            Mode::Quorum => requested.for_new_keyspace(self.default_replication()),
-            Mode::Strong => strong_replication(requested, self.default_replication())?,
-        };
-        check_replication(replication)?;
+        let (replication, regions) = self.settings_for_new_keyspace(mode, requested, &regions)?;
         feed.validate(mode == Mode::Strong)?;
         let shards = self.shard_count_for_new_keyspace(mode, shards)?;
         let id = KeyspaceId::from_parts(self.next_keyspace.number(), merge);
@@ -67,11 +67,56 @@ impl SystemState {
         keyspace.limits = limits.apply_to(keyspace.limits);
         keyspace.feed = feed.apply_to(keyspace.feed);
         keyspace.shards = shards;
+        keyspace.regions = regions;
+        if mode == Mode::Quorum {
+            self.extend_layouts_for_new_keyspace(&keyspace)?;
+        }
         self.keyspaces.insert(id, keyspace);
         if mode == Mode::Strong {
             self.create_groups(index, id);
         }
         Ok(SystemReply::Created { keyspace: id })
+    }
+
+    /// Validates the requested replication and region settings, and completes them with those of
+    /// the default keyspace.
+    fn settings_for_new_keyspace(
+        &self,
+        mode: Mode,
+        requested: ReplicationOptions,
+        options: &RegionOptions,
+    ) -> Result<(Replication, RegionSettings), SystemRejection> {
+        options.validate(mode == Mode::Strong, requested, &self.regions_on_ring())?;
+        let default = self.default_keyspace();
+        let mut regions = options.apply_to(&default.regions, requested);
+        regions.check_leader_region_has_replicas()?;
+        let factor = options.total_replicas().or(requested.factor);
+        let requested = ReplicationOptions { factor, ..requested };
+        let replication = match mode {
+            Mode::Quorum => requested.for_new_keyspace(default.replication),
+            Mode::Strong => {
+                regions.read_level = None;
+                regions.write_level = None;
+                strong_replication(requested, default.replication)?
+            }
+        };
+        let replication = with_majorities_under_levels(replication, &regions);
+        check_replication(replication)?;
+        Ok((replication, regions))
+    }
+
+    /// Gives a new quorum keyspace its owners in every layout that partitions still use.
+    fn extend_layouts_for_new_keyspace(
+        &mut self,
+        keyspace: &Keyspace,
+    ) -> Result<(), SystemRejection> {
+        let factor = keyspace.factor();
+        if !self.partition_map.has_owners_in_all_layouts(&factor) {
+            let action = format!("create a keyspace with replicas {}", keyspace.regions.replicas);
+            return Err(SystemRejection::PartitionsMoving { action });
+        }
+        self.partition_map.extend_layouts_for(&factor);
+        Ok(())
     }
 
     /// Checks that the name is valid and unused, and that the keyspace limit has not been reached.
@@ -119,6 +164,7 @@ impl SystemState {
         request_id: u64,
         name: &str,
         requested: ReplicationOptions,
+        regions: &RegionOptions,
         limits: LimitOptions,
         feed: FeedOptions,
     ) -> ApplyResult {
@@ -128,48 +174,58 @@ impl SystemState {
             return Ok(SystemReply::Altered { keyspace: existing });
         }
         let id = self.keyspace_id_by_name(name)?;
-        let settled = self.partition_map.is_settled();
-        if let Some(keyspace) = self.keyspaces.get_mut(&id) {
-            let mode = keyspace.mode;
-            let replication = match mode {
-                Mode::Quorum => requested.apply_to(keyspace.replication),
-                Mode::Strong => strong_replication(requested, keyspace.replication)?,
-            };
-            check_replication(replication)?;
-            feed.validate(mode == Mode::Strong)?;
-            let factor_changes = replication.factor != keyspace.replication.factor;
-            let moves_partitions = factor_changes && mode == Mode::Quorum;
-            if moves_partitions && !settled {
-                return Err(SystemRejection::PartitionsMoving {
-                    action: String::from("change the replication factor"),
-                });
-            }
-            // Remember the old replication factor. Each partition keeps using the old factor until
-            // the transfer to its new owners is complete. This way, the new owners never serve
-            // reads before they have the data.
-            let needs_transfer = moves_partitions;
-            plant!(AddedOwnersServeImmediately, let needs_transfer = false);
-            if needs_transfer {
-                let layout = self.partition_map.mark_layouts_outdated();
-                keyspace.previous =
-                    Some(PreviousReplication { layout, replication: keyspace.replication });
-            }
-            keyspace.replication = replication;
-            keyspace.limits = limits.apply_to(keyspace.limits);
-            keyspace.feed = feed.apply_to(keyspace.feed);
-            keyspace.altered_by.push(request_id);
-            let excess = keyspace.altered_by.len().saturating_sub(MAX_RECENT_ALTERS);
-            keyspace.altered_by.drain(..excess);
-            if moves_partitions {
-                self.set_target_layout_to_active_members();
-                self.prune_partition_map();
-                self.invalidate_sync_marks();
-            } else if factor_changes {
-                plant!(FactorChangeIgnored, return Ok(SystemReply::Altered { keyspace: id }));
-                self.update_group_targets(PlanScope::Keyspace(id));
-            }
+        let before = self.keyspaces[&id].clone();
+        let mode = before.mode;
+        regions.validate(mode == Mode::Strong, requested, &self.regions_on_ring())?;
+        let mut keyspace = with_altered_replication(&before, requested, regions)?;
+        feed.validate(mode == Mode::Strong)?;
+        keyspace.limits = limits.apply_to(keyspace.limits);
+        keyspace.feed = feed.apply_to(keyspace.feed);
+        keyspace.altered_by.push(request_id);
+        let excess = keyspace.altered_by.len().saturating_sub(MAX_RECENT_ALTERS);
+        keyspace.altered_by.drain(..excess);
+        let factor_changes = keyspace.factor() != before.factor();
+        if mode == Mode::Quorum && factor_changes {
+            self.start_factor_change(keyspace, before)?;
+            return Ok(SystemReply::Altered { keyspace: id });
+        }
+        let leader_region_changes = keyspace.regions.leader_region != before.regions.leader_region;
+        self.keyspaces.insert(id, keyspace);
+        if factor_changes || leader_region_changes {
+            plant!(FactorChangeIgnored, return Ok(SystemReply::Altered { keyspace: id }));
+            self.update_group_targets(PlanScope::Keyspace(id));
         }
         Ok(SystemReply::Altered { keyspace: id })
+    }
+
+    /// Stores a quorum keyspace whose N or replicas per region differ from those of `before`, and
+    /// sets a new target layout, to which all partitions then move.
+    fn start_factor_change(
+        &mut self,
+        mut keyspace: Keyspace,
+        before: Keyspace,
+    ) -> Result<(), SystemRejection> {
+        if !self.partition_map.is_settled() {
+            let action = String::from("change the replication factor");
+            return Err(SystemRejection::PartitionsMoving { action });
+        }
+        self.partition_map.extend_layouts_for(&keyspace.factor());
+        // Remember the old replication factor. Each partition keeps using the old factor until the
+        // transfer to its new owners is complete. This way, the new owners never serve reads before
+        // they have the data.
+        let needs_transfer = true;
+        plant!(AddedOwnersServeImmediately, let needs_transfer = false);
+        if needs_transfer {
+            let layout = self.partition_map.mark_layouts_outdated();
+            let replicas = before.regions.replicas;
+            keyspace.previous =
+                Some(PreviousReplication { layout, replication: before.replication, replicas });
+        }
+        self.keyspaces.insert(keyspace.id, keyspace);
+        self.set_target_layout_to_active_members();
+        self.prune_partition_map();
+        self.invalidate_sync_marks();
+        Ok(())
     }
 
     /// Drops a keyspace and its Raft groups. The groups of other keyspaces do not move. A retry
@@ -235,6 +291,41 @@ impl SystemState {
 
     fn find_keyspace_id(&self, predicate: impl Fn(&Keyspace) -> bool) -> Option<KeyspaceId> {
         self.keyspaces.values().find(|keyspace| predicate(keyspace)).map(|keyspace| keyspace.id)
+    }
+}
+
+/// Returns `current` with the requested replication and region settings, if they are valid together.
+fn with_altered_replication(
+    current: &Keyspace,
+    requested: ReplicationOptions,
+    options: &RegionOptions,
+) -> Result<Keyspace, SystemRejection> {
+    let regions = options.apply_to(&current.regions, requested);
+    regions.check_leader_region_has_replicas()?;
+    let factor = options.total_replicas().or(requested.factor);
+    let requested = ReplicationOptions { factor, ..requested };
+    let is_region_aware = !regions.replicas.is_empty() || !current.regions.replicas.is_empty();
+    let replication = match current.mode {
+        Mode::Strong => strong_replication(requested, current.replication)?,
+        // Adding a region changes N as a side effect, which must not weaken majority quorums.
+        Mode::Quorum if is_region_aware => {
+            requested.keeping_majorities_of(current.replication).apply_to(current.replication)
+        }
+        Mode::Quorum => requested.apply_to(current.replication),
+    };
+    let replication = with_majorities_under_levels(replication, &regions);
+    check_replication(replication)?;
+    Ok(Keyspace { replication, regions, ..current.clone() })
+}
+
+/// Sets R and W to a majority where a default level replaces them, so that a value that is not in
+/// effect cannot make a change of N invalid.
+fn with_majorities_under_levels(replication: Replication, regions: &RegionSettings) -> Replication {
+    let Replication { factor, read_quorum, write_quorum } = replication;
+    Replication {
+        factor,
+        read_quorum: regions.read_level.map_or(read_quorum, |_| majority_size(factor)),
+        write_quorum: regions.write_level.map_or(write_quorum, |_| majority_size(factor)),
     }
 }
 

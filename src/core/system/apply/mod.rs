@@ -69,6 +69,7 @@ impl SystemState {
                 merge,
                 shards,
                 replication,
+                regions,
                 limits,
                 feed,
             } => {
@@ -78,13 +79,14 @@ impl SystemState {
                     merge: *merge,
                     shards: *shards,
                     replication: requested,
+                    regions: regions.clone(),
                     limits: *limits,
                     feed: *feed,
                 };
                 self.create_keyspace(index, id, name, options)
             }
-            SystemCommand::AlterKeyspace { name, replication, limits, feed } => {
-                self.alter_keyspace(id, name, *replication, *limits, *feed)
+            SystemCommand::AlterKeyspace { name, replication, regions, limits, feed } => {
+                self.alter_keyspace(id, name, *replication, regions, *limits, *feed)
             }
             SystemCommand::DropKeyspace { name } => self.drop_keyspace(index, id, name),
             SystemCommand::ReportConverged { groups } => {
@@ -134,7 +136,7 @@ impl SystemState {
                 let current = existing.revision;
                 return Err(SystemRejection::StaleMetadata { node, requested, current });
             }
-            Some(existing) => self.update_member(index, node, &existing, member.clone()),
+            Some(existing) => self.update_member(index, node, &existing, member.clone())?,
         }
         let system_replica = self.members[&node].system_replica;
         Ok(SystemReply::MemberRegistered { system_replica, epoch: self.epoch })
@@ -148,7 +150,13 @@ impl SystemState {
         self.update_target_layout();
     }
 
-    fn update_member(&mut self, index: LogIndex, node: NodeId, existing: &Member, member: Member) {
+    fn update_member(
+        &mut self,
+        index: LogIndex,
+        node: NodeId,
+        existing: &Member,
+        member: Member,
+    ) -> Result<(), SystemRejection> {
         // A new incarnation ID means that the node has lost its data. That includes its Raft state,
         // any partially received partitions, and the rows that it had reported as in sync with
         // other replicas. Reset what the cluster has recorded about each of the three.
@@ -160,7 +168,9 @@ impl SystemState {
         }
         let entry = self.members.get_mut(&node);
         entry.expect("invariant: only existing members are updated").member = member;
+        self.check_keyspaces_keep_a_node(None)?;
         self.update_target_layout();
+        Ok(())
     }
 
     /// Assigns the node a new replica ID in every Raft group. The node has lost its votes and logs,
@@ -214,7 +224,7 @@ impl SystemState {
     }
 
     /// Checks that `node` is a member and that the epoch matches. Also rejects removing the last
-    /// member or the last node on the ring.
+    /// member or the last node on the ring or in the regions of a keyspace.
     fn check_member_can_be_removed(
         &self,
         node: NodeId,
@@ -230,7 +240,7 @@ impl SystemState {
         if self.active_layout().iter().all(|member| member.node == node) {
             return Err(SystemRejection::RingEmpty);
         }
-        Ok(())
+        self.check_keyspaces_keep_a_node(Some(node))
     }
 
     /// Revokes each join token whose creator is no longer allowed to create join tokens. If `all`

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::system::command::{ApplyResult, SystemReply};
-use crate::system::partition_map::{PartitionMap, RingsByFactor};
 use crate::system::planner::PlanScope;
 use crate::system::rejection::SystemRejection;
 use crate::system::state::{RingState, SystemMember, SystemState};
@@ -42,9 +41,36 @@ impl SystemState {
             if self.active_layout().is_empty() {
                 return Err(SystemRejection::RingEmpty);
             }
+            self.check_keyspaces_keep_a_node(None)?;
             self.check_epoch(expected_epoch)?;
         }
         Ok(self.update_target_layout())
+    }
+
+    /// Checks that every keyspace with replicas per region has an active node other than `removed`
+    /// in at least one of its regions. Without one, its partitions would have no owner to move to.
+    ///
+    /// Its other regions may lose all their nodes. The keyspace is then under-replicated until they
+    /// get new ones.
+    pub(super) fn check_keyspaces_keep_a_node(
+        &self,
+        removed: Option<NodeId>,
+    ) -> Result<(), SystemRejection> {
+        let has_node = |(region, _): (&str, u32)| {
+            self.members.iter().any(|(node, entry)| {
+                let stays = entry.ring_state == RingState::Active && Some(*node) != removed;
+                stays && entry.member.region == region
+            })
+        };
+        for keyspace in self.keyspaces() {
+            let replicas = &keyspace.regions.replicas;
+            if !replicas.is_empty() && !replicas.iter().any(has_node) {
+                let keyspace = keyspace.name.clone();
+                let replicas = replicas.to_string();
+                return Err(SystemRejection::NoNodeInRegions { keyspace, replicas });
+            }
+        }
+        Ok(())
     }
 
     /// Checks that no other member has replaced `node` by taking over its positions (tokens) on the
@@ -184,27 +210,24 @@ impl SystemState {
         }
     }
 
-    /// Recomputes the member list from which the ring should be built, after a change to the
-    /// members' metadata or ring states. Starts a new ring epoch if the list changed.
+    /// Recomputes the target layout after a change to the members' metadata or ring states. Starts
+    /// a new ring epoch if it changed.
     pub(super) fn update_target_layout(&mut self) -> SystemReply {
         let retargeted = self.set_target_layout_to_active_members();
         self.finish_ring_change(retargeted)
     }
 
-    /// Sets the target layout to the currently active members, and returns whether it changed. The
-    /// target layout is the member list that defines the ring to which all partitions should move.
+    /// Sets the target layout, to which all partitions should move, to a layout of the currently
+    /// active members, and returns whether it changed.
     /// If its members changed, the placement of all shards is planned again.
     pub(super) fn set_target_layout_to_active_members(&mut self) -> bool {
-        let layout = self.active_layout();
-        let members_changed = layout != *self.partition_map.target_layout();
+        let members = self.active_layout();
+        let members_changed = members != self.partition_map.target_layout().members();
         if !members_changed && !self.partition_map.is_target_outdated() {
             return false;
         }
         let factors = self.quorum_replication_factors();
-        let partitions = self.partitions();
-        let rings =
-            |partition_map: &PartitionMap| RingsByFactor::new(partition_map, partitions, &factors);
-        self.partition_map.set_target_layout(layout, rings, partitions);
+        self.partition_map.set_target_layout(&members, &factors);
         if members_changed {
             self.update_group_targets(PlanScope::Cluster);
         }
@@ -221,7 +244,7 @@ impl SystemState {
         SystemReply::RingChanged { epoch: self.epoch }
     }
 
-    /// Drops the old ring layouts (member lists) and previous replication settings that no
+    /// Drops the old ring layouts and previous replication settings that no
     /// partition uses any longer.
     pub(super) fn prune_partition_map(&mut self) {
         self.partition_map.prune_unused_entries(self.partitions());

@@ -5,3 +5,4 @@ mod groups;
 mod keyspaces;
 mod members;
 mod reaping;
+mod regions;

@@ -8,6 +8,7 @@ use crate::system::fixtures::{
     replication_options,
 };
 use crate::system::limits::LimitOptions;
+use crate::system::regions::RegionOptions;
 use crate::types::{NodeId, Timestamp};
 
 fn sample_of_every_command() -> Vec<SystemCommand> {
@@ -52,6 +53,7 @@ fn sample_of_every_command() -> Vec<SystemCommand> {
             name,
             replication: replication_options(None, Some(1), None),
             limits,
+            regions: RegionOptions::default(),
             feed: FeedOptions::default(),
         },
         drop_keyspace_command("orders"),
@@ -96,6 +98,7 @@ fn system_command_encoding_is_stable() {
             name: "orders".to_owned(),
             replication: replication_options(Some(3), None, None),
             limits: LimitOptions::default(),
+            regions: RegionOptions::default(),
             feed: FeedOptions::default(),
         },
     };
@@ -115,6 +118,7 @@ fn restore_command_encoding_is_stable() {
         merge: MergeStrategy::Set,
         shards: None,
         replication: replication_options(Some(3), Some(2), Some(2)),
+        regions: RegionOptions::default(),
         limits: LimitOptions::default(),
         feed: FeedOptions::default(),
         overwrite: false,

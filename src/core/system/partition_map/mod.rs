@@ -1,8 +1,9 @@
 //! The partition map: where each partition is, where it should be, and the progress of its move.
 //!
-//! A `Layout` is the list of members from which a ring is built. Each partition takes its owners
-//! from one layout. A membership change sets a new *target* layout, and every partition eventually
-//! moves to it. A move goes through phases, and the system group commits each transition in a new
+//! A layout lists the nodes of every partition ([`crate::ring`]). Each partition takes its owners
+//! from one layout. A membership change derives a new *target* layout from the previous one, and
+//! every partition eventually moves to it.
+//! A move goes through phases, and the system group commits each transition in a new
 //! ring epoch (the ring's version number). In this table, W is the write quorum:
 //!
 //! | phase | writes go to | reads go to | ends when |
@@ -35,8 +36,8 @@
 //! * A partition has at most one move in progress, and is read from one set of owners in any epoch.
 //! * A move either completes at its destination layout, or is aborted in the copying phase. If the
 //!   target layout changes during a move, the partition moves again afterward.
-//! * Each keyspace has exactly one replication factor (N) in a given layout. When N changes, all
-//!   partitions move to a new layout, even if the new layout has the same members.
+//! * Each keyspace has exactly one replication factor (N, or replicas per region) in a given
+//!   layout. When it changes, all partitions move to a new layout, even if the new layout has the same members.
 //! * The epoch increases with every phase transition, and a partition's fences never decrease.
 
 #[cfg(test)]
@@ -49,12 +50,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::plant;
 pub use crate::ring::partition_ids;
-use crate::ring::{OwnerChange, Ring, RingMember};
+use crate::ring::{Layout, OwnerChange, Partitioning, ReplicationFactor, Ring, RingMember};
 use crate::system::replication::{FactorByLayout, LayoutId};
 use crate::types::{Epoch, NodeId, PartitionId};
-
-/// The members from which a ring is built, sorted by node ID.
-pub(crate) type Layout = Vec<RingMember>;
 
 /// The phase of a partition move.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,7 +70,7 @@ pub enum MovePhase {
     },
 }
 
-/// An in-progress move of a partition to the owners that another ring layout (member list) assigns
+/// An in-progress move of a partition to the owners that another ring layout assigns
 /// to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ActiveMove {
@@ -111,11 +109,11 @@ pub struct PartitionMap {
     overrides: BTreeMap<PartitionId, PartitionPlacement>,
 }
 
-/// The routing information of one partition. Its ring layouts (member lists) determine the owners.
+/// The routing information of one partition. Its ring layouts determine the owners.
 /// Its fences are the oldest ring epochs that the replicas accept in requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PartitionLocation {
-    /// The ring layout (member list) that determines the partition's current owners.
+    /// The ring layout that determines the partition's current owners.
     pub layout: LayoutId,
     /// While the partition is moving: the destination layout, and whether reads have already
     /// switched to that layout's owners.
@@ -139,9 +137,15 @@ impl PartitionLocation {
 }
 
 impl PartitionMap {
-    /// Returns a map in which all partitions are placed by `layout` and none is moving.
-    pub(crate) fn new(layout: Layout) -> PartitionMap {
+    /// Returns a map in which all partitions are placed on `members` and none is moving.
+    pub(super) fn new(
+        partitioning: Partitioning,
+        members: &[RingMember],
+        factors: &BTreeSet<FactorByLayout>,
+    ) -> PartitionMap {
         let first = LayoutId(1);
+        let layout = Layout::new(partitioning, members, all_factors(factors))
+            .expect("invariant: members were validated when they were added");
         PartitionMap {
             layouts: BTreeMap::from([(first, layout)]),
             default_layout: first,
@@ -152,14 +156,14 @@ impl PartitionMap {
         }
     }
 
-    /// Returns the ring layouts (member lists) in use: the target layout, and every layout that a
+    /// Returns the ring layouts in use: the target layout, and every layout that a
     /// partition currently uses or is moving to.
     #[cfg(test)]
     pub(crate) fn layouts(&self) -> &BTreeMap<LayoutId, Layout> {
         &self.layouts
     }
 
-    /// Returns the ID of the target layout: the member list to which all partitions should move.
+    /// Returns the ID of the target layout, to which all partitions should move.
     pub fn target_layout_id(&self) -> LayoutId {
         self.target
     }
@@ -170,7 +174,7 @@ impl PartitionMap {
         self.target < self.oldest_target
     }
 
-    /// Returns the members of the target layout.
+    /// Returns the layout to which all partitions should move.
     pub(crate) fn target_layout(&self) -> &Layout {
         let target = self.layouts.get(&self.target);
         target.expect("invariant: the target layout is never pruned")
@@ -227,10 +231,28 @@ impl PartitionMap {
         self.partitions_awaiting_move(partitions).count() + self.active_moves().count()
     }
 
-    /// Returns whether `node` is in any ring layout (member list) that is still in use.
+    /// Returns whether `node` is in any ring layout that is still in use.
     pub(crate) fn contains_node(&self, node: NodeId) -> bool {
-        self.layouts.values().flatten().any(|member| member.node == node)
+        self.layouts.values().any(|layout| layout.member(node).is_some())
     }
+
+    /// Returns whether every layout in use has a member in the regions of `factor`.
+    pub(super) fn has_owners_in_all_layouts(&self, factor: &ReplicationFactor) -> bool {
+        let may_own = |member: &RingMember| factor.includes_region(&member.region);
+        self.layouts.values().all(|layout| layout.members().iter().any(may_own))
+    }
+
+    /// Makes every layout in use serve `factor`. No owner of an existing keyspace changes.
+    pub(super) fn extend_layouts_for(&mut self, factor: &ReplicationFactor) {
+        self.layouts.values_mut().for_each(|layout| *layout = layout.extended_for(factor));
+    }
+}
+
+/// Iterates over the current and the previous replication factors.
+fn all_factors(factors: &BTreeSet<FactorByLayout>) -> impl Iterator<Item = &ReplicationFactor> {
+    factors.iter().flat_map(|factor| {
+        factor.previous.iter().map(|(_, previous)| previous).chain([&factor.current])
+    })
 }
 
 /// The ring of each layout, for one replication factor.
@@ -239,46 +261,40 @@ pub type LayoutRings = Arc<BTreeMap<LayoutId, Arc<Ring>>>;
 /// The rings of all layouts, for every replication factor in use.
 pub struct RingsByFactor {
     /// The rings, keyed by replication factor. Each key gives a factor for every ring layout
-    /// (member list), and keyspaces with equal factors share one entry.
+    ///, and keyspaces with equal factors share one entry.
     pub by_factor: BTreeMap<FactorByLayout, LayoutRings>,
 }
 
 impl RingsByFactor {
     /// Builds a ring for each combination of layout and replication factor.
-    ///
-    /// # Panics
-    /// Panics if a layout is not a valid ring. Members are validated when they are added, so this
-    /// cannot happen.
-    pub(super) fn new(
-        map: &PartitionMap,
-        partitions: u32,
-        factors: &BTreeSet<FactorByLayout>,
-    ) -> RingsByFactor {
+    pub(super) fn new(map: &PartitionMap, factors: &BTreeSet<FactorByLayout>) -> RingsByFactor {
         let rings_for = |factors: &FactorByLayout| {
-            let ring = |id: LayoutId, layout: &Layout| {
-                Ring::new(Epoch(0), partitions, factors.for_layout(id), layout)
-                    .expect("invariant: members and factors were validated when they were added")
-            };
-            let rings = map.layouts.iter().map(|(id, item)| (*id, Arc::new(ring(*id, item))));
-            Arc::new(rings.collect())
+            let rings = map.layouts.iter().map(|(id, layout)| {
+                (*id, Arc::new(Ring::from_layout(Epoch(0), layout, factors.for_layout(*id))))
+            });
+            (factors.clone(), Arc::new(rings.collect()))
         };
-        RingsByFactor { by_factor: factors.iter().map(|item| (*item, rings_for(item))).collect() }
+        RingsByFactor { by_factor: factors.iter().map(rings_for).collect() }
+    }
+
+    /// Returns the ring of a layout for the given replication factor.
+    pub(super) fn ring(&self, factors: &FactorByLayout, layout: LayoutId) -> Option<&Ring> {
+        self.by_factor.get(factors)?.get(&layout).map(Arc::as_ref)
     }
 
     /// Returns the owners of a partition in a layout, for the given replication factor.
-    pub(super) fn owners_for_factor(
+    fn owners_for_factor(
         &self,
-        factors: FactorByLayout,
+        factors: &FactorByLayout,
         layout: LayoutId,
         partition: PartitionId,
     ) -> &[NodeId] {
-        let ring = self.by_factor.get(&factors).and_then(|rings| rings.get(&layout));
-        ring.map_or(&[], |ring| ring.primaries(partition))
+        self.ring(factors, layout).map_or(&[], |ring| ring.primaries(partition))
     }
 
     /// Returns the owners of a partition in a layout, across all replication factors.
     pub(super) fn all_owners(&self, layout: LayoutId, partition: PartitionId) -> BTreeSet<NodeId> {
-        let owners = |factors: &FactorByLayout| self.owners_for_factor(*factors, layout, partition);
+        let owners = |factors: &FactorByLayout| self.owners_for_factor(factors, layout, partition);
         self.by_factor.keys().flat_map(owners).copied().collect()
     }
 
@@ -294,8 +310,8 @@ impl RingsByFactor {
         let mut gained = BTreeSet::new();
         let mut lost = BTreeSet::new();
         for factors in self.by_factor.keys() {
-            let old = self.owners_for_factor(*factors, from, partition);
-            let new = to_rings.owners_for_factor(*factors, to, partition);
+            let old = self.owners_for_factor(factors, from, partition);
+            let new = to_rings.owners_for_factor(factors, to, partition);
             gained.extend(new.iter().filter(|node| !old.contains(node)));
             lost.extend(old.iter().filter(|node| !new.contains(node)));
         }
@@ -304,28 +320,35 @@ impl RingsByFactor {
         OwnerChange { partition, gained, lost }
     }
 
-    /// Returns whether two layouts give the partition the same owners and the same N in every
-    /// keyspace.
+    /// Iterates over the rings of two layouts, with one pair for each replication factor.
+    fn ring_pairs(&self, a: LayoutId, b: LayoutId) -> impl Iterator<Item = (&Ring, &Ring)> {
+        self.by_factor
+            .values()
+            .filter_map(move |rings| Some((&**rings.get(&a)?, &**rings.get(&b)?)))
+    }
+
+    /// Returns whether two layouts give the partition the same quorums in every keyspace.
     fn are_layouts_equivalent_for_partition(
         &self,
         a: LayoutId,
         b: LayoutId,
         partition: PartitionId,
     ) -> bool {
-        self.by_factor.iter().all(|(factors, rings)| {
-            let owners = |id: LayoutId| rings.get(&id).map(|ring| ring.owners(partition));
-            factors.for_layout(a) == factors.for_layout(b) && owners(a) == owners(b)
-        })
+        self.ring_pairs(a, b).all(|(a, b)| a.has_same_quorums(b, partition))
     }
 
     /// Returns the nodes that must fetch the partition's rows when it moves from layout `from` to
     /// layout `to`.
     ///
-    /// * Normally these are the nodes that become owners.
-    /// * If the partition loses owners but gains none, all remaining owners fetch the rows, because
-    ///   a departing owner may have newer rows than they do.
-    /// * If N changes, all owners fetch the rows. R and W may have changed too, and a read with the
-    ///   new R might otherwise miss a write that was acknowledged with the old W.
+    /// * Normally these are the nodes that become owners. An owner that changes its region counts
+    ///   as a new owner in that region.
+    /// * If the partition ends up with fewer owners, all remaining owners fetch the rows, because a
+    ///   departing owner may have newer rows than they do. The same applies to the owners in one
+    ///   region, so that the region's local quorums keep the writes that they acknowledged. If a
+    ///   region loses its last owner, the owners in all other regions take over those writes.
+    /// * If the replication factor changes, all owners fetch the rows. R and W may have changed too,
+    ///   and a read with the new R might otherwise miss a write that was acknowledged with the old
+    ///   W.
     pub(super) fn nodes_needing_partition_copy(
         &self,
         from: LayoutId,
@@ -333,16 +356,17 @@ impl RingsByFactor {
         partition: PartitionId,
     ) -> BTreeSet<NodeId> {
         let mut receivers = BTreeSet::new();
-        for factors in self.by_factor.keys() {
-            let [old, new] =
-                [from, to].map(|layout| self.owners_for_factor(*factors, layout, partition));
-            let gained: Vec<NodeId> =
-                new.iter().copied().filter(|node| !old.contains(node)).collect();
-            let loses = old.iter().any(|node| !new.contains(node));
-            if (gained.is_empty() && loses) || factors.for_layout(from) != factors.for_layout(to) {
-                receivers.extend(new);
-            } else {
-                receivers.extend(gained);
+        for (old, new) in self.ring_pairs(from, to) {
+            let mut old_regions = old.owners_by_region(partition);
+            let new_regions = new.owners_by_region(partition);
+            let copy_everywhere = old.factor() != new.factor()
+                || new.replicas_per_partition() < old.replicas_per_partition()
+                || old_regions.keys().any(|region| !new_regions.contains_key(region));
+            for (region, owners) in new_regions {
+                let old_owners = old_regions.remove(region).unwrap_or_default();
+                let all_copy = copy_everywhere || owners.len() < old_owners.len();
+                receivers
+                    .extend(owners.iter().filter(|node| all_copy || !old_owners.contains(node)));
             }
         }
         receivers
@@ -427,9 +451,8 @@ impl PartitionMap {
     /// still serve reads.
     pub(super) fn abort_copies_to(&mut self, node: NodeId) {
         let layouts = &self.layouts;
-        let includes_node = |to: LayoutId| {
-            layouts.get(&to).is_some_and(|members| members.iter().any(|item| item.node == node))
-        };
+        let includes_node =
+            |to: LayoutId| layouts.get(&to).is_some_and(|layout| layout.member(node).is_some());
         for placement in self.overrides.values_mut() {
             let aborted = placement.moving.take_if(|moving| {
                 matches!(moving.phase, MovePhase::Copying { .. }) && includes_node(moving.to)
@@ -470,21 +493,28 @@ impl PartitionMap {
         self.oldest_target
     }
 
-    /// Sets the target layout, which all partitions should move to. A partition whose owners are
-    /// the same in the new layout switches to it immediately, without copying any data.
+    /// Sets the target layout, which all partitions should move to, to a layout of `members`. A
+    /// partition whose owners are the same in the new layout switches to it immediately, without
+    /// copying any data.
     pub(super) fn set_target_layout(
         &mut self,
-        members: Layout,
-        rings: impl FnOnce(&PartitionMap) -> RingsByFactor,
-        partitions: u32,
+        members: &[RingMember],
+        factors: &BTreeSet<FactorByLayout>,
     ) {
-        // Reuse an existing layout with the same members, unless it predates a change of N.
+        // Reuse an existing layout with the same members, unless it predates a change of N. A
+        // change that is undone in time then moves nothing.
         let mut existing = self.layouts.range(self.oldest_target..);
-        let existing = existing.find(|(_, layout)| **layout == members);
-        let id = existing.map_or(self.next_layout_id(), |(id, _)| *id);
-        self.layouts.insert(id, members);
+        let existing = existing.find(|(_, layout)| layout.members() == members).map(|(id, _)| *id);
+        let id = existing.unwrap_or_else(|| {
+            let id = self.next_layout_id();
+            let layout = self.target_layout().with_members(members, all_factors(factors));
+            let layout = layout.expect("invariant: members were validated when they were added");
+            self.layouts.insert(id, layout);
+            id
+        });
         self.target = id;
-        let rings = rings(self);
+        let partitions = self.target_layout().partitioning().partition_count();
+        let rings = RingsByFactor::new(self, factors);
         for partition in partition_ids(partitions) {
             let location = self.locate_partition(partition);
             if location.next.is_none()

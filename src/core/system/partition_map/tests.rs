@@ -13,6 +13,7 @@ use crate::system::fixtures::{
 use crate::system::keyspace::Mode;
 use crate::system::limits::LimitOptions;
 use crate::system::member_report::MemberReport;
+use crate::system::regions::RegionOptions;
 use crate::system::replication::Replication;
 use crate::system::transfers::{moves_in_progress, next_advance_moves_command};
 use crate::system::{SystemCommand, SystemState};
@@ -60,7 +61,7 @@ fn owners_serving_reads_in_rings<'r>(
 }
 
 fn build_ring_per_layout(state: &SystemState) -> BTreeMap<LayoutId, Ring> {
-    let ring = |layout| Ring::new(Epoch(0), state.partitions(), 3, layout).unwrap();
+    let ring = |layout| Ring::from_layout(Epoch(0), layout, &ReplicationFactor::Total(3));
     state.partition_map().layouts().iter().map(|(id, layout)| (*id, ring(layout))).collect()
 }
 
@@ -116,7 +117,13 @@ fn alter_replication_factor_command(name: &str, factor: u32) -> SystemCommand {
     let limits = LimitOptions::default();
     let Replication { read_quorum, write_quorum, .. } = Replication::with_majority_quorums(factor);
     let replication = replication_options(Some(factor), Some(read_quorum), Some(write_quorum));
-    SystemCommand::AlterKeyspace { name, replication, limits, feed: FeedOptions::default() }
+    SystemCommand::AlterKeyspace {
+        name,
+        replication,
+        limits,
+        regions: RegionOptions::default(),
+        feed: FeedOptions::default(),
+    }
 }
 
 /// Regression test: after a change of N, new owners served reads before they had any data.
@@ -134,13 +141,16 @@ fn replication_factor_change_takes_effect_per_partition() {
         let new = Replication::with_majority_quorums(factor);
         let replication = state.keyspace_named("k").unwrap().replication_by_layout();
         assert_eq!(
-            replication.for_layout(
+            *replication.for_layout(
                 state.partition_map().locate_partition(PartitionId(0)).layout_for_reads()
             ),
             old
         );
         assert_eq!(
-            (replication.for_layout(state.partition_map().target_layout_id()), replication.current),
+            (
+                *replication.for_layout(state.partition_map().target_layout_id()),
+                replication.current
+            ),
             (new, new)
         );
         assert_eq!(
@@ -169,7 +179,7 @@ fn replication_factor_change_takes_effect_per_partition() {
         cluster.complete_all_moves();
         assert!(cluster.state.partition_map().is_settled());
         let settled = cluster.state.keyspace_named("k").unwrap();
-        assert_eq!((settled.previous, settled.replication), (None, new));
+        assert_eq!((&settled.previous, settled.replication), (&None, new));
     }
 }
 
@@ -193,7 +203,7 @@ fn membership_change_does_not_restore_old_replication_factor() {
     }
     cluster.complete_all_moves();
     let default = cluster.state.keyspace_named("default").unwrap();
-    assert_eq!((default.previous, default.replication.factor), (None, 5));
+    assert_eq!((&default.previous, default.replication.factor), (&None, 5));
 }
 
 #[test]

@@ -1,8 +1,13 @@
 //! Tests of the placement planner: balance, zones, movement and scale.
 
+mod regions;
+
+use std::collections::BTreeMap;
+
 use proptest::prelude::*;
 
 use super::*;
+use crate::ring::RingMember;
 use crate::system::SystemCommand;
 use crate::system::fixtures::{
     ClusterFixture, create_sharded_keyspace_command, drop_keyspace_command, node_id_set,
@@ -11,6 +16,7 @@ use crate::system::fixtures::{
 use crate::system::group_moves::pending_group_moves;
 use crate::system::keyspace::MAX_TOTAL_SHARDS;
 use crate::system::placement::GroupPlacement;
+use crate::types::KeyspaceId;
 
 /// Creates a keyspace for each pair of a shard count and N. They are named `k0`, `k1` and so on.
 fn create_keyspaces(cluster: &mut ClusterFixture, keyspaces: &[(u32, u32)]) {
@@ -276,9 +282,12 @@ fn largest_cluster_state_is_small_and_balanced() {
 
 #[test]
 fn leaderships_of_a_failed_node_are_spread_over_the_others() {
-    let order = |shard| {
-        leader_preference_order(GroupId::for_test(shard), Some(NodeId(2)), node_id_set(1..=3))
-    };
-    let orders: BTreeSet<Vec<NodeId>> = (0..16).step_by(2).map(order).collect();
+    let mut cluster = ClusterFixture::with_nodes(3);
+    create_keyspaces(&mut cluster, &[(32, 3)]);
+    let state = &cluster.state;
+    let led = state.groups().iter().filter(|(_, placement)| placement.preferred_leader.0 == 2);
+    let order =
+        |(group, _): (&GroupId, _)| leader_preference_order(state, *group, node_id_set(1..=3));
+    let orders: BTreeSet<Vec<NodeId>> = led.map(order).collect();
     assert_eq!(orders, [[2, 1, 3], [2, 3, 1]].map(|nodes| nodes.map(NodeId).to_vec()).into());
 }

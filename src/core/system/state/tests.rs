@@ -7,6 +7,7 @@ use crate::system::fixtures::{
     ClusterFixture, VERSION, create_strong_keyspace_command, member_in_zone, register_node_command,
     remove_node_command, sample_cluster_settings,
 };
+use crate::system::replication::Replication;
 
 /// Returns a state with members, a removed node, a strong keyspace and Raft groups.
 fn populated_state() -> SystemState {
@@ -72,10 +73,10 @@ fn state_round_trips() {
 #[test]
 fn decoding_state_with_unknown_format_fails() {
     let text = String::from_utf8(populated_state().encode()).unwrap();
-    assert!(text.starts_with(r#"{"format":2,"#));
-    let later = text.replacen(r#"{"format":2,"#, r#"{"format":3,"more":{},"#, 1);
+    assert!(text.starts_with(r#"{"format":3,"#));
+    let later = text.replacen(r#"{"format":3,"#, r#"{"format":4,"more":{},"#, 1);
     let error = SystemState::decode(later.as_bytes()).unwrap_err().to_string();
-    assert!(error.contains("has format 3, but this binary supports format 2"), "{error}");
+    assert!(error.contains("has format 4, but this binary supports format 3"), "{error}");
     let error = SystemState::decode(b"{}").unwrap_err().to_string();
     assert!(error.contains("missing field `format`"), "{error}");
 }

@@ -75,6 +75,35 @@ fn voter_selection_depends_on_zones_liveness_and_current_voters() {
 }
 
 #[test]
+fn voters_span_regions_and_then_their_zones() {
+    let cases: [VoterSelectionCase; 4] = [
+        // Five voters would give `eu` a majority.
+        (&["eu/a", "eu/b", "eu/c", "us/a", "ap/a"], &[1, 2, 3, 4, 5], &[1, 2, 3], &[1, 4, 5]),
+        // Zones with the same name in different regions are different zones.
+        (
+            &["eu/a", "eu/a", "eu/b", "us/a", "us/b", "us/c", "ap/a"],
+            &[1, 2, 3, 4, 5, 6, 7],
+            &[1, 2, 3],
+            &[1, 3, 4, 5, 7],
+        ),
+        // The voters of a region that is down are replaced.
+        (
+            &["eu/a", "eu/b", "eu/c", "us/a", "us/b", "ap/a"],
+            &[1, 2, 3, 4, 5],
+            &[1, 2, 4, 5, 6],
+            &[1, 2, 3, 4, 5],
+        ),
+        (&["eu/a", "eu/b", "eu/c", "us/a"], &[1, 2, 3, 4], &[1, 2, 3], &[1, 2, 4]),
+    ];
+    for (locations, up, voters, expected) in cases {
+        let cluster = ClusterFixture::with_locations(locations);
+        let current = membership_with_voters(&cluster, voters.iter().copied());
+        let target = choose_voters(&cluster.state, &node_id_set(up.iter().copied()), &current);
+        assert_eq!(voting_nodes(&target), node_id_set(expected.iter().copied()), "{locations:?}");
+    }
+}
+
+#[test]
 fn removing_a_voter_shrinks_the_voter_set() {
     let mut cluster = ClusterFixture::with_nodes(3);
     let current = membership_with_voters(&cluster, 1..=3);
@@ -212,6 +241,24 @@ proptest! {
 
         let again = choose_voters(&cluster.state, &up, &membership_from_target(&target));
         prop_assert_eq!(again, target);
+    }
+
+    #[test]
+    fn no_one_of_three_regions_has_a_majority(
+        scenario in prop::collection::vec(("(eu|us|ap|sa)/[ab]?", prop::bool::weighted(0.8)), 3..=8),
+    ) {
+        let locations: Vec<&str> = scenario.iter().map(|(location, _)| location.as_str()).collect();
+        let cluster = ClusterFixture::with_locations(&locations);
+        let state = &cluster.state;
+        let mut up = node_id_set(node_numbers_where_true(scenario.iter().map(|(_, up)| *up)));
+        up.insert(NodeId(1));
+        let target = choose_voters(state, &up, &membership_with_voters(&cluster, [1]));
+        let regions: BTreeSet<&str> = up.iter().map(|node| state.region_of(*node)).collect();
+        for region in regions.iter().filter(|_| regions.len() >= 3) {
+            let voters = target.voters.values().filter(|node| state.region_of(**node) == *region);
+            prop_assert!(2 * voters.count() < target.voters.len(), "{:?}", target.voters);
+        }
+        prop_assert_eq!(choose_voters(state, &up, &membership_from_target(&target)), target);
     }
 
     #[test]

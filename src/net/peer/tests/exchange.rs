@@ -54,6 +54,28 @@ fn stats_of_single_peer(node: &TestNode) -> PeerStats {
 }
 
 #[tokio::test]
+async fn frames_are_compressed_only_between_regions() {
+    let mut nodes = Vec::new();
+    for (id, region) in [(1, "eu"), (2, "eu"), (3, "us")] {
+        let local = PeerInfo { region: region.to_owned(), ..sample_peer_info(id) };
+        nodes.push(TestNode::start_with_peer_info(local, bind_loopback_listener().await));
+    }
+    connect_all(&Vec::from_iter(&nodes)).await;
+    // Node 1 dials the connection to node 3, so this covers both of its ends.
+    for (from, to, is_compressed) in [(1, 2, false), (1, 3, true), (3, 1, true)] {
+        let transport = &nodes[from as usize - 1].transport;
+        transport.send(NodeId(to), TrafficClass::Client, new_write_request(7, 10_000)).unwrap();
+        assert_eq!(nodes[to as usize - 1].wait_for_request_ids(from, 1).await, [7]);
+        let stats = BTreeMap::from_iter(transport.peer_stats())[&NodeId(to)];
+        assert_eq!(stats.uncompressed_bytes_sent > 10_000, is_compressed, "{stats:?}");
+        assert_eq!((1..500).contains(&stats.compressed_bytes_sent), is_compressed, "{stats:?}");
+    }
+    for node in nodes {
+        node.stop().await;
+    }
+}
+
+#[tokio::test]
 async fn messages_are_batched_and_stay_in_order() {
     let low = TestNode::start(1).await;
     let high = TestNode::start(2).await;

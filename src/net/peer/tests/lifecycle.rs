@@ -193,8 +193,15 @@ async fn removing_a_peer_from_the_list_disconnects_it_on_either_side() {
 async fn open_raw_peer_stream(
     to: &TestNode,
 ) -> (tokio::sync::mpsc::Sender<Frame>, Streaming<Frame>) {
+    open_raw_peer_stream_as(1, to).await
+}
+
+async fn open_raw_peer_stream_as(
+    from: u64,
+    to: &TestNode,
+) -> (tokio::sync::mpsc::Sender<Frame>, Streaming<Frame>) {
     let (sender, receiver) = tokio::sync::mpsc::channel(1);
-    let first = build_hello(&sample_peer_info(1), NodeId(to.id));
+    let first = build_hello(&sample_peer_info(from), NodeId(to.id));
     sender.send(Frame { hello: Some(first), ..Frame::default() }).await.unwrap();
     let mut client = PeerClient::new(
         dialer::connect(to.address, plaintext_tls().peer_connector()).await.unwrap(),
@@ -203,6 +210,29 @@ async fn open_raw_peer_stream(
     let mut incoming = client.exchange(outgoing).await.unwrap().into_inner();
     assert!(incoming.message().await.unwrap().unwrap().hello.is_some());
     (sender, incoming)
+}
+
+#[tokio::test]
+async fn connection_limit_follows_the_number_of_peers() {
+    // A node without peers accepts 192 connections, including the spare ones.
+    const PEERS: u64 = 200;
+    let node = TestNode::start(PEERS + 1).await;
+    let peers: Vec<_> = (1..=PEERS).map(|peer| (NodeId(peer), node.address)).collect();
+    node.transport.set_peers(&peers);
+    let mut streams = Vec::new();
+    for peer in 1..=PEERS {
+        let opening = tokio::time::timeout(TIMEOUT, open_raw_peer_stream_as(peer, &node));
+        streams.push(opening.await.expect("the node accepts the connection"));
+    }
+    assert!(peers.iter().all(|(peer, _)| node.transport.is_connected(*peer)));
+    drop(streams);
+    node.stop().await;
+}
+
+#[test]
+fn pings_slow_down_only_in_a_large_cluster() {
+    let intervals = [0, 16, 48, 300].map(|peers| link::keep_alive_interval(peers).as_millis());
+    assert_eq!(intervals, [1000, 1000, 3000, 10_000]);
 }
 
 #[tokio::test]

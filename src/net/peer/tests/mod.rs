@@ -90,6 +90,7 @@ fn sample_peer_info(id: u64) -> PeerInfo {
         node_id: NodeId(id),
         incarnation: Incarnation(id),
         name: format!("node-{id}"),
+        region: String::new(),
         partitions: 256,
         settings: BTreeMap::default(),
         versions: AdvertisedVersions {

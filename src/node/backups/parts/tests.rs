@@ -10,6 +10,7 @@ use coterie_core::system::SystemCommand;
 use coterie_core::system::backups::{BackupCommand, RestoreTarget};
 use coterie_core::system::feed::FeedOptions;
 use coterie_core::system::limits::LimitOptions;
+use coterie_core::system::regions::RegionOptions;
 use coterie_core::system::replication::Replication;
 use coterie_core::types::{Incarnation, MergeStrategy, Version};
 use coterie_core::version::dvv::Context;
@@ -78,6 +79,7 @@ impl BackupFixture {
             replication,
             limits,
             shards,
+            regions: RegionOptions::default(),
             feed: FeedOptions::default(),
         };
         let created =

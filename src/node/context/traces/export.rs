@@ -62,6 +62,8 @@ pub(super) struct SpanRecord {
     pub(super) start_us: u64,
     pub(super) duration: Option<Duration>,
     pub(super) keyspace: Option<String>,
+    /// The consistency level that a client request names.
+    pub(super) level: Option<&'static str>,
     /// The other node in the replica request that this span covers. `None` for local work.
     pub(super) peer: Option<NodeId>,
     /// The result code of a client request: `ok` or an error code, with the same values as the
@@ -232,6 +234,7 @@ impl SpanRecord {
             "endTimeUnixNano": (start_ns + self.duration.unwrap_or_default().as_nanos()).to_string(),
             "attributes": to_otlp_attributes([
                 ("db.namespace", self.keyspace.as_deref()),
+                ("coterie.level", self.level),
                 ("coterie.result", self.result),
                 ("coterie.peer.id", self.peer.map(|peer| peer.to_string()).as_deref()),
                 ("coterie.peer.name", peer.map(|peer| peer.name.as_str())),

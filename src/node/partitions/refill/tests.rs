@@ -6,7 +6,8 @@ use coterie_core::types::KeyspaceId;
 use super::*;
 use crate::partitions::copying::SourceCopyResult;
 use crate::topology::tests::{
-    build_test_topology, create_keyspace_command, new_replication_options, state_after_commands,
+    build_test_topology, cluster_in_two_regions, create_keyspace_command, new_replication_options,
+    state_after_commands, topology_of,
 };
 
 const LOCAL_ID: NodeId = NodeId(1);
@@ -30,6 +31,23 @@ fn copy_sources_for_keyspace(
         *keyspace_id == KeyspaceId(keyspace)
     };
     plan.iter().filter(of_keyspace).map(|(_, sources)| sources)
+}
+
+fn holders_and_required(sources: &CopySources) -> Vec<(usize, usize)> {
+    sources.overlaps.iter().map(|overlap| (overlap.holders.len(), overlap.required)).collect()
+}
+
+/// With six replicas and W = 4, any three primaries include every default write. They could all be
+/// in the other region, and miss the writes that this node and one neighbor acknowledged.
+#[test]
+fn refill_overlaps_local_quorums_of_its_region() {
+    let topology = topology_of(&cluster_in_two_regions(None));
+    let plan = plan_refill(&topology, LOCAL_ID);
+    assert_eq!(plan.len(), 8);
+    for sources in plan.values() {
+        assert_eq!(holders_and_required(sources), [(5, 3), (2, 2)]);
+        assert_eq!(sources.overlaps[1].holders, [NodeId(2), NodeId(3)].into());
+    }
 }
 
 #[test]
@@ -57,9 +75,8 @@ fn refilling_node_does_not_count_itself_as_copy_source() {
         let plan =
             plan_refill(&build_test_topology(state_after_commands(Vec::new()), nodes), LOCAL_ID);
         for sources in copy_sources_for_keyspace(&plan, 0) {
-            let counted = (sources.holders.len(), sources.required);
-            assert_eq!(counted, expected, "{nodes} nodes");
-            assert!(sources.holders.is_subset(&sources.sources));
+            assert_eq!(holders_and_required(sources), [expected], "{nodes} nodes");
+            assert_eq!(sources.overlaps[0].holders, sources.sources);
         }
     }
     let keyspaces = || {
@@ -72,7 +89,7 @@ fn refilling_node_does_not_count_itself_as_copy_source() {
     let plan = plan_refill(&build_test_topology(keyspaces(), 5), LOCAL_ID);
     assert!(
         copy_sources_for_keyspace(&plan, 1)
-            .all(|sources| (sources.holders.len(), sources.required) == (3, 1))
+            .all(|sources| holders_and_required(sources) == [(3, 1)])
     );
 }
 
@@ -83,7 +100,8 @@ fn refilling_source_counts_only_when_all_sources_are_copied() {
     let node = NodeId;
     let sources = [node(2), node(3), node(4)].into();
     let holders = [node(2), node(3)].into();
-    let copy_sources = CopySources { sources, holders, required: 1, leaving: BTreeSet::new() };
+    let overlaps = vec![QuorumOverlap { holders, required: 1 }];
+    let copy_sources = CopySources { sources, overlaps, leaving: BTreeSet::new() };
     let check = |results: &[(u64, bool)], connected: &[u64]| {
         let to_result = |complete| {
             if complete { SourceCopyResult::Complete } else { SourceCopyResult::Partial }

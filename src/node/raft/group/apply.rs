@@ -173,8 +173,8 @@ impl GroupReplica {
     /// last call.
     fn add_changes_to_wal_batch(
         &mut self,
-        changes: ApplyBatch,
-        bytes: usize,
+        mut changes: ApplyBatch,
+        mut bytes: usize,
         effects: &mut StepEffects,
     ) {
         let applied = self.machine.applied_state().position.index;
@@ -184,6 +184,11 @@ impl GroupReplica {
         }
         self.logged = applied;
         let group = self.id;
+        if let Some(row) = self.machine.take_changed_system_state() {
+            self.overlay.insert_rows(std::slice::from_ref(&row));
+            bytes += row.cost_bytes();
+            changes.add_rows([row]);
+        }
         let applied_row = self.machine.applied_state().to_row();
         let applied_changes =
             AppliedChanges { group, applied, revision, changes, bytes, applied_row };

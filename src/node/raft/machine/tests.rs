@@ -26,11 +26,11 @@ fn malformed_system_command_is_applied_as_a_rejection() {
         Entry { term: Term(1), index: LogIndex(index), payload }
     };
     for (index, command) in (1..).zip(MALFORMED_COMMANDS) {
-        let (reply, rows) = machine.apply(&entry(index, Bytes::from_static(command))).unwrap();
+        let (reply, _) = machine.apply(&entry(index, Bytes::from_static(command))).unwrap();
         let outcome: Result<SystemReply, SystemRejection> =
             serde_json::from_slice(&reply.unwrap()).unwrap();
         assert!(matches!(outcome, Err(SystemRejection::InvalidArgument { .. })), "{outcome:?}");
-        assert_eq!((machine.state.as_deref().unwrap(), rows.len()), (&state, 0));
+        assert_eq!((machine.state.as_deref().unwrap(), machine.has_changed), (&state, false));
         assert_eq!(machine.applied.position.index, LogIndex(index));
     }
     machine.apply(&entry(5, encoded_system_request())).unwrap();

@@ -7,7 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::kv::QuorumSize;
 use coterie_core::message::{Message, OpaqueMessage, TrafficClass};
+use coterie_core::quorum::PrimaryReplica;
+use coterie_core::quorum::owners::{OwnerRole, ReplicaSet};
 use coterie_core::system::partition_map::partition_ids;
 use coterie_core::types::MAX_ROW_BYTES;
 use coterie_core::types::{GroupId, KeyspaceId, KeyspacePartition, NodeId};
@@ -29,6 +32,7 @@ use crate::backup::{Backup, BackupProgress};
 use crate::backups::parts::RestoredRows;
 use crate::backups::{BackupFileJob, BackupJob, MAX_CONCURRENT_PARTS};
 use crate::dispatcher::ClusterComponents;
+use crate::quorum::rule::{QuorumRule, level_for_backups};
 use crate::service::backups::error::{BackupError, TaskError};
 use crate::service::cluster;
 use crate::topology::AccessKind;
@@ -165,18 +169,25 @@ impl BackupCoordinator<'_> {
         let members = self.reachable_members();
         for BackupKeyspace { keyspace, .. } in keyspaces {
             let Some(placement) = topology.placement(keyspace.id) else { continue };
+            let size = level_for_backups(placement, AccessKind::Read).map(QuorumSize::Level);
+            let local_id = self.attached.ownership.local_id;
+            let rule = QuorumRule::new(&topology, placement, AccessKind::Read, size, local_id);
             for partition in partition_ids(topology.ring.partition_count()) {
                 let ring = placement.ring_for_reads(partition);
-                let owners = ring.primaries(partition).iter();
-                let up = owners.filter(|owner| members.contains(*owner)).count();
-                let required =
-                    placement.quorum_size(AccessKind::Read, ring, None).unwrap_or_default();
-                if up < required as usize {
+                let replica = |node: &NodeId| PrimaryReplica {
+                    node: *node,
+                    reachable: members.contains(node),
+                };
+                let owners: Vec<_> = ring.primaries(partition).iter().map(replica).collect();
+                let up = ReplicaSet::matching(&owners, |owner| owner.reachable);
+                let quorums = rule.quorums(ring, partition, &owners, OwnerRole::Authoritative);
+                if let Some(quorum) = quorums.iter().flatten().find(|quorum| !quorum.is_met_by(up))
+                {
                     return Err(BackupError::NoReadQuorum {
                         keyspace: keyspace.name.clone(),
                         partition,
-                        up,
-                        required: required as usize,
+                        up: quorum.count(up) as usize,
+                        required: quorum.required as usize,
                     });
                 }
             }

@@ -98,6 +98,7 @@ mod tests {
     use coterie_core::system::feed::FeedOptions;
     use coterie_core::system::fixtures;
     use coterie_core::system::keyspace::Mode;
+    use coterie_core::system::regions::RegionOptions;
     use coterie_core::types::MergeStrategy;
 
     use super::*;
@@ -110,6 +111,7 @@ mod tests {
             replication: None,
             limits: Default::default(),
             shards: None,
+            regions: RegionOptions::default(),
             feed: FeedOptions::default(),
         }
     }

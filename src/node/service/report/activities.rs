@@ -122,12 +122,12 @@ fn client_activity_status(service: &ReportService) -> Activity {
     let clients = &service.clients;
     let pending = &service.clients.pending;
     let (open, idle) = clients.open_and_idle_counts();
-    let is_full = open > clients.max || pending.used_bytes() > pending.max_bytes;
+    let is_full = open > clients.limit() || pending.used_bytes() > pending.max_bytes;
     let state = if is_full { "throttled" } else { "idle" };
     let detail = format!(
         "{open} of {} connections, {idle} idle, {} closed by the server; {} of {} pending, {} \
          requests rejected",
-        clients.max,
+        clients.limit(),
         clients.closed_connection_count(),
         human_size(pending.used_bytes() as u64),
         human_size(pending.max_bytes as u64),

@@ -12,7 +12,7 @@ use crate::dispatcher::ClusterComponents;
 use crate::overview::decode_report;
 use crate::service::report::{ReportService, members, quorums};
 
-/// How long to wait for a member's report.
+/// How long to wait for a member's report, in addition to two network round trips.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The optional part that a node includes in its report.
@@ -100,8 +100,9 @@ async fn fetch_report(
     } else if member.connected {
         let body = Bytes::from_static(scope.encode());
         let message = |request| Message::Report(OpaqueMessage { request, body });
+        let timeout = REPORT_TIMEOUT + 2 * attached.topology.distances().round_trip_to(id);
         let reply = match attached.calls.send(id, TrafficClass::Client, message) {
-            Ok(call) => attached.calls.wait_for_reply(call, REPORT_TIMEOUT).await,
+            Ok(call) => attached.calls.wait_for_reply(call, timeout).await,
             Err(rejection) => Err(rejection),
         };
         match reply {
@@ -127,6 +128,7 @@ fn describe_non_member(service: &ReportService, scope: ReportScope) -> Member {
         connected: true,
         peer_address: metadata.peer_address.to_string(),
         client_address: metadata.client_address.to_string(),
+        region: metadata.region,
         zone: metadata.zone,
         protocol_version: metadata.max_protocol_version.0,
         report: Some(service.node_report(scope)),

@@ -11,6 +11,7 @@ use prometheus_client::metrics::counter::Counter;
 use crate::dispatcher::ClusterComponents;
 use crate::service::report::ReportService;
 use crate::service::report::quorums::quorum_availability;
+use crate::service::report::replication_lag::replication_lag;
 use crate::telemetry::ByPeer;
 
 /// Refreshes all scrape-time metrics.
@@ -88,7 +89,7 @@ fn refresh_client_gauges(service: &ReportService) {
     let pending = &service.clients.pending;
     metrics.client_connections.set(clients.open_and_idle_counts().0 as u64);
     raise_counter_to(&metrics.client_connections_closed, clients.closed_connection_count());
-    metrics.client_connections_limit.set(clients.max as u64);
+    metrics.client_connections_limit.set(clients.limit() as u64);
     metrics.pending_bytes.set(pending.used_bytes() as u64);
     raise_counter_to(&metrics.pending_bytes_rejections, pending.rejected_count());
 }
@@ -120,6 +121,13 @@ fn refresh_cluster_gauges(service: &ReportService, attached: &ClusterComponents)
     let gossip = attached.members.gossip_health();
     raise_counter_to(&metrics.gossip_restarts, gossip.restarts);
     raise_counter_to(&metrics.gossip_datagrams_rejected, gossip.rejected);
+    metrics.reap_paused_partitions.set(attached.reaper.paused_partitions().count as u64);
+    metrics.reap_floor_timestamp_seconds.set(attached.reaper.oldest_floor().wall_ms() / 1000);
+    metrics.replication_lag_seconds.clear();
+    for lag in replication_lag(attached) {
+        let seconds = lag.lag_ms as f64 / 1000.0;
+        metrics.replication_lag_seconds.get_or_create(&[("region", lag.region)]).set(seconds);
+    }
     refresh_backup_gauges(service);
     refresh_hint_gauges(service, attached);
     refresh_peer_gauges(service, attached);
@@ -149,6 +157,11 @@ fn refresh_peer_gauges(service: &ReportService, attached: &ClusterComponents) {
     replace_peer_metrics(&metrics.peer_slow, &peers, |metric, (_, latency)| {
         metric.set(u64::from(latency.slow))
     });
+    replace_peer_metrics(
+        &metrics.peer_baseline_round_trip_seconds,
+        &peers,
+        |metric, (_, latency)| metric.set(latency.baseline.as_secs_f64()),
+    );
     replace_peer_metrics(&metrics.peer_read_latency_seconds, &peers, |metric, (_, latency)| {
         metric.set(latency.read.unwrap_or_default().as_secs_f64())
     });
@@ -169,6 +182,14 @@ fn refresh_peer_gauges(service: &ReportService, attached: &ClusterComponents) {
     });
     replace_peer_metrics(&metrics.peer_queued_messages, &peers, |metric, (stats, _)| {
         metric.set(stats.queued.iter().sum::<usize>() as u64)
+    });
+    let mut remote = peers;
+    remote.retain(|(_, (stats, _))| stats.uncompressed_bytes_sent > 0);
+    replace_peer_metrics(&metrics.peer_uncompressed_bytes_sent, &remote, |metric, (stats, _)| {
+        raise_counter_to(metric, stats.uncompressed_bytes_sent)
+    });
+    replace_peer_metrics(&metrics.peer_compressed_bytes_sent, &remote, |metric, (stats, _)| {
+        raise_counter_to(metric, stats.compressed_bytes_sent)
     });
 }
 

@@ -44,6 +44,7 @@ pub(super) fn describe_members(
             connected: is_self || attached.transport.is_connected(id),
             peer_address: member.peer_address.to_string(),
             client_address: member.client_address.to_string(),
+            region: member.region.clone(),
             zone: member.zone.clone(),
             vnodes: member.vnodes,
             partitions: match ring_state {

@@ -7,13 +7,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use coterie_core::distance::Location;
 use coterie_core::kv;
 use coterie_core::quorum::level::{Level, majority_size};
 use coterie_core::ring::Ring;
 use coterie_core::system::SystemState;
 use coterie_core::system::partition_map::partition_ids;
 use coterie_core::types::{GroupId, NodeId, PartitionId};
-use coterie_proto::v1::{DegradedPartitions, DegradedShards, FaultTolerance, Quorums, ZoneLoss};
+use coterie_proto::v1::{
+    DegradedPartitions, DegradedShards, FaultTolerance, Quorums, RegionLoss, ZoneLoss,
+};
 
 use crate::dispatcher::ClusterComponents;
 use crate::service::cluster::reachable_members;
@@ -109,6 +112,21 @@ struct PartitionDegradation {
     missing: BTreeSet<NodeId>,
 }
 
+/// The read or write quorum of a partition among its owners on one ring.
+#[derive(Clone, Copy)]
+struct PartitionQuorum<'a> {
+    placement: &'a Placement,
+    ring: &'a Ring,
+    partition: PartitionId,
+    access: AccessKind,
+}
+
+/// The number of partitions and shards that a failure would make unavailable.
+struct UnavailableCounts {
+    partitions: u32,
+    shards: u32,
+}
+
 /// The nodes that can currently take part in quorums.
 #[derive(Clone)]
 pub(super) struct AvailableNodes {
@@ -149,30 +167,62 @@ impl AvailableNodes {
         topology: &Topology,
         state: &SystemState,
     ) -> FaultTolerance {
-        let mut zones = BTreeMap::<&str, BTreeSet<NodeId>>::new();
+        let mut regions = BTreeMap::<&str, BTreeSet<NodeId>>::new();
+        let mut zones = BTreeMap::<Location<'_>, BTreeSet<NodeId>>::new();
         for (node, entry) in state.members() {
-            zones.entry(&entry.member.zone).or_default().insert(*node);
+            let location = Location { region: &entry.member.region, zone: &entry.member.zone };
+            regions.entry(location.region).or_default().insert(*node);
+            zones.entry(location).or_default().insert(*node);
         }
-        zones.remove("");
+        zones.retain(|location, _| !location.zone.is_empty());
         if zones.len() < 2 {
             zones.clear();
         }
-        let zones = zones.into_iter().map(|(zone, lost)| {
-            let mut remaining = self.clone();
-            remaining.readers.retain(|node| !lost.contains(node));
-            remaining.writers.retain(|node| !lost.contains(node));
-            let (_, degraded) = remaining.count_available_partitions(topology);
-            let unavailable =
-                degraded.iter().filter(|(effect, _)| !(effect.readable && effect.writable));
-            let count: usize = unavailable.map(|(_, partitions)| partitions.len()).sum();
-            let shards = remaining.find_degraded_shards(state);
+        // Losing the only zone of a region is the same as losing the region.
+        zones.retain(|location, nodes| {
+            location.region.is_empty() || *nodes != regions[location.region]
+        });
+        if regions.len() < 2 {
+            regions.clear();
+        }
+        regions.remove("");
+        let zones = zones.into_iter().map(|(Location { region, zone }, lost)| {
+            let loss = self.effect_of_losing(&lost, topology, state);
             ZoneLoss {
-                zone: zone.to_owned(),
-                unavailable_partitions: count as u32,
-                unavailable_shards: count_unavailable_shards(&shards),
+                zone: if region.is_empty() { zone.to_owned() } else { format!("{region}/{zone}") },
+                unavailable_partitions: loss.partitions,
+                unavailable_shards: loss.shards,
             }
         });
-        FaultTolerance { nodes: self.spare_replicas(topology, state), zones: zones.collect() }
+        let regions = regions.into_iter().map(|(region, lost)| {
+            let loss = self.effect_of_losing(&lost, topology, state);
+            RegionLoss {
+                region: region.to_owned(),
+                unavailable_partitions: loss.partitions,
+                unavailable_shards: loss.shards,
+            }
+        });
+        let nodes = self.spare_replicas(topology, state);
+        FaultTolerance { nodes, zones: zones.collect(), regions: regions.collect() }
+    }
+
+    /// Returns how many partitions and shards would be unavailable without the nodes in `lost`.
+    fn effect_of_losing(
+        &self,
+        lost: &BTreeSet<NodeId>,
+        topology: &Topology,
+        state: &SystemState,
+    ) -> UnavailableCounts {
+        let mut remaining = self.clone();
+        remaining.readers.retain(|node| !lost.contains(node));
+        remaining.writers.retain(|node| !lost.contains(node));
+        let (_, degraded) = remaining.count_available_partitions(topology);
+        let unavailable =
+            degraded.iter().filter(|(effect, _)| !(effect.readable && effect.writable));
+        UnavailableCounts {
+            partitions: unavailable.map(|(_, partitions)| partitions.len() as u32).sum(),
+            shards: count_unavailable_shards(&remaining.find_degraded_shards(state)),
+        }
     }
 
     /// Returns the smallest surplus of available replicas over a quorum, among all partitions.
@@ -183,18 +233,14 @@ impl AvailableNodes {
             for partition in partition_ids(state.partitions()) {
                 let WriteRings { current, next } = placement.rings_for_writes(partition);
                 let quorums = [
-                    (AccessKind::Read, Some(placement.ring_for_reads(partition)), &self.readers),
-                    (AccessKind::Write, Some(current), &self.writers),
-                    (AccessKind::Write, next, &self.writers),
+                    (AccessKind::Read, Some(placement.ring_for_reads(partition))),
+                    (AccessKind::Write, Some(current)),
+                    (AccessKind::Write, next),
                 ];
-                for (access, ring, nodes) in quorums {
+                for (access, ring) in quorums {
                     let Some(ring) = ring else { continue };
-                    let owners = ring.primaries(partition).iter();
-                    let available = owners.filter(|node| nodes.contains(node)).count();
-                    let required = required_replica_count(|requested| {
-                        placement.quorum_size(access, ring, requested)
-                    });
-                    spare = spare.min(available.saturating_sub(required));
+                    let quorum = PartitionQuorum { placement, ring, partition, access };
+                    spare = spare.min(self.surplus(quorum, false).unwrap_or(0));
                 }
             }
         }
@@ -239,30 +285,60 @@ impl AvailableNodes {
 
     fn is_readable(&self, placement: &Placement, partition: PartitionId) -> bool {
         let ring = placement.ring_for_reads(partition);
-        let available = ring.primaries(partition).iter().filter(|node| self.readers.contains(node));
-        available.count()
-            >= required_replica_count(|requested| {
-                placement.quorum_size(AccessKind::Read, ring, requested)
-            })
+        let quorum = PartitionQuorum { placement, ring, partition, access: AccessKind::Read };
+        self.surplus(quorum, false).is_some()
     }
 
     fn is_writable(&self, placement: &Placement, partition: PartitionId) -> bool {
         let WriteRings { current, next: pending } = placement.rings_for_writes(partition);
         let has_quorum = |ring: &Ring| {
-            let owners = ring.primaries(partition);
-            let accepts_writes = |node: &NodeId| self.writers.contains(node);
-            let available = owners.iter().filter(|node| accepts_writes(node)).count();
-            let absent = if self.sloppy { owners.len() - available } else { 0 };
-            let fallbacks =
-                ring.fallback_nodes(partition).filter(accepts_writes).take(absent).count();
-            available + fallbacks
-                >= required_replica_count(|requested| {
-                    placement.quorum_size(AccessKind::Write, ring, requested)
-                })
+            let quorum = PartitionQuorum { placement, ring, partition, access: AccessKind::Write };
+            self.surplus(quorum, self.sloppy).is_some()
         };
         // While a partition moves, a write needs a quorum of both its current owners and its new
         // owners.
         has_quorum(current) && pending.is_none_or(has_quorum)
+    }
+
+    /// Returns by how many nodes the available replicas exceed a quorum, or `None` if they fall
+    /// short of it. The quorum is a majority or the keyspace's default, whichever is larger.
+    ///
+    /// If the default level counts replicas by region, each region needs a majority. At a local
+    /// level, a region without any running node is ignored, because it coordinates no requests.
+    fn surplus(&self, quorum: PartitionQuorum<'_>, counts_fallbacks: bool) -> Option<usize> {
+        let PartitionQuorum { placement, ring, partition, access } = quorum;
+        let nodes = if access == AccessKind::Read { &self.readers } else { &self.writers };
+        let owners = ring.primaries(partition);
+        let count_available = |is_counted: &dyn Fn(&NodeId) -> bool| {
+            let counted = owners.iter().filter(|node| is_counted(node));
+            let absent = counted.clone().filter(|node| !nodes.contains(node)).count();
+            let is_usable = |node: &NodeId| is_counted(node) && nodes.contains(node);
+            let fallbacks = match counts_fallbacks && absent > 0 {
+                true => ring.fallback_nodes(partition).filter(is_usable).take(absent).count(),
+                false => 0,
+            };
+            counted.count() - absent + fallbacks
+        };
+        let level = placement.default_level(access);
+        let is_by_region = |level: &Level| level.is_local() || *level == Level::EachQuorum;
+        let Some(level) = level.filter(is_by_region) else {
+            let sizes = [Some(Level::Quorum), level].map(|level| level.map(kv::QuorumSize::Level));
+            let sizes =
+                sizes.into_iter().flat_map(|size| placement.quorum_size(access, ring, size));
+            return count_available(&|_| true).checked_sub(sizes.max().unwrap_or(0) as usize);
+        };
+        let is_required = |region: &&str| {
+            let mut running = self.readers.iter().chain(&self.writers);
+            !level.is_local() || running.any(|node| ring.region_of(*node) == *region)
+        };
+        let surplus_in = |region: &str| {
+            let is_in_region = |node: &NodeId| ring.region_of(*node) == region;
+            let replicas = owners.iter().filter(|node| is_in_region(node)).count();
+            count_available(&is_in_region).checked_sub(majority_size(replicas as u32) as usize)
+        };
+        let regions: BTreeSet<&str> = owners.iter().map(|node| ring.region_of(*node)).collect();
+        // `None` is the minimum, so one region without a quorum decides the result.
+        regions.into_iter().filter(is_required).map(surplus_in).min()?
     }
 
     /// Returns the shards that lack a replica or a leader, grouped by which replicas they are
@@ -292,32 +368,25 @@ impl AvailableNodes {
     }
 }
 
-/// Returns one placement for each combination of N, R and W. Keyspaces that share these settings
-/// have the same availability.
+/// Returns one placement for each combination of ring, R, W and default levels. Keyspaces that
+/// share these settings have the same availability.
 fn distinct_placements(topology: &Topology) -> Vec<&Placement> {
     let mut seen = BTreeSet::new();
     let mut is_new = |placement: &Placement| {
         let r = placement.replication.read_quorum;
         let w = placement.replication.write_quorum;
-        seen.insert((Arc::as_ptr(&placement.ring), r, w))
+        let levels = [AccessKind::Read, AccessKind::Write]
+            .map(|access| placement.default_level(access).map(Level::name));
+        seen.insert((Arc::as_ptr(&placement.ring), r, w, levels))
     };
     let placements = topology.placements().map(|(_, placement)| placement);
     placements.filter(|placement| is_new(placement)).collect()
 }
 
-/// Returns how many replicas must be up for a partition to count as available: a majority or the
-/// keyspace's default quorum, whichever is larger.
-fn required_replica_count<E>(
-    quorum_for: impl Fn(Option<kv::QuorumSize>) -> Result<u32, E>,
-) -> usize {
-    let quorum = Some(kv::QuorumSize::Level(Level::Quorum));
-    let needed = [quorum, None].into_iter().filter_map(|replicas| quorum_for(replicas).ok()).max();
-    needed.unwrap_or_default() as usize
-}
-
 #[cfg(test)]
 mod tests {
     use coterie_core::system::keyspace::Mode;
+    use coterie_core::system::regions::RegionOptions;
     use coterie_core::system::{SystemCommand, fixtures};
 
     use super::*;
@@ -435,6 +504,61 @@ mod tests {
         let (readable, writable) =
             count_readable_and_writable_partitions(single(), 3, &[1, 2], false);
         assert!(readable == writable && (1..16).contains(&readable), "{readable}");
+    }
+
+    /// Returns the topology of three nodes in `eu` (1 to 3) and three in `us` (4 to 6). The default
+    /// keyspace has three replicas in each region, and the given default level.
+    fn two_region_topology(level: Level) -> Topology {
+        let locations = ["eu/a", "eu/b", "eu/c", "us/a", "us/a", "us/a"];
+        let mut cluster = fixtures::ClusterFixture::with_locations(&locations);
+        cluster.complete_all_moves();
+        let regions = RegionOptions {
+            replicas: Some("eu=3,us=3".parse().unwrap()),
+            read_level: Some(level),
+            write_level: Some(level),
+            ..RegionOptions::default()
+        };
+        cluster.apply(fixtures::alter_regions_command("default", regions)).unwrap();
+        cluster.complete_all_moves();
+        Topology::new(&Arc::new(cluster.state), BTreeSet::new(), BTreeSet::new(), true).unwrap()
+    }
+
+    fn available_nodes(up: &[u64]) -> AvailableNodes {
+        let up = fixtures::node_id_set(up.iter().copied());
+        let leaderless = BTreeSet::new();
+        AvailableNodes { readers: up.clone(), writers: up, sloppy: false, leaderless }
+    }
+
+    #[test]
+    fn availability_follows_the_default_level() {
+        let cases: [(Level, &[u64], bool); 6] = [
+            (Level::LocalQuorum, &[1, 2], true),
+            (Level::LocalQuorum, &[1, 2, 3, 4], false),
+            (Level::LocalQuorum, &[], false),
+            (Level::EachQuorum, &[1, 2, 4, 5], true),
+            (Level::EachQuorum, &[1, 2, 3], false),
+            (Level::Quorum, &[1, 2, 3], false),
+        ];
+        for (level, up, expected) in cases {
+            let topology = two_region_topology(level);
+            let (quorums, _) = available_nodes(up).count_available_partitions(&topology);
+            assert_eq!(quorums.is_fully_available(), expected, "{level} {up:?}");
+        }
+    }
+
+    #[test]
+    fn only_zone_of_a_region_is_reported_as_the_region() {
+        for (level, causes_outage) in [(Level::LocalQuorum, false), (Level::Quorum, true)] {
+            let topology = two_region_topology(level);
+            let all = available_nodes(&[1, 2, 3, 4, 5, 6]);
+            let FaultTolerance { zones, regions, .. } =
+                all.fault_tolerance(&topology, &topology.state);
+            let zones = Vec::from_iter(zones.iter().map(|it| (&*it.zone, it.causes_outage())));
+            assert_eq!(zones, [("eu/a", false), ("eu/b", false), ("eu/c", false)]);
+            let regions =
+                Vec::from_iter(regions.iter().map(|it| (&*it.region, it.causes_outage())));
+            assert_eq!(regions, [("eu", causes_outage), ("us", causes_outage)]);
+        }
     }
 
     #[test]

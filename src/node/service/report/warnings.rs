@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use coterie_core::membership::Member;
+use coterie_core::system::SystemState;
 use coterie_core::system::replication::Replication;
+use coterie_core::system::state::RingState;
 use coterie_core::types::NodeId;
 use coterie_net::peer::REMOVED_NODE_REASON;
 use coterie_proto::v1::Quorums;
@@ -86,6 +88,7 @@ pub(super) fn general_warnings(
                 placement.replication.factor
             ));
         }
+        warnings.extend(region_shortage_warnings(&topology.state));
         warnings.extend(stale_permissions_warning(attached).map(str::to_owned));
         warnings.extend(attached.verifier.warnings());
         let stats = attached.groups.gateway.stats();
@@ -99,6 +102,38 @@ pub(super) fn general_warnings(
         warnings.extend(attached.transport.settings_mismatch_warnings());
         for warning in &mut warnings {
             *warning = topology.state.replace_node_ids_with_names(warning);
+        }
+    }
+    warnings
+}
+
+/// Returns a warning for each region that has too few nodes on the ring for a keyspace's replicas
+/// or leaders.
+fn region_shortage_warnings(state: &SystemState) -> Vec<String> {
+    let count_nodes = |region: &str| {
+        let on_ring = state.members().values().filter(|it| it.ring_state == RingState::Active);
+        on_ring.filter(|entry| entry.member.region == region).count()
+    };
+    let mut warnings = Vec::new();
+    for keyspace in state.keyspaces() {
+        let name = &keyspace.name;
+        for (region, replicas) in keyspace.regions.replicas.iter() {
+            let nodes = count_nodes(region);
+            if nodes < replicas as usize {
+                warnings.push(format!(
+                    "region {region} has fewer nodes ({nodes}) than keyspace {name:?} has replicas \
+                     there ({replicas}); add nodes to the region, or run `coterie keyspace alter \
+                     {name} --replicas`"
+                ));
+            }
+        }
+        if let Some(region) = &keyspace.regions.leader_region
+            && count_nodes(region) == 0
+        {
+            warnings.push(format!(
+                "region {region}, the leader region of keyspace {name:?}, has no nodes; add nodes \
+                 to the region, or run `coterie keyspace alter {name} --leader-region`"
+            ));
         }
     }
     warnings
@@ -125,4 +160,26 @@ fn slow_replica_warnings(service: &ReportService, attached: &ClusterComponents) 
         })
     };
     attached.members.member_set().iter().filter_map(warn).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::system::fixtures::{
+        ClusterFixture, alter_regions_command, create_strong_keyspace_command,
+    };
+    use coterie_core::system::regions::RegionOptions;
+
+    use super::*;
+
+    #[test]
+    fn region_with_fewer_nodes_than_replicas_is_reported() {
+        let mut cluster = ClusterFixture::with_locations(&["eu/a", "eu/b", "us/a"]);
+        cluster.apply(create_strong_keyspace_command("orders", 3)).unwrap();
+        for (replicas, expected) in [("eu=2,us=1", 0), ("eu=2,us=3", 1), ("eu=3,us=2", 2)] {
+            let replicas = Some(replicas.parse().unwrap());
+            let regions = RegionOptions { replicas, ..RegionOptions::default() };
+            cluster.apply(alter_regions_command("orders", regions)).unwrap();
+            assert_eq!(region_shortage_warnings(&cluster.state).len(), expected);
+        }
+    }
 }

@@ -1,12 +1,12 @@
 """The entry point of the client."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Literal, Self
 
 from coterie._errors import CoterieError
 from coterie._model import Consistency, Level, to_milliseconds
 from coterie._retry import Deadline, Idempotency, RetryState
-from coterie._routing import RoutingTable
+from coterie._routing import Locality, RoutingTable
 from coterie._transport import FilePath, TransportSettings
 from coterie.aio._core import ClientCore
 from coterie.aio._keyspace import Keyspace, KeyspaceOptions
@@ -27,6 +27,11 @@ class Client:
         key: The private key of `cert`, as a PEM file.
         discovery: Whether to also use the addresses that the cluster's members advertise. Disable
             it if the cluster is reachable only through a proxy or load balancer.
+        region: The region whose nodes the client prefers, and to which local levels refer. Defaults
+            to the region of the first node in `nodes` that responds. Requires `discovery`.
+        zone: The zone of that region whose nodes the client prefers. Requires `discovery`.
+        region_failover: Lets calls to a quorum keyspace fail over to another region even if their
+            level is local or the keyspace's default. A read may then miss the client's own writes.
     """
 
     def __init__(
@@ -39,6 +44,9 @@ class Client:
         cert: FilePath | None = None,
         key: FilePath | None = None,
         discovery: bool = True,
+        region: str | None = None,
+        zone: str | None = None,
+        region_failover: bool = False,
     ) -> None:
         seeds = [node.strip() for node in (nodes.split(",") if isinstance(nodes, str) else nodes)]
         if not seeds:
@@ -50,8 +58,11 @@ class Client:
                 raise ValueError(f"invalid node address {seed!r}; use host:port")
             if token and not settings.is_private(seed):
                 raise ValueError(f"the token would be sent to {seed} in plaintext; set ca")
+        if (region or zone) and not discovery:
+            raise ValueError("region and zone require discovery; list only nodes in the region")
+        locality = Locality(region or None, zone or None, region_failover)
         self._options = KeyspaceOptions(timeout)
-        self._core = ClientCore(RoutingTable(seeds, discovery), settings)
+        self._core = ClientCore(RoutingTable(seeds, discovery, locality), settings)
 
     async def __aenter__(self) -> Self:
         return self
@@ -83,7 +94,7 @@ class Client:
         Args:
             name: The name of the keyspace.
             timeout: Overrides the client's timeout.
-            level: How many replicas must respond. Quorum keyspaces only.
+            level: Which replicas must respond. Quorum keyspaces only.
             idempotent: Retries `put`, `delete` and `update_set` in a quorum keyspace even after an
                 unknown outcome. Such a retry can overwrite another client's write.
             consistency: The freshness of reads. Strong keyspaces only.
@@ -100,11 +111,19 @@ class Client:
         mode: Literal["quorum", "strong"] = "quorum",
         merge: Literal["lww", "siblings", "counter", "set"] | None = None,
         replication_factor: int | None = None,
+        replicas: Mapping[str, int] | None = None,
+        leader_region: str | None = None,
+        read_level: Level | None = None,
+        write_level: Level | None = None,
         shards: int | None = None,
         feed_retention: float | None = None,
         exist_ok: bool = False,
     ) -> Keyspace:
         """Creates a keyspace, and returns a handle with the default options.
+
+        `replicas` sets the number of replicas in each region, such as `{"eu": 3, "us": 3}`.
+        `read_level` and `write_level` are the defaults of a quorum keyspace, and `leader_region` is
+        the preferred region of a strong keyspace's leaders.
 
         `feed_retention` enables the change feed of a strong keyspace, and keeps changes for that
         many seconds. With `exist_ok`, an existing keyspace with the same mode is used as it is.
@@ -114,6 +133,10 @@ class Client:
             mode=mode,
             merge=merge,
             replication_factor=replication_factor,
+            replicas=replicas,
+            leader_region=leader_region,
+            read_level=read_level,
+            write_level=write_level,
             shards=shards,
             feed_retention_ms=to_milliseconds(feed_retention),
         )

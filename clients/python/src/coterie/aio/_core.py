@@ -74,8 +74,12 @@ class ClientCore:
         response_type: type[Response],
         retry: RetryState,
         shard: Shard | None = None,
+        is_local: bool = False,
     ) -> Response:
-        """Sends a unary call with retries. `method` has the form `Service/Method`."""
+        """Sends a unary call with retries. `method` has the form `Service/Method`.
+
+        A call that `is_local` goes only to nodes in the client's region.
+        """
         # Every attempt has the same sequence number, so that the shard can discard duplicates.
         session_shard = shard if retry.idempotency is Idempotency.SESSION else None
         session = self._sessions.begin(session_shard) if session_shard else None
@@ -101,7 +105,7 @@ class ClientCore:
             return response_type.FromString(response)
 
         try:
-            return await self.with_retries(attempt, retry, shard)
+            return await self.with_retries(attempt, retry, shard, is_local)
         finally:
             if session_shard and session:
                 self._sessions.finish(session_shard, session)
@@ -111,12 +115,25 @@ class ClientCore:
         attempt: Callable[[Channel, float], Awaitable[T]],
         retry: RetryState,
         shard: Shard | None = None,
+        is_local: bool = False,
     ) -> T:
         """Calls `attempt` with a node and a timeout until it succeeds or `retry` gives up."""
         if self.routing.claim_refresh():
             await self._refresh_members(min(REFRESH_TIMEOUT, retry.attempt_timeout() / 2))
+        # A local call cannot be routed without the members, so it does not rely on another call to
+        # fetch them. A seed that has not joined the cluster reports none, so each seed gets a turn.
+        if is_local and self.routing.needs_members():
+            for _ in self.routing.addresses():
+                if self.routing.needs_members():
+                    await self._refresh_members(retry.attempt_timeout() / 2)
         while True:
-            address = self.routing.choose_node(shard, retry.attempts_by_node)
+            address = self.routing.choose_node(shard, retry.attempts_by_node, is_local)
+            if address is None:
+                message = (
+                    f'no known node is in region "{self.routing.region}"; check that the cluster '
+                    "is reachable and has this region, or set region_failover"
+                )
+                raise CoterieError(message, "unreachable", retry.outcome())
             channel = self._channel(address)
             if channel is None:
                 raise CoterieError("the client is closed", "closed", retry.outcome())
@@ -125,7 +142,7 @@ class ClientCore:
             except AttemptError as error:
                 logger.debug("attempt on %s failed: %s", address, error.message)
                 self.routing.on_failure(address, shard, error)
-                delay = retry.on_failure(address, error, len(self.routing.addresses()))
+                delay = retry.on_failure(address, error, len(self.routing.addresses(is_local)))
             await sleep(delay)
 
     def _channel(self, address: str) -> Channel | None:
@@ -143,7 +160,7 @@ class ClientCore:
             report = await self.call("Admin/Status", request, status_pb2.NodeReport, retry)
             # A node that has not joined a cluster yet has no ring, and knows no other members.
             if report.ring.partitions:
-                self.routing.update_members(member.client_address for member in report.members)
+                self.routing.update_members(report)
 
     async def lookup_keyspace(self, name: str, deadline: Deadline) -> KeyspaceInfo:
         """Returns a keyspace from the cache, or fetches the list of keyspaces."""

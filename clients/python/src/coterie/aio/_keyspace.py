@@ -51,10 +51,15 @@ class KeyspaceOptions:
         if not 0 < self.timeout < math.inf:
             raise ValueError(f"timeout must be a positive number of seconds, not {self.timeout}")
         if self.level not in (None, *get_args(Level)):
-            raise ValueError(f"invalid level {self.level!r}; use one, quorum or all")
+            levels = ", ".join(get_args(Level))
+            raise ValueError(f"invalid level {self.level!r}; use one of {levels}")
         if self.consistency not in (None, *get_args(Consistency)):
             problem = f"invalid consistency {self.consistency!r}"
             raise ValueError(f"{problem}; use linearizable, lease or stale")
+
+    def may_be_local(self) -> bool:
+        """Returns whether the level is local, or is the keyspace's default, which may be local."""
+        return self.level in (None, "local_one", "local_quorum")
 
     def level_name(self) -> str | None:
         return self.level and f"LEVEL_{self.level.upper()}"
@@ -395,8 +400,11 @@ class Keyspace:
         if shard and idempotency is not Idempotency.READ_ONLY:
             idempotency = Idempotency.SESSION
         retry = RetryState(idempotency, deadline, info.is_new())
+        is_local = not info.shard_count and self._options.may_be_local()
         try:
-            return await self._core.call(f"Kv/{method}", request, response_type, retry, shard)
+            return await self._core.call(
+                f"Kv/{method}", request, response_type, retry, shard, is_local
+            )
         except CoterieError as error:
             if error.code in STALE_KEYSPACE_ERRORS:
                 self._core.evict_keyspace(self.name)

@@ -3,7 +3,7 @@
 import math
 from typing import Self
 
-from coterie._errors import UnavailableError, WatchLostError
+from coterie._errors import CoterieError, Outcome, UnavailableError, WatchLostError
 from coterie._model import ChangeBatch, batch_from_response
 from coterie._retry import AttemptError, Deadline, Idempotency, RetryState
 from coterie.aio._core import ClientCore, logger
@@ -65,9 +65,11 @@ class Watch:
                     return self._accept(await stream.read(deadline.remaining()))
                 open_deadline = Deadline(min(self._timeout, deadline.remaining()))
                 return self._accept(await self._open(open_deadline))
-            except AttemptError:
-                # If the cause is permanent, reopening the stream raises it.
+            except AttemptError as error:
                 self._cancel_stream()
+                # Reopening the stream raises any other permanent error.
+                if error.code == "too_large":
+                    raise CoterieError(error.message, error.code, Outcome.NOT_ATTEMPTED) from None
             except UnavailableError as error:
                 logger.warning("cannot resume the watch on %s: %s", self._request.keyspace, error)
             await sleep(min(RECONNECT_DELAY, deadline.remaining()))

@@ -10,6 +10,7 @@ use crate::system::keyspace::{
     default_shard_count,
 };
 use crate::system::limits::{KeyspaceLimits, LimitOptions};
+use crate::system::regions::RegionOptions;
 use crate::system::replication::Replication;
 use crate::system::{SystemCommand, SystemReply};
 use crate::types::{KeyspaceId, MergeStrategy};
@@ -22,6 +23,7 @@ fn alter_keyspace_command(name: &str, replication: ReplicationOptions) -> System
         name: name.to_owned(),
         replication,
         limits: LimitOptions::default(),
+        regions: RegionOptions::default(),
         feed: FeedOptions::default(),
     }
 }
@@ -341,6 +343,7 @@ fn rate_limits_can_be_set_changed_and_removed_in_any_keyspace_mode() {
             shards: None,
             replication,
             limits,
+            regions: RegionOptions::default(),
             feed: FeedOptions::default(),
         };
         cluster.apply(created).unwrap();
@@ -350,6 +353,7 @@ fn rate_limits_can_be_set_changed_and_removed_in_any_keyspace_mode() {
                 name: name(),
                 replication,
                 limits,
+                regions: RegionOptions::default(),
                 feed: FeedOptions::default(),
             };
             cluster.apply(altered).unwrap();
@@ -373,6 +377,7 @@ fn keyspace_id_encodes_merge_strategy() {
         shards: None,
         replication: Some(UNSPECIFIED_REPLICATION),
         limits: LimitOptions::default(),
+        regions: RegionOptions::default(),
         feed: FeedOptions::default(),
     };
     let error = cluster.expect_rejected(create("s", Mode::Strong, MergeStrategy::Siblings));

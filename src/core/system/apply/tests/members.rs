@@ -68,8 +68,8 @@ fn joining_node_increments_ring_epoch() {
     let before = cluster.state.clone();
     assert_eq!(cluster.apply(command), Ok(reply));
     assert_eq!(cluster.state, before);
-    assert_eq!(cluster.state.build_target_ring(3).members().len(), 2);
-    assert_eq!(cluster.state.build_target_ring(3).epoch(), Epoch(2));
+    assert_eq!(cluster.state.target_ring_of("default").members().len(), 2);
+    assert_eq!(cluster.state.epoch(), Epoch(2));
 }
 
 /// A test case for a change of member metadata. It holds the case's name, the change, the expected
@@ -125,9 +125,10 @@ type InvalidMetadataCase = (&'static str, fn(&mut Member));
 
 #[test]
 fn invalid_member_metadata_is_rejected() {
-    let cases: [InvalidMetadataCase; 6] = [
+    let cases: [InvalidMetadataCase; 7] = [
         ("invalid name (empty)", |member| member.name.clear()),
         ("invalid name (\"a b\"): must be at most 64", |member| member.name = "a b".to_owned()),
+        ("invalid region (\"eu=1\")", |member| member.region = "eu=1".to_owned()),
         ("invalid zone (\"a,b\")", |member| member.zone = "a,b".to_owned()),
         ("without spaces or commas", |member| member.zone = "x".repeat(65)),
         ("invalid vnodes (0): must be between 1 and 16384", |member| member.vnodes = 0),
@@ -147,7 +148,7 @@ fn removed_node_cannot_rejoin() {
     assert_eq!(cluster.apply(remove_node_command(2)), reply);
     assert_eq!(cluster.apply(remove_node_command(2)), reply, "a retry succeeds");
     assert_eq!(*cluster.state.removed_nodes(), node_id_set([2]));
-    assert!(!cluster.state.build_target_ring(3).contains(NodeId(2)));
+    assert!(!cluster.state.target_ring_of("default").contains(NodeId(2)));
     let reincarnated = Member { revision: 9, incarnation: Incarnation(9), ..member_in_zone("") };
     let again =
         SystemCommand::RegisterMember { node: NodeId(2), member: reincarnated, auto_join: true };

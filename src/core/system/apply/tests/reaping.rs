@@ -8,6 +8,7 @@ use crate::system::SystemCommand;
 use crate::system::feed::FeedOptions;
 use crate::system::fixtures::{ClusterFixture, register_node_command, replication_options};
 use crate::system::limits::LimitOptions;
+use crate::system::regions::RegionOptions;
 use crate::types::{Epoch, Incarnation, NodeId, PartitionId, Timestamp};
 
 const PARTITION: PartitionId = PartitionId(3);
@@ -116,8 +117,13 @@ fn moved_partition_keeps_reap_floor_and_needs_new_sync_reports() {
         cluster.apply(register_node_command(node, 1, |_| {})).unwrap();
     }
     cluster.complete_all_moves();
-    let owners: Vec<u64> =
-        cluster.state.build_target_ring(3).primaries(PARTITION).iter().map(|node| node.0).collect();
+    let owners: Vec<u64> = cluster
+        .state
+        .target_ring_of("default")
+        .primaries(PARTITION)
+        .iter()
+        .map(|node| node.0)
+        .collect();
     assert_ne!(owners, [1, 2, 3], "the partition has moved");
     for node in &owners {
         apply_sync_report(&mut cluster, *node, 60, initial_epoch);
@@ -142,6 +148,7 @@ fn raising_replication_factor_invalidates_sync_reports() {
             name,
             replication,
             limits,
+            regions: RegionOptions::default(),
             feed: FeedOptions::default(),
         })
         .unwrap();

@@ -1,0 +1,100 @@
+//! Schedules early exchanges with the replicas that have missed writes for which no hint is stored.
+//!
+//! A coordinator that is not an owner of the partition has no rows to compare. If the replica is in
+//! another region, the coordinator delegates the repair to an owner, which from then on also counts
+//! the missed writes in its replication lag. Otherwise the regular schedule repairs them.
+
+use std::collections::BTreeMap;
+
+use coterie_core::exchange::schedule::ReplicaPair;
+use coterie_core::hints::missed_writes::MissedWrite;
+use coterie_core::message::{Message, TrafficClass};
+use coterie_core::types::NodeId;
+
+use crate::partitions::anti_entropy::AntiEntropy;
+use crate::topology::{Topology, WriteRings};
+
+/// How a replica's missed writes are repaired.
+enum RepairAction {
+    /// This node compares its rows with the replica.
+    Exchange,
+    /// This other owner must compare its rows with the replica.
+    Delegate(NodeId),
+    /// No exchange is possible yet.
+    Wait,
+    /// No early exchange is needed.
+    Forget,
+}
+
+impl AntiEntropy {
+    /// Records missed writes whose repair a coordinator has delegated to this node.
+    pub(crate) fn on_missed_writes(&self, missed: Vec<MissedWrite>) {
+        let partitions = self.gate.topology.load().ring.partition_count();
+        let mut listed = self.handoff.missed_writes.lock();
+        for write in missed {
+            if u32::from(write.pair.partition.0) < partitions {
+                listed.record(write);
+            }
+        }
+    }
+
+    /// Makes the pairs with missed writes urgent, or delegates them to an owner.
+    pub(super) fn schedule_missed_writes(&self) {
+        let topology = self.gate.topology.load();
+        let now = self.gate.env.now();
+        let listed: Vec<MissedWrite> = self.handoff.missed_writes.lock().iter().collect();
+        let mut delegated = BTreeMap::<NodeId, Vec<MissedWrite>>::new();
+        for write in listed {
+            match self.choose_repair_action(&topology, write.pair) {
+                RepairAction::Exchange => self.schedule.lock().ensure_urgent(write.pair, now),
+                RepairAction::Delegate(owner) => {
+                    self.handoff.missed_writes.lock().remove(write.pair);
+                    delegated.entry(owner).or_default().push(write);
+                }
+                RepairAction::Wait => {}
+                RepairAction::Forget => self.handoff.missed_writes.lock().remove(write.pair),
+            }
+        }
+        for (owner, missed) in delegated {
+            let message = Message::MissedWrites(missed.clone());
+            if self.calls.transport.send(owner, TrafficClass::AntiEntropy, message).is_err() {
+                self.on_missed_writes(missed);
+            }
+        }
+    }
+
+    fn choose_repair_action(&self, topology: &Topology, pair: ReplicaPair) -> RepairAction {
+        let ReplicaPair { keyspace, partition, peer } = pair;
+        let local_id = self.gate.local_id;
+        let placement = topology.placement(keyspace);
+        let Some(placement) = placement.filter(|it| it.is_partition_owner(peer, partition)) else {
+            return RepairAction::Forget;
+        };
+        let WriteRings { current, next } = placement.rings_for_writes(partition);
+        let owners = current.primaries(partition);
+        let is_owner = owners.contains(&local_id);
+        let peer_region = topology.region_of(peer);
+        let local_region = topology.region_of(local_id);
+        // A key with a single replica has no other copy to repair it from.
+        let is_repairable = peer != local_id && owners.iter().any(|owner| *owner != peer);
+        if !is_repairable || (!is_owner && peer_region == local_region) {
+            return RepairAction::Forget;
+        }
+        // While the peer is unreachable, its urgent exchanges would only fail.
+        if next.is_some() || !self.calls.transport.is_connected(peer) {
+            return RepairAction::Wait;
+        }
+        if is_owner {
+            return RepairAction::Exchange;
+        }
+        // The owners in this region are the most likely to have the writes, and those in the
+        // peer's region the least.
+        let others = owners.iter().copied().filter(|owner| *owner != peer);
+        let connected = others.filter(|owner| self.calls.transport.is_connected(*owner));
+        let best = connected.min_by_key(|owner| {
+            let region = topology.region_of(*owner);
+            (region != local_region, region == peer_region)
+        });
+        best.map_or(RepairAction::Wait, RepairAction::Delegate)
+    }
+}
