@@ -304,14 +304,14 @@ fn planted_transaction_bugs_are_caught() {
     const MAX_SEEDS: usize = 150;
     // The search for each bug starts at the seed that last caught it, which saves several minutes.
     let bugs = [
-        (PlantedBug::DecisionForgottenEarly, 29),
-        (PlantedBug::TransactionRetryExecuted, 3),
+        (PlantedBug::DecisionForgottenEarly, 259),
+        (PlantedBug::TransactionRetryExecuted, 133),
         (PlantedBug::PreparedTransactionsNotLoaded, 0),
         (PlantedBug::PreparedKeysReadable, 8),
         (PlantedBug::WritesIgnoreLocks, 0),
         (PlantedBug::SharedLocksIgnored, 1),
-        (PlantedBug::TransactionFenceIgnored, 38),
-        (PlantedBug::RecoveryIgnoresDecision, 11),
+        (PlantedBug::TransactionFenceIgnored, 358),
+        (PlantedBug::RecoveryIgnoresDecision, 191),
     ];
     let mut missed = Vec::new();
     for (bug, first) in bugs {
