@@ -119,7 +119,7 @@ fn response_over_memory_budget_is_rejected_with_the_limit_name() {
         .map(drop)
         .expect_err("the response exceeds the budget");
     assert!(
-        rejected.code() == Code::Aborted && rejected.message().ends_with(BUDGET_ERROR),
+        rejected.code() == Code::OutOfRange && rejected.message().contains("--max-pending-bytes"),
         "{rejected}"
     );
 }

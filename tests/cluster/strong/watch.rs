@@ -112,7 +112,8 @@ fn large_transaction_is_watched_in_parts_and_its_oversized_read_is_rejected() {
     wait_until_serving(node);
     for key in KEYS {
         wait_until("the node has memory for the value", WAIT_TIMEOUT, || {
-            let reply = node.put(&key_path(key), &"\0".repeat(1_500_000));
+            let raw = [("content-type", "application/octet-stream")];
+            let reply = node.http_request("PUT", &key_path(key), &raw, &vec![0; 1_500_000]);
             if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
         });
     }
