@@ -151,7 +151,7 @@ mod tests {
         assert_eq!(all, STEPS.iter().map(|step| step.name).collect::<Vec<_>>());
         assert_eq!(select("ci --only chaos").unwrap(), select("chaos").unwrap());
         assert_eq!(select("ci --only memory,format").unwrap(), ["format", "memory"]);
-        assert_eq!(select("ci --only cluster --skip memory").unwrap(), ["growth"]);
+        assert_eq!(select("ci --only cluster --skip memory").unwrap(), ["growth", "regions"]);
         assert!(select("sim --only format").unwrap().is_empty());
     }
 
