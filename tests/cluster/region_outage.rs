@@ -139,8 +139,8 @@ fn client_for(cluster: &Cluster, region: u8) -> NodeProcess {
     NodeProcess::new(NodeSpec { log, ..cluster.nodes[index].spec.clone() })
 }
 
-/// Waits until the cluster reports no problem, although its regions are far apart. The warning that
-/// the nodes of this test do not use TLS is expected.
+/// Waits until the cluster reports no findings. Ignores the plaintext warning, because this test
+/// does not use TLS.
 fn wait_until_healthy(cluster: &Cluster) {
     wait_until("the cluster shows no warning", 3 * WAIT_TIMEOUT, || {
         let overview = cluster.nodes[0].get("/overview").json();

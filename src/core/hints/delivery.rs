@@ -75,8 +75,8 @@ impl DeliveryConfig {
 
     /// Returns the delivery limits for a target in another region.
     ///
-    /// The round-trip time limits the rate there. With 1,024 hints in flight and a round trip of
-    /// 80 ms, a node delivers up to 12,800 hints per second to each target.
+    /// Throughput between regions is limited by the round-trip time. With 1,024 hints in flight and
+    /// a round trip of 80 ms, a node delivers up to 12,800 hints per second to each target.
     pub fn for_remote_region(bytes_per_second: u64) -> Self {
         DeliveryConfig { max_in_flight: 1024, ..DeliveryConfig::with_rate(bytes_per_second) }
     }

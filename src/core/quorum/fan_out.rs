@@ -63,7 +63,7 @@ pub enum Route {
     Forwarded,
 }
 
-/// The progress of one write toward the replicas in remote regions.
+/// Tracks the delivery of one write to the replicas in remote regions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FanOut {
     deliveries: Vec<Delivery>,

@@ -10,7 +10,7 @@ use crate::quorum::level::{Level, default_quorum_size, majority_size};
 use crate::ring::Ring;
 use crate::types::{NodeId, PartitionId};
 
-/// A set of owners, of which any `size` form a quorum.
+/// A set of owners and the number of them that a quorum requires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OwnerThreshold {
     /// The owners that count toward the quorum.

@@ -239,8 +239,10 @@ impl RegionOptions {
         self.replicas.as_ref().filter(|replicas| !replicas.is_empty()).map(RegionReplicas::total)
     }
 
-    /// Validates the options for a strong or a quorum keyspace. `replication` holds the N, R and W
-    /// of the same request, and `known` the regions that have a node on the ring.
+    /// Validates the options for a keyspace.
+    ///
+    /// `replication` holds the N, R and W from the same request. `known` lists the regions that have
+    /// a node on the ring.
     pub(super) fn validate(
         &self,
         is_strong: bool,

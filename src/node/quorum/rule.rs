@@ -51,7 +51,7 @@ impl<'t> QuorumRule<'t> {
         QuorumRule { placement, access, size, topology, coordinator }
     }
 
-    /// Returns the level that applies, or `None` if the quorum is a number.
+    /// Returns the consistency level, or `None` if the quorum size is an explicit count.
     pub(crate) fn level(&self) -> Option<Level> {
         match self.size {
             Some(QuorumSize::Level(level)) => Some(level),

@@ -13,7 +13,7 @@ use crate::history::RecordedRun;
 
 pub(crate) const NAME: &str = "each_quorum_overlaps_every_region";
 
-/// Returns a violation for each read that missed an earlier write although one of the two was at
+/// Returns a violation for each read that missed an earlier write, where either request used
 /// EACH_QUORUM.
 pub(crate) fn check(run: &RecordedRun) -> Vec<String> {
     run.find_missed_writes(|write, read| {
