@@ -4,6 +4,7 @@
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -70,12 +71,15 @@ impl SystemMember {
 }
 
 /// The cluster metadata. It is identical on all nodes that have applied the same entries.
+///
+/// Every node applies each command to a copy of the state and compares the result. The parts that
+/// grow with the cluster are therefore copied on write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SystemState {
     format: u32,
     cluster_id: ClusterId,
     partitions: u32,
-    pub(super) members: BTreeMap<NodeId, SystemMember>,
+    pub(super) members: Arc<BTreeMap<NodeId, SystemMember>>,
     pub(super) removed: BTreeSet<NodeId>,
     pub(super) epoch: Epoch,
     pub(super) keyspaces: BTreeMap<KeyspaceId, Keyspace>,
@@ -85,7 +89,7 @@ pub struct SystemState {
     /// The next replica ID to allocate.
     pub(super) next_replica: ReplicaId,
     pub(super) partition_map: PartitionMap,
-    pub(super) reaping: ReapState,
+    pub(super) reaping: Arc<ReapState>,
     /// The active protocol version.
     pub(super) version: ProtocolVersion,
     pub(super) access: AccessControl,
@@ -156,10 +160,18 @@ impl SystemState {
         let system_replica = allocate_replica_id(&mut state.next_replica);
         let entry = SystemMember { member, system_replica, ring_state, token_seed: None };
         state.place_partitions_on(&[entry.to_ring_member(bootstrap_node)]);
-        state.members.insert(bootstrap_node, entry);
+        state.members_mut().insert(bootstrap_node, entry);
         state.epoch = Epoch(1);
         state.version = version;
         Ok(state)
+    }
+
+    pub(super) fn members_mut(&mut self) -> &mut BTreeMap<NodeId, SystemMember> {
+        Arc::make_mut(&mut self.members)
+    }
+
+    pub(super) fn reap_state_mut(&mut self) -> &mut ReapState {
+        Arc::make_mut(&mut self.reaping)
     }
 
     /// Replaces the partition map with one in which all partitions are placed on `members`.
@@ -180,7 +192,7 @@ impl SystemState {
             format: STATE_FORMAT,
             cluster_id: settings.cluster_id,
             partitions: settings.partitions,
-            members: BTreeMap::new(),
+            members: Arc::default(),
             removed: BTreeSet::new(),
             epoch: Epoch(0),
             keyspaces: BTreeMap::from([(id, default)]),
@@ -189,7 +201,7 @@ impl SystemState {
             // Replica IDs start at 1.
             next_replica: ReplicaId(1),
             partition_map: PartitionMap::default(),
-            reaping: ReapState::default(),
+            reaping: Arc::default(),
             version: ProtocolVersion::FIRST,
             access: AccessControl::default(),
             backups: BackupState::default(),

@@ -35,6 +35,10 @@ const DISTANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before retrying this node's registration with the system group.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
+/// How long a registered node waits for the system state, for each live node in the cluster, before
+/// it registers again.
+const STATE_WAIT_PER_NODE: Duration = Duration::from_millis(20);
+
 /// Spawns all background tasks.
 pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>) {
     let attached = node
@@ -223,12 +227,17 @@ async fn keep_node_registered(dispatcher: Arc<Dispatcher>, auto_join: bool) {
     }
 }
 
-/// Proposes this node's registration to the system group, and then sleeps for `RETRY_INTERVAL` so
-/// that the caller's retries are spaced out.
+/// Proposes this node's registration to the system group, and then sleeps so that the caller's
+/// retries are spaced out.
 async fn propose_registration(attached: &ClusterComponents, command: SystemCommand) {
+    let mut delay = RETRY_INTERVAL;
     match attached.groups.system.propose(command, SYSTEM_PROPOSAL_TIMEOUT).await {
         Ok(SystemReply::MemberRegistered { system_replica, .. }) => {
             attached.groups.gateway.push_event(DriverEvent::StartSystemReplica(system_replica));
+            // The leader sends only a few snapshots at a time, so nodes that join together wait in
+            // line. Every node must apply each repeated registration, which would slow the line.
+            let live_nodes = u32::try_from(attached.members.alive_count()).unwrap_or(u32::MAX);
+            delay = delay.max(STATE_WAIT_PER_NODE.saturating_mul(live_nodes));
         }
         Ok(other) => tracing::error!(
             ?other,
@@ -241,7 +250,7 @@ async fn propose_registration(attached: &ClusterComponents, command: SystemComma
         Err(error) => tracing::debug!(%error, "failed to register with the system group; retrying"),
     }
     let env = &attached.ownership.replica.env;
-    env.sleep_until(env.now() + RETRY_INTERVAL).await;
+    env.sleep_until(env.now() + delay).await;
 }
 
 /// Returns whether the system group has an up-to-date entry for this node.

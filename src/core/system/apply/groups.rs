@@ -177,7 +177,7 @@ impl SystemState {
         }
         state.invalidate_sync_marks();
         let replica = allocate_replica_id(&mut state.next_replica);
-        state.members.get_mut(&local_id)?.system_replica = replica;
+        state.members_mut().get_mut(&local_id)?.system_replica = replica;
         Some((state, replica))
     }
 
@@ -206,8 +206,9 @@ impl SystemState {
                 continue;
             }
             let owners = rings.all_owners(location.layout, *partition);
-            floor_raised |=
-                self.reaping.record_sync_mark(*partition, &owners, node, *mark, next_epoch);
+            floor_raised |= self
+                .reap_state_mut()
+                .record_sync_mark(*partition, &owners, node, *mark, next_epoch);
         }
         if floor_raised {
             self.increment_epoch();
@@ -220,7 +221,8 @@ impl SystemState {
     /// keyspace change.
     pub(super) fn invalidate_sync_marks(&mut self) {
         self.increment_epoch();
-        self.reaping.discard_all_sync_reports(self.epoch);
+        let epoch = self.epoch;
+        self.reap_state_mut().discard_all_sync_reports(epoch);
     }
 }
 

@@ -9,6 +9,8 @@ mod reshape;
 #[cfg(test)]
 mod tests;
 
+use std::sync::Arc;
+
 use crate::access::AccessCommand;
 use crate::membership::Member;
 use crate::system::apply::keyspaces::KeyspaceOptions;
@@ -146,7 +148,7 @@ impl SystemState {
         let system_replica = allocate_replica_id(&mut self.next_replica);
         let ring_state = if auto_join { RingState::Active } else { RingState::Waiting };
         let entry = SystemMember { member, system_replica, ring_state, token_seed: None };
-        self.members.insert(node, entry);
+        self.members_mut().insert(node, entry);
         self.update_target_layout();
     }
 
@@ -166,7 +168,7 @@ impl SystemState {
             self.partition_map.restart_copies_to(node, &rings);
             self.invalidate_sync_marks();
         }
-        let entry = self.members.get_mut(&node);
+        let entry = self.members_mut().get_mut(&node);
         entry.expect("invariant: only existing members are updated").member = member;
         self.check_keyspaces_keep_a_node(None)?;
         self.update_target_layout();
@@ -176,7 +178,7 @@ impl SystemState {
     /// Assigns the node a new replica ID in every Raft group. The node has lost its votes and logs,
     /// so it must not act as the same replica again.
     fn assign_new_replica_ids(&mut self, index: LogIndex, node: NodeId) {
-        if let Some(existing) = self.members.get_mut(&node) {
+        if let Some(existing) = Arc::make_mut(&mut self.members).get_mut(&node) {
             existing.system_replica = allocate_replica_id(&mut self.next_replica);
         }
         for placement in self.groups.values_mut() {
@@ -213,7 +215,7 @@ impl SystemState {
 
     /// Deletes a member and reassigns its partitions and replicas. The node can never rejoin.
     fn delete_member(&mut self, index: LogIndex, node: NodeId) {
-        self.members.remove(&node);
+        self.members_mut().remove(&node);
         self.removed.insert(node);
         self.access.remove_node(node);
         self.revoke_join_tokens(false);

@@ -94,7 +94,8 @@ impl SystemState {
         from: &[RingState],
         action: &str,
     ) -> Result<&mut SystemMember, SystemRejection> {
-        let entry = self.members.get_mut(&node).ok_or(SystemRejection::UnknownMember { node })?;
+        let entry =
+            self.members_mut().get_mut(&node).ok_or(SystemRejection::UnknownMember { node })?;
         if entry.ring_state != target && !from.contains(&entry.ring_state) {
             let ring_state = entry.ring_state.name().to_owned();
             return Err(SystemRejection::InvalidRingState {
@@ -143,7 +144,7 @@ impl SystemState {
         // reports. Tombstones are purged once those reports show that every owner has received the
         // tombstones, but the existing reports say nothing about the new owners.
         if settled || started {
-            self.reaping
+            self.reap_state_mut()
                 .discard_sync_reports(&prepare.union(settle).copied().collect(), next_epoch);
         }
         Ok(self.finish_ring_change(settled || started))

@@ -142,7 +142,7 @@ fn three_hundred_nodes_are_balanced_within_each_region() {
     let state = &mut cluster.state;
     for node in 9..297 {
         let entry = state.members[&NodeId(node % 9 + 1)].clone();
-        state.members.insert(NodeId(node + 1), entry);
+        state.members_mut().insert(NodeId(node + 1), entry);
     }
     for (group, target) in plan_targets(state, PlanScope::Cluster) {
         state.groups.get_mut(&group).unwrap().set_target(target);
