@@ -106,7 +106,8 @@ pub struct PartitionMap {
     /// The ID of the oldest layout that uses the current replication factor of every keyspace.
     /// Older layouts must not be reused as the target layout.
     oldest_target: LayoutId,
-    overrides: BTreeMap<PartitionId, PartitionPlacement>,
+    /// Copied on write, because most commands do not change it.
+    overrides: Arc<BTreeMap<PartitionId, PartitionPlacement>>,
 }
 
 /// The routing information of one partition. Its ring layouts determine the owners.
@@ -152,7 +153,7 @@ impl PartitionMap {
             target: first,
             fence: Epoch(0),
             oldest_target: first,
-            overrides: BTreeMap::new(),
+            overrides: Arc::default(),
         }
     }
 
@@ -414,7 +415,7 @@ impl PartitionMap {
     ) -> bool {
         let mut changed = false;
         for (partition, prepared) in partitions {
-            let placement = self.overrides.get_mut(partition);
+            let placement = Arc::make_mut(&mut self.overrides).get_mut(partition);
             let moving = placement.and_then(|placement| placement.moving.as_mut());
             let Some(moving) = moving.filter(|moving| moving.since == *prepared) else { continue };
             if let MovePhase::Copying { waiting } = &mut moving.phase {
@@ -432,7 +433,9 @@ impl PartitionMap {
     pub(super) fn complete_moves(&mut self, partitions: &BTreeSet<PartitionId>) -> bool {
         let mut completed = false;
         for partition in partitions {
-            let Some(placement) = self.overrides.get_mut(partition) else { continue };
+            let Some(placement) = Arc::make_mut(&mut self.overrides).get_mut(partition) else {
+                continue;
+            };
             let moving = placement.moving.take();
             match moving {
                 Some(ActiveMove { to, phase: MovePhase::Serving { since }, .. }) => {
@@ -453,7 +456,7 @@ impl PartitionMap {
         let layouts = &self.layouts;
         let includes_node =
             |to: LayoutId| layouts.get(&to).is_some_and(|layout| layout.member(node).is_some());
-        for placement in self.overrides.values_mut() {
+        for placement in Arc::make_mut(&mut self.overrides).values_mut() {
             let aborted = placement.moving.take_if(|moving| {
                 matches!(moving.phase, MovePhase::Copying { .. }) && includes_node(moving.to)
             });
@@ -468,7 +471,7 @@ impl PartitionMap {
     /// Makes `node`, which has lost its data, repeat its copy of each partition that is moving to
     /// it and is still in the copying phase.
     pub(super) fn restart_copies_to(&mut self, node: NodeId, rings: &RingsByFactor) {
-        for (partition, placement) in &mut self.overrides {
+        for (partition, placement) in Arc::make_mut(&mut self.overrides) {
             let Some(moving) = &mut placement.moving else { continue };
             let receivers =
                 rings.nodes_needing_partition_copy(placement.layout, moving.to, *partition);
@@ -538,7 +541,7 @@ impl PartitionMap {
             self.default_layout = self.target;
             let highest = self.overrides.values().map(|placement| placement.fence).max();
             self.fence = self.fence.max(highest.unwrap_or_default());
-            self.overrides.clear();
+            self.overrides = Arc::default();
         }
         let mut used = BTreeSet::from([self.default_layout, self.target]);
         used.extend(self.overrides.values().map(|placement| placement.layout));
@@ -548,6 +551,6 @@ impl PartitionMap {
 
     fn placement_mut(&mut self, partition: PartitionId) -> &mut PartitionPlacement {
         let default_placement = self.default_placement();
-        self.overrides.entry(partition).or_insert(default_placement)
+        Arc::make_mut(&mut self.overrides).entry(partition).or_insert(default_placement)
     }
 }
