@@ -5,7 +5,9 @@
 //! depend on the system group while the ring is unchanged.
 //!
 //! A region counts as healthy until the first fault within it. A request with a causal context is
-//! exempt, because the version in the context may not have reached the region.
+//! exempt, because the version in the context may not have reached the region. So is a node that
+//! has not confirmed its permissions since it started. Simulated nodes skip that step of the startup,
+//! so with authentication they reject all requests for their first ten seconds.
 
 use coterie_core::system::regions::RegionReplicas;
 
@@ -31,11 +33,19 @@ fn check_operation(facts: &RegionalFacts, operation: &Operation) -> Option<Strin
         && includes_region(&keyspace.replicas)
         && operation.wall_clocks.1.latest_ms < *facts.healthy_until_ms.get(region)?
         && operation.options.context.is_none()
-        && !matches!(error, RequestError::Denied(_));
+        && !is_caused_by_permissions(error);
     must_succeed.then(|| {
         let Operation { key, action, machine, .. } = operation;
         format!("{key}: {action:?} failed on n{machine} although {region} was healthy: {error}")
     })
+}
+
+fn is_caused_by_permissions(error: &RequestError) -> bool {
+    match error {
+        RequestError::Denied(_) => true,
+        RequestError::NotServing { reason } => reason.contains("the current permissions"),
+        _ => false,
+    }
 }
 
 #[cfg(test)]
