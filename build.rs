@@ -63,6 +63,7 @@ const JSON_ATTRIBUTES: [(&str, &str, &[&str]); 4] = [
             "Member.region",
             "Owner.region",
             "InspectedReplica.region",
+            "InspectedReplica.collection",
             "KeyspaceReport.region_replicas",
             "Keyspace.replicas",
             "Keyspace.leader_region",

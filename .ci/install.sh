@@ -18,6 +18,7 @@ toolchain)
     cargo --version
     ;;
 redis) install_debian redis-server redis-server redis-tools python3-venv ;;
+sidekiq) install_debian sidekiq --no-install-recommends ruby-sidekiq ;;
 venv) python3 -c 'import ensurepip' 2>/dev/null || install_debian python3-venv python3-venv ;;
 iproute) install_debian ip iproute2 ;;
 nftables) install_debian nft nftables ;;

@@ -1,13 +1,19 @@
 #!/usr/bin/env bash
-# Runs real Redis clients against a strong keyspace on three nodes.
+# Runs real Redis clients and applications against three nodes with default settings.
 source "$(dirname "$0")/lib.sh"
 
+applications=tests/cluster/redis/applications
+export PYTHONDONTWRITEBYTECODE=1
 python3 -m venv "$dir/env"
-"$dir/env/bin/pip" install -q redis==8.2.1
-start_cluster --redis-keyspace=cache --redis-multi=each
-"$coterie" --node "127.0.0.1:$port" keyspace create cache --mode strong
-eventually redis-cli -e -p "$port" set greeting hello
+"$dir/env/bin/pip" install -q -r "$applications/requirements.txt"
+start_cluster
+redis-cli -e -p "$port" set greeting hello
 [ "$(redis-cli -p "$((port + 20))" getdel greeting)" = hello ]
 "$dir/env/bin/python" tests/cluster/redis/clients.py "$port"
 redis-benchmark -p "$port" -t set,get,incr -n 10000 -P 16 -q
 [ "$(redis-cli -p "$port" get counter:__rand_int__)" -ge 10000 ]
+"$dir/env/bin/python" examples/redis-migration/test_copy_database.py "redis://127.0.0.1:$port/15"
+REDIS_URL="redis://127.0.0.1:$port/1" "$dir/env/bin/python" "$applications/test_applications.py"
+# This comes last, because it leaves only the first node running.
+REDIS_URL="redis://127.0.0.1:$port/2" \
+    "$dir/env/bin/python" "$applications/celery_failover.py" "$coterie" "$dir/log"

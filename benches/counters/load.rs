@@ -41,8 +41,8 @@ impl RequestPath {
         }
     }
 
-    fn keyspace(self) -> Option<&'static str> {
-        matches!(self, Self::StrongWrite | Self::StrongRead).then_some("strong")
+    fn keyspace(self) -> &'static str {
+        if matches!(self, Self::StrongWrite | Self::StrongRead) { "strong" } else { "default" }
     }
 
     fn encode(self, key_number: usize, buffer: &mut Vec<u8>) {
@@ -86,7 +86,7 @@ impl Load {
         for (index, node) in nodes.iter().cycle().take(CONNECTIONS).enumerate() {
             let first_keys = (index * keys..(index + 1) * keys).step_by(pipeline);
             clients.push(Client {
-                connection: Connection::open(*node, path.keyspace()).await?,
+                connection: Connection::open(*node, Some(path.keyspace())).await?,
                 pipelines: first_keys.map(encode_pipeline).collect(),
                 commands_per_pipeline: pipeline as u64,
             });

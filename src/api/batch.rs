@@ -89,11 +89,13 @@ impl BatchEncoder for BatchGetEncoder {
 
     fn encode_reply(key: &Key, _: &Operation, reply: Reply) -> v1::BatchGetResult {
         let KeyFields { key, key_bytes } = KeyFields::new(key.as_bytes());
+        let value = reply.reported_value();
         v1::BatchGetResult {
             key,
             key_bytes,
-            found: reply.value.is_some(),
-            data: reply.value.map(Into::into),
+            found: value.exists(),
+            data: value.bytes.map(Into::into),
+            collection: value.collection.to_proto(),
             siblings: reply.siblings.into_iter().map(Into::into).collect(),
             receipt: Some(reply.receipt.to_proto()),
             ..v1::BatchGetResult::default()

@@ -209,11 +209,12 @@ impl KeyCall for v1::GetRequest {
         reply: Reply,
     ) -> Result<Self::Response, Status> {
         let elements = reply.elements();
-        let Reply { value, siblings, receipt, .. } = reply;
-        let Some(value) = value else {
+        let value = reply.reported_value();
+        let Reply { siblings, receipt, .. } = reply;
+        if !value.exists() {
             return Err(key_not_found_status(&Key::new(select_key(&key, &key_bytes)), &receipt));
-        };
-        let data = Some(value.into());
+        }
+        let data = value.bytes.map(Into::into);
         let siblings = siblings.into_iter().map(Into::into).collect();
         Ok(v1::GetResponse {
             key,
@@ -222,6 +223,7 @@ impl KeyCall for v1::GetRequest {
             receipt: Some(receipt.to_proto()),
             siblings,
             elements,
+            collection: value.collection.to_proto(),
         })
     }
 }

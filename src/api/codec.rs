@@ -11,11 +11,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::access::Caller;
+use coterie_core::collection::summary::{CollectionSummary, ReportedValue};
 use coterie_core::consistency::Consistency;
 use coterie_core::group::command::{Action, Precondition, SessionTag, SetUpdate};
 use coterie_core::group::integer::{Comparison, IntegerBounds};
 use coterie_core::group::reply::TxnOpResult;
 use coterie_core::group::stored::StoredValue;
+use coterie_core::group::stored::ValueKind;
 use coterie_core::kv::{
     CausalToken, Guarantee, Operation, QuorumSize, Receipt, Request, RequestError, RequestOptions,
 };
@@ -84,6 +86,9 @@ impl_to_proto! {
     Token => u64: |token| token.0;
     String, &str, NodeId, Key, Role, SocketAddr => String: |value| value.to_string();
     Level => String: |level| level.name().to_owned();
+    CollectionSummary => v1::Collection: |summary| {
+        v1::Collection { r#type: summary.collection_type.name().to_owned(), length: summary.len }
+    };
     // Every receipt has a version. `to_string` would grow its buffer several times.
     Version => String: |version| {
         let mut text = String::with_capacity(VERSION_TEXT_BYTES);
@@ -448,7 +453,12 @@ pub(crate) fn build_set_update(add: Vec<String>, remove: Vec<String>) -> SetUpda
 impl ToProto<v1::OperationResult> for TxnOpResult {
     fn to_proto(self) -> v1::OperationResult {
         let result = self;
-        same_fields!(v1::OperationResult, result => existed value_bytes previous is_set count elements,
+        let ReportedValue { bytes, collection } = ReportedValue::new(result.kind, result.previous);
+        same_fields!(v1::OperationResult, result => existed count elements,
+            value_bytes: if result.kind == ValueKind::Collection { 0 } else { result.value_bytes },
+            previous: bytes,
+            collection: collection.to_proto(),
+            is_set: result.kind == ValueKind::InlineSet,
             expires_at_ms: result.expires_at.to_proto(),
         )
     }
@@ -460,8 +470,10 @@ pub(crate) fn condition_failed_details(
     operation_index: usize,
     current: Option<&StoredValue>,
 ) -> v1::ConditionFailed {
-    let value = current.and_then(|current| current.value.clone());
+    let reported = current.map(|current| ReportedValue::new(current.kind, current.value.clone()));
+    let ReportedValue { bytes: value, collection } = reported.unwrap_or_default();
     v1::ConditionFailed {
+        collection: collection.to_proto(),
         operation_index: u32::try_from(operation_index).unwrap_or(u32::MAX),
         found: current.is_some(),
         value: value.filter(|value| value.len() <= MAX_DETAIL_VALUE_BYTES).unwrap_or_default(),

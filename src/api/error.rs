@@ -388,7 +388,13 @@ mod tests {
         let value = Bytes::from_static(b"v");
         assert_eq!(
             reported,
-            Some(v1::ConditionFailed { operation_index: 1, found: true, value, version })
+            Some(v1::ConditionFailed {
+                operation_index: 1,
+                found: true,
+                value,
+                version,
+                collection: None
+            })
         );
         // The status details must be an encoded `google.rpc.Status` whose leading fields hold the
         // same code and message as the call's own status, because gRPC clients compare the two.

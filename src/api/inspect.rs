@@ -38,7 +38,8 @@ pub(crate) async fn inspect(
 
 /// Converts a replica and its copy of the key to their protobuf form.
 fn replica_to_proto(owner: PreferenceListEntryView, copy: KeyCopyView) -> v1::InspectedReplica {
-    same_fields!(v1::InspectedReplica, copy => version size_bytes age_ms expires_in_ms newest note,
+    same_fields!(v1::InspectedReplica, copy => version size_bytes age_ms expires_in_ms newest note
+        collection,
         name: owner.name,
         region: owner.region,
         node_id: owner.node_id.to_proto(),

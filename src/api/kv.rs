@@ -6,6 +6,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coterie_core::collection::summary::ReportedValue;
+use coterie_core::group::stored::ValueKind;
 use coterie_core::kv::{Guarantee, Operation, RequestOptions};
 use coterie_core::listing::MAX_LIST_ROWS;
 use coterie_core::types::{Key, Version};
@@ -30,6 +32,7 @@ use crate::batch::{self, BatchGetEncoder, BatchPutEncoder};
 use crate::calls::{put_operation, serve_unary};
 use crate::codec::{self, RequestOrigin, Result, ToProto, same_fields};
 use crate::deadline::grpc_service;
+use crate::elements;
 use crate::error::error_to_status;
 
 /// The implementation of the `Kv` gRPC service.
@@ -117,6 +120,14 @@ grpc_service! { Kv for KvService as (node, origin):
             }
         };
         Box::pin(try_unfold(Some(request), next)) as BoxStream<v1::ListResponse>
+    }
+
+    async fn list_elements(request: v1::ListElementsRequest) -> v1::ListElementsResponse {
+        elements::list_elements(node, request, origin).await?
+    }
+
+    async fn put_elements(request: v1::PutElementsRequest) -> v1::PutElementsResponse {
+        elements::put_elements(node, request, origin).await?
     }
 
     async fn delete_range(message: v1::DeleteRangeRequest) -> v1::DeleteRangeResponse {
@@ -222,7 +233,8 @@ async fn next_page(
 fn page_to_proto(listing: KeyPage) -> v1::ListResponse {
     let row = |row: ListedRow| {
         let KeyFields { key, key_bytes } = KeyFields::new(row.key.as_bytes());
-        same_fields!(v1::ListedRow, row => version siblings is_set, key: key, key_bytes: key_bytes,
+        same_fields!(v1::ListedRow, row => version siblings collection, key: key, key_bytes: key_bytes,
+            is_set: row.kind == ValueKind::InlineSet,
             data: row.value.map(Into::into), expires_at_ms: row.expires_at.to_proto())
     };
     let rows = listing.rows.into_iter().map(row).collect();
@@ -282,7 +294,8 @@ fn changes_to_proto(events: Vec<FlatEvent>) -> WatchResponseKind {
         v1::WatchEvent {
             key,
             key_bytes,
-            data: event.value.map(Into::into),
+            data: event.value.bytes.map(Into::into),
+            collection: event.value.collection.to_proto(),
             version: event.version.to_string(),
             expired: event.is_expired,
             snapshot: event.is_snapshot,
@@ -296,8 +309,8 @@ fn changes_to_proto(events: Vec<FlatEvent>) -> WatchResponseKind {
 /// A change or a value of a snapshot, in the form that gRPC and HTTP report for both.
 pub(crate) struct FlatEvent {
     pub(crate) key: Key,
-    /// The new value, or `None` for a deletion or an expiry.
-    pub(crate) value: Option<Bytes>,
+    /// The new value, which does not exist after a deletion or an expiry.
+    pub(crate) value: ReportedValue,
     pub(crate) version: Version,
     pub(crate) is_expired: bool,
     pub(crate) is_snapshot: bool,
@@ -305,20 +318,21 @@ pub(crate) struct FlatEvent {
 
 impl FlatEvent {
     pub(crate) fn from_changes(changes: Vec<LogEntryChanges>) -> Vec<FlatEvent> {
-        let events =
-            changes.into_iter().flat_map(|LogEntryChanges { entry, .. }| {
-                let version = Version::from(entry.revision);
-                entry.events.into_iter().map(move |WatchEvent { key, value, is_expired }| {
-                    FlatEvent { key, value, version, is_expired, is_snapshot: false }
-                })
-            });
+        let events = changes.into_iter().flat_map(|LogEntryChanges { entry, .. }| {
+            let version = Version::from(entry.revision);
+            entry.events.into_iter().map(move |event| {
+                let value = event.reported_value();
+                let WatchEvent { key, is_expired, .. } = event;
+                FlatEvent { key, value, version, is_expired, is_snapshot: false }
+            })
+        });
         events.collect()
     }
 
     pub(crate) fn from_snapshot(rows: Vec<SnapshotRow>) -> Vec<FlatEvent> {
         let events = rows.into_iter().map(|SnapshotRow { key, value, version }| FlatEvent {
             key,
-            value: Some(value),
+            value,
             version,
             is_expired: false,
             is_snapshot: true,

@@ -33,6 +33,7 @@ mod batch;
 mod calls;
 mod codec;
 mod deadline;
+mod elements;
 mod error;
 mod health;
 mod hosts;

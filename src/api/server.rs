@@ -435,7 +435,8 @@ fn status_for_exceeded_body_limit(excess: LimitExceeded) -> Status {
 }
 
 /// The read-only methods of the `Kv` service.
-const READ_METHODS: [&str; 6] = ["BatchGet", "Exists", "Get", "List", "Scan", "Watch"];
+const READ_METHODS: [&str; 7] =
+    ["BatchGet", "Exists", "Get", "List", "ListElements", "Scan", "Watch"];
 
 /// Returns the function that creates the error for an oversized response of the gRPC method `path`.
 /// A response is oversized if it does not fit in the memory budget.

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use coterie_client::ClientError;
+use coterie_client::{ClientError, Element};
 use coterie_node::config::units::human_size;
 use coterie_node::context::env::{Env, SystemEnv};
 use coterie_primitives::backoff::BackoffPolicy;
@@ -29,6 +29,11 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Returns whether a request failed because of overload or a rate limit.
 pub(crate) fn is_back_pressure(error: &ClientError) -> bool {
     matches!(error.code(), OVERLOADED | "rate_limited")
+}
+
+/// Returns the size of the member and the value of an element.
+pub(crate) fn element_bytes(element: &Element) -> usize {
+    element.member.iter().chain(&element.value).map(|bytes| bytes.len()).sum()
 }
 
 /// Exponential backoff that gives up after a period without progress.
@@ -84,6 +89,11 @@ impl Progress {
     /// Records a finished key. `bytes` is the size of the key and its value.
     pub(crate) fn record_key(&mut self, bytes: usize) {
         self.keys += 1;
+        self.record_bytes(bytes);
+    }
+
+    /// Records further data of a key that was already recorded.
+    pub(crate) fn record_bytes(&mut self, bytes: usize) {
         self.bytes += bytes as u64;
     }
 

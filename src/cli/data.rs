@@ -328,6 +328,19 @@ async fn get(cluster: &ClusterEndpoints, args: GetArgs, out: OutputFormat) -> Re
     let get = get.consistency(read.consistency()).fail_on_siblings(args.one);
     match get.await.map_err(|error| Failure::from_client_error(error, RequestKind::Read))? {
         Some(found) if found.siblings.len() > 1 => print_siblings(&args, &key, out, &found),
+        Some(Found { collection: Some(collection), receipt, .. }) => {
+            // Any text on stdout could be mistaken for the value, so only JSON describes the key.
+            if out == OutputFormat::Json && args.out.is_none() {
+                let mut body = key_response_json(&key, None, &receipt);
+                body["collection"] = json!(collection);
+                return output::print_json(&body);
+            }
+            let message = format!(
+                "key {} holds a {collection}; print them with `coterie elements`",
+                key.quoted()
+            );
+            Err(Failure::new(CliExitCode::Failed, message))
+        }
         Some(mut found) => {
             if args.out.is_some() {
                 found.receipt = replace_node_ids_with_names(cluster, out, found.receipt).await;
@@ -338,7 +351,7 @@ async fn get(cluster: &ClusterEndpoints, args: GetArgs, out: OutputFormat) -> Re
     }
 }
 
-fn key_not_found_failure(key: &Key) -> Failure {
+pub(super) fn key_not_found_failure(key: &Key) -> Failure {
     Failure::new(CliExitCode::NotFound, format!("key {} not found", key.quoted()))
 }
 

@@ -15,7 +15,10 @@ const HEADINGS: &[(&str, &[&str])] = &[
         "Read and write keys",
         &["put", "get", "exists", "delete", "increment", "update-set", "scan", "delete-range"],
     ),
-    ("Strong keyspaces", &["cas", "append", "get-and-set", "transact", "lock", "watch"]),
+    (
+        "Strong keyspaces",
+        &["cas", "append", "get-and-set", "transact", "lock", "watch", "elements"],
+    ),
     ("Observe", &["status", "top", "events", "ring", "inspect"]),
     (
         "Administer",
@@ -60,6 +63,8 @@ const EXAMPLES: &[&str] = &[
     "lock nightly -k orders --ttl 10s -- ./report.sh",
     "watch -k orders --prefix order:",
     "watch -k orders --snapshot --json",
+    "elements user:42 -k redis-0",
+    "elements queue -k redis-0 --limit 10 --output json",
     "status",
     "status --verbose --node 127.0.0.1:7410",
     "top --count 5",

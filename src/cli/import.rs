@@ -134,7 +134,7 @@ fn read_batches(mut decoder: RowDecoder<impl BufRead>, batches: &mpsc::Sender<Ba
             bytes = 0;
         }
         keys.insert(row.key.clone());
-        bytes += row.value.len();
+        bytes += row.data_bytes();
         rows.push_back(row);
     };
     for batch in [Ok(rows)].into_iter().chain(error.map(Err)) {
@@ -232,11 +232,15 @@ impl Importer {
         let mut failed = Vec::new();
         for (row, result) in rows.into_iter().zip(results) {
             match result {
-                Ok(RowOutcome::Expired) => self.expired += 1,
+                Ok(RowOutcome::Expired) => self.expired += u64::from(!row.is_continuation()),
+                Ok(_) if row.is_continuation() => {
+                    self.backoff.reset();
+                    self.progress.record_bytes(row.data_bytes());
+                }
                 Ok(outcome) => {
                     self.backoff.reset();
                     self.shortened += u64::from(outcome == RowOutcome::Shortened);
-                    self.progress.record_key(row.key.as_bytes().len() + row.value.len());
+                    self.progress.record_key(row.key.as_bytes().len() + row.data_bytes());
                 }
                 Err(error) => {
                     self.has_unknown_writes |= error.outcome() == Outcome::Unknown;
@@ -294,6 +298,11 @@ fn check_row_is_supported(kind: &str, row: &Row) -> Result<(), ClientError> {
     if row.is_set && !matches!(kind, "set" | "strong") {
         return unsupported("is_set", "sets", "set");
     }
+    if row.collection.is_some() && kind != "strong" {
+        let problem = "a quorum keyspace does not support hashes, lists, sets and sorted sets with \
+                       elements; import into a strong keyspace";
+        return Err(ClientError::invalid_argument("collection", problem));
+    }
     Ok(())
 }
 
@@ -310,6 +319,11 @@ async fn import_row(
         return Ok(RowOutcome::Expired);
     }
     check_row_is_supported(kind, row)?;
+    if let Some(part) = &row.collection {
+        let put = keyspace.put_elements(&row.key, &part.collection_type, part.elements.clone());
+        put.offset(part.offset).expires_at_ms(row.expires_at_ms).await?;
+        return Ok(RowOutcome::Imported);
+    }
     write_row(keyspace, kind, level, row, ttl.map(|ttl| ttl.min(MAX_TTL))).await?;
     Ok(if ttl > Some(MAX_TTL) { RowOutcome::Shortened } else { RowOutcome::Imported })
 }

@@ -44,10 +44,13 @@ fn format_inspect_response(response: &v1::InspectResponse) -> String {
     let key = Key::new(select_key(key, &response.key_bytes)).quoted();
     let time = |ms| human_duration(Duration::from_millis(ms));
     let cell = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
+    let size = |replica: &v1::InspectedReplica| {
+        replica.collection.as_ref().map(ToString::to_string).or(replica.size_bytes.map(human_size))
+    };
     let table = columns!(replicas, replica => "NODE" name,
         "?REGION" (or_dash(&replica.region)), "ROLE" role, "STATE" state,
         "VERSION" (cell(replica.version.clone())),
-        ">SIZE" (cell(replica.size_bytes.map(human_size))),
+        ">SIZE" (cell(size(replica))),
         ">WRITTEN" (cell(replica.age_ms.map(|ms| format!("{} ago", time(ms))))),
         "NEWEST" (if replica.newest { "yes" } else { "-" }));
     let mut notes = String::new();

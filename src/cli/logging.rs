@@ -77,8 +77,14 @@ fn new_log_level_setter<S: 'static>(
 }
 
 /// The library crates whose log level can be set at runtime.
-const LOGGING_CRATES: [&str; 5] =
-    ["coterie_api", "coterie_net", "coterie_node", "coterie_redis", "coterie_storage"];
+const LOGGING_CRATES: [&str; 6] = [
+    "coterie_api",
+    "coterie_net",
+    "coterie_node",
+    "coterie_redis",
+    "coterie_redis_engine",
+    "coterie_storage",
+];
 
 /// Builds the filter directives for a log level that is set at runtime.
 ///

@@ -211,9 +211,10 @@ fn format_transfers(snapshot: &RingSnapshot) -> String {
     let mut text = snapshot.format_summary();
     let transfers = &snapshot.transfers;
     if !transfers.moves.is_empty() {
+        let names = |ids: &[String]| format_node_names(ids, &snapshot.members);
         let moves = columns!(&transfers.moves, transfer => ">PARTITION" partition, "PHASE" phase,
-            "FROM" (transfer.from.join(" ")), "TO" (transfer.to.join(" ")),
-            "WAITING FOR" (transfer.waiting.join(" ")));
+            "FROM" (names(&transfer.from)), "TO" (names(&transfer.to)),
+            "WAITING FOR" (names(&transfer.waiting)));
         text += &format!("\n\n{moves}");
     }
     for v1::MemberRingState { name, ring_state, holds, .. } in &transfers.members {
@@ -221,6 +222,15 @@ fn format_transfers(snapshot: &RingSnapshot) -> String {
         text += &format!("\n{name} is {ring_state}{holds}");
     }
     text
+}
+
+/// Joins the names of the nodes with the given IDs. A node that is not a member keeps its ID.
+fn format_node_names(ids: &[String], members: &[v1::Member]) -> String {
+    let names = ids.iter().map(|id| {
+        let member = members.iter().find(|it| it.node_id == *id && !it.name.is_empty());
+        member.map_or(id.as_str(), |member| member.name.as_str())
+    });
+    names.collect::<Vec<_>>().join(" ")
 }
 
 /// How often to poll the transfer status.
@@ -431,6 +441,12 @@ mod tests {
         for part in ["245 of 256", "copying", "n2 is leaving: 3 groups"] {
             assert!(text.contains(part), "{text}");
         }
+    }
+
+    #[test]
+    fn transfers_name_the_nodes_that_are_members() {
+        let ids = ["id-n1", "id-removed"].map(String::from);
+        assert_eq!(format_node_names(&ids, &[sample_member("n1")]), "n1 id-removed");
     }
 
     fn sample_member(name: &str) -> v1::Member {

@@ -14,8 +14,10 @@ mod credentials;
 mod data;
 mod delete_range;
 mod dev;
+mod elements;
 mod engine;
 mod events;
+mod export;
 mod failure;
 mod groups;
 mod help;
@@ -153,6 +155,8 @@ enum Command {
     Transact(transact::TransactArgs),
     /// List or count a range of keys, in key order.
     Scan(scan::ScanArgs),
+    /// Print the elements of a Redis hash, list, set or sorted set, one per line.
+    Elements(elements::ElementsArgs),
     /// Delete a range of keys.
     DeleteRange(delete_range::DeleteRangeArgs),
     /// Stream the changes to a strong keyspace, one per line.
@@ -259,6 +263,7 @@ impl Command {
             Command::Data(_)
                 | Command::Transact(_)
                 | Command::Scan(_)
+                | Command::Elements(_)
                 | Command::DeleteRange(_)
                 | Command::Watch(_)
                 | Command::Lock(_)
@@ -510,6 +515,7 @@ fn run_client_command(client: &ClientArgs, command: Command) -> Result<()> {
             Command::Data(command) => data::run(&cluster, command, out).await,
             Command::Transact(args) => transact::run(&cluster, args, out).await,
             Command::Scan(args) => scan::run_scan(&cluster, args, out).await,
+            Command::Elements(args) => elements::run(&cluster, args, out).await,
             Command::DeleteRange(args) => delete_range::run(&cluster, args, out).await,
             Command::Watch(args) => watch::run_watch(&cluster, args, out).await,
             Command::Lock(args) => lock::run(&cluster, args).await,

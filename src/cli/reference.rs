@@ -17,6 +17,7 @@ use coterie_core::kv::error::ErrorKind;
 use coterie_node::config::settings;
 use coterie_node::telemetry::Metrics;
 use coterie_proto::v1::DESCRIPTORS;
+use coterie_redis::Support;
 use prost::Message;
 use prost_types::field_descriptor_proto::Label;
 use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet};
@@ -148,6 +149,35 @@ fn metrics_page_is_current() {
         let _ = writeln!(page, "| `{}` | {} | {} |", metric.name, metric.kind, cell(&metric.help));
     }
     check_page("metrics.md", &page);
+}
+
+#[test]
+fn redis_commands_page_is_current() {
+    let yes_or_no = |flag| if flag { "Yes" } else { "No" };
+    let support = |support| match support {
+        Support::NotApplicable => "",
+        other => yes_or_no(other == Support::Yes),
+    };
+    let mut page = String::new();
+    let mut family = "";
+    for command in coterie_redis::commands() {
+        if family != command.family {
+            family = command.family;
+            let _ = writeln!(page, "\n## {family}\n");
+            page.push_str("| Command | Writes | In scripts | Across shards | Quorum keyspaces |\n");
+            page.push_str("|---|---|---|---|---|\n");
+        }
+        let _ = writeln!(
+            page,
+            "| `{}` | {} | {} | {} | {} |",
+            command.name.to_uppercase(),
+            if command.is_blocking { "Blocking" } else { yes_or_no(command.is_write) },
+            yes_or_no(command.in_scripts),
+            support(command.across_shards),
+            support(command.on_quorum_keyspaces),
+        );
+    }
+    check_page("redis-commands.md", &page);
 }
 
 #[test]

@@ -1,5 +1,8 @@
-//! Formats a key and its value as one line of text or JSON, for `scan` and `watch`.
+//! Formats a key and its value as one line of text or JSON, for `scan` and `watch`, and likewise the
+//! elements of collections.
 
+use coterie_client::{Collection, Element, Row};
+use coterie_core::types::hex;
 use serde_json::{Value, json};
 
 use crate::cli::output::{key_json_field, value_json_field};
@@ -15,17 +18,64 @@ fn escape_control_chars(text: &str) -> String {
     text.chars().map(escape_char).collect()
 }
 
+/// Formats text with escapes, and other bytes in hexadecimal.
+fn format_bytes(bytes: &[u8]) -> String {
+    std::str::from_utf8(bytes).map_or_else(|_| format!("0x{}", hex(bytes)), escape_control_chars)
+}
+
 /// Formats a key, followed by a tab and its value if there is one.
 pub(super) fn format_row(key: &[u8], value: Option<&[u8]>) -> String {
-    let key = match key_json_field(key) {
-        ("key", text) => escape_control_chars(&text),
-        (_, digits) => format!("0x{digits}"),
-    };
-    match value.map(value_json_field) {
-        None => key,
-        Some(("value", text)) => format!("{key}\t{}", escape_control_chars(&text)),
-        Some((_, digits)) => format!("{key}\t0x{digits}"),
+    match value {
+        None => format_bytes(key),
+        Some(value) => format!("{}\t{}", format_bytes(key), format_bytes(value)),
     }
+}
+
+/// Like [`format_row`], but describes a collection in place of the value.
+pub(super) fn format_entry(
+    key: &[u8],
+    value: Option<&[u8]>,
+    collection: Option<&Collection>,
+) -> String {
+    match collection {
+        Some(collection) => format!("{}\t({collection})", format_bytes(key)),
+        None => format_row(key, value),
+    }
+}
+
+/// Formats the member, the value and the score of an element, as far as it has them.
+pub(super) fn format_element(element: &Element) -> String {
+    let fields = element.member.iter().chain(&element.value).map(|bytes| format_bytes(bytes));
+    fields.chain(element.score_text()).collect::<Vec<_>>().join("\t")
+}
+
+/// Converts an element to a JSON object with the same fields as the HTTP API uses.
+pub(super) fn element_json(element: &Element) -> Value {
+    let member = element.member.as_deref().map(|member| match std::str::from_utf8(member) {
+        Ok(text) => ("member", text.to_owned()),
+        Err(_) => ("member_hex", hex(member)),
+    });
+    let value = element.value.as_deref().map(value_json_field);
+    let score = element.score_text().map(|score| ("score", score));
+    [member, value, score].into_iter().flatten().collect()
+}
+
+/// Converts a listed row to a JSON object with the same fields as the HTTP API uses.
+pub(super) fn row_to_json(row: &Row) -> Value {
+    let mut body = key_value_json(&row.key_bytes, &row.version, row.value.as_deref());
+    if row.siblings > 1 {
+        body["siblings"] = row.siblings.into();
+    }
+    if let Some(expires_at_ms) = row.expires_at_ms {
+        body["expires_at_ms"] = expires_at_ms.into();
+    }
+    if row.is_set {
+        body["is_set"] = true.into();
+    }
+    if let Some(collection) = &row.collection {
+        body["collection"] = json!(collection);
+    }
+    body
 }
 
 /// Builds a JSON object with a key, its version and, if present, its value.

@@ -1,21 +1,22 @@
 //! The `scan` and `export` commands, which page through a keyspace and print one line per key.
 //!
-//! `export` is a complete scan with JSON output.
+//! `export` is a complete scan with JSON output, which also contains the elements of collections.
 
 use std::io::{IsTerminal, stdout};
 use std::time::Duration;
 
 use coterie_client::{Level, Row};
 use coterie_node::config::units::parse_duration;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::cli::bulk::{DEFAULT_RETRY_TIME, Progress, StallBackoff, is_back_pressure};
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::data::KeyspaceArg;
+use crate::cli::export::Exporter;
 use crate::cli::failure::{Failure, RequestKind, Result};
 use crate::cli::output::{self, OutputFormat};
 use crate::cli::range_args::{RangeArgs, RangeBounds};
-use crate::cli::row_format::{format_row, key_value_json};
+use crate::cli::row_format::{format_entry, row_to_json};
 
 /// Maximum number of keys to fetch in one request.
 const PAGE_SIZE: u32 = 1000;
@@ -72,7 +73,7 @@ pub(crate) async fn run_export(cluster: &ClusterEndpoints, filter: ExportArgs) -
     };
     // Progress would be mixed with the rows if they were printed to the terminal too.
     let progress = (!stdout().is_terminal()).then(|| Progress::new("exported"));
-    print_rows(cluster, args, OutputFormat::Json, progress).await
+    print_rows(cluster, args, RowOutput::Export, progress).await
 }
 
 /// Runs `coterie scan`.
@@ -81,17 +82,24 @@ pub(crate) async fn run_scan(
     args: ScanArgs,
     out: OutputFormat,
 ) -> Result<()> {
-    print_rows(cluster, args, out, None).await
+    let out = if args.json { OutputFormat::Json } else { out };
+    print_rows(cluster, args, RowOutput::Scan(out), None).await
+}
+
+/// How the listed keys are printed.
+#[derive(Clone, Copy)]
+enum RowOutput {
+    Scan(OutputFormat),
+    Export,
 }
 
 /// Lists keys and prints each page as it arrives.
 async fn print_rows(
     cluster: &ClusterEndpoints,
     args: ScanArgs,
-    out: OutputFormat,
+    out: RowOutput,
     mut progress: Option<Progress>,
 ) -> Result<()> {
-    let out = if args.json { OutputFormat::Json } else { out };
     let mut remaining = args.limit.unwrap_or(u64::MAX);
     let mut cursor = args.filter.cursor.clone();
     let mut backoff = StallBackoff::new(args.filter.retry_for);
@@ -101,13 +109,13 @@ async fn print_rows(
     let list =
         keyspace.list().reverse(args.reverse).keys_only(args.keys_only).level(args.filter.level);
     let list = list.prefix(prefix.as_bytes()).start(start.as_bytes()).end(end.as_bytes());
-    if args.count {
+    if let (true, RowOutput::Scan(out)) = (args.count, out) {
         let count = list.cursor(cursor).limit(u32::try_from(remaining).unwrap_or(0)).count().await;
         let count = count.map_err(|error| Failure::from_client_error(error, RequestKind::Read))?;
         let count = count.min(remaining);
         return out.print_result(|| json!({ "count": count }), || count.to_string());
     }
-    loop {
+    let result = loop {
         let limit = u32::try_from(remaining).unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
         let page = match list.clone().limit(limit).cursor(cursor.clone()).await {
             Ok(page) => page,
@@ -115,41 +123,31 @@ async fn print_rows(
                 progress.iter_mut().for_each(|progress| progress.show(Some(&error)));
                 continue;
             }
-            Err(error) => {
-                drop(progress);
-                // The error may be about the cursor that the user passed, so never suggest that one.
-                if let Some(cursor) = cursor.as_ref().filter(|_| cursor != args.filter.cursor) {
-                    output::print_diagnostic(format_args!(
-                        "interrupted; resume with --cursor {cursor}"
-                    ));
-                }
-                return Err(Failure::from_client_error(error, RequestKind::Read));
-            }
+            Err(error) => break Err(Failure::from_client_error(error, RequestKind::Read)),
         };
         backoff.reset();
         conflicts += page.rows.iter().filter(|row| row.siblings > 1).count();
-        let line = |row: &Row| match out {
-            OutputFormat::Json => format!("{}\n", row_to_json(row)),
-            OutputFormat::Table => {
-                format!("{}\n", format_row(&row.key_bytes, row.value.as_deref()))
+        let printed = match out {
+            RowOutput::Scan(out) => print_page(&page.rows, args.keys_only, out),
+            RowOutput::Export => {
+                let exporter = Exporter::new(&keyspace, args.filter.retry_for, progress.as_mut());
+                exporter.export_rows(&page.rows).await
             }
         };
-        let lines: String = page.rows.iter().map(line).collect();
-        let pipe_open = output::try_write_stdout(lines.as_bytes())?;
-        if let Some(progress) = &mut progress {
-            for row in &page.rows {
-                progress
-                    .record_key(row.key_bytes.len() + row.value.as_deref().map_or(0, <[u8]>::len));
-            }
-            progress.show(None);
-        }
         remaining = remaining.saturating_sub(page.rows.len() as u64);
-        cursor = page.cursor;
-        if remaining == 0 || cursor.is_none() || !pipe_open {
-            break;
+        match printed {
+            Ok(true) if remaining > 0 && page.cursor.is_some() => cursor = page.cursor,
+            finished => break finished,
         }
-    }
+    };
     drop(progress);
+    // The error may be about the cursor that the user passed, so never suggest that one.
+    if let Some(cursor) =
+        cursor.as_ref().filter(|_| result.is_err() && cursor != args.filter.cursor)
+    {
+        output::print_diagnostic(format_args!("interrupted; resume with --cursor {cursor}"));
+    }
+    result?;
     if conflicts > 0 {
         let hint = "but only one value is shown for each; use `coterie get` to see all";
         output::print_diagnostic(format_args!("note: {conflicts} keys have siblings, {hint}"));
@@ -157,19 +155,16 @@ async fn print_rows(
     Ok(())
 }
 
-/// Converts a listed row to a JSON object with the same fields as the HTTP API uses.
-fn row_to_json(row: &Row) -> Value {
-    let mut body = key_value_json(&row.key_bytes, &row.version, row.value.as_deref());
-    if row.siblings > 1 {
-        body["siblings"] = row.siblings.into();
-    }
-    if let Some(expires_at_ms) = row.expires_at_ms {
-        body["expires_at_ms"] = expires_at_ms.into();
-    }
-    if row.is_set {
-        body["is_set"] = true.into();
-    }
-    body
+/// Prints one line for each row. Returns whether stdout is still open.
+fn print_page(rows: &[Row], keys_only: bool, out: OutputFormat) -> Result<bool> {
+    let line = |row: &Row| match out {
+        OutputFormat::Json => format!("{}\n", row_to_json(row)),
+        OutputFormat::Table => {
+            let collection = row.collection.as_ref().filter(|_| !keys_only);
+            format!("{}\n", format_entry(&row.key_bytes, row.value.as_deref(), collection))
+        }
+    };
+    output::try_write_stdout(rows.iter().map(line).collect::<String>().as_bytes())
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use std::time::Duration;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use coterie_api::server;
+use coterie_core::procedure::ProcedureId;
 use coterie_node::config::Config;
 use coterie_node::config::load::{LoadedConfig, SettingSource, SettingValue};
 use coterie_node::config::running::{LogLevelSetter, RunningSettings};
@@ -18,6 +19,7 @@ use coterie_node::config::settings::{self, Setting};
 use coterie_node::launch::launch_node;
 use coterie_node::service::Node;
 use coterie_node::telemetry::process::resident_bytes;
+use coterie_redis_engine::RedisProcedure;
 use tokio::net::TcpSocket;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -87,6 +89,8 @@ async fn serve(loaded: LoadedConfig, set_log_level: LogLevelSetter) -> Result<()
     let address = config.listen;
     let addresses = describe_listen_addresses(&config);
     let name = config.name.clone();
+    let procedures = config.procedures.clone().with(ProcedureId::REDIS, RedisProcedure);
+    let config = Config { procedures, ..config };
     let node = tokio::select! { biased;
         // A stop signal abandons the startup. This is safe at any point, because storage recovery
         // tolerates crashes.

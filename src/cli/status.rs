@@ -344,7 +344,10 @@ fn format_fault_tolerance(overview: &Overview) -> String {
     };
     let more = if overview.is_degraded() { " more" } else { "" };
     let nodes = match tolerance.nodes {
-        0 => return format!("Losing one{more} node can make partitions unavailable.\n"),
+        0 => {
+            let effect = "can make partitions unavailable in at least one keyspace";
+            return format!("Losing one{more} node {effect}.\n");
+        }
         1 => format!("any one{more} node"),
         count => format!("any {count}{more} nodes"),
     };

@@ -16,7 +16,7 @@ use crate::cli::failure::{Failure, Result};
 use crate::cli::key_arg::decode_key;
 use crate::cli::output::{OutputFormat, format_receipt, value_json_field};
 use crate::cli::positive_duration;
-use crate::cli::row_format::format_row;
+use crate::cli::row_format::{format_entry, format_row};
 
 const OPERATIONS: &str = "put, append, replace, delete, read, get-and-delete, add, insert, remove, \
                           ttl or check";
@@ -90,7 +90,9 @@ impl OperationLabel<'_> {
         let key = self.key.as_bytes();
         match self.name {
             "add" => Some(format_row(key, Some(result.count.to_string().as_bytes()))),
-            "read" | "get-and-delete" => Some(format_row(key, result.previous.as_deref())),
+            "read" | "get-and-delete" => {
+                Some(format_entry(key, result.previous.as_deref(), result.collection.as_ref()))
+            }
             _ => None,
         }
     }
@@ -101,6 +103,7 @@ fn result_to_json(result: &OperationResult) -> Value {
     let mut body = json!({ "existed": result.existed, "value_bytes": result.value_bytes });
     let optional_fields = [
         result.previous.as_deref().map(value_json_field).map(|(name, text)| (name, json!(text))),
+        result.collection.as_ref().map(|collection| ("collection", json!(collection))),
         result.is_set.then_some(("is_set", json!(true))),
         (result.count != 0).then(|| ("count", json!(result.count))),
         (result.elements != 0).then(|| ("elements", json!(result.elements))),

@@ -7,7 +7,7 @@ use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{Failure, RequestKind, Result};
 use crate::cli::key_arg::decode_key;
 use crate::cli::output::{self, OutputFormat};
-use crate::cli::row_format::{format_row, key_value_json};
+use crate::cli::row_format::{format_entry, key_value_json};
 use crate::cli::signal::StopSignals;
 
 #[derive(Debug, clap::Args)]
@@ -121,12 +121,17 @@ fn event_kind(event: &WatchEvent) -> &'static str {
 
 fn format_watch_event(event: &WatchEvent) -> String {
     let kind = if event.is_expired { "expire" } else { event_kind(event) };
-    format!("{kind}\t{}", format_row(&event.key_bytes, event.value.as_deref()))
+    let entry = format_entry(&event.key_bytes, event.value.as_deref(), event.collection.as_ref());
+    format!("{kind}\t{entry}")
 }
 
 /// Converts a watch event to a JSON object with the same fields as the HTTP API uses.
 fn watch_event_to_json(event: &WatchEvent) -> Value {
-    let mut body = key_value_json(&event.key_bytes, &event.version, event.value.as_deref());
+    let value = event.value.as_deref().filter(|_| event.collection.is_none());
+    let mut body = key_value_json(&event.key_bytes, &event.version, value);
+    if let Some(collection) = &event.collection {
+        body["collection"] = json!(collection);
+    }
     body["event"] = event_kind(event).into();
     for (name, is_set) in [("expired", event.is_expired), ("snapshot", event.is_snapshot)] {
         if is_set {

@@ -185,6 +185,8 @@ pub struct CurrentValue {
     /// may omit the value when it responds to a retried write. Read the key to get the omitted
     /// value.
     pub value: Option<Bytes>,
+    /// The type and the length, if the key holds a collection.
+    pub collection: Option<Box<v1::Collection>>,
     /// The version of the key's last modification. It can be used in the condition of another
     /// write, or passed to a read's `context` option to require a result that is at least this new.
     pub version: String,
@@ -385,10 +387,9 @@ fn parse_condition_details(details: &[u8]) -> (u32, Option<CurrentValue>) {
     let failed = v1::ConditionFailed::from_details(details).unwrap_or_default();
     // Protobuf does not distinguish an empty value from an omitted one, so report both as `None`.
     let value = Some(failed.value).filter(|value| !value.is_empty());
-    (
-        failed.operation_index,
-        failed.found.then_some(CurrentValue { value, version: failed.version }),
-    )
+    let collection = failed.collection.map(Box::new);
+    let current = CurrentValue { value, collection, version: failed.version };
+    (failed.operation_index, failed.found.then_some(current))
 }
 
 #[cfg(test)]

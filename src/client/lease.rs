@@ -314,8 +314,9 @@ mod tests {
     fn version_conflict_updates_lease_version_or_removes_overwritten_key() {
         let names = ["a", "b"].map(str::to_owned).to_vec();
         let mut keys = LeaseKeys { names, version: "1".to_owned() };
-        let with_version =
-            |version: &str| Some(CurrentValue { value: None, version: version.to_owned() });
+        let with_version = |version: &str| {
+            Some(CurrentValue { value: None, collection: None, version: version.to_owned() })
+        };
         assert!(keys.update_after_version_conflict(0, with_version("2")));
         assert_eq!((keys.version.as_str(), keys.names.len()), ("2", 2));
         assert!(

@@ -73,6 +73,7 @@ mod admin;
 mod backups;
 mod call;
 mod clock;
+mod elements;
 mod error;
 mod keyspace;
 mod lease;
@@ -107,12 +108,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use bytes::Bytes;
-pub use coterie_proto::v1::{OperationResult, Receipt};
+pub use coterie_proto::v1::{Collection, Element, OperationResult, Receipt};
 use rustls::ClientConfig;
 
 pub use self::admin::{Admin, ChangeRing};
 pub use self::backups::BackupOperation;
 use self::call::ClientCore;
+pub use self::elements::{ElementPage, ListElements, PutElements};
 pub use self::error::{ClientError, CurrentValue, Outcome, StatusCode};
 pub use self::keyspace::Keyspace;
 pub use self::lease::Lease;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use coterie_proto::NOT_FOUND;
 use coterie_proto::v1;
-use coterie_proto::v1::Receipt;
+use coterie_proto::v1::{Collection, Receipt};
 
 use crate::error::ClientError;
 use crate::keyspace::{Keyspace, builders};
@@ -131,6 +131,9 @@ pub struct Value {
     pub siblings: Vec<Bytes>,
     /// The elements of a set, in byte order.
     pub elements: Vec<String>,
+    /// The type and the length, if the key holds a collection. `bytes` is then empty, and
+    /// [`Keyspace::list_elements`] returns the elements.
+    pub collection: Option<Collection>,
     /// The version of the value. Same as `receipt.version`.
     pub version: String,
     /// Details of how the read was served.
@@ -145,8 +148,8 @@ fn value_from_proto(response: v1::GetResponse) -> Value {
     if siblings.is_empty() {
         siblings.push(bytes.clone());
     }
-    let elements = response.elements;
-    Value { bytes, siblings, elements, version: receipt.version.clone(), receipt }
+    let v1::GetResponse { elements, collection, .. } = response;
+    Value { bytes, siblings, elements, collection, version: receipt.version.clone(), receipt }
 }
 
 /// One page of keys.
@@ -167,7 +170,7 @@ pub struct Row {
     pub key: String,
     /// The exact key.
     pub key_bytes: Bytes,
-    /// The value, or `None` if [`List::keys_only`] was set.
+    /// The value, or `None` if [`List::keys_only`] was set or the key holds a collection.
     pub value: Option<Bytes>,
     /// The version of the value.
     pub version: String,
@@ -178,6 +181,8 @@ pub struct Row {
     pub siblings: u32,
     /// Whether the value is a set, encoded as a JSON array.
     pub is_set: bool,
+    /// The type and the length, if the key holds a collection.
+    pub collection: Option<Collection>,
 }
 
 impl List {
@@ -279,10 +284,11 @@ impl Pages {
 }
 
 fn row_from_proto(proto: v1::ListedRow) -> Row {
-    let v1::ListedRow { key, key_bytes, data, version, expires_at_ms, siblings, is_set } = proto;
+    let v1::ListedRow { key, key_bytes, data, version, expires_at_ms, siblings, .. } = proto;
+    let v1::ListedRow { is_set, collection, .. } = proto;
     let key_bytes = if key_bytes.is_empty() { Bytes::from(key) } else { key_bytes };
     let key = String::from_utf8_lossy(&key_bytes).into_owned();
     let value = data.map(Into::into);
     let siblings = siblings.unwrap_or(1);
-    Row { key, key_bytes, value, version, expires_at_ms, siblings, is_set }
+    Row { key, key_bytes, value, version, expires_at_ms, siblings, is_set, collection }
 }

@@ -88,8 +88,10 @@ pub struct WatchEvent {
     pub key: String,
     /// The exact bytes of the key.
     pub key_bytes: Bytes,
-    /// The new value, or `None` if the key was deleted or has expired.
+    /// The new value, or `None` if the key was deleted or has expired. It is empty for a collection.
     pub value: Option<Bytes>,
+    /// The type and the new length, if the key holds a collection.
+    pub collection: Option<v1::Collection>,
     /// The version of the change.
     pub version: String,
     /// Whether the key was removed because its TTL expired.
@@ -243,12 +245,13 @@ impl WatchStream {
 }
 
 fn event_from_proto(event: v1::WatchEvent) -> WatchEvent {
-    let v1::WatchEvent { key, key_bytes, data, version, expired, snapshot } = event;
+    let v1::WatchEvent { key, key_bytes, data, version, expired, snapshot, collection } = event;
     let key_bytes = if key_bytes.is_empty() { Bytes::from(key) } else { key_bytes };
     WatchEvent {
         key: String::from_utf8_lossy(&key_bytes).into_owned(),
         key_bytes,
-        value: data.map(Into::into),
+        value: data.map(Into::into).or_else(|| collection.is_some().then(Bytes::new)),
+        collection,
         version,
         is_expired: expired,
         is_snapshot: snapshot,

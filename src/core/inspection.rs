@@ -3,6 +3,7 @@
 //! The replicas respond at slightly different times, so a write that is still in flight can make
 //! their copies appear to differ.
 
+use crate::collection::summary::{CollectionSummary, ReportedValue};
 use crate::group::stored::StoredValue;
 use crate::system::keyspace::Mode;
 use crate::types::{MergeStrategy, Record, Version};
@@ -62,8 +63,10 @@ pub struct KeyCopyView {
     /// The version of the replica's record, or `None` if it has no record or could not be read.
     pub version: Option<Version>,
     /// The size of the value in bytes, or the combined size if there are siblings. `None` if there
-    /// is no live value.
+    /// is no live value, or if it is a collection.
     pub size_bytes: Option<u64>,
+    /// The type and the length of the value, if it is a collection.
+    pub collection: Option<CollectionSummary>,
     /// The milliseconds elapsed since the timestamp of `version`, or 0 if that timestamp is in the
     /// future. `None` if there is no version.
     pub age_ms: Option<u64>,
@@ -147,10 +150,14 @@ impl KeyInspector {
             (None, Some(_)) => CopyState::Expired,
             (None, None) => CopyState::Deleted,
         };
+        let stored = StoredValue::from_record(record).ok().filter(|_| self.mode == Mode::Strong);
+        let collection =
+            stored.and_then(|stored| ReportedValue::new(stored.kind, stored.value).collection);
         KeyCopyView {
             state,
             version: Some(record.version),
-            size_bytes: size_bytes.map(|bytes| bytes as u64),
+            size_bytes: size_bytes.filter(|_| collection.is_none()).map(|bytes| bytes as u64),
+            collection,
             age_ms: Some(self.now_ms.saturating_sub(record.version.timestamp.wall_ms())),
             expires_in_ms: size_bytes
                 .and(expiry)

@@ -20,7 +20,8 @@
 //!   [`version`] resolves conflicts. [`hints`], [`merkle`] and [`exchange`] repair replicas, and
 //!   [`reaping`] decides when tombstones may be removed.
 //! * Strong keyspaces: [`raft`] is the consensus algorithm, [`group`] is the state machine that it
-//!   replicates, and [`watch`] streams the changes.
+//!   replicates, and [`watch`] streams the changes. A [`procedure`] runs at a shard's leader, and
+//!   can store a [`collection`] of elements under one key.
 //! * Cluster metadata: [`system`] is the state machine of the system group, which owns
 //!   [`membership`], keyspaces and [`access`] control.
 //! * Load control: [`admission`], [`pacing`] and [`rate_limit`].
@@ -64,6 +65,7 @@ macro_rules! names {
 pub mod access;
 pub mod admission;
 pub mod clock_skew;
+pub mod collection;
 pub mod compatibility;
 pub mod consistency;
 pub mod digest;
@@ -86,6 +88,7 @@ pub mod message;
 pub mod pacing;
 #[cfg(any(test, feature = "testing"))]
 pub mod planted;
+pub mod procedure;
 pub mod quorum;
 pub mod raft;
 pub mod rate_limit;

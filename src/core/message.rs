@@ -1,14 +1,16 @@
 //! Messages between nodes, independent of their transport and encoding.
 //!
 //! Each request has a [`RequestId`] that only the sender interprets, and the reply echoes it. Any
-//! message may be lost or reordered. All messages are idempotent, with two exceptions:
+//! message may be lost or reordered. All messages are idempotent, with three exceptions:
 //!
 //! * A duplicate of a forwarded proposal is appended to the Raft log a second time. Client sessions
 //!   in the state machine ensure that the proposal is applied only once.
 //! * A duplicate CRDT update would be stored as a second, concurrent write, so the value would
 //!   appear twice. Such duplicates never occur, because streams do not duplicate messages and nodes
 //!   never resend a CRDT update.
+//! * A duplicate broadcast would be delivered twice. Nodes never resend one either.
 
+mod broadcast;
 mod group;
 mod replica;
 
@@ -18,6 +20,9 @@ use crate::clock_skew::ClockReading;
 use crate::hints::missed_writes::MissedWrite;
 use crate::raft::liveness::NodeHeartbeat;
 use crate::trace::TraceParent;
+pub use broadcast::{
+    Broadcast, BroadcastOperation, BroadcastReply, BroadcastResult, Namespace, TopicMessage,
+};
 pub use group::{
     ChunkRoute, ForwardRejection, ForwardReply, GroupMessage, GroupResponse, SnapshotChunk,
     SnapshotRejection, SnapshotReply,
@@ -98,6 +103,10 @@ pub enum Message {
     AccessRevision(OpaqueMessage),
     /// The revision of the users, roles and tokens that a node enforces, as a big-endian `u64`.
     AccessRevisionReply(OpaqueMessage),
+    /// Publishes messages to the receiver's subscribers, or queries its subscriptions.
+    Broadcast(Box<Broadcast>),
+    /// The result of a broadcast operation on the sender.
+    BroadcastReply(BroadcastReply),
     /// Carries the distributed tracing context for the request with this ID, and is sent just
     /// before that request. The receiver records its span as a child of the given span.
     Trace(RequestId, TraceParent),
@@ -124,6 +133,7 @@ impl Message {
             | Message::TreeReply(TreeReply { request, .. })
             | Message::ListReply(ListReply { request, .. })
             | Message::ForwardReply(ForwardReply { request, .. })
+            | Message::BroadcastReply(BroadcastReply { request, .. })
             | Message::BackupTaskReply(OpaqueMessage { request, .. })
             | Message::AccessRevisionReply(OpaqueMessage { request, .. })
             | Message::ReportReply(OpaqueMessage { request, .. }) => Some(*request),

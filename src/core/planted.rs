@@ -264,6 +264,26 @@ pub enum PlantedBug {
     EarlierOperationsInvisible,
     /// Bug: the bounds of an increment are compared with the old value instead of the result.
     BoundsCheckedBeforeAdding,
+    /// Bug: other proposals enter the log while a turn runs, and the turn's writes follow them.
+    TurnKeptAfterLogChanged,
+    /// Bug: a call does not see the writes of the earlier calls in its turn.
+    TurnIgnoresEarlierCalls,
+    /// Bug: a call's reply is sent before the entries of its turn are committed.
+    CallRepliedBeforeCommit,
+    /// Bug: a turn that wrote nothing replies without confirming the leadership.
+    CallReadUnconfirmed,
+    /// Bug: a retry of a call that has taken effect is executed again.
+    CallRetryExecutedAgain,
+    /// Bug: calls ignore the locks of prepared transactions.
+    CallsIgnoreLocks,
+    /// Bug: a write does not wake the calls that wait for its key.
+    WaiterNeverWoken,
+    /// Bug: no garbage marker is written when the header of a collection is removed.
+    RemovedHeaderNotMarked,
+    /// Bug: a collection is marked as garbage when it is renamed.
+    RenamedCollectionMarked,
+    /// Bug: a Raft snapshot omits the elements of collections.
+    ElementsNotInSnapshot,
 }
 
 thread_local! {

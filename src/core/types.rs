@@ -192,9 +192,13 @@ impl KeyspaceId {
     /// Internal keyspace that holds the change feed of each Raft group, keyed by [`LogIndex`].
     pub const FEED: KeyspaceId = KeyspaceId(u32::MAX - 2);
 
+    /// Internal keyspace that holds the elements of each Raft group's
+    /// [collections](crate::collection), and their garbage markers.
+    pub const ELEMENTS: KeyspaceId = KeyspaceId(u32::MAX - 4);
+
     /// Returns whether this is one of the internal keyspaces, which hold no user keys.
     pub fn is_internal(self) -> bool {
-        self >= KeyspaceId::SESSIONS
+        self >= KeyspaceId::ELEMENTS
     }
 
     /// Builds an ID from a keyspace number and a merge strategy. `number` must be below 2^28.
@@ -386,9 +390,10 @@ impl FromStr for Version {
 pub struct Revision(pub u64);
 
 impl Revision {
-    /// [`Revision::next`] ignores timestamps at or above this value (the year 6429), so that a
-    /// broken clock cannot use up the remaining revision numbers.
-    const MAX_USABLE_TIMESTAMP: u64 = 1 << 63;
+    /// [`Revision::next`] ignores timestamps at or above this value (the year 4000), so that a
+    /// broken clock cannot use up the remaining revision numbers. Revisions must stay below 2^62,
+    /// because stored values use the two top bits for their kind.
+    const MAX_USABLE_TIMESTAMP: u64 = Timestamp::MAX_PLAUSIBLE.0;
 
     /// Returns the revision of the next log entry, whose timestamp is `timestamp`. The result is
     /// always higher than `self`. It is also at least `timestamp`, unless the timestamp is

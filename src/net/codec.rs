@@ -37,6 +37,7 @@ pub use crate::codec::wire::FrameDecodeError;
 use crate::codec::wire::{Reader, Result, Wire, Writer, wire_enum, wire_structs};
 use crate::proto::Frame;
 
+mod broadcast;
 pub(crate) mod compression;
 mod forward;
 mod groups;
@@ -123,6 +124,8 @@ wire_enum! { Message {
     29 => (Message::ForwardedWrite(write)) write;
     30 => (Message::FanOutFailure(failure)) failure;
     31 => (Message::MissedWrites(missed)) missed;
+    32 => (Message::Broadcast(broadcast)) broadcast;
+    33 => (Message::BroadcastReply(reply)) reply;
 } }
 
 wire_structs! {

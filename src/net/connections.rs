@@ -1,7 +1,8 @@
 //! Connection tracking, limits and eviction for the client and peer ports.
 //!
 //! * A connection is closed if it sends nothing for 10 seconds after connecting, has no request for
-//!   5 minutes, or leaves a response unread for 30 to 60 seconds.
+//!   5 minutes, or leaves a response unread for 30 to 60 seconds. Redis connections may be idle
+//!   indefinitely.
 //! * At the connection limit, unauthenticated connections are evicted first, even if they are busy.
 //!   The oldest idle connections are evicted next.
 //! * If no connection can be evicted, a few spare connections are accepted above the limit. They serve
@@ -26,6 +27,7 @@
 //! requests never have to read the system clock.
 
 pub mod port;
+mod protocol;
 pub mod stream;
 
 use std::cmp::Reverse;
@@ -120,6 +122,8 @@ pub struct ConnectionState {
     buffered_bytes: AtomicUsize,
     /// Whether the connection has ever had a request.
     had_request: AtomicBool,
+    /// Whether the connection is closed after [`MAX_IDLE_SECONDS`] without a request.
+    has_idle_timeout: AtomicBool,
     /// The number of requests in flight on this connection.
     requests: AtomicUsize,
     /// When a request last started or finished on this connection, in seconds since the port was
@@ -201,6 +205,7 @@ impl PortConnections {
             unauthenticated_bytes: AtomicUsize::new(0),
             buffered_bytes: AtomicUsize::new(0),
             had_request: AtomicBool::new(false),
+            has_idle_timeout: AtomicBool::new(true),
             requests: AtomicUsize::new(0),
             last_active: AtomicU64::new(self.seconds.load(Ordering::Relaxed)),
             unread: Default::default(),
@@ -284,8 +289,10 @@ impl PortConnections {
             let idle_since = state.last_active.load(Ordering::Relaxed);
             // While the node is draining, close an idle connection only if it has already had a
             // request. A new connection stays open, because its first request must get a response.
-            let is_expired = now.saturating_sub(idle_since) >= MAX_IDLE_SECONDS
-                || (draining && state.had_request.load(Ordering::Relaxed));
+            let has_timed_out = now.saturating_sub(idle_since) >= MAX_IDLE_SECONDS
+                && state.has_idle_timeout.load(Ordering::Relaxed);
+            let is_expired =
+                has_timed_out || (draining && state.had_request.load(Ordering::Relaxed));
             let idle = state.is_idle() && is_expired;
             // Detect clients that do not read their responses. Time is divided into periods of
             // `MAX_UNREAD_SECONDS`, which use two counters in turn. A response chunk increments
@@ -336,6 +343,12 @@ impl ConnectionState {
     /// limits. Each request must still be authorized.
     pub fn is_authenticated(&self) -> bool {
         self.is_authenticated.load(Ordering::Relaxed)
+    }
+
+    /// Exempts the connection from the idle timeout. While it is idle, it is still closed if the port
+    /// reaches its connection limit or the node is drained.
+    pub fn disable_idle_timeout(&self) {
+        self.has_idle_timeout.store(false, Ordering::Relaxed);
     }
 
     fn unauthenticated_bytes(&self) -> usize {
@@ -394,7 +407,7 @@ impl ConnectionState {
     }
 
     /// Asks the connection's task to close the connection. Does not wait for it to close.
-    fn close(&self) {
+    pub fn close(&self) {
         if !self.is_closing.swap(true, Ordering::Relaxed) {
             self.connections.closed.fetch_add(1, Ordering::Relaxed);
         }

@@ -25,7 +25,7 @@ use std::time::Duration;
 use coterie_core::compatibility::ProtocolVersion;
 use coterie_core::group::session_expiry::SessionPolicy;
 use coterie_core::names;
-use coterie_core::system::keyspace::DEFAULT_KEYSPACE_NAME;
+use coterie_core::procedure::ProcedureRegistry;
 use coterie_core::system::replication::Replication;
 use coterie_core::watch::history::HistoryLimits;
 use coterie_net::tls::TlsOptions;
@@ -71,6 +71,9 @@ with_defaults! {
     pub struct Config {
         /// The human-readable node name.
         pub name: String = String::new(),
+        /// The procedures that the node executes as a shard's leader, besides the built-in ones.
+        /// The binary sets them, and they must be the same on all nodes.
+        pub procedures: ProcedureRegistry = ProcedureRegistry::default(),
         /// The directory for all persistent state.
         pub data_dir: PathBuf = PathBuf::from("coterie-data"),
         /// The memory limit of the process in bytes. `None` disables memory management.
@@ -258,11 +261,15 @@ with_defaults! {
     /// Options for clients that use the Redis protocol.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct RedisOptions {
-        /// The keyspace that a new Redis connection uses until it selects another one.
-        pub keyspace: String = DEFAULT_KEYSPACE_NAME.to_owned(),
-        /// How to handle a Redis `MULTI` transaction that cannot run atomically, for example
-        /// because its keys span several partitions.
-        pub multi: MultiPolicy = MultiPolicy::Each,
+        /// The keyspaces that the operator has assigned to database numbers. Any other database is a
+        /// single-shard strong keyspace that is created on first use.
+        pub databases: BTreeMap<u8, String> = BTreeMap::new(),
+        /// Whether clients may run Lua scripts.
+        pub scripts: bool = true,
+        /// The maximum running time of a script.
+        pub script_timeout: Duration = Duration::from_secs(1),
+        /// The maximum size of a script's Lua heap.
+        pub script_memory_bytes: u64 = 64 << 20,
         /// Which of a connection's pipelined commands take effect in the order in which they were
         /// sent.
         pub pipeline_order: PipelineOrder = PipelineOrder::Partition,
@@ -371,18 +378,15 @@ pub struct LogOptions {
     pub level: Option<String>,
 }
 
-/// How to handle a Redis `MULTI` transaction that cannot run atomically, because its keys span
-/// several partitions or belong to a quorum keyspace.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MultiPolicy {
-    /// The transaction is split, and its parts are executed independently. It is not atomic as a
-    /// whole.
-    Each,
-    /// The transaction is rejected.
-    Reject,
-}
+impl RedisOptions {
+    /// The number of Redis databases. They are numbered from 0.
+    pub const DATABASE_COUNT: u8 = 16;
 
-names!(MultiPolicy: Each = "each", Reject = "reject");
+    /// Returns the name of the keyspace that stores a database.
+    pub fn keyspace_of(&self, database: u8) -> String {
+        self.databases.get(&database).cloned().unwrap_or_else(|| format!("redis-{database}"))
+    }
+}
 
 /// Which of the pipelined commands of a Redis connection take effect in the order in which they
 /// were sent. Replies are always in that order.

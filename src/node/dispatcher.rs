@@ -8,15 +8,16 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use coterie_core::message::{
-    CrdtUpdate, CrdtUpdateReply, Forward, ForwardRejection, ForwardReply, GroupRequest,
-    GroupResponse, List, ListReply, Message, OpaqueMessage, Read, ReadReply, ReplicaReadResult,
-    ReplicaRejection, RequestId, TrafficClass, Write, WriteAck, WriteReply,
+    BroadcastReply, CrdtUpdate, CrdtUpdateReply, Forward, ForwardRejection, ForwardReply,
+    GroupRequest, GroupResponse, List, ListReply, Message, OpaqueMessage, Read, ReadReply,
+    ReplicaReadResult, ReplicaRejection, RequestId, TrafficClass, Write, WriteAck, WriteReply,
 };
 use coterie_core::types::{Key, Moment, NodeId, Record};
 use coterie_core::version::merging::is_valid_record;
 use coterie_net::transport::{Inbox, SendError, Transport};
 
 use crate::backups::BackupWorker;
+use crate::broadcast::SubscriptionRegistry;
 use crate::dispatcher::non_members::{
     MemberFilter, NonMemberAcceptPolicy, accept_policy_for_message, is_from_system_leader,
 };
@@ -84,6 +85,7 @@ pub struct ClusterComponents {
     pub(crate) reaper: Arc<TombstoneGc>,
     pub(crate) transfers: Arc<TransferReceiver>,
     pub(crate) backups: Arc<BackupWorker>,
+    pub(crate) subscriptions: Arc<SubscriptionRegistry>,
     pub(crate) groups: GroupHandles,
 }
 
@@ -335,6 +337,11 @@ impl ClusterComponents {
                     Message::AccessRevisionReply(OpaqueMessage { request, body }),
                 );
             }
+            Message::Broadcast(broadcast) => {
+                let result = self.subscriptions.execute(broadcast.namespace, &broadcast.operation);
+                let reply = BroadcastReply { request: broadcast.request, result };
+                self.send_reply(from, Message::BroadcastReply(reply));
+            }
             Message::BackupTask(task) => self.on_backup_task(from, task),
             // Trace contexts were already passed to the tracer in `Dispatcher::on_messages`, if
             // tracing is enabled.
@@ -347,6 +354,7 @@ impl ClusterComponents {
             | Message::ListReply(_)
             | Message::ForwardReply(_)
             | Message::BackupTaskReply(_)
+            | Message::BroadcastReply(_)
             | Message::AccessRevisionReply(_)
             | Message::ReportReply(_) => {}
             // Report requests were already handled in `Dispatcher::on_messages`.

@@ -36,6 +36,7 @@
 //! | [`overview`] | Aggregation of node reports, and diagnosis of problems |
 //! | [`backup`] | Backup file formats and destinations |
 //! | [`context`] | Clock, randomness, tasks and health |
+//! | [`broadcast`] | This node's subscriptions to broadcast topics |
 //! | `peers` | Requests to other nodes |
 //! | `topology` | An immutable snapshot of the ring and the live members |
 //! | [`replica`] | The rows that this node stores |
@@ -53,6 +54,7 @@
 
 pub mod backup;
 pub(crate) mod backups;
+pub mod broadcast;
 pub mod config;
 pub mod context;
 pub(crate) mod dispatcher;

@@ -10,12 +10,15 @@
 pub mod access;
 pub mod audit;
 pub mod backups;
+pub mod broadcast;
 pub mod cluster;
 pub mod drain;
+pub mod elements;
 pub mod enrollment;
 pub mod inspection;
 pub mod kv;
 pub mod listing;
+pub mod procedures;
 pub mod raft_admin;
 pub mod range_delete;
 pub mod repair;
@@ -43,12 +46,15 @@ use self::access::AccessService;
 use self::audit::AuditService;
 use self::backups::BackupService;
 use self::backups::schedules::BackupScheduler;
+use self::broadcast::BroadcastService;
 use self::cluster::ClusterService;
 use self::drain::DrainService;
+use self::elements::ElementService;
 use self::enrollment::EnrollmentService;
 use self::inspection::InspectionService;
 use self::kv::KvService;
 use self::listing::ListingService;
+use self::procedures::ProcedureService;
 use self::raft_admin::RaftAdminService;
 use self::range_delete::RangeDeleteService;
 use self::repair::RepairService;
@@ -94,8 +100,11 @@ pub struct Node {
     listing: Arc<ListingService>,
     range_deletes: RangeDeleteService,
     kv: Arc<KvService>,
+    procedures: Arc<ProcedureService>,
+    elements: ElementService,
     draining: Arc<DrainService>,
     watches: Arc<WatchService>,
+    broadcasts: BroadcastService,
     requests: Arc<RequestService>,
     audit: Arc<AuditService>,
     access: Arc<AccessService>,
@@ -154,10 +163,13 @@ impl Node {
         let audit = Arc::new(AuditService::new(&shared, &access, audit_log));
         let requests = Arc::new(RequestService::new(&shared, &access));
         let kv = Arc::new(KvService::new(&shared, &audit, &requests));
+        let procedures = Arc::new(ProcedureService::new(&shared, &audit, &requests));
+        let elements = ElementService::new(&shared, &access, &audit, &requests, &procedures);
         let listing = Arc::new(ListingService::new(&shared, &access, &audit, &requests));
         let range_deletes = RangeDeleteService::new(&shared, &audit, &requests, &listing);
         let watches = Arc::new(WatchService::new(&shared, &access, &audit, &requests));
         let inspection = Arc::new(InspectionService::new(&shared, &access, &audit, &requests));
+        let broadcasts = BroadcastService::new(&shared, &access, &audit);
         let draining = Arc::new(DrainService::new(&shared, &watches));
         let ring = Arc::new(RingService::new(&shared));
         let raft = Arc::new(RaftAdminService::new(&shared));
@@ -200,8 +212,11 @@ impl Node {
             listing,
             range_deletes,
             kv,
+            procedures,
+            elements,
             draining,
             watches,
+            broadcasts,
             requests,
             audit,
             access,
@@ -235,6 +250,16 @@ impl Node {
         &self.kv
     }
 
+    /// Returns the service for the elements of collections.
+    pub fn elements(&self) -> &ElementService {
+        &self.elements
+    }
+
+    /// Returns the service for calls to procedures.
+    pub fn procedures(&self) -> &ProcedureService {
+        &self.procedures
+    }
+
     /// Returns the service for listing keys.
     pub fn listing(&self) -> &ListingService {
         &self.listing
@@ -248,6 +273,11 @@ impl Node {
     /// Returns the service for watches.
     pub fn watches(&self) -> &WatchService {
         &self.watches
+    }
+
+    /// Returns the service for publishing messages to subscribers on all nodes.
+    pub fn broadcasts(&self) -> &BroadcastService {
+        &self.broadcasts
     }
 
     /// Returns the service for locating and inspecting a key's replicas.

@@ -130,10 +130,24 @@ metrics! {
     watches_waiting: IntGauge, "Watches waiting on a local Raft group, counted once per group";
     watch_events: Counter, "Events delivered to watches";
     watches_lost: Counter, "Watches ended because the history they needed was discarded";
+    broadcasts_published: Counter, "Pub/sub messages and script cache updates published by this node";
+    broadcast_deliveries: Counter, "Pub/sub messages queued for subscribers on this node";
+    broadcast_subscriptions: IntGauge, "Subscriptions to channels and patterns on this node";
+    broadcast_subscribers_evicted: Counter, "Subscribers disconnected for reading too slowly";
+    broadcast_send_failures: Counter,
+        "Broadcasts not sent to a member, because it was disconnected or its send queue was full";
+    broadcast_reply_timeouts: Counter, "Broadcasts that a member did not acknowledge in time";
     transactions_committed: Counter, "Transactions across shards that this node coordinated and committed";
     transactions_recovered: Counter, "Prepared transactions that this node finished for their coordinator";
     transactions_prepared: IntGauge, "Prepared transactions in the shards that this node leads";
     transaction_conflicts: Counter, "Attempts of writes that conflicted with a transaction across shards";
+    turns: Counter, "Turns in which a shard that this node leads executed calls to procedures";
+    turns_discarded: Counter, "Turns whose writes were discarded because the Raft log or the leader changed";
+    turn_seconds: Histogram, "Time to execute the calls of one turn";
+    calls_executed: Counter, "Calls to procedures, such as batches of Redis commands, executed on this node";
+    calls_parked: IntGauge, "Calls that wait on this node for a key to be written, such as blocking pops";
+    garbage_collections: IntGauge, "Deleted collections whose elements are still stored in this node's replicas";
+    garbage_batches: Counter, "Batches of deleted collections' elements whose removal this node has started";
     sessions: IntGauge, "Client sessions in this node's replicas of strong keyspaces";
     session_bytes: IntGauge, "Estimated memory use of client sessions in bytes";
     watch_history_events: IntGauge, "Events in the watch history";

@@ -29,6 +29,7 @@
 //! # }
 //! ```
 
+mod collection;
 mod data;
 mod details;
 mod key;

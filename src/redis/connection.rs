@@ -4,26 +4,37 @@
 //! No more commands are read until that write completes. A client that does not read its replies
 //! therefore stalls only its own connection.
 //!
+//! While a command is blocked, the connection keeps reading, so that it notices a disconnect. While
+//! it is idle, it sends the messages of its subscriptions.
+//!
 //! A command that does not fit in the node's memory budget is read and discarded, and its reply is
 //! `TRYAGAIN`. Closing the connection instead would leave the client without a reply.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use coterie_core::kv::RequestError;
 use coterie_net::budget::ByteReservation;
-use coterie_net::connections::RequestGuard;
 use coterie_net::connections::port::RedisClient;
+use coterie_net::connections::{ConnectionState, RequestGuard};
 use coterie_node::service::Node;
+use coterie_redis_engine::batch::CommandArguments;
+use coterie_redis_engine::reply::RespValue;
+use futures_util::FutureExt;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::Notify;
 
-use crate::arguments::{CommandArguments, CommandParser, ProtocolError, memory_usage};
-use crate::reply::RespValue;
-use crate::scan::ScanCursors;
-use crate::session::{MAX_SMALL_BYTES, RedisSession};
+use crate::errors::error_reply;
+use crate::parser::{CommandParser, ProtocolError, memory_usage};
+use crate::reply_budget::MAX_SMALL_BYTES;
+use crate::session::Session;
+use crate::shard::BlockedCommand;
+use crate::state::ServerState;
 
 /// Maximum number of pipelined commands that are executed as one batch.
-const MAX_BATCH_COMMANDS: usize = 128;
+const MAX_BATCH_COMMANDS: usize = 512;
 
 /// Maximum size of a command.
 const MAX_COMMAND_BYTES: usize = 64 << 20;
@@ -34,10 +45,13 @@ const MAX_UNAUTHENTICATED_BYTES: usize = 16 << 10;
 /// Minimum and maximum size of a socket read.
 const READ_SIZE_RANGE: (usize, usize) = (4 << 10, 256 << 10);
 
+/// Maximum size of a read that follows one which filled the buffer. Larger reads put more commands
+/// of a long pipeline into each batch.
+const MAX_PIPELINE_READ_BYTES: usize = 64 << 10;
+
 const TLS_REQUIRED_ERROR: &str = "ERR this node requires TLS; use rediss:// or redis-cli --tls";
 
-/// The reason for closing a connection: `Some` holds an error to send to the client first, and
-/// `None` means that the client has already disconnected.
+/// The reason for closing a connection. `Some` holds a last reply to send to the client.
 type CloseReason = Option<RespValue>;
 
 /// The result of reading from a client.
@@ -53,74 +67,174 @@ struct RespConnection<S> {
     stream: S,
     buffer: BytesMut,
     parser: CommandParser,
+    /// The minimum size of the next read.
+    read_bytes: usize,
 }
 
 /// Serves the Redis clients of one node.
 pub struct RedisServer {
-    node: Arc<Node>,
-    /// The cursors of the `SCAN` commands in progress. All connections share them, because a client
-    /// with a connection pool may continue a scan on another connection.
-    cursors: Arc<ScanCursors>,
+    state: ServerState,
 }
 
 impl RedisServer {
     /// Creates a server for `node`.
     pub fn new(node: Arc<Node>) -> RedisServer {
-        RedisServer { node, cursors: Arc::default() }
+        RedisServer { state: ServerState::new(node) }
     }
 
     /// Serves a client until it disconnects or the server closes the connection.
     pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(&self, client: RedisClient<S>) {
         let RedisClient { stream, connection, is_rejected, finish } = client;
-        let node = &self.node;
-        let cursors = Arc::clone(&self.cursors);
-        let mut session = RedisSession::new(Arc::clone(node), cursors, Arc::clone(&connection));
-        let mut socket =
-            RespConnection { stream, buffer: BytesMut::new(), parser: CommandParser::default() };
-        let client_budget = &node.clients.pending;
-        let max_time = node.limits().max_request_timeout;
-        loop {
-            // The bytes of received commands count against the memory budget until the replies to
-            // those commands are sent. The port limits the memory of unauthenticated clients.
-            let is_authenticated = !is_rejected && session.authenticate_connection();
-            let mut share = is_authenticated.then(|| client_budget.new_reservation());
-            if let Some(share) = &mut share {
-                share.force_grow(session.transaction_memory_bytes());
-            }
-            let received = tokio::select! { biased;
-                received = socket.receive_commands(share.as_mut(), max_time) => received,
-                () = finish.notified() => return,
-            };
-            let request = RequestGuard::new(&connection);
-            let (replies, should_close) = match received {
-                Ok(_) if is_rejected => (encode_resp2(&RespValue::error(TLS_REQUIRED_ERROR)), true),
-                Ok(Input::Discarded) => (encode_resp2(&session.reject_discarded_command()), false),
-                Ok(Input::Commands(commands)) => {
-                    // Count a batch of pipelined commands as two open requests instead of one. When
-                    // a connection has several open requests, its task waits to collect more
-                    // replies before it writes to the socket.
-                    let _pipelined = (commands.len() > 1).then(|| RequestGuard::new(&connection));
-                    (session.execute_commands(commands).await, session.has_quit)
-                }
-                Err(Some(error)) => (encode_resp2(&error), true),
-                Err(None) => return,
-            };
-            let replies = Bytes::from(replies);
-            let replies = match !is_rejected && session.authenticate_connection() {
-                true => request.track_response_chunk(replies, client_budget),
-                false => request.track_unauthenticated_response_chunk(replies),
-            };
-            if socket.send_replies(&replies).await.is_err() || should_close {
-                return;
-            }
+        // Connection pools and subscribers stay idle for hours, and few clients reconnect silently.
+        connection.disable_idle_timeout();
+        let socket = RespConnection {
+            stream,
+            buffer: BytesMut::new(),
+            parser: CommandParser::default(),
+            read_bytes: READ_SIZE_RANGE.0,
+        };
+        let mut client = ClientLoop {
+            node: &self.state.node,
+            session: Session::new(&self.state, &connection),
+            socket,
+            connection,
+            is_rejected,
+            finish,
+        };
+        let Err(reason) = client.run().await;
+        if let Some(error) = reason {
+            let _closing = client.send(client.session.encode(&[error])).await;
         }
     }
 }
 
-fn encode_resp2(value: &RespValue) -> Vec<u8> {
-    let mut out = Vec::new();
-    value.write(false, &mut out);
-    out
+/// A connection and its session.
+struct ClientLoop<'a, S> {
+    node: &'a Node,
+    session: Session<'a>,
+    socket: RespConnection<S>,
+    connection: Arc<ConnectionState>,
+    /// Whether the client uses plaintext although the node requires TLS.
+    is_rejected: bool,
+    /// Notified when the node shuts down or closes this connection.
+    finish: Arc<Notify>,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
+    async fn run(&mut self) -> Result<std::convert::Infallible, CloseReason> {
+        let max_time = self.node.limits().max_request_timeout;
+        loop {
+            // The bytes of received commands count against the memory budget until the replies to
+            // those commands are sent. The port limits the memory of unauthenticated clients.
+            let budget = &self.node.clients.pending;
+            let mut share = self.is_authenticated().then(|| budget.new_reservation());
+            if let Some(share) = &mut share {
+                share.force_grow(self.session.transaction_memory_bytes());
+            }
+            if self.session.is_subscribed() {
+                self.send_messages_until_input().await?;
+            }
+            let input = tokio::select! { biased;
+                input = self.socket.receive_commands(share.as_mut(), max_time) => input?,
+                () = self.finish.notified() => return Err(None),
+            };
+            let _request = RequestGuard::new(&self.connection);
+            match input {
+                _ if self.is_rejected => return Err(Some(RespValue::error(TLS_REQUIRED_ERROR))),
+                Input::Commands(commands) => self.execute(commands).await?,
+                Input::Discarded => {
+                    let reply = self.session.reject_discarded_command();
+                    self.send(self.session.encode(&[reply])).await?;
+                }
+            }
+        }
+    }
+
+    fn is_authenticated(&self) -> bool {
+        !self.is_rejected && self.session.authenticate_connection()
+    }
+
+    /// Sends the messages of the client's subscriptions until the client sends something.
+    async fn send_messages_until_input(&mut self) -> Result<(), CloseReason> {
+        // Messages and input take turns, so that a flood of either does not starve the other.
+        let mut messages = self.session.subscriber.next_messages().now_or_never();
+        loop {
+            if let Some(messages) = messages {
+                let out = self.session.encode(&messages.map_err(Some)?);
+                self.send(out).await?;
+            }
+            messages = tokio::select! { biased;
+                () = self.finish.notified() => return Err(None),
+                result = self.socket.wait_for_input() => return result,
+                messages = self.session.subscriber.next_messages() => Some(messages),
+            };
+        }
+    }
+
+    /// Executes commands and sends their replies.
+    async fn execute(&mut self, commands: Vec<CommandArguments>) -> Result<(), CloseReason> {
+        let mut commands = commands.into_iter();
+        while commands.len() > 0 {
+            // Count pipelined commands as two open requests instead of one. When a connection has
+            // several open requests, its task lets other tasks run before it continues.
+            let pipelined = (commands.len() > 1).then(|| RequestGuard::new(&self.connection));
+            let progress = self.session.execute(&mut commands).await;
+            drop(pipelined);
+            self.send(progress.out).await?;
+            if let Some(command) = progress.blocked {
+                let reply = Box::pin(self.wait_while_blocked(&command)).await?;
+                self.session.report_activity(false);
+                self.send(self.session.encode(&[reply])).await?;
+            }
+            if self.session.has_quit() {
+                return Err(None);
+            }
+        }
+        if self.connection.is_closing() { Err(None) } else { Ok(()) }
+    }
+
+    /// Waits for the reply to a blocked command. If the client disconnects or its connection is
+    /// closed, the call is cancelled, so that it does not pop an element that no client receives.
+    async fn wait_while_blocked(
+        &mut self,
+        command: &BlockedCommand,
+    ) -> Result<RespValue, CloseReason> {
+        let mut is_shutting_down = false;
+        while !is_shutting_down {
+            let mut call = pin!(self.session.wait(command));
+            let reply = loop {
+                tokio::select! { biased;
+                    () = self.socket.wait_for_disconnect() => return Err(None),
+                    () = self.finish.notified() => match self.connection.is_closing() {
+                        true => return Err(None),
+                        false => is_shutting_down = true,
+                    },
+                    reply = &mut call => break reply,
+                }
+            };
+            match reply {
+                // Send the reply as the last one.
+                Some(reply) if is_shutting_down => return Err(Some(reply)),
+                Some(reply) => return Ok(reply),
+                None => {}
+            }
+        }
+        Err(Some(error_reply(RequestError::not_serving("the node is shutting down"))))
+    }
+
+    /// Writes to the socket. The bytes count against a memory budget until they are written.
+    async fn send(&mut self, out: Vec<u8>) -> Result<(), CloseReason> {
+        if out.is_empty() {
+            return Ok(());
+        }
+        let request = RequestGuard::new(&self.connection);
+        let out = match self.is_authenticated() {
+            true => request.track_response_chunk(Bytes::from(out), &self.node.clients.pending),
+            false => request.track_unauthenticated_response_chunk(Bytes::from(out)),
+        };
+        drop(request);
+        self.socket.send_replies(&out).await.map_err(|_| None)
+    }
 }
 
 fn protocol_error_reply(error: ProtocolError) -> CloseReason {
@@ -133,10 +247,33 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
         self.stream.flush().await
     }
 
+    /// Waits until there is input to parse. This method is cancel safe.
+    async fn wait_for_input(&mut self) -> Result<(), CloseReason> {
+        if self.buffer.is_empty() && !self.parser.has_partial_command() {
+            // Release the buffer if it is larger than the next read needs.
+            if self.buffer.try_reclaim(self.read_bytes + 1) {
+                self.buffer = BytesMut::new();
+            }
+            self.read_into_buffer().await?;
+        }
+        Ok(())
+    }
+
+    /// Buffers input until the client disconnects. Once a small amount is buffered, it stops reading
+    /// and never returns. This method is cancel safe.
+    async fn wait_for_disconnect(&mut self) {
+        while self.buffer.len() < MAX_PIPELINE_READ_BYTES {
+            if self.read_into_buffer().await.is_err() {
+                return;
+            }
+        }
+        std::future::pending().await
+    }
+
     /// Reads the next batch of commands.
     ///
     /// Once the first byte has arrived, a complete command must arrive within `max_time`. The wait
-    /// for the first byte has no timeout here, because the listener closes idle connections.
+    /// for the first byte has no timeout.
     ///
     /// `share` is the client's reservation in the memory budget, which grows by the size of the
     /// input. It is `None` for an unauthenticated client, which may send only small commands.
@@ -146,13 +283,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
         max_time: Duration,
     ) -> Result<Input, CloseReason> {
         let max_bytes = if share.is_some() { MAX_COMMAND_BYTES } else { MAX_UNAUTHENTICATED_BYTES };
-        if self.buffer.is_empty() && !self.parser.has_partial_command() {
-            // Release the buffer if it has grown beyond its initial size.
-            if self.buffer.try_reclaim(READ_SIZE_RANGE.0 + 1) {
-                self.buffer = BytesMut::new();
-            }
-            self.read_into_buffer().await?;
-        }
+        self.wait_for_input().await?;
         let read_commands = async {
             let mut reserved = 0;
             loop {
@@ -164,7 +295,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
                     let added = bytes.saturating_sub(reserved);
                     // Never discard a small command. If it were `SELECT` or `MULTI`, the commands
                     // after it would run in the wrong keyspace or outside of their transaction.
-                    if is_complete || bytes <= MAX_SMALL_BYTES {
+                    // An inline command has a small limit of its own.
+                    if is_complete || bytes <= MAX_SMALL_BYTES || !self.parser.has_partial_command()
+                    {
                         share.force_grow(added);
                     } else if !share.try_grow(added) {
                         share.release(reserved);
@@ -220,10 +353,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
     async fn read_into_buffer(&mut self) -> Result<(), CloseReason> {
         // Reserve about as much space as is already buffered, so that a large command is read in
         // progressively larger chunks.
-        self.buffer.reserve(self.buffer.len().clamp(READ_SIZE_RANGE.0, READ_SIZE_RANGE.1));
+        self.buffer.reserve(self.buffer.len().clamp(self.read_bytes, READ_SIZE_RANGE.1));
         match self.stream.read_buf(&mut self.buffer).await {
             Ok(0) | Err(_) => Err(None),
-            Ok(_) => Ok(()),
+            Ok(bytes) => {
+                self.read_bytes = match bytes >= self.read_bytes {
+                    true => (2 * self.read_bytes).min(MAX_PIPELINE_READ_BYTES),
+                    false => READ_SIZE_RANGE.0,
+                };
+                Ok(())
+            }
         }
     }
 }

@@ -1,15 +1,16 @@
 //! The entry point of the `resp` fuzz target.
 
 use bytes::BytesMut;
+use coterie_redis_engine::batch::{CommandArguments, Unit};
+use coterie_redis_engine::testing::TestDatabase;
 
-use crate::arguments::{CommandArguments, CommandParser, ProtocolError, memory_usage};
-use crate::table::{CommandHandler, find_and_check_arity};
+use crate::parser::{CommandParser, ProtocolError, memory_usage};
+use crate::table::{self, Handler};
 
 /// The command size limit. It is small, so that short inputs can exceed it.
 const MAX_COMMAND_BYTES: usize = 2048;
-const NOW_MS: u64 = 1_800_000_000_000;
 
-/// Parses `data` as the input of a Redis connection, and plans each command.
+/// Parses `data` as the input of a Redis connection, and executes its key commands in memory.
 ///
 /// # Panics
 ///
@@ -18,12 +19,16 @@ const NOW_MS: u64 = 1_800_000_000_000;
 pub fn resp(data: &[u8]) {
     let parsed = parse_in_chunks(data, data.len().max(1));
     assert_eq!(parsed, parse_in_chunks(data, 3));
+    let mut database = TestDatabase::default();
+    // Small limits keep commands such as `SETRANGE` and `SRANDMEMBER` fast.
+    database.shard.limits.max_value_bytes = MAX_COMMAND_BYTES;
+    database.shard.limits.max_reply_bytes = 16 * MAX_COMMAND_BYTES;
     for arguments in parsed.iter().flatten() {
         assert!(memory_usage(arguments) <= MAX_COMMAND_BYTES);
-        let Ok(command) = find_and_check_arity(arguments) else { continue };
-        command.item_count(arguments);
-        if let CommandHandler::Node(plan) = command.handler {
-            let _ = plan(arguments, NOW_MS);
+        let Ok(command) = table::resolve(arguments) else { continue };
+        assert!(command.key_arguments(arguments).count() < arguments.len());
+        if command.is_in_engine && command.handler != Handler::Script {
+            database.execute(vec![Unit::Command(arguments.clone())]);
         }
     }
 }

@@ -1,38 +1,47 @@
 //! Serves the Redis protocol (RESP2 and RESP3) on top of a Coterie node.
 //!
 //! The client port recognizes a Redis client by its first bytes and passes the connection to
-//! [`RedisServer::serve`]. Commands are translated into the same key-value requests that gRPC and
-//! HTTP use, so permissions, limits and guarantees do not depend on the protocol.
-//!
-//! Each command that accesses keys is defined once, as a *plan*: a list of transaction operations
-//! and a function that derives the reply from their results. In a strong keyspace, the plans for
-//! one partition, such as those of a `MULTI` block, become one Raft log entry. A quorum keyspace
-//! supports only the plans that are equivalent to one of its single-key operations.
+//! [`RedisServer::serve`]. This crate handles everything that belongs to a connection. The commands
+//! that access keys are implemented in `coterie-redis-engine`, and run at the leader of their shard.
+//! See decision 0080 in `docs/decisions`.
 //!
 //! # Modules
 //!
 //! A command passes through these modules:
 //!
-//! * `connection` reads commands from the socket and writes replies. `arguments` parses the
-//!   commands, and `reply` encodes the replies and maps errors to Redis error prefixes.
-//! * `session` holds the state of a connection and looks up each command in `table`. It executes
-//!   connection and server commands itself, using `scan` and `server_info`.
-//! * `commands` translates each command that accesses keys into the plans that `plan` defines.
-//! * `execution` runs the plans on the node.
-//! * `dry_run` simulates commands whose writes depend on a key's current value.
+//! * `connection` reads commands from the socket with `parser`, and writes replies.
+//! * `session` holds the state of a connection, looks up each command in `table`, and collects
+//!   pipelined commands. `transaction` holds the state of `MULTI` and `WATCH`.
+//! * `database` resolves the selected database to a keyspace, and creates it on first use.
+//! * `routing` sends the commands to `shard`, which calls the leader, or to `cross_shard` or
+//!   `quorum`, which make ordinary key-value requests.
+//! * `errors` maps failures to Redis error prefixes, and `reply_budget` bounds the memory of replies.
+//!
+//! The other commands are in `scan` (with `cursors`), `pubsub`, `scripts`, `clients`, `info` and
+//! `server_info`. `state` holds what they share between connections.
 
-mod arguments;
-mod commands;
+mod clients;
 mod connection;
-mod dry_run;
-mod execution;
+mod cross_shard;
+mod cursors;
+mod database;
+mod errors;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
-mod plan;
-mod reply;
+mod info;
+mod parser;
+mod pubsub;
+mod quorum;
+mod reply_budget;
+mod routing;
 mod scan;
+mod scripts;
 mod server_info;
 mod session;
+mod shard;
+mod state;
 mod table;
+mod transaction;
 
 pub use crate::connection::RedisServer;
+pub use crate::table::{CommandInfo, Support, commands};

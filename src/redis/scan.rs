@@ -1,287 +1,303 @@
-//! `SCAN` and `DBSIZE`, which iterate over all keys of a keyspace.
+//! The commands that apply to all keys of a database: `SCAN`, `KEYS`, `RANDOMKEY`, `DBSIZE`,
+//! `FLUSHDB` and `FLUSHALL`.
 //!
-//! Coterie paginates key listings with string cursors, but Redis clients expect integer cursors.
-//! Each node therefore stores its most recent string cursors in memory and gives clients an integer
-//! for each one. The integers count up from a random start. An integer cursor is valid only on the
-//! node that issued it, until that node restarts.
-
-use std::collections::BTreeMap;
+//! They work in every kind of keyspace. None of them creates a database: one that has not been used
+//! yet is empty.
 
 use bytes::Bytes;
-use coterie_core::kv::RequestError;
+use coterie_core::group::stored::ValueKind;
 use coterie_core::listing::MAX_LIST_ROWS;
+use coterie_core::ring::partition_ids;
+use coterie_core::system::keyspace::Mode;
+use coterie_core::types::{Key, Moment, PartitionId};
+use coterie_node::frontend::callers::log_denied_request;
 use coterie_node::service::listing::{KeyBounds, KeyPage, ListRequest, ListedRow};
-use parking_lot::Mutex;
+use coterie_node::service::range_delete::DeleteRangeRequest;
+use coterie_redis_engine::arguments::{parse_integer, to_upper};
+use coterie_redis_engine::batch::Unit;
+use coterie_redis_engine::command::{Argument, CommandError};
+use coterie_redis_engine::glob::{check_pattern, glob_match, literal_prefix};
+use coterie_redis_engine::reply::{OK, RespValue};
+use futures_util::future::join_all;
 
-use crate::arguments::{Argument, to_value};
-use crate::commands::{parse_integer, to_upper};
-use crate::execution::CommandExecutor;
-use crate::reply::RespValue;
+use crate::cursors::{CursorCache, cursor_after};
+use crate::database::{Database, DatabaseClient, DatabaseName};
+use crate::errors::{combine_parts, error_reply, read_error_reply};
+use crate::shard;
 
-/// Maximum number of stored cursors. The oldest are evicted first.
-const MAX_CURSORS: usize = 4096;
+/// The number of keys that `SCAN` examines without `COUNT`. Redis uses 10, but each call here costs a
+/// round trip to every shard.
+const DEFAULT_SCAN_COUNT: u32 = 100;
 
-/// Maximum size of a glob pattern, not counting the literal prefix before its first special
-/// character. The limit bounds the time needed to match one key.
-pub(crate) const MAX_PATTERN_BYTES: usize = 256;
+/// A glob pattern. The listing filters by its literal prefix, and the rest is matched here.
+struct KeyPattern<'a> {
+    prefix: &'a [u8],
+    rest: &'a [u8],
+}
 
-/// The cursors of the `SCAN` iterations in progress. Redis clients are given integer cursors. Each
-/// integer cursor maps to two values: Coterie's string cursor for the same position, and the
-/// integer cursor of the previous page.
-#[derive(Debug, Default)]
-pub(crate) struct ScanCursors(Mutex<BTreeMap<u64, (String, u64)>>);
+impl<'a> KeyPattern<'a> {
+    const ALL: KeyPattern<'static> = KeyPattern { prefix: b"", rest: b"*" };
 
-impl ScanCursors {
-    /// Stores `text`, the string cursor of the next page, and returns the integer cursor that the
-    /// Redis client uses for it. Returns 0 if `text` is `None`, which means that the scan is
-    /// complete.
-    ///
-    /// `from` is the integer cursor that the client just sent. It stays valid so that the client
-    /// can retry after a lost reply, but the cursor before it is removed. A scan of any length thus
-    /// uses two entries. `random` determines the integer cursor when no cursors are stored yet.
-    fn store_next_cursor(&self, from: u64, text: Option<String>, random: u64) -> u64 {
-        let mut stored = self.0.lock();
-        let previous = stored.get(&from).map_or(0, |(_, previous)| *previous);
-        stored.remove(&previous);
-        let Some(text) = text else { return 0 };
-        // Keep cursors below 2^53, because some client languages cannot represent larger integers
-        // exactly. Never issue 0, because a client sends 0 to start a new scan.
-        let number = stored.last_key_value().map_or(random >> 12, |(newest, _)| *newest) + 1;
-        stored.insert(number, (text, from));
-        if stored.len() > MAX_CURSORS {
-            stored.pop_first();
-        }
-        number
+    fn parse(pattern: &'a [u8]) -> Result<KeyPattern<'a>, RespValue> {
+        let (prefix, rest) = pattern.split_at(literal_prefix(pattern).len());
+        check_pattern(pattern)?;
+        Ok(KeyPattern { prefix, rest })
     }
 
-    /// Returns the string cursor stored for the integer cursor `number`.
-    fn string_cursor_for(&self, number: u64) -> Option<String> {
-        self.0.lock().get(&number).map(|(text, _)| text.clone())
+    fn matches(&self, key: &Key) -> bool {
+        key.0.strip_prefix(self.prefix).is_some_and(|rest| glob_match(self.rest, rest))
     }
 }
 
-/// Executes the Redis `SCAN` command. Each call fetches one page of keys.
-pub(crate) async fn run_scan_command(
-    executor: &CommandExecutor<'_>,
-    cursors: &ScanCursors,
+/// Iterates over the pages of a listing, for at most `--max-request-timeout`.
+struct KeyPages<'a> {
+    database: &'a Database<'a>,
+    /// The request for the next page, or `None` after the last page.
+    request: Option<ListRequest>,
+    deadline: Moment,
+}
+
+impl<'a> KeyPages<'a> {
+    fn new(database: &'a Database<'a>, request: ListRequest) -> KeyPages<'a> {
+        let node = database.client.node;
+        let deadline = node.local.env.now() + node.limits().max_request_timeout;
+        KeyPages { database, request: Some(request), deadline }
+    }
+
+    /// Lists the keys that start with the prefix of `pattern`, from `start` on.
+    fn matching(
+        database: &'a Database<'a>,
+        pattern: &KeyPattern<'_>,
+        start: Option<&Key>,
+        page_keys: u32,
+    ) -> KeyPages<'a> {
+        let prefix = Bytes::copy_from_slice(pattern.prefix);
+        let start = start.map(Key::to_bytes).unwrap_or_default();
+        let bounds = KeyBounds { start, ..KeyBounds::with_prefix(prefix) };
+        let limit = Some(page_keys.min(MAX_LIST_ROWS));
+        let request = ListRequest { bounds, limit, keys_only: true, ..ListRequest::default() };
+        KeyPages::new(database, request)
+    }
+
+    /// Returns the next page, which may be empty, or `None` after the last page.
+    async fn next(&mut self) -> Result<Option<KeyPage>, RespValue> {
+        let Some(request) = self.request.take() else { return Ok(None) };
+        let node = self.database.client.node;
+        if node.local.env.now() > self.deadline {
+            return Err(RespValue::error(
+                "ERR timed out while listing keys (--max-request-timeout); use SCAN on one \
+                 connection to iterate over a large keyspace",
+            ));
+        }
+        let listed = node.listing().list_keys(request.clone(), self.database.options.clone()).await;
+        let page = listed.map_err(read_error_reply)?;
+        if page.cursor.is_some() {
+            self.request = Some(ListRequest { cursor: page.cursor.clone(), ..request });
+        }
+        Ok(Some(page))
+    }
+}
+
+/// Executes the Redis `SCAN` command.
+pub(crate) async fn scan(
+    database: Option<&Database<'_>>,
+    cursors: &CursorCache,
     arguments: &[Argument],
 ) -> Result<RespValue, RespValue> {
-    let from =
-        std::str::from_utf8(&arguments[1]).ok().and_then(|digits| digits.parse::<u64>().ok());
-    let from = from.ok_or_else(|| RespValue::error("ERR invalid cursor"))?;
-    let cursor = cursors.string_cursor_for(from);
-    if from > 0 && cursor.is_none() {
-        let problem = "ERR invalid cursor: it expired or was issued by another node; restart the scan with \
-             cursor 0";
-        return Err(RespValue::error(problem));
-    }
-    let mut limit = None;
-    let mut pattern = Bytes::from_static(b"*");
-    let mut kind = None;
-    let (options, rest) = arguments[2..].as_chunks::<2>();
-    for [option, value] in options {
-        match &*to_upper(option) {
-            "MATCH" => pattern = to_value(value),
-            "TYPE" => kind = Some(to_upper(value)),
-            "COUNT" => {
-                let count = u32::try_from(parse_integer(value)?).ok().filter(|count| *count > 0);
-                let count = count.ok_or_else(RespValue::syntax_error)?;
-                limit = Some(count.min(MAX_LIST_ROWS));
+    let cursor = str::from_utf8(&arguments[1]).ok().and_then(|digits| digits.parse::<u64>().ok());
+    let cursor = cursor.ok_or_else(|| RespValue::error("ERR invalid cursor"))?;
+    let mut count = DEFAULT_SCAN_COUNT;
+    let mut pattern = KeyPattern::ALL;
+    let mut wanted_type = None;
+    for option in arguments[2..].chunks(2) {
+        match (&*to_upper(&option[0]), option.get(1)) {
+            ("MATCH", Some(value)) => pattern = KeyPattern::parse(value)?,
+            ("TYPE", Some(value)) => wanted_type = Some(value),
+            ("COUNT", Some(value)) if parse_integer(value)? > 0 => {
+                count = parse_integer(value)?.min(MAX_LIST_ROWS.into()) as u32;
             }
-            _ => return Err(RespValue::syntax_error()),
+            _ => return Err(CommandError::Syntax.into()),
         }
     }
-    if !rest.is_empty() {
-        return Err(RespValue::syntax_error());
-    }
-    // The storage layer filters by the literal prefix. The rest of the pattern is matched here.
-    let prefix = literal_prefix(&pattern);
-    let pattern = pattern.slice(prefix.len()..);
-    if pattern.len() > MAX_PATTERN_BYTES {
-        return Err(RespValue::error(format!(
-            "ERR pattern exceeds {MAX_PATTERN_BYTES} bytes after its literal prefix; use a \
-             shorter MATCH pattern"
-        )));
-    }
-    let start = prefix.len();
-    let bounds = KeyBounds::with_prefix(prefix);
-    let request = ListRequest { bounds, limit, cursor, keys_only: true, ..ListRequest::default() };
-    let KeyPage { mut rows, cursor, .. } = list_key_page(executor, request).await?;
-    rows.retain(|ListedRow { key, is_set, .. }| {
-        let found = if *is_set { "SET" } else { "STRING" };
-        let rest = key.0.get(start..).unwrap_or_default();
-        kind.as_ref().is_none_or(|kind| kind == found) && glob_match(&pattern, rest)
-    });
-    let next = cursors.store_next_cursor(from, cursor, executor.node.local.env.random());
-    let keys = rows.into_iter().map(|row| RespValue::Bulk(row.key.to_bytes())).collect();
-    Ok(RespValue::Array(vec![RespValue::bulk(next.to_string()), RespValue::Array(keys)]))
-}
-
-/// Executes the Redis `DBSIZE` command, which counts the keys of the selected keyspace by reading
-/// all of them.
-pub(crate) async fn run_dbsize_command(
-    executor: &CommandExecutor<'_>,
-) -> Result<RespValue, RespValue> {
-    let count_all_keys = async {
-        let mut count = 0;
-        let mut cursor = None;
-        loop {
-            let request = ListRequest { cursor, count_only: true, ..ListRequest::default() };
-            let page = list_key_page(executor, request).await?;
-            count += page.count as i64;
-            cursor = page.cursor;
-            if cursor.is_none() {
-                return Ok::<_, RespValue>(RespValue::Integer(count));
-            }
-        }
+    let reply = |cursor: u64, keys| {
+        RespValue::Array(vec![RespValue::bulk(cursor.to_string()), RespValue::Array(keys)])
     };
-    let counted =
-        tokio::time::timeout(executor.node.limits().max_request_timeout, count_all_keys).await;
-    let timed_out = "ERR timed out while counting keys (--max-request-timeout); use SCAN to count a large \
-         keyspace";
-    counted.unwrap_or_else(|_| Err(RespValue::error(timed_out)))
+    let Some(database) = database else { return Ok(reply(0, Vec::new())) };
+    let after = match cursors.get(cursor) {
+        None if cursor > 0 => find_cursor_key(database, &pattern, cursor).await?,
+        cached => cached,
+    };
+    // The listing starts at the last key of the previous page, which is skipped.
+    let page_keys = count + u32::from(after.is_some());
+    let mut pages = KeyPages::matching(database, &pattern, after.as_ref(), page_keys);
+    while let Some(mut page) = pages.next().await? {
+        page.rows.retain(|row| Some(&row.key) != after.as_ref());
+        let Some(last) = page.rows.last() else { continue };
+        let next = if page.cursor.is_some() { cursors.issue(&last.key) } else { 0 };
+        let has_type = |row: &ListedRow| {
+            wanted_type.is_none_or(|name| name.eq_ignore_ascii_case(type_name(row).as_bytes()))
+        };
+        let rows = page.rows.iter().filter(|row| has_type(row) && pattern.matches(&row.key));
+        let keys = rows.map(|row| RespValue::Bulk(row.key.to_bytes())).collect();
+        return Ok(database.client.replies.admit(reply(next, keys), true));
+    }
+    Ok(reply(0, Vec::new()))
 }
 
-async fn list_key_page(
-    executor: &CommandExecutor<'_>,
-    request: ListRequest,
-) -> Result<KeyPage, RequestError> {
-    executor.node.listing().list_keys(request, executor.options.clone()).await
+/// Searches for the key of a cursor that is not cached. If that key has been deleted, the result is
+/// `None` and the scan starts again, which is allowed because `SCAN` may return a key repeatedly.
+async fn find_cursor_key(
+    database: &Database<'_>,
+    pattern: &KeyPattern<'_>,
+    cursor: u64,
+) -> Result<Option<Key>, RespValue> {
+    let mut pages = KeyPages::matching(database, pattern, None, MAX_LIST_ROWS);
+    while let Some(page) = pages.next().await? {
+        if let Some(row) = page.rows.into_iter().find(|row| cursor_after(&row.key) == cursor) {
+            return Ok(Some(row.key));
+        }
+    }
+    Ok(None)
 }
 
-/// Returns the part of a glob pattern before its first special character. Every matching key starts
-/// with these bytes.
-fn literal_prefix(pattern: &Bytes) -> Bytes {
-    let special = pattern.iter().position(|byte| b"*?[\\".contains(byte));
-    pattern.slice(..special.unwrap_or(pattern.len()))
+fn type_name(row: &ListedRow) -> &'static str {
+    match &row.collection {
+        Some(collection) => collection.collection_type.name(),
+        None if row.kind == ValueKind::InlineSet => "set",
+        None => "string",
+    }
 }
 
-/// Returns whether `text` matches a glob pattern with `*`, `?`, `[a-c]`, `[^a]` and `\`.
-///
-/// After a mismatch, the search backtracks only to the most recent `*`, because that `*` can
-/// consume any extra bytes that an earlier one could. The running time is therefore proportional to
-/// at most the pattern length times the text length, even for a malicious pattern.
-pub(crate) fn glob_match(pattern: &[u8], text: &[u8]) -> bool {
-    let mut rest = pattern;
-    let mut input = text;
-    let mut last_star: Option<(&[u8], &[u8])> = None;
+/// Executes the Redis `KEYS` command. It reads page by page, so it does not stall the shard, and its
+/// result is not a snapshot.
+pub(crate) async fn keys(
+    database: Option<&Database<'_>>,
+    pattern: &[u8],
+) -> Result<RespValue, RespValue> {
+    let pattern = KeyPattern::parse(pattern)?;
+    let mut keys = Vec::new();
+    if let Some(database) = database {
+        let mut pages = KeyPages::matching(database, &pattern, None, MAX_LIST_ROWS);
+        while let Some(page) = pages.next().await? {
+            let rows = page.rows.iter().filter(|row| pattern.matches(&row.key));
+            let found = rows.map(|row| RespValue::Bulk(row.key.to_bytes())).collect();
+            match database.client.replies.admit(RespValue::Array(found), true) {
+                RespValue::Array(found) => keys.extend(found),
+                error => return Err(error),
+            }
+        }
+    }
+    Ok(RespValue::Array(keys))
+}
+
+/// Executes the Redis `RANDOMKEY` command. In a quorum keyspace, it picks one of the first keys.
+pub(crate) async fn random_key(database: &Database<'_>) -> Result<RespValue, RespValue> {
+    let random = database.client.node.local.env.random() as usize;
+    if database.layout.mode == Mode::Strong {
+        let mut shards: Vec<PartitionId> = partition_ids(database.layout.shard_count()).collect();
+        let first = random % shards.len();
+        shards.rotate_left(first);
+        for shard in shards {
+            let reply = execute_on_shard(database, shard, "randomkey").await;
+            if reply != RespValue::Null {
+                return Ok(reply);
+            }
+        }
+        return Ok(RespValue::Null);
+    }
+    let mut pages = KeyPages::matching(database, &KeyPattern::ALL, None, MAX_LIST_ROWS);
+    while let Some(KeyPage { rows, .. }) = pages.next().await? {
+        if !rows.is_empty() {
+            return Ok(RespValue::Bulk(rows[random % rows.len()].key.to_bytes()));
+        }
+    }
+    Ok(RespValue::Null)
+}
+
+/// Executes the Redis `DBSIZE` command. The shards of a strong keyspace know their numbers of keys,
+/// whereas the keys of a quorum keyspace must be counted.
+pub(crate) async fn count_keys(database: &Database<'_>) -> Result<RespValue, RespValue> {
+    if database.layout.mode == Mode::Strong {
+        authorize_all_keys(database, false)?;
+        let mut calls = Vec::new();
+        for shard in partition_ids(database.layout.shard_count()) {
+            calls.push(execute_on_shard(database, shard, "dbsize"));
+        }
+        return Ok(combine_parts(join_all(calls).await, 0, 0));
+    }
+    let request = ListRequest { count_only: true, ..ListRequest::default() };
+    let mut pages = KeyPages::new(database, request);
+    let mut count = 0;
+    while let Some(page) = pages.next().await? {
+        count += page.count;
+    }
+    Ok(RespValue::count(count))
+}
+
+/// Executes the Redis `FLUSHDB` or `FLUSHALL` command on the databases in `names`. It deletes nothing
+/// unless the caller may delete all of their keys.
+pub(crate) async fn flush(
+    client: DatabaseClient<'_>,
+    names: &[DatabaseName],
+    arguments: &[Argument],
+) -> Result<RespValue, RespValue> {
+    match &arguments[1..] {
+        [] => {}
+        [mode] if matches!(&*to_upper(mode), "SYNC" | "ASYNC") => {}
+        _ => return Err(CommandError::Syntax.into()),
+    }
+    let mut databases = Vec::new();
+    for name in names {
+        if let Some(database) = Database::open(client, name).await? {
+            authorize_all_keys(&database, true)?;
+            databases.push(database);
+        }
+    }
+    for database in &databases {
+        delete_all_keys(database).await?;
+    }
+    Ok(OK)
+}
+
+/// Deletes all keys: atomically if they fit into one log entry of one shard, and otherwise in
+/// batches.
+async fn delete_all_keys(database: &Database<'_>) -> Result<(), RespValue> {
+    if database.layout.shard_count() == 1
+        && execute_on_shard(database, PartitionId(0), "flushdb").await == OK
+    {
+        return Ok(());
+    }
+    let mut cursor = None;
+    let mut deleted = 0;
     loop {
-        if let [b'*', after @ ..] = rest {
-            last_star = Some((after, input));
-            rest = after;
-            continue;
-        }
-        match (input.split_first(), match_first_pattern_element(rest, input.first().copied())) {
-            (Some((_, remaining)), Some(after)) => {
-                rest = after;
-                input = remaining;
+        let request = DeleteRangeRequest { all: true, cursor, ..DeleteRangeRequest::default() };
+        let deletes = database.client.node.range_deletes();
+        let batch = match deletes.delete_range(request, database.options.clone()).await {
+            Ok(batch) => batch,
+            Err(error) if deleted == 0 => return Err(error_reply(error)),
+            Err(error) => {
+                return Err(RespValue::error(format!(
+                    "ERR the flush stopped after {deleted} keys: {error}; repeat the command"
+                )));
             }
-            (None, _) if rest.is_empty() => return true,
-            // Mismatch: let the last `*` consume one more byte, and retry.
-            _ => match last_star {
-                Some((after, [_, remaining @ ..])) => {
-                    last_star = Some((after, remaining));
-                    rest = after;
-                    input = remaining;
-                }
-                _ => return false,
-            },
+        };
+        deleted += batch.deleted;
+        cursor = batch.cursor;
+        if cursor.is_none() {
+            return Ok(());
         }
     }
 }
 
-/// Matches `byte` against the first element of `pattern`. Returns the rest of the pattern on
-/// success.
-fn match_first_pattern_element(pattern: &[u8], byte: Option<u8>) -> Option<&[u8]> {
-    let byte = byte?;
-    match pattern {
-        [b'?', rest @ ..] => Some(rest),
-        [b'[', class @ ..] => {
-            let is_negated = class.first() == Some(&b'^');
-            let mut class = &class[usize::from(is_negated)..];
-            let mut in_class = false;
-            while let [first, rest @ ..] = class
-                && *first != b']'
-            {
-                let (from, to, rest) = match class {
-                    [b'\\', literal, rest @ ..] => (literal, literal, rest),
-                    [from, b'-', to, rest @ ..] => (from, to, rest),
-                    _ => (first, first, rest),
-                };
-                in_class |= (*from.min(to)..=*from.max(to)).contains(&byte);
-                class = rest;
-            }
-            (in_class != is_negated).then_some(class.get(1..).unwrap_or_default())
-        }
-        [b'\\', literal, rest @ ..] | [literal, rest @ ..] => (*literal == byte).then_some(rest),
-        [] => None,
-    }
+fn authorize_all_keys(database: &Database<'_>, writes: bool) -> Result<(), RespValue> {
+    database.authorize_all_keys(writes).map_err(|error| {
+        log_denied_request(database.client.node, "redis", database.client.caller, &error);
+        error_reply(error)
+    })
 }
 
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    #[test]
-    fn glob_matches_like_redis() {
-        let cases = [
-            ("", "", true),
-            ("", "a", false),
-            ("*", "", true),
-            ("user:*", "user:42", true),
-            ("user:*", "use", false),
-            ("*:4?", "user:42", true),
-            ("*a*b", "aXbXab", true),
-            ("*a*b", "aXbXa", false),
-            ("h[ae]llo", "hallo", true),
-            ("h[^ae]llo", "hallo", false),
-            ("h[a-c]", "hb", true),
-            ("h[c-a]", "hb", true),
-            (r"h\*", "h*", true),
-            (r"h\*", "ha", false),
-            (r"[\]]", "]", true),
-            ("[ab", "b", true),
-            ("a", "ab", false),
-        ];
-        for (pattern, text, expected) in cases {
-            assert_eq!(
-                glob_match(pattern.as_bytes(), text.as_bytes()),
-                expected,
-                "{pattern} {text}"
-            );
-        }
-        let pattern = "*a".repeat(500);
-        let text = "a".repeat(2000) + "b";
-        assert!(
-            !glob_match(pattern.as_bytes(), text.as_bytes()),
-            "must finish without exponential backtracking"
-        );
-    }
-
-    #[test]
-    fn each_scan_keeps_two_cursors_and_oldest_cursors_are_evicted() {
-        let cursors = ScanCursors::default();
-        let next =
-            |from, text: &str| cursors.store_next_cursor(from, Some(text.to_owned()), 41 << 12);
-        assert_eq!((next(0, "a"), next(42, "b"), next(43, "c")), (42, 43, 44));
-        let stored = || [42, 43, 44].map(|number| cursors.string_cursor_for(number).is_some());
-        assert_eq!(stored(), [false, true, true]);
-        assert_eq!(cursors.store_next_cursor(44, None, 0), 0, "the last page returns cursor 0");
-        assert_eq!(stored(), [false, false, true]);
-        for _ in 0..MAX_CURSORS {
-            next(0, "d");
-        }
-        assert_eq!(stored(), [false; 3]);
-    }
-
-    proptest! {
-        #[test]
-        fn text_matching_glob_starts_with_its_literal_prefix(pattern: Vec<u8>, text: Vec<u8>) {
-            let start = literal_prefix(&Bytes::from(pattern.clone()));
-            prop_assert!(!glob_match(&pattern, &text) || text.starts_with(&start));
-            prop_assert!(glob_match(&[&start[..], b"*"].concat(), &[&start[..], &text].concat()));
-        }
-    }
+/// Executes a command without arguments on one shard.
+async fn execute_on_shard(database: &Database<'_>, shard: PartitionId, name: &str) -> RespValue {
+    let unit = Unit::Command(std::iter::once(Argument::new(name.as_bytes())).collect());
+    shard::execute_one(database, shard, unit).await
 }

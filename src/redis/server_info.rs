@@ -1,4 +1,4 @@
-//! `INFO`, `CONFIG`, `WAIT` and `CLUSTER`: the node and the cluster as Redis clients see them.
+//! `CONFIG`, `WAIT` and `CLUSTER`: the node and the cluster as Redis clients see them.
 //!
 //! Every node serves every key. Cluster-aware clients expect a map of 16,384 hash slots to nodes,
 //! so the slots are divided evenly among the serving nodes. The map only spreads the load, and
@@ -7,69 +7,50 @@
 
 use std::net::SocketAddr;
 
+use coterie_core::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::system::replication::Replication;
 use coterie_core::types::NodeId;
+use coterie_node::config::RedisOptions;
 use coterie_node::service::Node;
+use coterie_redis_engine::arguments::to_upper;
+use coterie_redis_engine::command::{Argument, CommandError};
+use coterie_redis_engine::glob::glob_match;
+use coterie_redis_engine::reply::{OK, RespValue};
 
-use crate::arguments::Argument;
-use crate::commands::to_upper;
-use crate::plan::PlanOrReply;
-use crate::reply::{OK, RespValue};
-use crate::scan::{MAX_PATTERN_BYTES, glob_match};
-
-/// The Redis version whose commands and replies are emulated.
-pub(crate) const REDIS_VERSION: &str = "7.2.0";
+use crate::errors::unknown_subcommand;
 
 /// Number of hash slots in Redis Cluster.
 const SLOTS: usize = 16_384;
 
-/// Settings that clients commonly query, with the values of a durable Redis server.
-const EMULATED_REDIS_SETTINGS: [(&str, &str); 5] = [
-    ("appendonly", "yes"),
-    ("databases", "16"),
-    ("maxmemory", "0"),
-    ("maxmemory-policy", "noeviction"),
-    ("save", ""),
-];
-
-/// Returns the reply to the Redis `INFO` command. The reply always contains all sections, whichever
-/// ones the client requested.
-pub(crate) fn info_reply(node: &Node) -> RespValue {
-    let (connected, _) = node.clients.open_and_idle_counts();
-    // Report `cluster_enabled:1`, because cluster-aware clients require it. Nevertheless, report
-    // `redis_mode:standalone`, because some other clients disable `SELECT` if the mode is
-    // `cluster`, and Coterie uses `SELECT` to switch keyspaces.
-    RespValue::bulk(format!(
-        "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\ncoterie_version:{}\r\n\
-         tcp_port:{}\r\n\r\n# Clients\r\nconnected_clients:{connected}\r\nmaxclients:{}\r\n\r\n\
-         # Persistence\r\nloading:{}\r\naof_enabled:1\r\n\r\n# Replication\r\nrole:master\r\n\r\n\
-         # Cluster\r\ncluster_enabled:1\r\n",
-        env!("CARGO_PKG_VERSION"),
-        node.config.listen.port(),
-        node.clients.limit(),
-        u8::from(!node.cluster().readiness().ready),
-    ))
-}
-
-/// Returns the reply to the Redis `CONFIG` command. `CONFIG GET` reports fixed values, `CONFIG
-/// RESETSTAT` does nothing, and `CONFIG SET` is not supported.
-pub(crate) fn config_reply(arguments: &[Argument], _now_ms: u64) -> PlanOrReply {
-    Err(match (&*to_upper(&arguments[1]), &arguments[2..]) {
-        ("GET", []) => RespValue::wrong_arity_error("config|get"),
+/// Returns the reply to the Redis `CONFIG` command. `CONFIG GET` reports the settings that clients
+/// commonly query, with the values of a durable Redis server. `CONFIG RESETSTAT` does nothing.
+pub(crate) fn config_reply(node: &Node, arguments: &[Argument]) -> RespValue {
+    match (&*to_upper(&arguments[1]), &arguments[2..]) {
+        ("GET", []) => CommandError::WrongArity("config|get").into(),
         ("GET", patterns) => {
-            let is_requested = |(name, _): &&(&str, &str)| {
-                let mut patterns =
-                    patterns.iter().filter(|pattern| pattern.len() <= MAX_PATTERN_BYTES);
-                patterns.any(|pattern| glob_match(&pattern.to_ascii_lowercase(), name.as_bytes()))
+            let settings = [
+                ("appendonly", "yes".to_owned()),
+                ("databases", RedisOptions::DATABASE_COUNT.to_string()),
+                ("maxclients", node.clients.limit().to_string()),
+                ("maxmemory", "0".to_owned()),
+                ("maxmemory-policy", "noeviction".to_owned()),
+                ("notify-keyspace-events", String::new()),
+                ("proto-max-bulk-len", node.limits().max_value_bytes.to_string()),
+                ("save", String::new()),
+                ("timeout", "0".to_owned()),
+            ];
+            let requested = settings.into_iter().filter(|(name, _)| {
+                let mut patterns = patterns.iter().map(|pattern| pattern.to_ascii_lowercase());
+                patterns.any(|pattern| glob_match(&pattern, name.as_bytes()))
+            });
+            let pair = |(name, value): (&'static str, String)| {
+                [RespValue::bulk(name), RespValue::bulk(value)]
             };
-            let requested = EMULATED_REDIS_SETTINGS.iter().filter(is_requested);
-            RespValue::Map(
-                requested.flat_map(|(name, value)| [*name, *value].map(RespValue::bulk)).collect(),
-            )
+            RespValue::Map(requested.flat_map(pair).collect())
         }
         ("RESETSTAT", []) => OK,
-        (other, _) => RespValue::unknown_subcommand_error("CONFIG", other),
-    })
+        (other, _) => unknown_subcommand("CONFIG", other),
+    }
 }
 
 /// Returns the reply to the Redis `WAIT` command, without waiting. The reply is the keyspace's
@@ -77,7 +58,9 @@ pub(crate) fn config_reply(arguments: &[Argument], _now_ms: u64) -> PlanOrReply 
 /// because a write quorum has already stored each acknowledged write.
 pub(crate) fn wait_command_reply(node: &Node, keyspace: &str) -> RespValue {
     let state = node.cluster().system_state();
-    let keyspace = state.as_ref().and_then(|state| state.keyspace_named(keyspace));
+    // A database that is not created yet will have the replication of the default keyspace.
+    let find = |name| state.as_ref()?.keyspace_named(name);
+    let keyspace = find(keyspace).or_else(|| find(DEFAULT_KEYSPACE_NAME));
     let has_regions = state.as_ref().is_some_and(|state| !state.regions().is_empty());
     let stored = keyspace.map_or(0, |keyspace| {
         let Replication { factor, write_quorum, .. } = keyspace.replication;
@@ -180,7 +163,7 @@ pub(crate) fn cluster_command_reply(node: &Node, arguments: &[Argument]) -> Resp
             if ranges.is_empty() { "fail" } else { "ok" },
             count = ranges.len(),
         )),
-        (other, _) => RespValue::unknown_subcommand_error("CLUSTER", other),
+        (other, _) => unknown_subcommand("CLUSTER", other),
     }
 }
 

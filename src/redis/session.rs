@@ -1,106 +1,134 @@
-//! Per-connection state: the authenticated caller, the selected keyspace and the open transaction.
+//! The state of one connection, and the execution of its commands in order.
+//!
+//! Consecutive commands that access keys are collected and sent to their shards together. Any other
+//! command waits until those have finished, because it may change the database or the user, or must
+//! observe their effects.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use coterie_core::access::{Caller, RequiredAccess};
 use coterie_core::kv::RequestError;
-use coterie_core::types::Key;
-use coterie_net::bodies::DroppedResponse;
-use coterie_net::budget::ByteReservation;
+use coterie_core::message::TopicMessage;
 use coterie_net::connections::ConnectionState;
-use coterie_node::frontend::admission::{
-    check_connection_limit, check_item_count, memory_budget_exhausted_error, response_dropped_error,
-};
+use coterie_node::frontend::admission::{check_connection_limit, memory_budget_exhausted_error};
 use coterie_node::frontend::callers::{
     authenticate_connection, identify_caller, log_denied_request,
 };
-use coterie_node::service::Node;
-use parking_lot::Mutex;
+use coterie_redis_engine::arguments::{parse_integer, to_key, to_upper, to_value};
+use coterie_redis_engine::batch::{CommandArguments, Unit};
+use coterie_redis_engine::command::{Argument, CommandError, Effect, Publication};
+use coterie_redis_engine::reply::{OK, RespValue};
 
-use crate::arguments::{Argument, CommandArguments, memory_usage, to_value};
-use crate::commands::to_upper;
-use crate::execution::CommandExecutor;
-use crate::plan::{CommandPlan, KeyOperations, PlanCommandFn, PlanOrReply};
-use crate::reply::{OK, RespValue};
-use crate::scan::{self, ScanCursors};
-use crate::server_info::{self, REDIS_VERSION};
-use crate::table::{self, CommandHandler, SessionCommand};
+use crate::clients::{Client, ClientActivity, ClientLabels, has_subscriptions};
+use crate::database::{Database, DatabaseClient, DatabaseName};
+use crate::errors::error_reply;
+use crate::info::{self, REDIS_VERSION};
+use crate::parser::memory_usage;
+use crate::pubsub::{Subscriber, SubscriptionCounts};
+use crate::reply_budget::ReplyBudget;
+use crate::shard::{self, Attempt, BlockedCommand};
+use crate::state::ServerState;
+use crate::table::{self, CommandSpec, DatabaseCommand, Handler, ServerCommand, SessionCommand};
+use crate::transaction::Transaction;
+use crate::{routing, scan, server_info};
 
-/// Maximum memory of the commands queued between `MULTI` and `EXEC`.
-const MAX_QUEUE_BYTES: usize = 64 << 20;
-
-/// Estimated memory that each argument of a queued command needs, in addition to its own bytes,
-/// when `EXEC` runs the transaction.
-const QUEUED_ARGUMENT_BYTES: usize = 128;
-
-/// Maximum total memory used by the arguments of a command that the session executes itself, such
-/// as `AUTH` or `SELECT`. The limit is small because such arguments are normally short names, which
-/// the session may store or repeat in a reply. `WATCH` is exempt, because its arguments are keys.
+/// Maximum memory of the arguments of a command such as `AUTH` or `CLIENT`. The limit is small
+/// because such arguments are short names, which the session may store or repeat in a reply.
 const MAX_SESSION_COMMAND_BYTES: usize = 4 << 10;
 
-/// Maximum size of a command, transaction or reply that is accepted even if the memory budget is
-/// exhausted. The connection limit bounds the total.
-pub(crate) const MAX_SMALL_BYTES: usize = 16 << 10;
-
-/// Size of a typical reply without its value, such as `$100\r\n` and the final `\r\n`.
-const TYPICAL_FRAMING_BYTES: usize = 10;
-
-/// The state of one Redis client: its identity, selected keyspace, protocol version and open
-/// transaction.
-pub(crate) struct RedisSession {
-    node: Arc<Node>,
-    cursors: Arc<ScanCursors>,
-    connection: Arc<ConnectionState>,
+/// The state of one Redis client.
+pub(crate) struct Session<'a> {
+    server: &'a ServerState,
+    client: Arc<Client>,
     caller: Arc<Caller>,
-    keyspace: Arc<str>,
-    /// The name set with `CLIENT SETNAME`.
-    name: Argument,
+    database: DatabaseName,
     is_resp3: bool,
-    /// The open transaction, between `MULTI` and `EXEC`.
-    queue: Option<QueuedTransaction>,
-    /// The keys watched with `WATCH`, each with a condition that `EXEC` checks. The condition holds
-    /// only if the key has not changed since it was watched.
-    watched: KeyOperations,
+    transaction: Transaction,
+    pub(crate) subscriber: Subscriber,
     /// If set, all commands except `AUTH`, `HELLO`, `QUIT` and `RESET` fail with this error.
     denial: Option<RequestError>,
-    /// Reserves memory for the values in replies that have not been sent yet. The reservation
-    /// counts against the node's budget for pending client bytes.
-    value_budget: Mutex<ByteReservation>,
-    /// Whether the client has sent `QUIT`.
-    pub(crate) has_quit: bool,
+    replies: ReplyBudget,
+    last_command: &'static str,
+    has_quit: bool,
 }
 
-/// The commands queued by `MULTI`.
+/// Commands that have been accepted but not executed, and their place among the replies.
 #[derive(Default)]
-struct QueuedTransaction {
-    /// The queued commands, each with the function that parses it. They are parsed only at `EXEC`,
-    /// so that their TTLs start when the transaction runs.
-    commands: Vec<(PlanCommandFn, CommandArguments)>,
-    /// Estimated memory needed to store and execute `commands`, in bytes.
-    bytes: usize,
-    /// Whether a command failed validation after `MULTI`. If so, `EXEC` fails.
-    is_aborted: bool,
+struct Pipeline {
+    units: Vec<Unit>,
+    /// The replies that follow the first unit, in order. `None` stands for that of the next unit.
+    replies: Vec<Option<RespValue>>,
+    /// The encoded replies of all commands before the first unit.
+    out: Vec<u8>,
 }
 
-impl RedisSession {
-    pub(crate) fn new(
-        node: Arc<Node>,
-        cursors: Arc<ScanCursors>,
-        connection: Arc<ConnectionState>,
-    ) -> RedisSession {
-        let mut session = RedisSession {
-            caller: identify_caller(&node, None, &connection),
-            keyspace: Arc::from(node.config.redis.keyspace.as_str()),
-            name: Argument::default(),
+impl Pipeline {
+    fn push_unit(&mut self, unit: Unit) {
+        self.units.push(unit);
+        self.replies.push(None);
+    }
+
+    fn push_reply(&mut self, reply: RespValue, is_resp3: bool) {
+        if self.units.is_empty() {
+            reply.write(is_resp3, &mut self.out);
+        } else {
+            self.replies.push(Some(reply));
+        }
+    }
+}
+
+/// The result of executing the commands that have arrived.
+pub(crate) struct Progress {
+    /// The encoded replies.
+    pub(crate) out: Vec<u8>,
+    /// The command that must wait, if any. The commands after it have not been executed.
+    pub(crate) blocked: Option<Box<BlockedCommand>>,
+}
+
+/// What remains to be done for a command after it has been dispatched.
+enum Step {
+    Reply(RespValue),
+    Blocked(Box<BlockedCommand>),
+    /// The command is a `PUBLISH`, which is sent together with those that directly follow it.
+    Publish(Publication),
+    /// The command has added itself or its replies to the pipeline.
+    Done,
+}
+
+impl Drop for Session<'_> {
+    fn drop(&mut self) {
+        self.server.clients.remove(&self.client);
+    }
+}
+
+impl<'a> Session<'a> {
+    pub(crate) fn new(server: &'a ServerState, connection: &Arc<ConnectionState>) -> Session<'a> {
+        let caller = identify_caller(&server.node, None, connection);
+        let database = server.databases.all()[0].clone();
+        let activity = ClientActivity {
+            caller: Arc::clone(&caller),
+            database: database.clone(),
             is_resp3: false,
-            queue: None,
-            watched: KeyOperations::new(),
+            is_blocked: false,
+            queued_commands: None,
+            subscriptions: SubscriptionCounts::default(),
+            last_command: "NULL",
+            last_active: server.node.local.env.now(),
+        };
+        server.connections_received.fetch_add(1, Ordering::Relaxed);
+        let mut session = Session {
+            server,
+            last_command: activity.last_command,
+            client: server.clients.add(Arc::clone(connection), activity),
+            caller,
+            database,
+            is_resp3: false,
+            transaction: Transaction::default(),
+            subscriber: server.pubsub.subscriber(),
             denial: None,
-            value_budget: Mutex::new(node.clients.pending.new_reservation()),
+            replies: ReplyBudget::new(&server.node.clients.pending),
             has_quit: false,
-            node,
-            cursors,
-            connection,
         };
         session.denial = session.check_may_send_commands().err();
         session
@@ -109,271 +137,443 @@ impl RedisSession {
     /// Returns whether this client is authenticated or does not have to be. If so, also lifts the
     /// port's limits for unauthenticated clients from the connection.
     pub(crate) fn authenticate_connection(&self) -> bool {
-        authenticate_connection(&self.node, Some(&self.caller), &self.connection);
-        self.connection.is_authenticated() && !matches!(self.denial, Some(RequestError::Denied(_)))
+        let connection = &self.client.connection;
+        authenticate_connection(&self.server.node, Some(&self.caller), connection);
+        connection.is_authenticated() && !matches!(self.denial, Some(RequestError::Denied(_)))
     }
 
     /// Returns the reply to a command that was discarded because it did not fit in the memory
     /// budget. If a transaction is open, it is aborted.
     pub(crate) fn reject_discarded_command(&mut self) -> RespValue {
-        let rejection = memory_budget_exhausted_error(self.node.clients.pending.max_bytes);
-        reject_command(&[], rejection.into(), &mut self.queue, &mut self.watched)
-    }
-
-    /// Fails if the memory budget is exhausted and a transaction of `bytes` bytes is not small.
-    fn check_transaction_memory(&self, bytes: usize) -> Result<(), RequestError> {
-        let budget = &self.node.clients.pending;
-        if bytes > MAX_SMALL_BYTES && budget.used_bytes() > budget.max_bytes {
-            return Err(memory_budget_exhausted_error(budget.max_bytes));
-        }
-        Ok(())
-    }
-
-    /// Appends `reply` to `out`, or an error if the reply would use too much memory.
-    ///
-    /// Values are charged when they are read, but a reply can repeat one value many times, and a
-    /// write returns its values without a check. The encoded size is therefore checked as well. The
-    /// limit is twice the budget, because the client may not be able to retry the command.
-    fn write_reply(&self, reply: &RespValue, is_read_only: bool, out: &mut Vec<u8>) {
-        let budget = &self.node.clients.pending;
-        let bytes = reply.value_bytes();
-        let mut reservation = self.value_budget.lock();
-        reservation.force_grow(bytes);
-        let is_small = out.len() + bytes <= MAX_SMALL_BYTES || bytes == 0;
-        if is_small || budget.used_bytes() <= budget.max_bytes.saturating_mul(2) {
-            drop(reservation);
-            return reply.write(self.is_resp3, out);
-        }
-        reservation.release(bytes);
-        let max_bytes = budget.max_bytes;
-        let error = match is_read_only && bytes <= max_bytes.saturating_mul(2) {
-            true => memory_budget_exhausted_error(max_bytes),
-            false => response_dropped_error(DroppedResponse { bytes, max_bytes, is_read_only }),
-        };
-        RespValue::from(error).write(self.is_resp3, out);
+        let rejection = memory_budget_exhausted_error(self.server.node.clients.pending.max_bytes);
+        self.transaction.reject(false, error_reply(rejection))
     }
 
     /// Returns the memory used by the queued transaction and the watched keys.
     pub(crate) fn transaction_memory_bytes(&self) -> usize {
-        let watched: usize = self.watched.iter().map(|(key, _)| key.0.len()).sum();
-        watched + self.queue.as_ref().map_or(0, |queue| queue.bytes)
+        self.transaction.bytes
+    }
+
+    pub(crate) fn is_subscribed(&self) -> bool {
+        has_subscriptions(self.subscriber.counts())
+    }
+
+    /// Returns whether the client has sent `QUIT`.
+    pub(crate) fn has_quit(&self) -> bool {
+        self.has_quit
+    }
+
+    /// Encodes values in the client's protocol version.
+    pub(crate) fn encode(&self, values: &[RespValue]) -> Vec<u8> {
+        let mut out = Vec::new();
+        values.iter().for_each(|value| value.write(self.is_resp3, &mut out));
+        out
     }
 
     /// Checks that this client may send commands: its connection is within the connection limit,
     /// the node is not drained, and the client is authenticated if the node requires it.
     fn check_may_send_commands(&self) -> Result<(), RequestError> {
-        check_connection_limit(&self.node, &self.connection)?;
-        self.node.draining().check_not_drained()?;
-        if self.node.access().requires_auth() {
-            self.node.access().authorize(Some(&self.caller), RequiredAccess::Authenticated)?;
+        let node = &self.server.node;
+        check_connection_limit(node, &self.client.connection)?;
+        node.draining().check_not_drained()?;
+        if node.access().requires_auth() {
+            node.access().authorize(Some(&self.caller), RequiredAccess::Authenticated)?;
         }
         Ok(())
     }
 
-    /// Executes a batch of commands and returns the encoded replies.
-    pub(crate) async fn execute_commands(&mut self, commands: Vec<CommandArguments>) -> Vec<u8> {
-        self.denial = self.check_may_send_commands().err();
-        let mut out = Vec::new();
-        let mut jobs = Vec::with_capacity(commands.len());
-        // The clock is read once for all commands that are executed together.
-        let mut now_ms = None;
-        for arguments in commands {
-            match self.validate_or_queue_command(&arguments) {
-                Ok(CommandHandler::Node(prepare)) => {
-                    jobs.push(prepare(&arguments, *now_ms.get_or_insert_with(|| self.now_ms())));
-                }
-                Ok(CommandHandler::Session(session_command)) => {
-                    // A session command such as `SELECT` or `AUTH` may change the keyspace or the
-                    // user. Run the preceding commands first, so that the change does not affect
-                    // them.
-                    self.execute_pending_commands(&jobs, &mut out).await;
-                    jobs.clear();
-                    now_ms = None;
-                    let reply = self
-                        .run_session_command(session_command, &arguments)
-                        .await
-                        .unwrap_or_else(|error| error);
-                    self.release_read_values(&out);
-                    self.write_reply(&reply, session_command != SessionCommand::Exec, &mut out);
-                }
-                Err(rejection) => {
-                    let reply =
-                        reject_command(&arguments, rejection, &mut self.queue, &mut self.watched);
-                    jobs.push(Err(reply));
-                }
-            }
-            if self.has_quit {
-                break;
-            }
-        }
-        self.execute_pending_commands(&jobs, &mut out).await;
-        self.value_budget.get_mut().release_all();
-        out
+    /// Copies the state that `CLIENT LIST` shows to the registry.
+    pub(crate) fn report_activity(&self, is_blocked: bool) {
+        *self.client.activity.lock() = ClientActivity {
+            caller: Arc::clone(&self.caller),
+            database: self.database.clone(),
+            is_resp3: self.is_resp3,
+            is_blocked,
+            queued_commands: self.transaction.queue.as_ref().map(Vec::len),
+            subscriptions: self.subscriber.counts(),
+            last_command: self.last_command,
+            last_active: self.server.node.local.env.now(),
+        };
     }
 
-    /// Reduces the reservation for replies to the size of those that are already encoded in `out`.
-    fn release_read_values(&self, out: &[u8]) {
-        let mut reservation = self.value_budget.lock();
-        let excess = reservation.bytes().saturating_sub(out.len());
-        reservation.release(excess);
-    }
-
-    fn now_ms(&self) -> u64 {
-        self.node.local.clock.expiry_check_ms()
-    }
-
-    /// Validates a command and returns its handler. Between `MULTI` and `EXEC`, commands that read
-    /// or write keys are queued in the transaction instead. The handler returned for such a command
-    /// only replies `QUEUED`.
-    fn validate_or_queue_command(
+    /// Executes commands until there are no more, one blocks, or the client quits.
+    pub(crate) async fn execute(
         &mut self,
-        arguments: &[Argument],
-    ) -> Result<CommandHandler, RespValue> {
-        let command = table::find_and_check_arity(arguments)?;
-        if let Some(denial) = self.denial.as_ref().filter(|_| !command.allows_unauthenticated()) {
-            log_denied_request(&self.node, "redis", &self.caller, denial);
-            return Err(denial.clone().into());
+        commands: &mut std::vec::IntoIter<CommandArguments>,
+    ) -> Progress {
+        self.denial = self.check_may_send_commands().err();
+        let count_before = commands.len();
+        let mut pipeline = Pipeline::default();
+        let mut blocked = None;
+        while blocked.is_none()
+            && !self.has_quit
+            && let Some(arguments) = commands.next()
+        {
+            match self.dispatch(arguments, &mut pipeline).await {
+                Ok(Step::Reply(reply)) | Err(reply) => pipeline.push_reply(reply, self.is_resp3),
+                Ok(Step::Blocked(command)) => blocked = Some(command),
+                Ok(Step::Publish(first)) => {
+                    Box::pin(self.publish_consecutive(first, commands, &mut pipeline)).await;
+                }
+                Ok(Step::Done) => {}
+            }
         }
-        check_item_count("arguments", command.item_count(arguments), self.node.limits())?;
-        let is_session_command = matches!(command.handler, CommandHandler::Session(session_command) if session_command != SessionCommand::Watch);
-        if is_session_command && memory_usage(arguments) > MAX_SESSION_COMMAND_BYTES {
-            let problem = format!(
+        self.flush(&mut pipeline).await;
+        self.replies.release();
+        let count = count_before - commands.len();
+        self.server.commands_processed.fetch_add(count as u64, Ordering::Relaxed);
+        self.report_activity(blocked.is_some());
+        Progress { out: pipeline.out, blocked }
+    }
+
+    /// Publishes `first` and the messages of the `PUBLISH` commands at the start of `commands`, in
+    /// one round trip to the other nodes. The earlier writes of the pipeline are committed first.
+    async fn publish_consecutive(
+        &self,
+        first: Publication,
+        commands: &mut std::vec::IntoIter<CommandArguments>,
+        pipeline: &mut Pipeline,
+    ) {
+        self.flush(pipeline).await;
+        let mut publications = vec![first];
+        while let Some([name, channel, message]) = commands.as_slice().first().map(|next| &next[..])
+            && name.eq_ignore_ascii_case(b"publish")
+        {
+            publications.push(to_publication(channel, message));
+            commands.next();
+        }
+        for reply in self.server.pubsub.publish(&self.caller, publications, false).await {
+            pipeline.push_reply(reply, self.is_resp3);
+        }
+    }
+
+    /// Waits a while for a blocked command. Returns its reply, or `None` if it is still blocked.
+    pub(crate) async fn wait(&self, command: &BlockedCommand) -> Option<RespValue> {
+        if let Err(error) = self.check_may_send_commands() {
+            return Some(error_reply(error));
+        }
+        match Database::open(self.database_client(), &self.database).await {
+            Ok(Some(database)) => shard::wait(&database, command).await,
+            Ok(None) => {
+                Some(RespValue::error("UNBLOCKED the keyspace of the database was dropped"))
+            }
+            Err(error) => Some(error),
+        }
+    }
+
+    /// Validates a command, and then queues it, adds it to the pipeline or executes it.
+    async fn dispatch(
+        &mut self,
+        mut arguments: CommandArguments,
+        pipeline: &mut Pipeline,
+    ) -> Result<Step, RespValue> {
+        let command = self.validate(&arguments).map_err(|rejection| {
+            self.transaction.reject(arguments[0].eq_ignore_ascii_case(b"exec"), rejection)
+        })?;
+        self.last_command = command.name;
+        if self.transaction.queue.is_some() && !matches!(command.handler, Handler::Session(_)) {
+            let queued = self.transaction.enqueue(command, arguments);
+            queued.map_err(|rejection| self.transaction.reject(false, rejection))?;
+            return Ok(Step::Reply(RespValue::simple("QUEUED")));
+        }
+        let reply = match command.handler {
+            Handler::Keys if command.effect == Effect::Blocking => {
+                self.flush(pipeline).await;
+                return Box::pin(self.try_blocking(arguments)).await;
+            }
+            Handler::Keys | Handler::Script => {
+                if command.handler == Handler::Script {
+                    Box::pin(self.server.scripts.prepare(&self.caller, &mut arguments)).await?;
+                }
+                pipeline.push_unit(Unit::Command(arguments));
+                return Ok(Step::Done);
+            }
+            Handler::Database(command) => {
+                self.flush(pipeline).await;
+                Box::pin(self.run_database_command(command, &arguments)).await?
+            }
+            Handler::Server(ServerCommand::Publish) => {
+                return Ok(Step::Publish(to_publication(&arguments[1], &arguments[2])));
+            }
+            Handler::Server(command) => {
+                if !matches!(command, ServerCommand::Ping | ServerCommand::Echo) {
+                    self.flush(pipeline).await;
+                }
+                Box::pin(self.run_server_command(command, &arguments)).await?
+            }
+            Handler::Session(command) => {
+                return Box::pin(self.run_session_command(command, &arguments, pipeline)).await;
+            }
+        };
+        Ok(Step::Reply(reply))
+    }
+
+    /// Looks up a command, and checks that the client may send it in its current state.
+    fn validate(&self, arguments: &[Argument]) -> Result<&'static CommandSpec, RespValue> {
+        let node = &self.server.node;
+        let command = table::resolve(arguments)?;
+        if let Some(denial) = self.denial.as_ref().filter(|_| !command.allows_unauthenticated()) {
+            log_denied_request(node, "redis", &self.caller, denial);
+            return Err(error_reply(denial.clone()));
+        }
+        let handler = command.handler;
+        if is_limited_to_small_arguments(handler)
+            && memory_usage(arguments) > MAX_SESSION_COMMAND_BYTES
+        {
+            return Err(RespValue::error(format!(
                 "ERR command exceeds {MAX_SESSION_COMMAND_BYTES} bytes, the limit for connection \
                  and server commands; use shorter arguments"
-            );
-            return Err(RespValue::error(problem));
+            )));
         }
-        let has_memory =
-            self.check_transaction_memory(self.queue.as_ref().map_or(0, |queue| queue.bytes));
-        let Some(queue) = &mut self.queue else { return Ok(command.handler) };
-        let prepare: PlanCommandFn = match command.handler {
-            CommandHandler::Node(prepare) => prepare,
-            // `UNWATCH` inside a transaction only needs to reply `OK`, because `EXEC` unwatches all
-            // keys anyway.
-            CommandHandler::Session(SessionCommand::Unwatch) => |_, _| Err(OK),
-            CommandHandler::Session(
-                SessionCommand::Discard
-                | SessionCommand::Exec
-                | SessionCommand::Multi
-                | SessionCommand::Quit
-                | SessionCommand::Reset
-                | SessionCommand::Watch,
-            ) => return Ok(command.handler),
-            CommandHandler::Session(_) => {
+        let is_scripting =
+            matches!(handler, Handler::Script | Handler::Server(ServerCommand::Script));
+        if is_scripting && !node.config.redis.scripts {
+            return Err(RespValue::error("ERR scripting is disabled by --redis-scripts false"));
+        }
+        if !self.is_resp3 && self.is_subscribed() && !is_allowed_while_subscribed(handler) {
+            return Err(RespValue::error(format!(
+                "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / \
+                 RESET are allowed in this context",
+                command.name
+            )));
+        }
+        if self.transaction.queue.is_some() {
+            self.validate_in_transaction(command, arguments)?;
+        }
+        Ok(command)
+    }
+
+    fn validate_in_transaction(
+        &self,
+        command: &CommandSpec,
+        arguments: &[Argument],
+    ) -> Result<(), RespValue> {
+        use SessionCommand::{Auth, Hello, Select, Subscription};
+        match command.handler {
+            Handler::Session(Auth | Hello | Select | Subscription)
+            | Handler::Database(DatabaseCommand::Flushall) => {
                 return Err(RespValue::error("ERR Command not allowed inside a transaction"));
             }
-        };
-        has_memory?;
-        queue.bytes += memory_usage(arguments) + QUEUED_ARGUMENT_BYTES * arguments.len();
-        if queue.bytes > MAX_QUEUE_BYTES {
-            *queue = QueuedTransaction::default();
-            let problem = format!(
-                "ERR transaction exceeds {MAX_QUEUE_BYTES} bytes; split it into smaller \
-                 transactions"
-            );
-            return Err(RespValue::error(problem));
+            Handler::Session(_) => return Ok(()),
+            Handler::Server(ServerCommand::Publish | ServerCommand::Spublish) => {
+                let message =
+                    TopicMessage { topic: to_key(&arguments[1]), payload: to_value(&arguments[2]) };
+                self.server.pubsub.check_publish(&self.caller, &message)?;
+            }
+            _ => {}
         }
-        queue.commands.push((prepare, arguments.into()));
-        Ok(CommandHandler::Node(|_, _| Err(RespValue::Simple("QUEUED"))))
+        self.replies.check_transaction_size(self.transaction.bytes)
     }
 
-    /// Creates an executor for the session's caller and selected keyspace.
-    async fn executor(&self) -> Result<CommandExecutor<'_>, RespValue> {
-        Ok(CommandExecutor::for_keyspace(
-            &self.node,
-            &self.keyspace,
-            &self.caller,
-            &self.value_budget,
-        )
-        .await?)
-    }
-
-    /// Executes the commands in `jobs` and appends their encoded replies to `out`.
-    async fn execute_pending_commands(&self, jobs: &[PlanOrReply], out: &mut Vec<u8>) {
-        let needs_node = jobs.iter().any(Result::is_ok);
-        let executor = if needs_node { self.executor().await } else { Err(RespValue::Null) };
-        let replies = match executor {
-            Ok(executor) => {
-                executor.execute_commands(jobs, None).await.unwrap_or_else(|error| vec![error])
-            }
-            Err(error) => {
-                jobs.iter().map(|job| job.as_ref().err().unwrap_or(&error).clone()).collect()
-            }
-        };
-        self.release_read_values(out);
-        // Reserve only a small buffer in advance, because a large reply may not fit in the budget.
-        let bytes = replies.iter().map(|reply| reply.value_bytes() + TYPICAL_FRAMING_BYTES);
-        out.reserve(bytes.sum::<usize>().min(MAX_SMALL_BYTES));
-        for (reply, job) in replies.into_iter().zip(jobs) {
-            let mut plans = job.iter().flat_map(|command| &command.plans);
-            self.write_reply(&reply, plans.all(CommandPlan::is_read_only), out);
+    fn database_client(&self) -> DatabaseClient<'_> {
+        DatabaseClient {
+            node: &self.server.node,
+            pubsub: &self.server.pubsub,
+            caller: &self.caller,
+            replies: &self.replies,
         }
     }
 
-    /// Executes a command that the session handles itself, such as `AUTH` or `SELECT`.
-    async fn run_session_command(
-        &mut self,
-        session_command: SessionCommand,
+    /// Opens the selected database, and creates it if necessary.
+    async fn open_database(&self) -> Result<Database<'_>, RespValue> {
+        self.server.databases.open_or_create(self.database_client(), &self.database).await
+    }
+
+    /// Executes the units of the pipeline, and encodes all of its replies.
+    async fn flush(&self, pipeline: &mut Pipeline) {
+        let units = std::mem::take(&mut pipeline.units);
+        if units.is_empty() {
+            return;
+        }
+        let results = match self.open_database().await {
+            Ok(database) => routing::execute(&database, units).await,
+            Err(error) => vec![error; units.len()],
+        };
+        pipeline.out.reserve(results.iter().map(RespValue::size_bytes).sum());
+        let mut results = results.into_iter();
+        for reply in pipeline.replies.drain(..) {
+            let reply = reply.or_else(|| results.next()).unwrap_or_default();
+            reply.write(self.is_resp3, &mut pipeline.out);
+        }
+    }
+
+    async fn try_blocking(&self, arguments: CommandArguments) -> Result<Step, RespValue> {
+        let database = self.open_database().await?;
+        Ok(match routing::try_blocking(&database, Unit::Command(arguments)).await {
+            Attempt::Finished(reply) => Step::Reply(reply),
+            Attempt::Blocked(command) => Step::Blocked(command),
+        })
+    }
+
+    async fn run_database_command(
+        &self,
+        command: DatabaseCommand,
         arguments: &[Argument],
     ) -> Result<RespValue, RespValue> {
-        match session_command {
+        let client = self.database_client();
+        let database = Database::open(client, &self.database).await?;
+        let mut names = vec![self.database.clone()];
+        match (command, database.as_ref()) {
+            (DatabaseCommand::Scan, database) => {
+                scan::scan(database, &self.server.cursors, arguments).await
+            }
+            (DatabaseCommand::Keys, database) => scan::keys(database, &arguments[1]).await,
+            (DatabaseCommand::Dbsize, Some(database)) => scan::count_keys(database).await,
+            (DatabaseCommand::Dbsize, None) => Ok(RespValue::Integer(0)),
+            (DatabaseCommand::Randomkey, Some(database)) => scan::random_key(database).await,
+            (DatabaseCommand::Randomkey, None) => Ok(RespValue::Null),
+            (DatabaseCommand::Flushdb, _) => scan::flush(client, &names, arguments).await,
+            (DatabaseCommand::Flushall, _) => {
+                let all = self.server.databases.all().iter();
+                names.extend(all.filter(|name| **name != self.database).cloned());
+                scan::flush(client, &names, arguments).await
+            }
+        }
+    }
+
+    async fn run_server_command(
+        &mut self,
+        command: ServerCommand,
+        arguments: &[Argument],
+    ) -> Result<RespValue, RespValue> {
+        let server = self.server;
+        let node = &*server.node;
+        let reply = match (command, &arguments[1..]) {
+            (ServerCommand::Ping, message @ ([] | [_]))
+                if self.is_subscribed() && !self.is_resp3 =>
+            {
+                let message = message.first().map(to_value).unwrap_or_default();
+                RespValue::Array(vec![RespValue::bulk("pong"), RespValue::Bulk(message)])
+            }
+            (ServerCommand::Ping, []) => RespValue::simple("PONG"),
+            (ServerCommand::Ping | ServerCommand::Echo, [text]) => RespValue::Bulk(to_value(text)),
+            (ServerCommand::Ping | ServerCommand::Echo, _) => {
+                CommandError::WrongArity("ping").into()
+            }
+            (ServerCommand::Client, _) => {
+                self.report_activity(false);
+                server.clients.run_command(node, &self.client, arguments)?
+            }
+            (ServerCommand::Cluster, _) => server_info::cluster_command_reply(node, arguments),
+            (ServerCommand::Command, _) => table::run_command_command(arguments)?,
+            (ServerCommand::Config, _) => server_info::config_reply(node, arguments),
+            (ServerCommand::Info, _) => {
+                info::run_info_command(server, self.database_client(), arguments).await
+            }
+            (ServerCommand::Publish | ServerCommand::Spublish, _) => {
+                let publication = to_publication(&arguments[1], &arguments[2]);
+                let is_sharded = command == ServerCommand::Spublish;
+                let replies = server.pubsub.publish(&self.caller, vec![publication], is_sharded);
+                replies.await.pop().unwrap_or_default()
+            }
+            (ServerCommand::Pubsub, _) => {
+                server.pubsub.run_pubsub_command(&self.caller, arguments).await
+            }
+            (ServerCommand::Script, _) => {
+                server.scripts.run_script_command(&self.caller, arguments).await
+            }
+            (ServerCommand::Time, _) => {
+                let time_ms = node.local.clock.corrected_wall_ms();
+                let parts = [time_ms / 1000, time_ms % 1000 * 1000];
+                RespValue::Array(parts.map(|part| RespValue::bulk(part.to_string())).into())
+            }
+            (ServerCommand::Unwatch, _) => {
+                self.transaction = Transaction::default();
+                OK
+            }
+            (ServerCommand::Wait, _) => {
+                parse_integer(&arguments[1])?;
+                if parse_integer(&arguments[2])? < 0 {
+                    return Err(RespValue::error("ERR timeout is negative"));
+                }
+                server_info::wait_command_reply(node, &self.database.keyspace)
+            }
+        };
+        Ok(self.replies.admit(reply, true))
+    }
+
+    async fn run_session_command(
+        &mut self,
+        command: SessionCommand,
+        arguments: &[Argument],
+        pipeline: &mut Pipeline,
+    ) -> Result<Step, RespValue> {
+        if !matches!(command, SessionCommand::Multi | SessionCommand::Exec) {
+            self.flush(pipeline).await;
+        }
+        let is_in_transaction = self.transaction.queue.is_some();
+        match command {
             SessionCommand::Auth => match arguments {
                 [_, token] => self.authenticate(None, token)?,
                 [_, user, token] => self.authenticate(Some(user), token)?,
-                _ => return Err(RespValue::syntax_error()),
+                _ => return Err(CommandError::Syntax.into()),
             },
-            SessionCommand::Client => return self.run_client_command(arguments),
-            SessionCommand::Cluster => {
-                return Ok(server_info::cluster_command_reply(&self.node, arguments));
+            SessionCommand::Discard if is_in_transaction => {
+                self.transaction = Transaction::default()
             }
-            SessionCommand::Dbsize => {
-                return scan::run_dbsize_command(&self.executor().await?).await;
-            }
-            SessionCommand::Discard => {
-                self.queue.take().ok_or_else(|| RespValue::error("ERR DISCARD without MULTI"))?;
-                self.watched.clear();
-            }
-            SessionCommand::Exec => return self.run_exec_command().await,
-            SessionCommand::Hello => return self.run_hello_command(arguments),
-            SessionCommand::Info => return Ok(server_info::info_reply(&self.node)),
-            SessionCommand::Multi if self.queue.is_some() => {
+            SessionCommand::Discard => return Err(RespValue::error("ERR DISCARD without MULTI")),
+            SessionCommand::Exec if is_in_transaction => return self.run_exec(pipeline).await,
+            SessionCommand::Exec => return Err(RespValue::error("ERR EXEC without MULTI")),
+            SessionCommand::Hello => return self.run_hello(arguments).map(Step::Reply),
+            SessionCommand::Multi if is_in_transaction => {
                 return Err(RespValue::error("ERR MULTI calls can not be nested"));
             }
-            SessionCommand::Multi => self.queue = Some(QueuedTransaction::default()),
+            // `MULTI` succeeds even in a quorum keyspace. If it failed, the pipelined commands after
+            // it would be executed one by one.
+            SessionCommand::Multi => self.transaction.queue = Some(Vec::new()),
             SessionCommand::Quit => self.has_quit = true,
             SessionCommand::Reset => {
-                let node = Arc::clone(&self.node);
-                let cursors = Arc::clone(&self.cursors);
-                *self = RedisSession::new(node, cursors, Arc::clone(&self.connection));
-                return Ok(RespValue::Simple("RESET"));
+                self.reset();
+                return Ok(Step::Reply(RespValue::simple("RESET")));
             }
-            SessionCommand::Scan => {
-                return scan::run_scan_command(&self.executor().await?, &self.cursors, arguments)
-                    .await;
+            SessionCommand::Select => self.run_select(&arguments[1]).await?,
+            SessionCommand::Subscription => {
+                for reply in self.subscriber.run_command(&self.caller, arguments) {
+                    pipeline.push_reply(reply, self.is_resp3);
+                }
+                return Ok(Step::Done);
             }
-            SessionCommand::Select => self.run_select_command(&arguments[1]).await?,
-            SessionCommand::Unwatch => self.watched.clear(),
-            SessionCommand::Wait => {
-                return Ok(server_info::wait_command_reply(&self.node, &self.keyspace));
+            SessionCommand::Watch if is_in_transaction => {
+                return Err(RespValue::error("ERR WATCH inside MULTI is not allowed"));
             }
-            SessionCommand::Watch => self.run_watch_command(&arguments[1..]).await?,
+            SessionCommand::Watch => {
+                let mut transaction = std::mem::take(&mut self.transaction);
+                let result = match self.open_database().await {
+                    Ok(database) => transaction.watch(&database, &arguments[1..]).await,
+                    Err(error) => Err(error),
+                };
+                self.transaction = transaction;
+                result?;
+            }
         }
-        Ok(OK)
+        Ok(Step::Reply(OK))
+    }
+
+    /// Returns the connection to its initial state.
+    fn reset(&mut self) {
+        self.caller = identify_caller(&self.server.node, None, &self.client.connection);
+        self.database = self.server.databases.all()[0].clone();
+        self.is_resp3 = false;
+        self.transaction = Transaction::default();
+        self.subscriber = self.server.pubsub.subscriber();
+        self.denial = self.check_may_send_commands().err();
+        *self.client.labels.lock() = ClientLabels::default();
     }
 
     /// Authenticates the connection with `token`. Any token is accepted while authentication is
     /// disabled.
     fn authenticate(&mut self, user: Option<&[u8]>, token: &[u8]) -> Result<(), RespValue> {
-        let caller = identify_caller(&self.node, Some(token), &self.connection);
-        let found = self.node.access().authorize(Some(&caller), RequiredAccess::Authenticated);
+        let node = &self.server.node;
+        let caller = identify_caller(node, Some(token), &self.client.connection);
+        let found = node.access().authorize(Some(&caller), RequiredAccess::Authenticated);
         if let Err(error) = &found {
-            log_denied_request(&self.node, "redis", &caller, error);
+            log_denied_request(node, "redis", &caller, error);
         }
         // A user name, if given, must be "default" or the owner of the token.
         let matches_user =
             |found: &str| user.is_none_or(|name| name == b"default" || name == found.as_bytes());
         match found {
-            Err(error) if !matches!(error, RequestError::Denied(_)) => Err(error.into()),
+            Err(error) if !matches!(error, RequestError::Denied(_)) => Err(error_reply(error)),
             Ok(found) if found.as_deref().is_none_or(matches_user) => {
                 self.caller = caller;
                 self.denial = self.check_may_send_commands().err();
@@ -386,7 +586,7 @@ impl RedisSession {
     }
 
     /// Executes the Redis `HELLO` command, which negotiates the protocol version.
-    fn run_hello_command(&mut self, arguments: &[Argument]) -> Result<RespValue, RespValue> {
+    fn run_hello(&mut self, arguments: &[Argument]) -> Result<RespValue, RespValue> {
         let is_resp3 = match arguments.get(1).map(|version| &**version) {
             None => self.is_resp3,
             Some(b"2") => false,
@@ -401,173 +601,139 @@ impl RedisSession {
                     rest
                 }
                 ("SETNAME", [name, rest @ ..]) => {
-                    self.name = name.clone();
+                    self.client.set_name(name)?;
                     rest
                 }
                 _ => return Err(RespValue::error("ERR Syntax error in HELLO option")),
             };
         }
         if let Some(denial) = &self.denial {
-            return Err(denial.clone().into());
+            return Err(error_reply(denial.clone()));
         }
         self.is_resp3 = is_resp3;
         Ok(RespValue::map([
             ("server", RespValue::bulk("redis")),
             ("version", RespValue::bulk(REDIS_VERSION)),
             ("proto", RespValue::Integer(if is_resp3 { 3 } else { 2 })),
-            ("id", RespValue::Integer(self.connection.number as i64)),
+            ("id", RespValue::count(self.client.id())),
             ("mode", RespValue::bulk("standalone")),
             ("role", RespValue::bulk("master")),
             ("modules", RespValue::Array(Vec::new())),
         ]))
     }
 
-    /// Executes the Redis `CLIENT` command, for any of its subcommands.
-    fn run_client_command(&mut self, arguments: &[Argument]) -> Result<RespValue, RespValue> {
-        Ok(match (&*to_upper(&arguments[1]), &arguments[2..]) {
-            ("ID", []) => RespValue::Integer(self.connection.number as i64),
-            ("GETNAME", []) if self.name.is_empty() => RespValue::Null,
-            ("GETNAME", []) => RespValue::Bulk(to_value(&self.name)),
-            ("SETNAME", [name]) => {
-                if !name.iter().all(u8::is_ascii_graphic) {
-                    let problem = "ERR Client names cannot contain spaces, newlines or special \
-                                   characters.";
-                    return Err(RespValue::error(problem));
-                }
-                self.name = name.clone();
-                OK
-            }
-            ("SETINFO", [_, _]) | ("NO-EVICT" | "NO-TOUCH", [_]) => OK,
-            ("INFO" | "LIST", _) => {
-                let number = self.connection.number;
-                let (address, _) = self.connection.remote_identity();
-                let address = address.map(|address| address.to_string()).unwrap_or_default();
-                let name = self.name.escape_ascii();
-                let keyspace = &self.keyspace;
-                let resp = if self.is_resp3 { 3 } else { 2 };
-                let line =
-                    format!("id={number} addr={address} name={name} db={keyspace} resp={resp}\n");
-                RespValue::bulk(line)
-            }
-            (other, _) => return Err(RespValue::unknown_subcommand_error("CLIENT", other)),
-        })
-    }
-
-    /// Executes the Redis `SELECT` command, which switches the session to the keyspace `name`. The
-    /// name `0` selects the keyspace that is configured as the default for Redis clients.
-    async fn run_select_command(&mut self, name: &Argument) -> Result<(), RespValue> {
-        if !self.watched.is_empty() {
+    /// Executes the Redis `SELECT` command. It does not create the database, because monitoring
+    /// tools select all of them.
+    async fn run_select(&mut self, argument: &[u8]) -> Result<(), RespValue> {
+        let name = self.server.databases.find(argument)?;
+        if !self.transaction.watched.is_empty() && name.keyspace != self.database.keyspace {
             return Err(RespValue::error(
                 "ERR SELECT is not allowed while keys are watched; send UNWATCH first",
             ));
         }
-        let name: Arc<str> = match &**name {
-            b"0" => self.node.config.redis.keyspace.as_str().into(),
-            name => String::from_utf8_lossy(name).into(),
-        };
-        CommandExecutor::for_keyspace(&self.node, &name, &self.caller, &self.value_budget).await?;
-        self.keyspace = name;
+        if !name.is_automatic {
+            Database::open(self.database_client(), &name).await?;
+        }
+        self.database = name;
         Ok(())
     }
 
-    async fn run_watch_command(&mut self, names: &[Argument]) -> Result<(), RespValue> {
-        if self.queue.is_some() {
-            return Err(RespValue::error("ERR WATCH inside MULTI is not allowed"));
+    /// Executes the Redis `EXEC` command.
+    async fn run_exec(&mut self, pipeline: &mut Pipeline) -> Result<Step, RespValue> {
+        let Transaction { queue, is_aborted, watched, watched_keyspace, .. } =
+            std::mem::take(&mut self.transaction);
+        if is_aborted {
+            return Err(RespValue::error(
+                "EXECABORT Transaction discarded because of previous errors.",
+            ));
         }
-        check_item_count("keys", self.watched.len() + names.len(), self.node.limits())?;
-        self.check_transaction_memory(self.transaction_memory_bytes() + memory_usage(names))?;
-        let executor = self.executor().await?;
-        let mut watched = KeyOperations::new();
-        for name in names {
-            let key = Key(name.clone());
-            // Skip keys that are already watched, so that each key has only one condition. When
-            // `EXEC` checks a key's condition, it may write a tombstone for that key. A second
-            // condition on the same key would mistake that tombstone for a change and abort the
-            // transaction.
-            if self.watched.iter().chain(&watched).all(|(watched_key, _)| *watched_key != key) {
-                watched.push(executor.watch_key(key).await?);
+        if !watched.is_empty() && watched_keyspace != Some(self.open_database().await?.layout.id) {
+            return Ok(Step::Reply(RespValue::NullArray));
+        }
+        let queue = queue.unwrap_or_default();
+        // This node executes `PUBLISH`, so that the reply has the number of receivers. If a script
+        // may publish too, the leader executes it instead, which keeps the messages in order.
+        let has_script = queue.iter().any(|(command, _)| command.handler == Handler::Script);
+        let mut commands = Vec::with_capacity(queue.len());
+        let mut sources = Vec::with_capacity(queue.len());
+        for (command, mut arguments) in queue {
+            let source = match command.handler {
+                Handler::Server(ServerCommand::Publish) if has_script => ReplySource::Leader,
+                Handler::Server(command) => {
+                    sources.push(ReplySource::Server(command, arguments));
+                    continue;
+                }
+                Handler::Script => {
+                    match self.server.scripts.prepare(&self.caller, &mut arguments).await {
+                        Ok(()) => ReplySource::Leader,
+                        Err(error) => {
+                            sources.push(ReplySource::Failed(error));
+                            continue;
+                        }
+                    }
+                }
+                _ => ReplySource::Leader,
+            };
+            sources.push(source);
+            commands.push(arguments);
+        }
+        let needs_leader = !commands.is_empty() || !watched.is_empty();
+        let needs_only_leader = commands.len() == sources.len();
+        let unit = Unit::Transaction { watched: watched.into_values().collect(), commands };
+        if needs_leader && needs_only_leader {
+            pipeline.push_unit(unit);
+            return Ok(Step::Done);
+        }
+        self.flush(pipeline).await;
+        let mut results = Vec::new();
+        if needs_leader {
+            match routing::execute(&self.open_database().await?, vec![unit]).await.pop() {
+                Some(RespValue::Array(replies)) => results = replies,
+                not_executed => return Ok(Step::Reply(not_executed.unwrap_or_default())),
             }
         }
-        drop(executor);
-        self.watched.extend(watched);
-        Ok(())
-    }
-
-    /// Executes the Redis `EXEC` command, which runs the commands queued since `MULTI`.
-    async fn run_exec_command(&mut self) -> Result<RespValue, RespValue> {
-        let queue = self.queue.take().ok_or_else(|| RespValue::error("ERR EXEC without MULTI"))?;
-        let watched = std::mem::take(&mut self.watched);
-        if queue.is_aborted {
-            let problem = "EXECABORT Transaction discarded because of previous errors.";
-            return Err(RespValue::error(problem));
+        let mut results = results.into_iter();
+        let mut replies = Vec::with_capacity(sources.len());
+        for source in sources {
+            replies.push(match source {
+                ReplySource::Leader => results.next().unwrap_or_default(),
+                ReplySource::Server(command, arguments) => {
+                    self.run_server_command(command, &arguments).await.unwrap_or_else(|error| error)
+                }
+                ReplySource::Failed(error) => error,
+            });
         }
-        let executor = self.executor().await?;
-        let now_ms = self.now_ms();
-        let commands = queue.commands.into_iter();
-        let jobs: Vec<_> =
-            commands.map(|(prepare, arguments)| prepare(&arguments, now_ms)).collect();
-        executor.execute_commands(&jobs, Some(&watched)).await.map(RespValue::Array)
+        Ok(Step::Reply(RespValue::Array(replies)))
     }
 }
 
-/// Handles a command that failed validation, and returns its error reply.
-///
-/// If a transaction is open, it is marked as aborted, so that a later `EXEC` fails. If the rejected
-/// command is `EXEC` itself, the transaction is discarded immediately.
-fn reject_command(
-    arguments: &[Argument],
-    rejection: RespValue,
-    queue: &mut Option<QueuedTransaction>,
-    watched: &mut KeyOperations,
-) -> RespValue {
-    let is_exec = arguments.first().is_some_and(|name| name.eq_ignore_ascii_case(b"exec"));
-    match rejection {
-        RespValue::Error(reason) if is_exec => {
-            *queue = None;
-            watched.clear();
-            let reason = reason.strip_prefix("ERR ").unwrap_or(&reason);
-            RespValue::error(format!("EXECABORT Transaction discarded because of: {reason}"))
-        }
-        rejection => {
-            if let Some(queue) = queue {
-                *queue = QueuedTransaction { is_aborted: true, ..QueuedTransaction::default() };
-            }
-            rejection
-        }
-    }
+/// Where the reply to a command in a transaction comes from.
+enum ReplySource {
+    /// The leader executes the command.
+    Leader,
+    /// This node executes the command after the commit.
+    Server(ServerCommand, CommandArguments),
+    /// The command cannot be executed.
+    Failed(RespValue),
 }
 
-#[cfg(test)]
-mod tests {
-    use coterie_core::group::command::Action;
-    use coterie_core::types::Key;
-    use smallvec::smallvec;
+fn to_publication(channel: &Argument, message: &Argument) -> Publication {
+    Publication { channel: to_value(channel), message: to_value(message) }
+}
 
-    use super::*;
-    use crate::arguments::split_command;
+fn is_limited_to_small_arguments(handler: Handler) -> bool {
+    use ServerCommand::{Client, Cluster, Config, Info};
+    use SessionCommand::{Auth, Hello, Select};
+    matches!(
+        handler,
+        Handler::Server(Client | Cluster | Config | Info) | Handler::Session(Auth | Hello | Select)
+    )
+}
 
-    #[test]
-    fn rejected_command_aborts_transaction_and_rejected_exec_ends_it() {
-        let cases = [
-            ("DISCARD a", "ERR wrong number of arguments for 'discard' command", Some(true)),
-            ("MULTI a", "ERR wrong number of arguments for 'multi' command", Some(true)),
-            ("WATCH", "ERR wrong number of arguments for 'watch' command", Some(true)),
-            (
-                "exec a",
-                "EXECABORT Transaction discarded because of: \
-                 wrong number of arguments for 'exec' command",
-                None,
-            ),
-        ];
-        for (text, reply, is_aborted) in cases {
-            let arguments = split_command(text);
-            let rejection = table::find_and_check_arity(&arguments).err().unwrap();
-            let mut queue = Some(QueuedTransaction::default());
-            let mut watched: KeyOperations = smallvec![(Key::from("k"), Action::Read)];
-            let actual = reject_command(&arguments, rejection, &mut queue, &mut watched);
-            assert_eq!(actual, RespValue::error(reply));
-            assert_eq!(queue.map(|queue| queue.is_aborted), is_aborted, "{text}");
-            assert_eq!(watched.is_empty(), is_aborted.is_none(), "{text}");
-        }
-    }
+fn is_allowed_while_subscribed(handler: Handler) -> bool {
+    use SessionCommand::{Quit, Reset, Subscription};
+    matches!(
+        handler,
+        Handler::Server(ServerCommand::Ping) | Handler::Session(Subscription | Quit | Reset)
+    )
 }

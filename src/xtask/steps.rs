@@ -126,12 +126,13 @@ pub(crate) const STEPS: &[Step] = &[
         cargo_test("--test cluster differential -- --ignored --nocapture").run_tests()
     })
     .skip_if(needs_redis),
-    Step::new("integration", "redis-clients", "Run real Redis clients", || {
+    Step::new("integration", "redis-clients", "Run real Redis clients and applications", || {
         run_script("install.sh redis")?;
+        run_script("install.sh sidekiq")?;
         build_binary()?;
         run_script("redis-clients.sh")
     })
-    .skip_if(needs_redis),
+    .skip_if(|| needs_redis().or_else(|| needs_debian_tool("sidekiq", "needs sidekiq"))),
     Step::new("integration", "openapi", "Check the OpenAPI document against a cluster", || {
         run_script("install.sh venv")?;
         build_binary()?;

@@ -64,7 +64,7 @@ fn writes_that_reveal_stored_data_are_audited_as_reads() {
     let mut cluster = Cluster::prepare(1, &["--audit-reads=*", "--partitions=8"]);
     let log = cluster.root.path().join("audit");
     cluster.nodes[0].spec.arguments.push(format!("--audit-log={}", log.display()));
-    cluster.nodes[0].spec.arguments.push("--redis-keyspace=s".to_owned());
+    cluster.nodes[0].spec.arguments.push("--redis-databases=0=s".to_owned());
     cluster.nodes[0].start();
     cluster.wait_until_formed();
     let node = &mut cluster.nodes[0];

@@ -114,6 +114,7 @@ fn check_http(node: &NodeProcess) {
 
 fn check_redis(node: &NodeProcess) {
     let mut redis = RespConnection::open(node.spec.client_address);
+    assert_eq!(redis.call("SELECT default"), "+OK");
     assert_eq!(redis.call(b"GET \xfe\0"), "second");
     assert_eq!(redis.call(b"SET \xc3 redis"), "+OK");
     assert_eq!(node.get("/kv/%c3").expect_status(200).json()["value"], "redis");

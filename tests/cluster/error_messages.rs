@@ -82,12 +82,16 @@ fn check_unsupported_operation_errors(node: &NodeProcess) {
         check_cli_error(node, command, USAGE_EXIT_CODE, &[cause, keyspace, &remedy])
             .expect("a clear error");
     }
-    let reply = RespConnection::open(node.spec.client_address).call("INCR k");
+    let mut redis = RespConnection::open(node.spec.client_address);
+    assert_eq!(redis.call("SELECT default"), "+OK");
+    let reply = redis.call("INCR k");
     let RespReply::Line(error) = reply else { panic!("expected an error, got {reply:?}") };
     // The test client returns the error with its quotes escaped. Remove the backslashes before
     // matching.
     let error = error.replace('\\', "");
-    for part in ["-ERR increment requires a counter", keyspace, "--merge counter", "SELECT NAME"] {
+    for part in
+        ["-ERR increment requires a counter", keyspace, "--merge counter", "--redis-databases"]
+    {
         assert!(error.contains(part), "{error}");
     }
 }

@@ -330,7 +330,7 @@ fn is_error(reply: &RespReply, prefix: &str) -> bool {
 
 #[test]
 fn large_redis_replies_stay_within_memory_limit() {
-    let cluster = Cluster::start_with(1, &[&SMALL_NODE[..], &["--redis-keyspace=s"]].concat());
+    let cluster = Cluster::start_with(1, &[&SMALL_NODE[..], &["--redis-databases=0=s"]].concat());
     let node = &cluster.nodes[0];
     assert_eq!(run_coterie_cli(node, &["keyspace", "create", "s", "--mode", "strong"]).0, 0);
     let connect = || RespConnection::open(node.spec.client_address);
@@ -346,11 +346,23 @@ fn large_redis_replies_stay_within_memory_limit() {
             scope.spawn(|| assert_rejected(connect().call(&command)));
         }
     });
-    // This transaction reads the key once, and repeats its value in the reply.
     for queued in ["MULTI", "INCRBYFLOAT {k}n 1", &command] {
         writer.call(queued);
     }
-    assert_rejected(writer.call("EXEC"));
+    match writer.call("EXEC") {
+        RespReply::Aggregate(_, mut replies) => assert_rejected(replies.remove(1)),
+        reply => assert_rejected(reply),
+    }
+    // Each of these replies is allowed, but together they exceed the budget. None is read.
+    let pipeline = "GET k\r\n".repeat(50);
+    let mut sockets =
+        [(); 8].map(|()| std::net::TcpStream::connect(node.spec.client_address).expect("a server"));
+    for socket in &mut sockets {
+        std::io::Write::write_all(socket, pipeline.as_bytes()).expect("sent");
+    }
+    for socket in &sockets {
+        socket.peek(&mut [0]).expect("a reply");
+    }
     assert_within_memory_limit(node);
 }
 

@@ -16,6 +16,7 @@ mod bulk;
 mod churn;
 mod client_names;
 mod clocks;
+mod collections;
 mod command_line;
 mod connections;
 mod crdts;

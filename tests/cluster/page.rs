@@ -225,6 +225,11 @@ fn console_shows_untrusted_values_and_backups() {
     put_raw("/v1/carts/ada", b"\xfe");
     run_cli(node, &["keyspace", "create", "tags", "--merge", "set"]);
     run_cli(node, &["update-set", "post", "--add", MARKUP, "-k", "tags"]);
+    run_cli(node, &["keyspace", "create", "jobs", "--mode", "strong", "--shards", "1"]);
+    let mut redis = crate::redis::RespConnection::open(node.spec.client_address);
+    assert_eq!(redis.call("SELECT jobs"), "+OK");
+    assert_eq!(redis.call(format!("RPUSH queue{}", " <img/src=x>".repeat(120))), ":120");
+    assert_eq!(redis.call(b"ZADD retries inf \xff"), ":1");
     let destination = cluster.root.path().join("backups");
     std::fs::create_dir(&destination).expect("a directory");
     let destination = destination.to_str().expect("UTF-8");
@@ -266,6 +271,16 @@ fn console_shows_untrusted_values_and_backups() {
     browser.navigate("#/keys?keyspace=tags&key=post");
     browser.wait_for_text("value", "A set of 1 element");
     assert_eq!(browser.count_elements("main img"), 0);
+    browser.navigate("#/keys?keyspace=jobs&key=queue");
+    browser.wait_for_text("key-list", "list · 120");
+    browser.wait_for_text("value", "A list of 120 elements, showing 100");
+    browser.click("#more-elements", "");
+    browser.wait_for_count("#elements tbody tr", 120);
+    assert_eq!(browser.count_elements("main img"), 0);
+    browser.assert_fits_phone();
+    browser.click(".keys a", "retries");
+    browser.wait_for_text("elements", "0xff");
+    browser.wait_for_text("elements", "inf");
     browser.navigate("#/keys?key=absent");
     browser.wait_for_text("value", "This key has no value");
 

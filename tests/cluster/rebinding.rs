@@ -58,8 +58,8 @@ fn open_node_rejects_requests_from_rebound_web_pages() {
     assert!(response.contains("grpc-status: 12"), "{response}");
 
     // A page chooses the method and the body, so it can start a request like a Redis command.
-    let command = "*2\r\n$3\r\nDEL\r\n$1\r\nk\r\n";
-    for method in ["POST", "*", "*0", "*1", "*-1"] {
+    let command = "SELECT default\r\n*2\r\n$3\r\nDEL\r\n$1\r\nk\r\n";
+    for method in ["POST", "*", "*0", "*1", "*-1", "DEL", "ECHO"] {
         let request = format!(
             "{method} / HTTP/1.1\r\nhost: evil.example\r\nconnection: close\r\n\
              content-length: {}\r\n\r\n{command}",

@@ -4,8 +4,11 @@
 //! `redis/differential.rs` compares replies with a real Redis server, and `redis/clients.py`
 //! exercises redis-py. Both need software that `.ci/run` installs.
 
+mod blocking;
+mod databases;
 mod differential;
 mod order;
+mod pubsub;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -22,7 +25,7 @@ use crate::tls::connect_tls;
 
 /// A `coterie serve` flag that selects the keyspace for new Redis connections. It names the strong
 /// keyspace created by [`start_strong_cluster_with_arguments`].
-const STRONG_KEYSPACE_FLAG: &str = "--redis-keyspace=lists";
+const STRONG_KEYSPACE_FLAG: &str = "--redis-databases=0=lists";
 
 /// Encodes a command as RESP. Arguments are split on single spaces, so two spaces produce an empty
 /// argument.
@@ -83,7 +86,7 @@ impl RespConnection {
                 self.0.read_exact(&mut text).expect("a complete bulk string");
                 RespReply::Bulk(text[..length].escape_ascii().to_string())
             }
-            (Some(prefix @ ('*' | '~' | '%')), Some(count)) => {
+            (Some(prefix @ ('*' | '~' | '%' | '>')), Some(count)) => {
                 let count = if prefix == '%' { 2 * count } else { count };
                 RespReply::Aggregate(prefix, (0..count).map(|_| self.read_reply()).collect())
             }
@@ -96,12 +99,36 @@ impl RespConnection {
         self.send(&encode_command(command));
         self.read_reply()
     }
+
+    /// Sends commands, which are separated by semicolons, as one pipeline. Returns their
+    /// [summarized](RespReply::summary) replies, also separated by semicolons.
+    fn pipeline(&mut self, commands: &str) -> String {
+        self.send(&commands.split("; ").flat_map(encode_command).collect::<Vec<u8>>());
+        let replies = commands.split("; ").map(|_| self.read_reply().summary());
+        replies.collect::<Vec<_>>().join("; ")
+    }
+}
+
+impl RespReply {
+    /// Formats the reply on one line. Arrays are in brackets, and errors are reduced to their code.
+    fn summary(&self) -> String {
+        match self {
+            RespReply::Line(line) => match line.split_at_checked(1) {
+                None => "closed".to_owned(),
+                Some(("$" | "*" | "_", _)) => "nil".to_owned(),
+                Some((_, text)) => text.split(' ').next().unwrap_or_default().to_owned(),
+            },
+            RespReply::Bulk(text) => text.clone(),
+            RespReply::Aggregate(_, values) => {
+                format!("[{}]", values.iter().map(RespReply::summary).collect::<Vec<_>>().join(" "))
+            }
+        }
+    }
 }
 
 #[test]
 fn redis_api_preserves_reply_order_and_honors_ttls() {
-    let cluster =
-        start_strong_cluster_with_arguments(&[STRONG_KEYSPACE_FLAG, "--redis-multi=reject"]);
+    let cluster = start_strong_cluster_with_arguments(&[STRONG_KEYSPACE_FLAG]);
     let nodes: Vec<SocketAddr> =
         cluster.nodes.iter().map(|node| node.spec.client_address).collect();
     check_pipelined_reply_order(nodes[0]);
@@ -115,6 +142,7 @@ fn redis_api_preserves_reply_order_and_honors_ttls() {
 fn partly_applied_mset_reports_the_applied_keys() {
     let cluster = Cluster::start_with(1, &["--replication-factor=1", "--max-value-size=1KiB"]);
     let mut connection = RespConnection::open(cluster.nodes[0].spec.client_address);
+    assert_eq!(connection.call("SELECT default"), "+OK");
     let reply = connection.call(format!("MSET small 1 large {}", "x".repeat(2048)));
     assert!(format!("{reply:?}").contains("applied to 1 of its 2 keys"), "{reply:?}");
     assert_eq!(connection.call("GET small"), "1");

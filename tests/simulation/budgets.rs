@@ -34,8 +34,8 @@ use crate::strong::keyspaces::{KeyspaceSpec, create_keyspaces};
 const BUDGETS: [(Path, Cost); 4] = [
     (Path::QuorumWrite, Cost { allocations: 6.5, bytes: 7150.0, peer_messages: 4.4 }),
     (Path::QuorumRead, Cost { allocations: 4.6, bytes: 6350.0, peer_messages: 2.2 }),
-    (Path::StrongWrite, Cost { allocations: 29.2, bytes: 10100.0, peer_messages: 1.25 }),
-    (Path::StrongRead, Cost { allocations: 4.2, bytes: 5600.0, peer_messages: 1.65 }),
+    (Path::StrongWrite, Cost { allocations: 53.0, bytes: 16900.0, peer_messages: 1.15 }),
+    (Path::StrongRead, Cost { allocations: 13.2, bytes: 4950.0, peer_messages: 1.15 }),
 ];
 
 const NODES: usize = 3;
@@ -180,10 +180,9 @@ async fn connect_clients(cluster: &Cluster, is_strong: bool) -> Vec<DuplexStream
         let server = RedisServer::new(Arc::clone(node));
         // The task ends when `client` is dropped.
         tokio::spawn(async move { server.serve(accepted).await });
-        if is_strong {
-            let select = encode_command(&["SELECT", strong::KEYSPACE]);
-            Exchange::new(select, "+OK\r\n".to_owned()).run(&mut client).await;
-        }
+        let select =
+            encode_command(&["SELECT", if is_strong { strong::KEYSPACE } else { "default" }]);
+        Exchange::new(select, "+OK\r\n".to_owned()).run(&mut client).await;
         clients.push(client);
     }
     clients

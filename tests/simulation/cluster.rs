@@ -13,12 +13,14 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::procedure::{ProcedureId, ProcedureRegistry};
 use coterie_core::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::system::replication::Replication;
 use coterie_core::system::settings::ClusterSettings;
 use coterie_core::types::{ClusterId, Key, NodeId};
 use coterie_node::config::{Config, GroupOptions};
 use coterie_node::service::Node;
+use coterie_redis_engine::RedisProcedure;
 use coterie_storage::memory::MemoryDisk;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
@@ -254,6 +256,7 @@ fn node_config(spec: &ClusterSpec, machine: usize) -> Config {
         partitions: spec.partitions,
         replication: Some(spec.replication),
         groups: spec.groups,
+        procedures: ProcedureRegistry::default().with(ProcedureId::REDIS, RedisProcedure),
         ..Config::default()
     };
     config.storage.wal_segment_bytes = spec.wal_segment_bytes;

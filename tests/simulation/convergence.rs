@@ -84,8 +84,9 @@ pub(crate) fn read_applied_state(node: &Node, group: GroupId) -> Result<AppliedS
     state.map(Option::unwrap_or_default).map_err(|error| error.to_string())
 }
 
-/// Reads the user rows and client sessions of one node's replica of a Raft group. Tombstones behind
-/// the watermark are omitted, because each replica deletes them at a different time.
+/// Reads the user rows, elements and client sessions of one node's replica of a Raft group.
+/// Tombstones behind the watermark are omitted, because each replica deletes them at a different
+/// time.
 pub(crate) fn read_local_rows_of_group(node: &Node, group: GroupId) -> Result<Vec<Row>, String> {
     let applied = read_applied_state(node, group)?;
     let mut rows = read_stored_rows_of_group(node, group)?;
@@ -96,12 +97,12 @@ pub(crate) fn read_local_rows_of_group(node: &Node, group: GroupId) -> Result<Ve
     Ok(rows)
 }
 
-/// Reads all user rows and client sessions that one node stores for a Raft group.
+/// Reads all user rows, elements and client sessions that one node stores for a Raft group.
 pub(crate) fn read_stored_rows_of_group(node: &Node, group: GroupId) -> Result<Vec<Row>, String> {
     const PAGE_BYTES: usize = 256 << 10;
     let store = node.store().map_err(|error| error.to_string())?;
     let mut rows = Vec::new();
-    for keyspace in [group.keyspace, KeyspaceId::SESSIONS] {
+    for keyspace in [group.keyspace, KeyspaceId::ELEMENTS, KeyspaceId::SESSIONS] {
         let mut after = None;
         loop {
             let page = store.scan(group.location_of(keyspace), after.as_ref(), PAGE_BYTES);

@@ -10,6 +10,7 @@ mod leader_regions;
 mod levels;
 mod links;
 pub(crate) mod moves;
+mod procedures;
 mod quiet;
 mod ranges;
 mod recovery;

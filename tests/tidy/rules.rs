@@ -35,6 +35,7 @@ const NODE_LAYERS: &[&str] = &[
     "overview",
     "backup",
     "context",
+    "broadcast",
     "peers",
     "topology",
     "replica",

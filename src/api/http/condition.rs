@@ -13,6 +13,10 @@ use crate::codec::{self, Result, invalid};
 use crate::http::reply::CONTEXT_HEADER;
 use crate::http::uri::parse_digits;
 
+/// Request headers that apply only to single-key requests. Other requests reject them.
+pub(super) const SINGLE_KEY_HEADERS: &[&str] =
+    &["if-match", "if-none-match", SESSION_HEADER, CONTEXT_HEADER];
+
 /// Header that identifies a write so that its retries can be deduplicated.
 pub(crate) const SESSION_HEADER: &str = "coterie-session";
 

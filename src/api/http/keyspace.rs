@@ -12,6 +12,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use coterie_core::group::stored::ValueKind;
 use coterie_core::kv::{Guarantee, RequestError, RequestOptions};
 use coterie_core::types::{Key, hex};
 use coterie_net::bodies::ReadOnlyMarker;
@@ -32,6 +33,7 @@ use crate::codec::{self, Result, ToProto, invalid, same_fields};
 use crate::http::body::{self, JsonObject};
 use crate::http::openapi::errors::RequestErrors;
 use crate::http::openapi::parameters::{op_parameter, parameter_set};
+use crate::http::openapi::proto;
 use crate::http::openapi::schemas::schema_union;
 use crate::http::operations::{self, BatchBody, BatchResponse};
 use crate::http::reply::{self, CONTEXT_HEADER, HttpError, KeyResult, ValueBody};
@@ -140,6 +142,11 @@ struct RowBody {
     /// The number of siblings (concurrently written values), if there is more than one.
     #[serde(skip_serializing_if = "Option::is_none")]
     siblings: Option<u32>,
+    /// Present instead of a value if the key holds a collection.
+    /// `keys_only` does not omit it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<proto::Collection>)]
+    collection: Option<v1::Collection>,
     /// Whether the key holds a set.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_set: bool,
@@ -149,7 +156,8 @@ fn key_page_to_body(listing: KeyPage) -> PageBody {
     let row = |row: ListedRow| {
         let key = str::from_utf8(row.key.as_bytes()).ok().map(str::to_owned);
         let key_hex = key.is_none().then(|| hex(row.key.as_bytes()));
-        same_fields!(RowBody, row => version siblings is_set, key: key, key_hex: key_hex,
+        same_fields!(RowBody, row => version siblings collection, key: key, key_hex: key_hex,
+            is_set: row.kind == ValueKind::InlineSet,
             value: row.value.map(ValueBody::from), expires_at_ms: row.expires_at.to_proto())
     };
     let KeyPage { rows, count, cursor } = listing;
@@ -174,7 +182,7 @@ async fn delete_range(node: &Node, parts: &Parts) -> Result<Response, HttpError>
     let keyspace = Some(Arc::from(uri::parse_keyspace_path(parts.uri.path())?));
     let uri::QueryParams { options, listing, all, atomic, .. } =
         uri::parse_query(uri::DELETE_RANGE_QUERY, &parts.uri, node.limits())?;
-    let unsupported = operations::SINGLE_KEY_HEADERS;
+    let unsupported = condition::SINGLE_KEY_HEADERS;
     condition::reject_single_key_headers(&parts.headers, unsupported, "a range delete")?;
     let caller = auth::caller_from_extensions(&parts.extensions);
     let options = RequestOptions { keyspace, caller, ..options };
@@ -530,8 +538,9 @@ mod tests {
             value: value.map(Bytes::from_static),
             version,
             expires_at,
+            collection: None,
             siblings: if key == "d" { Some(2) } else { None },
-            is_set: key == "e",
+            kind: if key == "e" { ValueKind::InlineSet } else { ValueKind::String },
         };
         let rows = vec![
             listed("a", Some(b"v"), None),

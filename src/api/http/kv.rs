@@ -11,6 +11,8 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use coterie_core::collection::summary::ReportedValue;
+use coterie_core::group::ValueError;
 use coterie_core::group::command::Action;
 use coterie_core::group::reply::TxnOpResult;
 use coterie_core::kv::{self, Operation, Receipt, Reply, RequestOptions};
@@ -24,9 +26,10 @@ use utoipa::openapi::Required;
 use crate::auth;
 use crate::batch;
 use crate::calls::{leader_address, leader_for_error};
-use crate::codec::{Result, invalid};
+use crate::codec::{Result, ToProto, invalid};
 use crate::http::body::{self, OCTET_STREAM, PutBody, ValueFormat};
 use crate::http::condition;
+use crate::http::elements::{self, ElementPageBody};
 use crate::http::openapi::errors::RequestErrors;
 use crate::http::openapi::parameters::{op_parameter, parameter_set};
 use crate::http::openapi::schemas::schema_union;
@@ -47,6 +50,9 @@ pub(crate) async fn handle_key_request(
     let result = match parts.method {
         Method::GET | Method::HEAD if uri::has_param(&parts.uri, uri::WATCH_PARAM) => {
             watch_key(&node, &parts).await
+        }
+        Method::GET | Method::HEAD if uri::has_param(&parts.uri, uri::ELEMENTS_PARAM) => {
+            elements::list_elements(&node, &parts).await
         }
         Method::GET | Method::HEAD => handle_get(&node, &parts).await,
         Method::PUT => handle_put(&node, &parts, body).await,
@@ -129,7 +135,7 @@ const WRITE_HEADERS: [&str; 4] =
 
 parameter_set!(
     GetParameters,
-    query: [uri::READ_QUERY.allowed, uri::KEY_WATCH_PARAMS],
+    query: [uri::READ_QUERY.allowed, uri::KEY_WATCH_PARAMS, uri::ELEMENTS_QUERY.allowed],
     headers: ["X-Coterie-Context", "If-None-Match"],
 );
 parameter_set!(PutParameters, query: [uri::PUT_QUERY.allowed], headers: WRITE_HEADERS);
@@ -139,6 +145,10 @@ parameter_set!(
     op: op_parameter(&POST_OPERATIONS.map(|(name, _)| name), Required::True),
     query: POST_OPERATIONS.map(|(_, (_, params))| params.allowed),
     headers: WRITE_HEADERS,
+);
+schema_union!(
+    KeyOrElements = KeyResult | ElementPageBody,
+    "The value of a key, or with `elements=true`, a page of its elements."
 );
 schema_union!(
     KeyNotFound = KeyResult | HttpError,
@@ -153,13 +163,18 @@ schema_union!(
 ///
 /// The response is JSON, or the raw value if the request has `Accept: application/octet-stream`.
 /// With `watch=true`, it is a stream of changes, one JSON object per line.
+///
+/// If the key holds a collection (a Redis hash, list, set or sorted set), the response has its type
+/// and length instead of a value, and a raw read fails with `wrong_value`. With `elements=true`, the
+/// response is a page of its elements. The status is then 404 if the collection that `cursor` refers
+/// to has been deleted or replaced.
 #[utoipa::path(
     get, path = "/v1/{keyspace}/{key}", operation_id = "get_key", tag = "keys",
     params(GetParameters),
     responses(
         RequestErrors,
         (status = 200, description = "The value, or the lines of a watch.", content(
-            (KeyResult = "application/json"),
+            (KeyOrElements = "application/json"),
             ("application/octet-stream"),
             (WatchLine = "application/x-ndjson"),
         )),
@@ -284,7 +299,11 @@ pub(crate) fn build_response_body<'a>(
 ) -> reply::KeyResponse<'a> {
     let body = reply::KeyResponse::new(key);
     let elements = matches!(operation, Operation::Get { .. }).then(|| executed.elements());
-    match (operation, executed.value.take()) {
+    let ReportedValue { bytes, collection } = executed.reported_value();
+    match (operation, bytes) {
+        (Operation::Get { .. } | Operation::Exists, _) if collection.is_some() => {
+            reply::KeyResponse { collection: collection.to_proto(), ..body }
+        }
         (Operation::Get { .. } | Operation::Exists, None) => reply::KeyResponse::not_found(key),
         (Operation::Get { .. }, Some(value)) => {
             let siblings = take(&mut executed.siblings);
@@ -366,14 +385,28 @@ fn json_response_with_leader(
 /// Builds the response to a read in the format that the client accepts.
 fn build_read_response(key: &Key, read: Reply, headers: &HeaderMap) -> Result<Response, HttpError> {
     let elements = read.elements();
-    let Reply { value, siblings, receipt, .. } = read;
-    let Some(value) = value else { return Ok(reply::not_found_response(key, &receipt)) };
+    let value = read.reported_value();
+    let Reply { siblings, receipt, .. } = read;
+    if !value.exists() {
+        return Ok(reply::not_found_response(key, &receipt));
+    }
     if receipt.version.is_some_and(|version| matches_if_none_match(version, headers)) {
         return Ok((StatusCode::NOT_MODIFIED, reply::receipt_headers(&receipt)).into_response());
     }
+    let is_raw = ValueFormat::from_accept_header(headers) == ValueFormat::Raw;
+    let ReportedValue { bytes, collection } = value;
+    let Some(value) = bytes else {
+        if is_raw {
+            let problem = ValueError::IsCollection;
+            return Err(kv::RequestError::WrongValue { operation_index: None, problem }.into());
+        }
+        let collection = collection.to_proto();
+        let body = reply::KeyResponse { collection, ..reply::KeyResponse::new(key) };
+        return Ok(reply::json_response(body, &receipt));
+    };
     // If the key has multiple siblings, respond with JSON even if the client asked for raw bytes,
     // because a raw body can hold only one value.
-    if siblings.is_empty() && ValueFormat::from_accept_header(headers) == ValueFormat::Raw {
+    if siblings.is_empty() && is_raw {
         return Ok(octet_stream_response(value, &receipt));
     }
     let body = build_value_body(key, value, siblings, elements).map_err(|_| not_utf8_error())?;

@@ -11,6 +11,7 @@
 mod admin;
 mod body;
 mod condition;
+mod elements;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
 mod keyspace;

@@ -27,9 +27,9 @@ use utoipa::ToSchema;
 
 use crate::codec::{Result, invalid, parse_bounds};
 use crate::http::body::{self, JsonObject};
-use crate::http::condition::{self, SESSION_HEADER};
+use crate::http::condition::{self, SINGLE_KEY_HEADERS};
 use crate::http::kv;
-use crate::http::reply::{CONTEXT_HEADER, FailedCondition, HttpError, KeyBody, KeyResult};
+use crate::http::reply::{FailedCondition, HttpError, KeyBody, KeyResult};
 use crate::http::uri::{self, AllowedParams};
 use crate::{auth, batch, error};
 
@@ -37,11 +37,6 @@ use crate::{auth, batch, error};
 pub(crate) const BATCH_OP: &str = "batch";
 pub(crate) const BATCH_QUERY: AllowedParams =
     AllowedParams { name: "a batch", allowed: &["op", "level", "timeout"] };
-
-/// Request headers that apply only to single-key requests. A batch that has one of them is
-/// rejected.
-pub(super) const SINGLE_KEY_HEADERS: &[&str] =
-    &["if-match", "if-none-match", SESSION_HEADER, CONTEXT_HEADER];
 
 /// The expected form of a batch, appended to parse errors.
 const BATCH_USAGE: &str =

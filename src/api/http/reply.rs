@@ -7,12 +7,15 @@ use axum::Json;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use coterie_core::collection::summary::ReportedValue;
 use coterie_core::group::reply::TxnOpResult;
 use coterie_core::kv::{Receipt, Reply, RequestError};
 use coterie_core::types::{Key, Version, hex};
+use coterie_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::codec::ToProto;
 use crate::error;
 use crate::http::openapi::proto;
 
@@ -89,6 +92,10 @@ pub(crate) struct FailedCondition {
     /// not cache large values.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<String>,
+    /// Present instead of a value if the key holds a collection.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<proto::Collection>)]
+    collection: Option<v1::Collection>,
     /// The version of the key's last modification.
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<String>,
@@ -99,10 +106,12 @@ impl FailedCondition {
         let RequestError::ConditionFailed { operation_index, current, .. } = error else {
             return None;
         };
-        let value = current.as_ref().and_then(|current| current.value.clone());
+        let value = current.clone().map(|current| ReportedValue::new(current.kind, current.value));
+        let ReportedValue { bytes: value, collection } = value.unwrap_or_default();
         Some(Box::new(FailedCondition {
             operation_index: *operation_index,
             found: current.is_some(),
+            collection: collection.to_proto(),
             value: value.and_then(|value| coterie_proto::text_or_bytes(value).ok()),
             version: current.as_ref().map(|current| current.modified.to_string()),
         }))
@@ -203,6 +212,10 @@ pub(crate) struct KeyResponse<'a> {
     /// The elements of a set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) elements: Option<Vec<String>>,
+    /// Present instead of a value if the key holds a collection.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<proto::Collection>)]
+    pub(crate) collection: Option<v1::Collection>,
     /// Number of elements in a set after an update.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) size: Option<i64>,
@@ -316,10 +329,14 @@ pub(crate) fn transaction_response(reply: &Reply) -> Response {
 pub(crate) struct OperationResult {
     /// Whether the key had a value before the operation.
     existed: bool,
-    /// Size of the value in bytes after the operation.
+    /// Size of the value in bytes after the operation. 0 for a collection.
     value_bytes: u64,
     #[serde(flatten)]
     previous: ValueBody,
+    /// Present instead of a value if `read` found a collection.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<proto::Collection>)]
+    collection: Option<v1::Collection>,
     /// Present and true if the key holds a set.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_set: bool,
@@ -336,14 +353,16 @@ pub(crate) struct OperationResult {
 
 impl From<&TxnOpResult> for OperationResult {
     fn from(result: &TxnOpResult) -> Self {
+        let result: v1::OperationResult = result.clone().to_proto();
         OperationResult {
             existed: result.existed,
             value_bytes: result.value_bytes,
-            previous: result.previous.clone().map(ValueBody::from).unwrap_or_default(),
+            previous: result.previous.map(ValueBody::from).unwrap_or_default(),
+            collection: result.collection,
             is_set: result.is_set,
             count: (result.count != 0).then_some(result.count),
             elements: (result.elements != 0).then_some(result.elements),
-            expires_at_ms: result.expires_at.map(|expiry| expiry.0),
+            expires_at_ms: result.expires_at_ms,
         }
     }
 }

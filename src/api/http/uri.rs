@@ -69,6 +69,12 @@ pub(crate) const LIST_QUERY: AllowedParams = AllowedParams {
     ],
 };
 
+/// The query parameters accepted by a GET request for the elements of a collection.
+pub(crate) const ELEMENTS_QUERY: AllowedParams = AllowedParams {
+    name: "a list of elements",
+    allowed: &[ELEMENTS_PARAM, "limit", "cursor", "timeout"],
+};
+
 /// The query parameters accepted by a DELETE request for a range of keys.
 pub(crate) const DELETE_RANGE_QUERY: AllowedParams = AllowedParams {
     name: "a range delete",
@@ -85,6 +91,8 @@ pub(crate) const KEYSPACE_WATCH_PARAMS: &[&str] = &[WATCH_PARAM, "prefix", "from
 pub(crate) const OP_PARAM: &str = "op";
 /// Name of the query parameter that turns a GET request into a watch.
 pub(crate) const WATCH_PARAM: &str = "watch";
+/// Name of the query parameter that makes a GET request list the elements of a collection.
+pub(crate) const ELEMENTS_PARAM: &str = "elements";
 
 /// The parsed query of a data request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -147,6 +155,12 @@ pub(crate) fn parse_query(spec: AllowedParams, uri: &Uri, limits: &Limits) -> Re
             "limit" => listing.limit = Some(parse_page_limit(&value)?),
             "cursor" => listing.cursor = Some(value),
             "keys_only" => listing.keys_only = parse_bool(name, &value)?,
+            ELEMENTS_PARAM => {
+                if !parse_bool(name, &value)? {
+                    let problem = "false is not supported; to read the key, omit elements";
+                    return Err(invalid(name, problem));
+                }
+            }
             // The `op` parameter is parsed separately by `lookup_op_param`.
             OP_PARAM => {}
             // `for_each_param` has already rejected unknown parameters, and the only allowed one

@@ -16,11 +16,14 @@ use coterie_net::budget::ByteBudget;
 use coterie_node::frontend::admission::memory_budget_exhausted_error;
 use coterie_node::service::Node;
 use coterie_node::service::watch::{LostWatchPosition, Watch, WatchMessage, WatchUpdate};
+use coterie_proto::v1;
 use futures_util::{StreamExt, stream};
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::auth;
+use crate::codec::ToProto;
+use crate::http::openapi::proto;
 use crate::http::reply::{HttpError, ValueBody};
 use crate::http::uri;
 use crate::kv::FlatEvent;
@@ -121,7 +124,7 @@ pub(crate) enum WatchLine {
 #[derive(Serialize, ToSchema)]
 #[schema(as = WatchEvent)]
 pub(crate) struct EventBody {
-    /// `put` or `delete`. A `put` includes the new value.
+    /// `put` or `delete`. A `put` includes the new value, or the type and length of a collection.
     event: &'static str,
     /// The key, if it is UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -131,6 +134,10 @@ pub(crate) struct EventBody {
     key_hex: Option<String>,
     #[serde(flatten)]
     value: Option<ValueBody>,
+    /// Present instead of a value if the key holds a collection.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<proto::Collection>)]
+    collection: Option<v1::Collection>,
     /// The version of the change.
     version: String,
     /// Present and true if the key was deleted because its TTL expired.
@@ -146,10 +153,11 @@ impl From<FlatEvent> for EventBody {
         let FlatEvent { key, value, version, is_expired, is_snapshot } = event;
         let text = str::from_utf8(key.as_bytes()).ok();
         EventBody {
-            event: if value.is_some() { "put" } else { "delete" },
+            event: if value.exists() { "put" } else { "delete" },
             key: text.map(str::to_owned),
             key_hex: text.is_none().then(|| hex(key.as_bytes())),
-            value: value.map(ValueBody::from),
+            value: value.bytes.map(ValueBody::from),
+            collection: value.collection.to_proto(),
             version: version.to_string(),
             expired: is_expired.then_some(true),
             snapshot: is_snapshot.then_some(true),

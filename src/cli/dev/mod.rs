@@ -32,6 +32,9 @@ use crate::cli::{build_current_thread_runtime, positive_duration};
 
 /// How long to wait at startup for every node to be ready and to report all other nodes as up.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The multiple of `--latency` that is added to the startup timeout. Placing the partitions takes
+/// many sequential round trips between regions: about a minute in total at 40 ms.
+const STARTUP_LATENCY_FACTOR: u32 = 6000;
 /// How often to check whether the node processes are ready or have exited, and to read their new
 /// log lines.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -268,10 +271,11 @@ impl LocalCluster<'_> {
             }
             init_security(&credentials, SavedLogin::default())?;
         }
-        let ready = timeout(STARTUP_TIMEOUT, self.wait_until_ready()).await;
+        let max_wait = startup_timeout(self.args.latency);
+        let ready = timeout(max_wait, self.wait_until_ready()).await;
         ready.unwrap_or_else(|_| {
             let logs = self.nodes.iter().map(|node| node.layout.log.display().to_string());
-            let wait = STARTUP_TIMEOUT.as_secs();
+            let wait = max_wait.as_secs();
             let logs = logs.collect::<Vec<_>>().join(", ");
             let message = "the cluster did not form within";
             Err(Failure::from_message(format!("{message} {wait} s; see the node logs: {logs}")))
@@ -436,6 +440,12 @@ To log in as the admin user, run this command and then the one that it prints:
     commands
 }
 
+/// Returns how long to wait for the cluster to form, given the `latency` between its regions.
+fn startup_timeout(latency: Option<Duration>) -> Duration {
+    let network_delay = latency.unwrap_or_default().saturating_mul(STARTUP_LATENCY_FACTOR);
+    STARTUP_TIMEOUT.saturating_add(network_delay)
+}
+
 #[cfg(test)]
 mod tests {
     use coterie_net::tls::TlsOptions;
@@ -504,5 +514,12 @@ mod tests {
     fn binary_name_keeps_the_path_it_was_invoked_with() {
         assert_eq!(binary_name(Some("./coterie".to_owned())), "./coterie");
         assert_eq!(binary_name(Some("coterie".to_owned())), "coterie");
+    }
+
+    #[test]
+    fn startup_timeout_grows_with_the_latency() {
+        assert_eq!(startup_timeout(None), STARTUP_TIMEOUT);
+        assert_eq!(startup_timeout(Some(Duration::from_millis(40))), Duration::from_secs(300));
+        assert_eq!(startup_timeout(Some(Duration::MAX)), Duration::MAX);
     }
 }

@@ -4,9 +4,12 @@ use std::io::{self, BufRead, Read};
 
 use anyhow::{anyhow, bail};
 use bytes::Bytes;
+use coterie_client::Element;
 use coterie_core::types::{Key, from_hex};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+
+use crate::cli::bulk::element_bytes;
 
 /// Maximum length of a line. It bounds the memory that a file without line breaks can use, and is
 /// far above the encoded size of a value that nodes accept by default.
@@ -28,6 +31,11 @@ struct ExportedRow {
     /// are sets.
     #[serde(default)]
     is_set: bool,
+    /// The type of a collection. A line with this field has `elements` instead of a value.
+    collection: Option<ExportedCollection>,
+    /// The number of elements in earlier lines for the same collection.
+    offset: Option<u64>,
+    elements: Option<Vec<ExportedElement>>,
     /// The `version` and `siblings` fields of an export are only informational. Import accepts and
     /// ignores them.
     #[serde(rename = "version")]
@@ -36,7 +44,51 @@ struct ExportedRow {
     _siblings: Option<IgnoredAny>,
 }
 
-/// A key to import.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ExportedCollection {
+    r#type: String,
+    #[serde(rename = "length")]
+    _length: Option<IgnoredAny>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ExportedElement {
+    member: Option<String>,
+    member_hex: Option<String>,
+    value: Option<String>,
+    value_hex: Option<String>,
+    score: Option<String>,
+}
+
+impl ExportedElement {
+    /// Converts the element. The node checks that its fields fit the type of the collection.
+    fn decode(self) -> anyhow::Result<Element> {
+        let optional = |name, text: Option<String>, digits: Option<String>| {
+            let is_present = text.is_some() || digits.is_some();
+            is_present.then(|| decode_field(name, text, digits)).transpose()
+        };
+        let score = self.score.map(|text| text.parse::<f64>()).transpose();
+        Ok(Element {
+            member: optional("member", self.member, self.member_hex)?,
+            value: optional("value", self.value, self.value_hex)?,
+            score: score
+                .map_err(|_| anyhow!("`score` is not a decimal number, `inf` or `-inf`"))?,
+        })
+    }
+}
+
+/// The elements in one line of a collection.
+#[derive(Debug)]
+pub(super) struct CollectionPart {
+    pub(super) collection_type: String,
+    /// The number of elements in earlier lines. The line at offset 0 replaces the key.
+    pub(super) offset: u64,
+    pub(super) elements: Vec<Element>,
+}
+
+/// A key to import, or a part of its collection.
 #[derive(Debug)]
 pub(super) struct Row {
     /// The line of the input that contains the row, starting at 1.
@@ -46,9 +98,22 @@ pub(super) struct Row {
     pub(super) expires_at_ms: Option<u64>,
     /// Whether `value` is a JSON array that lists the elements of a set.
     pub(super) is_set: bool,
+    /// The elements, if the key holds a collection. `value` is then empty.
+    pub(super) collection: Option<CollectionPart>,
 }
 
 impl Row {
+    /// Returns the size of the value or of the elements.
+    pub(super) fn data_bytes(&self) -> usize {
+        let elements = self.collection.iter().flat_map(|part| &part.elements);
+        self.value.len() + elements.map(element_bytes).sum::<usize>()
+    }
+
+    /// Returns whether the line continues a collection that an earlier line started.
+    pub(super) fn is_continuation(&self) -> bool {
+        self.collection.as_ref().is_some_and(|part| part.offset > 0)
+    }
+
     /// Returns the value as the elements of a set, or `None` if it is not an array of strings.
     pub(super) fn set_elements(&self) -> Option<Vec<String>> {
         serde_json::from_slice(&self.value).ok()
@@ -113,8 +178,28 @@ fn parse_line(line: u64, text: &[u8]) -> anyhow::Result<Row> {
         |error: serde_json::Error| anyhow!(error.to_string().replace(" at line 1 ", " at "));
     let row: ExportedRow = serde_json::from_slice(text).map_err(describe)?;
     let key = Key::from(decode_field("key", row.key, row.key_hex)?);
-    let value = decode_field("value", row.value, row.value_hex)?;
-    Ok(Row { line, key, value, expires_at_ms: row.expires_at_ms, is_set: row.is_set })
+    let has_value = row.value.is_some() || row.value_hex.is_some() || row.is_set;
+    let collection = match (row.collection, row.elements) {
+        (None, None) if row.offset.is_none() => None,
+        (None, _) => bail!("missing field `collection`"),
+        (Some(_), None) => bail!("missing field `elements`; write the file with `coterie export`"),
+        (Some(_), Some(_)) if has_value => {
+            bail!("the row has both a value and `elements`; keep only one of them");
+        }
+        (Some(collection), Some(elements)) => Some(CollectionPart {
+            collection_type: collection.r#type,
+            offset: row.offset.unwrap_or(0),
+            elements: elements
+                .into_iter()
+                .map(ExportedElement::decode)
+                .collect::<Result<_, _>>()?,
+        }),
+    };
+    let value = match collection {
+        Some(_) => Bytes::new(),
+        None => decode_field("value", row.value, row.value_hex)?,
+    };
+    Ok(Row { line, key, value, expires_at_ms: row.expires_at_ms, is_set: row.is_set, collection })
 }
 
 /// Returns the bytes of the field `name`, which is given either as text or in hexadecimal.
@@ -157,6 +242,11 @@ mod tests {
             (r#"{"key":"k","key_hex":"6b","value":"v"}"#, Err("both `key` and `key_hex`")),
             (r#"{"key":"k","value":"v","value_hex":"76"}"#, Err("both")),
             (r#"{"key":"k","value_hex":"7"}"#, Err("not hexadecimal")),
+            (r#"{"key":"k","collection":{"type":"set"},"elements":[{"member_hex":"ff"}]}"#, Ok("")),
+            (r#"{"key":"k","collection":{"type":"set","length":1}}"#, Err("field `elements`")),
+            (r#"{"key":"k","value":"v","offset":1}"#, Err("missing field `collection`")),
+            (r#"{"key":"k","collection":{"type":"set"},"elements":[],"value":""}"#, Err("both")),
+            (r#"{"key":"k","collection":{"type":"zset"},"elements":[{"score":""}]}"#, Err("score")),
         ] {
             match (parse_line(1, line.as_bytes()), expected) {
                 (Ok(row), Ok(expected)) => assert_eq!(row.value, expected, "{line}"),

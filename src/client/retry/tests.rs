@@ -33,7 +33,7 @@ fn session_unknown_error() -> AttemptError {
 }
 
 fn condition_failed_error() -> AttemptError {
-    let current = CurrentValue { value: None, version: "7".to_owned() };
+    let current = CurrentValue { value: None, collection: None, version: "7".to_owned() };
     let error = node_error(Code::FailedPrecondition, CONDITION_FAILED, Some(Outcome::Failed));
     AttemptError { condition: Some((0, Some(current))), ..error }
 }

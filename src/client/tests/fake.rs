@@ -425,8 +425,13 @@ impl Kv for FakeNode {
             if let Some(value) = store.values.get(&message.key) {
                 let value = Bytes::from(value.clone());
                 let version = "v7".to_owned();
-                let failed =
-                    v1::ConditionFailed { operation_index: 0, found: true, value, version };
+                let failed = v1::ConditionFailed {
+                    operation_index: 0,
+                    found: true,
+                    value,
+                    version,
+                    collection: None,
+                };
                 let rejection =
                     status_with_trailers(Code::FailedPrecondition, "condition_failed", "failed");
                 let code = rejection.code();

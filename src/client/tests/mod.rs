@@ -414,7 +414,7 @@ async fn condition_failed_error_includes_current_value() {
     let deletion = strong.compare_and_set("k", Condition::Absent).delete();
     let error = deletion.await.expect_err("present");
     let value = Some(bytes::Bytes::from("set"));
-    let expected = Some(CurrentValue { value, version: "v7".to_owned() });
+    let expected = Some(CurrentValue { value, collection: None, version: "v7".to_owned() });
     let ClientError::ConditionFailed { operation_index: 0, current, .. } = &error else {
         panic!("{error:?}")
     };

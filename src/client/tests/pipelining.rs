@@ -113,6 +113,7 @@ fn rpc_paths_and_field_numbers_match_proto_descriptors() {
     let responses = types("AnyResponse");
     let calls = [
         read::CALLS,
+        crate::elements::CALLS,
         crate::range_delete::CALLS,
         write::CALLS,
         watch::CALLS,

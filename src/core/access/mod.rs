@@ -237,6 +237,51 @@ pub enum RequiredAccess<'a> {
     },
 }
 
+/// The keys of one keyspace that a caller may read and write. A node resolves them from its own
+/// copy of the roles, and passes them to the leader that executes a [procedure](crate::procedure).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KeyPermissions {
+    /// The caller may read and write all keys.
+    All,
+    /// The caller may read all keys, and write none.
+    ReadAll,
+    /// The caller may access the keys with certain prefixes.
+    Prefixes {
+        /// The prefixes of the keys that may be read.
+        read: Vec<Key>,
+        /// The prefixes of the keys that may be written.
+        write: Vec<Key>,
+    },
+}
+
+impl KeyPermissions {
+    /// Returns whether the caller has `permission` on `key`.
+    pub fn allows(&self, permission: Permission, key: &Key) -> bool {
+        let has_prefix = |prefix: &Key| key.as_bytes().starts_with(prefix.as_bytes());
+        match (self, permission) {
+            (Self::All, Permission::Read | Permission::Write) => true,
+            (Self::ReadAll, Permission::Read) => true,
+            (Self::Prefixes { read, .. }, Permission::Read) => read.iter().any(has_prefix),
+            (Self::Prefixes { write, .. }, Permission::Write) => write.iter().any(has_prefix),
+            _ => false,
+        }
+    }
+
+    /// Returns whether the caller may access no key at all.
+    pub fn is_empty(&self) -> bool {
+        matches!(self, Self::Prefixes { read, write } if read.is_empty() && write.is_empty())
+    }
+
+    /// Removes all write permissions.
+    #[must_use]
+    pub fn into_read_only(self) -> KeyPermissions {
+        match self {
+            Self::All | Self::ReadAll => Self::ReadAll,
+            Self::Prefixes { read, .. } => Self::Prefixes { read, write: Vec::new() },
+        }
+    }
+}
+
 /// The reason a request failed authentication or authorization.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AccessError {
@@ -374,6 +419,49 @@ impl AccessControl {
             .describe_allowed_prefixes(user, required)
             .unwrap_or_else(|| format!("not {required}"));
         Err(AccessError::Forbidden { user: user.to_owned(), restriction })
+    }
+
+    /// Returns whether a caller may read or write at least one key of some keyspace.
+    pub fn may_access_any_key(&self, caller: &Caller, now_ms: u64) -> bool {
+        if !self.enforced || caller.node_description().is_some() {
+            return true;
+        }
+        let covers_keys = |grant: &Grant| {
+            matches!(grant.permission, Permission::Read | Permission::Write | Permission::Admin)
+        };
+        self.authenticate(Some(caller), now_ms).is_ok_and(|user| self.has_grant(user, covers_keys))
+    }
+
+    /// Authenticates a caller, and returns the keys of `keyspace` that it may access.
+    ///
+    /// # Errors
+    /// Returns an [`AccessError`] if the credentials are invalid.
+    pub fn key_permissions(
+        &self,
+        caller: Option<&Caller>,
+        keyspace: KeyspaceId,
+        now_ms: u64,
+    ) -> Result<KeyPermissions, AccessError> {
+        if !self.enforced || caller.is_some_and(|caller| caller.node_description().is_some()) {
+            return Ok(KeyPermissions::All);
+        }
+        let user = self.authenticate(caller, now_ms)?;
+        let keyspace = Some(keyspace);
+        let prefixes = |permission| -> Vec<Key> {
+            if self.has_grant(user, |grant| grant.covers(permission, keyspace, b"")) {
+                return vec![Key::default()];
+            }
+            // The grants of built-in roles are never limited to a prefix.
+            let roles = self.users.get(user).into_iter().flat_map(|user| &user.roles);
+            let grants =
+                roles.filter_map(|name| self.roles.get(name)).flat_map(|role| &role.grants);
+            grants
+                .filter(|grant| grant.covers(permission, keyspace, grant.prefix.as_bytes()))
+                .map(|grant| Key::new(grant.prefix.as_bytes()))
+                .collect()
+        };
+        let read = prefixes(Permission::Read);
+        Ok(KeyPermissions::Prefixes { read, write: prefixes(Permission::Write) })
     }
 
     /// Describes the key prefixes that `user` may access, for a "permission denied" message.

@@ -141,6 +141,17 @@ fn roles_allow_only_their_permissions() {
 }
 
 #[test]
+fn only_users_with_a_grant_on_keys_may_access_any_key() {
+    let access = state_with_auth_enabled();
+    for user in ["admin", "reader", "writer", "clerk", "owner"] {
+        assert!(access.may_access_any_key(&caller_with_token(user), 100), "{user}");
+    }
+    for user in ["operator", "observer", "unknown"] {
+        assert!(!access.may_access_any_key(&caller_with_token(user), 100), "{user}");
+    }
+}
+
+#[test]
 fn everything_is_allowed_until_auth_is_enabled() {
     let access = state_after([create_user_command("a", &[])]);
     let everything = RequiredAccess::Cluster(Permission::Admin);

@@ -40,9 +40,12 @@ pub struct AppliedState {
     pub membership_index: LogIndex,
     /// The latest start times of the client sessions that the group has forgotten.
     pub session_watermarks: SessionWatermarks,
-    /// The digest of the group's values and sessions as of the last applied log entry.
+    /// The digest of the group's values, elements and sessions as of the last applied log entry.
     pub digest: StateDigest,
-    /// The watermark behind which the tombstones of user keys are removed.
+    /// The number of garbage markers, each for a deleted collection whose elements have not been
+    /// reclaimed yet.
+    pub garbage_markers: u64,
+    /// The watermark behind which the tombstones of user keys and elements are removed.
     pub tombstones: TombstoneState,
     /// The state of the change feed.
     pub feed: FeedState,
@@ -50,15 +53,22 @@ pub struct AppliedState {
 
 const DESCRIPTION: &str = "the state of a Raft group";
 
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 
 /// The initial capacity for an encoded state, which is enough for a group of five replicas.
-const TYPICAL_ENCODED_BYTES: usize = 264;
+const TYPICAL_ENCODED_BYTES: usize = 280;
 
 impl AppliedState {
     /// Returns the state of a newly created group.
     pub fn initial(membership: Membership) -> AppliedState {
         AppliedState { membership, ..AppliedState::default() }
+    }
+
+    /// Returns the number of user keys that have a value, including expired values that have not
+    /// been removed yet.
+    pub fn key_count(&self) -> u64 {
+        // A replica that has lost its digest counts down from 0 until it is repaired.
+        self.digest.keys.cast_signed().try_into().unwrap_or(0)
     }
 
     /// Returns whether the group's time is more than [`MAX_TIME_LEAD_MS`] ahead of `now_ms`. That
@@ -90,6 +100,7 @@ impl AppliedState {
             membership_index: position.index,
             session_watermarks: self.session_watermarks.clone(),
             digest: self.digest,
+            garbage_markers: self.garbage_markers,
             tombstones,
             // A watch may have seen changes that only the lost replicas had.
             feed: self.feed.with_gap_at(position.index),
@@ -126,6 +137,8 @@ impl AppliedState {
             self.session_watermarks.encode(out);
             out.put_u64_le(self.digest.hash);
             out.put_u64_le(self.digest.rows);
+            out.put_u64_le(self.digest.keys);
+            out.put_u64_le(self.garbage_markers);
             self.tombstones.encode(out);
             self.feed.encode(out);
         });
@@ -162,7 +175,12 @@ fn decode_state(value: &[u8], revision: Revision) -> Result<AppliedState, Decode
         membership: read_membership(&mut reader)?,
         membership_index: LogIndex(reader.read_u64()?),
         session_watermarks: SessionWatermarks::decode(&mut reader)?,
-        digest: StateDigest { hash: reader.read_u64()?, rows: reader.read_u64()? },
+        digest: StateDigest {
+            hash: reader.read_u64()?,
+            rows: reader.read_u64()?,
+            keys: reader.read_u64()?,
+        },
+        garbage_markers: reader.read_u64()?,
         tombstones: TombstoneState::decode(&mut reader)?,
         feed: FeedState::decode(&mut reader)?,
     };
@@ -217,7 +235,8 @@ mod tests {
                 membership,
                 membership_index: LogIndex(membership_index),
                 session_watermarks: SessionWatermarks::default(),
-                digest: StateDigest { hash: !index, rows: !term },
+                digest: StateDigest { hash: !index, rows: !term, keys: !time_ms },
+                garbage_markers: !revision,
                 tombstones: TombstoneState::default(),
                 feed: FeedState {
                     last_change: LogIndex(index / 2),

@@ -73,7 +73,7 @@ impl From<TryGetError> for DecodeError {
 }
 
 /// A cursor that decodes values from a byte slice.
-pub(super) struct Reader<'a> {
+pub(crate) struct Reader<'a> {
     remaining: &'a [u8],
     /// The buffer that is being decoded, if the decoded byte strings may share it.
     shared: Option<&'a Bytes>,
@@ -85,13 +85,13 @@ impl<'a> Reader<'a> {
     }
 
     /// Makes [`Reader::read_bytes`] return slices of `buffer`, which must contain the input.
-    pub(super) fn sharing(self, buffer: &'a Bytes) -> Self {
+    pub(crate) fn sharing(self, buffer: &'a Bytes) -> Self {
         Reader { shared: Some(buffer), ..self }
     }
 
     /// Creates a reader after checking that `bytes` starts with `version`. `what` names the data in
     /// errors.
-    pub(super) fn with_version_check(
+    pub(crate) fn with_version_check(
         what: &'static str,
         version: u8,
         bytes: &'a [u8],
@@ -103,15 +103,15 @@ impl<'a> Reader<'a> {
         }
     }
 
-    pub(super) fn read_u8(&mut self) -> Result<u8, DecodeError> {
+    pub(crate) fn read_u8(&mut self) -> Result<u8, DecodeError> {
         Ok(self.remaining.try_get_u8()?)
     }
 
-    pub(super) fn read_u32(&mut self) -> Result<u32, DecodeError> {
+    pub(crate) fn read_u32(&mut self) -> Result<u32, DecodeError> {
         Ok(self.remaining.try_get_u32_le()?)
     }
 
-    pub(super) fn read_u64(&mut self) -> Result<u64, DecodeError> {
+    pub(crate) fn read_u64(&mut self) -> Result<u64, DecodeError> {
         Ok(self.remaining.try_get_u64_le()?)
     }
 
@@ -120,7 +120,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads an expiry time.
-    pub(super) fn read_expiry(&mut self) -> Result<Expiry, DecodeError> {
+    pub(crate) fn read_expiry(&mut self) -> Result<Expiry, DecodeError> {
         self.read_u64().map(Expiry)
     }
 
@@ -134,8 +134,28 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads length-prefixed bytes without copying them.
-    pub(super) fn read_slice(&mut self) -> Result<&'a [u8], DecodeError> {
+    pub(crate) fn read_slice(&mut self) -> Result<&'a [u8], DecodeError> {
         let length = self.read_u32()? as usize;
+        self.read_exact(length)
+    }
+
+    /// Reads a length that [`put_varint`] wrote.
+    pub(super) fn read_varint(&mut self) -> Result<usize, DecodeError> {
+        let mut length = 0;
+        for index in 0..MAX_VARINT_BYTES {
+            let byte = self.read_u8()?;
+            length |= usize::from(byte & 0x7f) << (7 * index);
+            match byte {
+                0 if index > 0 => break,
+                0..0x80 => return Ok(length),
+                _ => {}
+            }
+        }
+        Err(DecodeError::Malformed { reason: "a length is too large or has superfluous bytes" })
+    }
+
+    /// Reads `length` bytes without copying them.
+    pub(super) fn read_exact(&mut self, length: usize) -> Result<&'a [u8], DecodeError> {
         let (data, remaining) =
             self.remaining.split_at_checked(length).ok_or(DecodeError::UnexpectedEnd)?;
         self.remaining = remaining;
@@ -144,12 +164,17 @@ impl<'a> Reader<'a> {
 
     /// Reads length-prefixed bytes. By default they are copied, because a shared slice keeps the
     /// entire input buffer in memory.
-    pub(super) fn read_bytes(&mut self) -> Result<Bytes, DecodeError> {
+    pub(crate) fn read_bytes(&mut self) -> Result<Bytes, DecodeError> {
         let data = self.read_slice()?;
-        Ok(match self.shared {
+        Ok(self.share_or_copy(data))
+    }
+
+    /// Converts a part of the input to `Bytes`. It is copied unless the reader shares its buffer.
+    pub(super) fn share_or_copy(&self, data: &[u8]) -> Bytes {
+        match self.shared {
             Some(buffer) => buffer.slice_ref(data),
             None => Bytes::copy_from_slice(data),
-        })
+        }
     }
 
     /// Reads a set element, which must be UTF-8.
@@ -161,7 +186,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a presence flag, followed by the item if the flag is set.
-    pub(super) fn read_option<T>(
+    pub(crate) fn read_option<T>(
         &mut self,
         what: &'static str,
         read: impl FnOnce(&mut Self) -> Result<T, DecodeError>,
@@ -170,7 +195,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a count-prefixed list.
-    pub(super) fn read_list<T, L: FromIterator<T>>(
+    pub(crate) fn read_list<T, L: FromIterator<T>>(
         &mut self,
         mut read: impl FnMut(&mut Self) -> Result<T, DecodeError>,
     ) -> Result<L, DecodeError> {
@@ -189,7 +214,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Ends decoding and returns the decoded `value`. Fails if any input bytes are left over.
-    pub(super) fn finish<T>(self, value: T) -> Result<T, DecodeError> {
+    pub(crate) fn finish<T>(self, value: T) -> Result<T, DecodeError> {
         match self.remaining.len() {
             0 => Ok(value),
             bytes => Err(DecodeError::TrailingBytes { bytes }),
@@ -200,13 +225,30 @@ impl<'a> Reader<'a> {
 /// The size of an encoded length or item count.
 pub(super) const COUNT_BYTES: usize = 4;
 
+/// The maximum size of a varint. It allows lengths below 256 MiB, which no row reaches.
+const MAX_VARINT_BYTES: usize = 4;
+
+/// Returns the number of bytes that [`put_varint`] writes.
+pub(super) fn varint_len(length: usize) -> usize {
+    (length | 1).ilog2() as usize / 7 + 1
+}
+
+/// Writes a length in LEB128 format: seven bits per byte, starting with the lowest.
+pub(super) fn put_varint(mut length: usize, out: &mut Vec<u8>) {
+    while length >= 0x80 {
+        out.put_u8(length as u8 | 0x80);
+        length >>= 7;
+    }
+    out.put_u8(length as u8);
+}
+
 /// Returns the number of bytes that [`put_bytes`] writes.
 pub(super) fn bytes_len(bytes: &Bytes) -> usize {
     COUNT_BYTES + bytes.len()
 }
 
 /// Writes length-prefixed bytes.
-pub(super) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
+pub(crate) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
     put_count(bytes.len(), out);
     out.put_slice(bytes);
 }
@@ -218,7 +260,7 @@ pub(super) fn put_tagged_bytes(kind: u8, bytes: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Writes a presence flag, followed by the item if there is one.
-pub(super) fn put_option<T>(
+pub(crate) fn put_option<T>(
     item: Option<&T>,
     out: &mut Vec<u8>,
     put: impl FnOnce(&T, &mut Vec<u8>),
@@ -230,7 +272,7 @@ pub(super) fn put_option<T>(
 }
 
 /// Writes a count-prefixed list.
-pub(super) fn put_list<T>(
+pub(crate) fn put_list<T>(
     items: impl ExactSizeIterator<Item = T>,
     out: &mut Vec<u8>,
     mut put: impl FnMut(T, &mut Vec<u8>),

@@ -23,8 +23,10 @@ use crate::group::codec::{
     COUNT_BYTES, DecodeError, Reader, bytes_len, put_bytes, put_list, put_option, put_tagged_bytes,
 };
 use crate::group::cross_shard::CrossShardCommand;
+use crate::group::effects::{put_writes, read_writes, writes_len};
 use crate::group::integer::{Comparison, IntegerBounds};
 use crate::listing::KeyRange;
+use crate::procedure::rows::WriteSet;
 use crate::types::{ClientId, Expiry, Key, KeyspaceId, Revision, Sha256, Timestamp};
 
 /// A state machine command, stored in one Raft log entry.
@@ -83,6 +85,14 @@ pub(crate) struct SessionId {
     pub(crate) user: u64,
 }
 
+impl RequestFingerprint {
+    /// Hashes `user`, which is empty if there is none, and the encoded `request`.
+    pub fn new(user: &str, request: &[u8]) -> RequestFingerprint {
+        let user = if user.is_empty() { 0 } else { short_hash(user.as_bytes()) };
+        RequestFingerprint { user, operation: short_hash(request) }
+    }
+}
+
 impl SessionTag {
     /// Returns the ID of the session.
     pub(crate) fn id(&self) -> SessionId {
@@ -102,6 +112,17 @@ pub enum Operation {
         keys: Box<KeyRange>,
         /// Whether to delete nothing if the range has more than one batch of values.
         atomic: bool,
+    },
+    /// Stores the rows that a call of a [procedure](crate::procedure) wrote at the leader.
+    ///
+    /// Only the leader proposes this, directly after the entries that the call saw. It has checked
+    /// the call's locks and session, and later calls may already depend on the writes, so they are
+    /// applied unconditionally.
+    Effects {
+        /// The rows to write.
+        writes: WriteSet,
+        /// The call's reply, which the session caches. `None` if it is not replicated.
+        reply: Option<Bytes>,
     },
     /// Performs one step of a transaction across shards.
     CrossShard(Box<CrossShardCommand>),
@@ -155,6 +176,12 @@ impl Operation {
             _ => &[],
         }
     }
+}
+
+/// Returns the size of the largest reply of a procedure that a session caches. It leaves space for
+/// one value of the maximum size, so that a retried pop never loses its element.
+pub fn max_cached_call_reply_bytes(max_value_bytes: u32) -> usize {
+    max_value_bytes as usize + (256 << 10)
 }
 
 /// The operations of a transaction. Most commands have only one, which needs no allocation.
@@ -377,6 +404,7 @@ const OPERATION_HOLD_TOMBSTONES: u8 = 9;
 const OPERATION_DELETE_RANGE: u8 = 15;
 const OPERATION_SET_FEED: u8 = 18;
 const OPERATION_CROSS_SHARD: u8 = 10;
+const OPERATION_EFFECTS: u8 = 19;
 
 const ACTION_PUT: u8 = 1;
 const ACTION_DELETE: u8 = 2;
@@ -425,7 +453,7 @@ impl Command {
             Operation::Write(_) | Operation::CrossShard(_) => {
                 self.operation.ops().iter().any(|op| matches!(op.action, Action::SetTtl(_)))
             }
-            Operation::DeleteRange { .. } => false,
+            Operation::DeleteRange { .. } | Operation::Effects { .. } => false,
             Operation::RaiseWatermark { .. } | Operation::SetFeed { .. } => false,
             Operation::HoldTombstones { .. } => true,
             Operation::ResetTime => true,
@@ -448,9 +476,7 @@ impl Command {
         let Some(session) = &mut self.session else { return };
         let mut operation = Vec::with_capacity(operation_len(&self.operation));
         put_operation(&without_expiry_times(&self.operation), &mut operation);
-        let user = if user.is_empty() { 0 } else { short_hash(user.as_bytes()) };
-        let operation = short_hash(&operation);
-        session.request = Some(RequestFingerprint { user, operation });
+        session.request = Some(RequestFingerprint::new(user, &operation));
     }
 
     /// Encodes the command as the payload of a log entry.
@@ -549,6 +575,9 @@ fn operation_len(operation: &Operation) -> usize {
             let key_len = |key: &Key| COUNT_BYTES + key.as_bytes().len();
             key_len(&keys.start) + 1 + keys.end.as_ref().map_or(0, key_len) + 1
         }
+        Operation::Effects { writes, reply } => {
+            writes_len(writes) + 1 + reply.as_ref().map_or(0, bytes_len)
+        }
         Operation::CrossShard(step) => step.encoded_len(),
         Operation::ResetTime => 0,
         Operation::SetFeed { .. } => 8 + 1,
@@ -595,6 +624,11 @@ fn put_operation(operation: &Operation, out: &mut Vec<u8>) {
             out.put_u8(OPERATION_WRITE);
             put_list(ops.iter(), out, put_txn_op);
         }
+        Operation::Effects { writes, reply } => {
+            out.put_u8(OPERATION_EFFECTS);
+            put_writes(writes, out);
+            put_option(reply.as_ref(), out, |reply, out| put_bytes(reply, out));
+        }
         Operation::CrossShard(step) => {
             out.put_u8(OPERATION_CROSS_SHARD);
             step.encode(out);
@@ -634,6 +668,10 @@ fn put_operation(operation: &Operation, out: &mut Vec<u8>) {
 fn read_operation(reader: &mut Reader<'_>) -> Result<Operation, DecodeError> {
     match reader.read_u8()? {
         OPERATION_WRITE => reader.read_list(read_txn_op).map(Operation::Write),
+        OPERATION_EFFECTS => Ok(Operation::Effects {
+            writes: read_writes(reader)?,
+            reply: reader.read_option("a call's reply", Reader::read_bytes)?,
+        }),
         OPERATION_CROSS_SHARD => {
             Ok(Operation::CrossShard(Box::new(CrossShardCommand::decode(reader)?)))
         }

@@ -1,4 +1,4 @@
-//! The rolling digest of a Raft group's values and client sessions.
+//! The rolling digest of a Raft group's values, collection elements and client sessions.
 //!
 //! A [`StateDigest`] is the sum of one hash per row, so it does not depend on the order of the rows
 //! and a write updates it in constant time: the state machine subtracts the row that it read, and
@@ -9,14 +9,18 @@
 //! subtracts it. The difference between the digest and the stored rows therefore persists, even
 //! after the key has been overwritten, until [verification](super::verification) finds it.
 //!
+//! The elements of collections are included. Their garbage markers are not, because the state
+//! machine writes a marker without reading it first.
+//!
 //! Digests are stored, so the hash function is part of the storage format.
 
 use std::iter::Sum;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 
+use crate::collection::header::CollectionId;
 use crate::digest::murmur3_64;
-use crate::group::stored::StoredValue;
-use crate::types::{Key, Record, Revision};
+use crate::group::stored::{StoredValue, ValueKind};
+use crate::types::{Key, KeyspaceId, Record, Revision};
 
 /// The digest of a set of rows, or the difference between two such digests. Arithmetic wraps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -25,32 +29,45 @@ pub struct StateDigest {
     pub hash: u64,
     /// The number of rows.
     pub rows: u64,
+    /// The number of those rows that are the values of user keys.
+    pub keys: u64,
 }
 
 impl StateDigest {
     /// The digest of a replica whose stored digest was lost. It matches no set of rows.
-    pub const LOST: StateDigest = StateDigest { hash: 0x9e37_79b9_7f4a_7c15, rows: 0 };
+    pub const LOST: StateDigest = StateDigest { hash: 0x9e37_79b9_7f4a_7c15, rows: 0, keys: 0 };
 
-    /// Returns the digest of one value, which is empty for a tombstone.
+    /// Returns the digest of the value of a user key, which is empty for a tombstone.
     pub fn of_value(key: &Key, stored: &StoredValue) -> StateDigest {
         let Some(value) = &stored.value else { return StateDigest::default() };
         // Values can be large, so they are reduced with CRC32C, which processors accelerate.
-        StateDigest::of_fields([
+        let digest = StateDigest::of_fields([
             murmur3_64(key.as_bytes()),
             stored.created.0,
             stored.modified.0,
             stored.expires_at.map_or(0, |expiry| expiry.0.wrapping_add(1)),
-            (value.len() as u64) << 33
-                | u64::from(stored.is_set) << 32
+            u64::from(stored.kind == ValueKind::Collection) << 63
+                | (value.len() as u64) << 33
+                | u64::from(stored.kind == ValueKind::InlineSet) << 32
                 | u64::from(crc32c::crc32c(value)),
-        ])
+        ]);
+        StateDigest { keys: 1, ..digest }
+    }
+
+    /// Returns the digest of a value in `keyspace`, which may be internal.
+    pub(super) fn of_value_in(keyspace: KeyspaceId, key: &Key, stored: &StoredValue) -> Self {
+        if keyspace == KeyspaceId::ELEMENTS && CollectionId::of_garbage_key(key).is_some() {
+            return StateDigest::default();
+        }
+        let digest = StateDigest::of_value(key, stored);
+        if keyspace.is_internal() { StateDigest { keys: 0, ..digest } } else { digest }
     }
 
     /// Returns the digest of the value in a record. It is empty for a tombstone, and for a record
     /// that the state machine cannot have written, which thus counts as missing.
-    pub fn of_record(key: &Key, record: &Record) -> StateDigest {
+    pub fn of_record(keyspace: KeyspaceId, key: &Key, record: &Record) -> StateDigest {
         let stored = StoredValue::from_record(record);
-        stored.map(|stored| StateDigest::of_value(key, &stored)).unwrap_or_default()
+        stored.map(|stored| StateDigest::of_value_in(keyspace, key, &stored)).unwrap_or_default()
     }
 
     /// Returns the digest of a client session. Every change to a session advances `last_used`, so
@@ -60,7 +77,8 @@ impl StateDigest {
     }
 
     fn of_fields<const N: usize>(fields: [u64; N]) -> StateDigest {
-        StateDigest { hash: murmur3_64(fields.map(u64::to_le_bytes).as_flattened()), rows: 1 }
+        let hash = murmur3_64(fields.map(u64::to_le_bytes).as_flattened());
+        StateDigest { hash, rows: 1, keys: 0 }
     }
 }
 
@@ -69,7 +87,8 @@ impl Add for StateDigest {
 
     fn add(self, other: StateDigest) -> StateDigest {
         let hash = self.hash.wrapping_add(other.hash);
-        StateDigest { hash, rows: self.rows.wrapping_add(other.rows) }
+        let rows = self.rows.wrapping_add(other.rows);
+        StateDigest { hash, rows, keys: self.keys.wrapping_add(other.keys) }
     }
 }
 
@@ -78,7 +97,8 @@ impl Sub for StateDigest {
 
     fn sub(self, other: StateDigest) -> StateDigest {
         let hash = self.hash.wrapping_sub(other.hash);
-        StateDigest { hash, rows: self.rows.wrapping_sub(other.rows) }
+        let rows = self.rows.wrapping_sub(other.rows);
+        StateDigest { hash, rows, keys: self.keys.wrapping_sub(other.keys) }
     }
 }
 
@@ -117,13 +137,14 @@ mod tests {
             ..StoredValue::default()
         };
         let digest = StateDigest::of_value(&key, &value);
-        assert_eq!(StateDigest::of_record(&key, &value.to_record()), digest);
+        assert_eq!(StateDigest::of_record(KeyspaceId(1), &key, &value.to_record()), digest);
         assert_ne!(StateDigest::of_value(&Key::from("other"), &value), digest);
         for other in [
             StoredValue { created: Revision(2), ..value.clone() },
             StoredValue { modified: Revision(2), ..value.clone() },
             StoredValue { value: Some(Bytes::from_static(b"valuf")), ..value.clone() },
-            StoredValue { is_set: true, ..value.clone() },
+            StoredValue { kind: ValueKind::InlineSet, ..value.clone() },
+            StoredValue { kind: ValueKind::Collection, ..value.clone() },
             StoredValue { expires_at: Some(Expiry(0)), ..value.clone() },
         ] {
             assert_ne!(StateDigest::of_value(&key, &other), digest, "{other:?}");

@@ -13,14 +13,21 @@
 use bytes::BufMut;
 
 use crate::group::apply_batch::EntryRows;
-use crate::group::codec::{COUNT_BYTES, DecodeError, Reader, put_bytes, put_count, put_option};
-use crate::group::stored::{StoredValue, encode_internal_record};
+use crate::group::codec::{
+    COUNT_BYTES, DecodeError, Reader, put_bytes, put_count, put_option, put_tagged_bytes,
+};
+use crate::group::stored::{StoredValue, ValueKind, encode_internal_record};
 use crate::plant;
 use crate::types::{Key, KeyspaceId, LogIndex, Record, Revision, Row};
 
 const DESCRIPTION: &str = "a row of the change feed";
 
 const VERSION: u8 = 1;
+
+// The tags of a change's new value.
+const TAG_DELETED: u8 = 0;
+const TAG_VALUE: u8 = 1;
+const TAG_COLLECTION: u8 = 2;
 
 /// The encoded size of a row without its changes.
 const HEADER_BYTES: usize = 1 + 3 * 8 + COUNT_BYTES;
@@ -52,8 +59,8 @@ pub struct FeedRow {
     pub offset: u64,
     /// When the entry was proposed, in Unix milliseconds.
     pub time_ms: u64,
-    /// The changed keys with their new values or tombstones. Of each, only `value` and `expires_at`
-    /// are stored.
+    /// The changed keys with their new values or tombstones. Of each, only `value`, `expires_at` and
+    /// whether it is a collection are stored.
     pub changes: Vec<(Key, StoredValue)>,
 }
 
@@ -173,15 +180,24 @@ fn put_change(row: &Row, out: &mut Vec<u8>) {
     let stored = StoredValue::from_record(&row.record)
         .expect("invariant: the state machine writes well-formed rows to user keyspaces");
     put_bytes(row.key.as_bytes(), out);
-    put_option(stored.value.as_ref(), out, |value, out| put_bytes(value, out));
+    match (&stored.value, stored.kind) {
+        (None, _) => out.put_u8(TAG_DELETED),
+        (Some(header), ValueKind::Collection) => put_tagged_bytes(TAG_COLLECTION, header, out),
+        (Some(value), _) => put_tagged_bytes(TAG_VALUE, value, out),
+    }
     put_option(stored.expires_at.as_ref(), out, |expiry, out| out.put_u64_le(expiry.0));
 }
 
 fn read_change(reader: &mut Reader<'_>) -> Result<(Key, StoredValue), DecodeError> {
     let key = Key::new(reader.read_slice()?);
-    let value = reader.read_option("a changed value", Reader::read_bytes)?;
+    let (value, kind) = match reader.read_u8()? {
+        TAG_DELETED => (None, ValueKind::String),
+        TAG_VALUE => (Some(reader.read_bytes()?), ValueKind::String),
+        TAG_COLLECTION => (Some(reader.read_bytes()?), ValueKind::Collection),
+        kind => return Err(DecodeError::UnknownKind { what: "a changed value", kind }),
+    };
     let expires_at = reader.read_option("a value's expiry", Reader::read_expiry)?;
-    Ok((key, StoredValue { value, expires_at, ..StoredValue::default() }))
+    Ok((key, StoredValue { value, kind, expires_at, ..StoredValue::default() }))
 }
 
 #[cfg(test)]
@@ -225,6 +241,16 @@ mod tests {
         let next = apply(&mut state, 6, &[user_row("a", &put)]).unwrap();
         assert_eq!((next.previous, next.offset), (LogIndex(5), offset));
         assert!(0 < offset && offset < state.recorded_bytes);
+    }
+
+    #[test]
+    fn row_distinguishes_collections_from_strings() {
+        let value = Some(Bytes::from_static(b"header"));
+        let header = StoredValue { value, kind: ValueKind::Collection, ..StoredValue::default() };
+        let mut state = FeedState::default();
+        state.apply_settings(1, true);
+        let row = apply(&mut state, 1, &[user_row("a", &header)]).unwrap();
+        assert_eq!(row.changes, [(Key::from("a"), header)]);
     }
 
     #[test]

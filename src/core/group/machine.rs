@@ -21,6 +21,9 @@
 //! that is at least as new as every other row. [`StateMachine::apply`] then accepts only the next
 //! entry.
 //!
+//! An entry that removes the header of a [collection](crate::collection) also writes a garbage
+//! marker, whichever command it holds. The leader reclaims the marked elements later.
+//!
 //! # Time
 //!
 //! Values expire by the group's time, [`AppliedState::time_ms`], which advances to the time in each
@@ -43,6 +46,7 @@
 //!    batch. [`ApplyBatch`](crate::group::apply_batch::ApplyBatch) collects them.
 //! 3. After an error, retry the same entry. An error leaves the state machine unchanged.
 
+mod effects;
 #[cfg(test)]
 mod model;
 #[cfg(test)]
@@ -53,22 +57,28 @@ mod two_phase;
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use smallvec::SmallVec;
 
+use self::effects::plan_writes;
 use self::two_phase::TwoPhaseStep;
 use crate::clock_skew::ConfirmedTime;
+use crate::collection::header::CollectionId;
 use crate::group::applied_state::AppliedState;
 use crate::group::apply_batch::EntryRows;
-use crate::group::command::{Action, Command, Operation, Precondition, TxnOp};
+use crate::group::command::{
+    Action, Command, Operation, Precondition, SessionTag, TxnOp, max_cached_call_reply_bytes,
+};
 use crate::group::cross_shard::{CrossShardCommand, Resolution, TransactionTable};
 use crate::group::digest::StateDigest;
 use crate::group::rejection::{ValueError, WriteRejection};
+use crate::group::replaced::ReplacedValue;
 use crate::group::reply::{CommandReply, TxnOpResult, TxnOpResults};
 use crate::group::row_source::RowSource;
 use crate::group::session_expiry::SessionUsage;
 use crate::group::sessions::{Session, SessionDecision, SessionLimits, SessionTable};
 use crate::group::stored::StoredValue;
-use crate::group::value::{ActionOutcome, parse_integer_value};
+use crate::group::value::{ActionOutcome, parse_integer_value, reject_collection};
 use crate::group::verification::{DigestPage, DigestSample, Verification};
 use crate::plant;
 use crate::raft::entry::{Entry, Payload};
@@ -152,6 +162,12 @@ impl StateMachine {
             return self
                 .keys_written_by(resolutions)
                 .map(|key| (self.keyspace, key.clone()))
+                .collect();
+        }
+        if let Operation::Effects { writes, .. } = &command.operation {
+            let rows = writes.iter();
+            return rows
+                .map(|(table, key, _)| (table.keyspace(self.keyspace), key.clone()))
                 .collect();
         }
         command.keys_to_read().collect()
@@ -307,6 +323,12 @@ impl StateMachine {
             return TwoPhaseStep { machine: self, command, rows, revision, time_ms, changed }
                 .run(step);
         }
+        if let Operation::Effects { writes, reply } = &command.operation {
+            let reply = CommandReply::Called { revision, reply: reply.clone() };
+            let planned = plan_writes(writes, self.keyspace, revision, time_ms, rows)?;
+            self.applied.time_ms = time_ms;
+            return Ok(self.apply_effects(command, planned, reply, revision));
+        }
         let early_reply = self.reply_without_executing(command, time_ms);
         if let Some(reply) = early_reply.or_else(|| self.lock_conflict(&command.operation, time_ms))
         {
@@ -327,7 +349,7 @@ impl StateMachine {
                     self.add_changed_row(row, replaced, &mut changed);
                 })
             }
-            Operation::CrossShard(_) => unreachable!("executed above"),
+            Operation::CrossShard(_) | Operation::Effects { .. } => unreachable!("executed above"),
             Operation::RaiseWatermark { watermark } => {
                 self.applied.tombstones.raise_watermark(*watermark);
                 CommandReply::without_results(revision)
@@ -367,7 +389,7 @@ impl StateMachine {
         // session as used, so a command never expires its own session.
         match command.operation {
             Operation::DeleteRange { .. } => {}
-            Operation::CrossShard(_) => {}
+            Operation::CrossShard(_) | Operation::Effects { .. } => {}
             Operation::RaiseWatermark { .. } | Operation::HoldTombstones { .. } => {}
             Operation::Write(_) | Operation::ResetTime | Operation::RaiseRevision { .. } => {}
             Operation::SetFeed { .. } => {}
@@ -411,13 +433,56 @@ impl StateMachine {
         TxnExecution { rows, revision, watermark, time, max_value_bytes, keys }
     }
 
-    /// Adds the row of a user key to `changed` and to the digests. `replaced` is the digest of the
-    /// key's previous value.
-    fn add_changed_row(&mut self, row: Row, replaced: StateDigest, changed: &mut EntryRows) {
-        let change = StateDigest::of_record(&row.key, &row.record) - replaced;
+    /// Adds the row of a user key or an element to `changed` and to the digests. Also adds a garbage
+    /// marker if the row replaces the header of a collection with something else.
+    fn add_changed_row(&mut self, row: Row, replaced: ReplacedValue, changed: &mut EntryRows) {
+        let stored = StoredValue::from_record(&row.record).unwrap_or_default();
+        let change = StateDigest::of_value_in(row.keyspace, &row.key, &stored) - replaced.digest;
         self.applied.digest += change;
-        self.verification.on_row_changed(&row.key, change);
+        self.verification.on_row_changed(row.keyspace, &row.key, change);
+        if row.keyspace == KeyspaceId::ELEMENTS && CollectionId::of_garbage_key(&row.key).is_some()
+        {
+            let markers = self.applied.garbage_markers + u64::from(stored.value.is_some());
+            self.applied.garbage_markers = markers.saturating_sub(replaced.has_value.into());
+        }
         changed.push(row);
+        plant!(RemovedHeaderNotMarked, return);
+        if let Some(id) = replaced.collection.filter(|id| stored.collection_id() != Some(*id)) {
+            let marker = StoredValue {
+                created: stored.modified,
+                modified: stored.modified,
+                value: Some(Bytes::new()),
+                ..StoredValue::default()
+            };
+            // IDs are never reused, so the marker does not exist yet and need not be read.
+            let record = marker.to_record();
+            let row = Row { keyspace: KeyspaceId::ELEMENTS, key: id.garbage_key(), record };
+            self.add_changed_row(row, ReplacedValue::default(), changed);
+        }
+    }
+
+    /// Writes the rows of an [`Operation::Effects`], and caches the call's reply.
+    fn apply_effects(
+        &mut self,
+        command: &Command,
+        planned: Vec<(Row, ReplacedValue)>,
+        reply: CommandReply,
+        revision: Revision,
+    ) -> ApplyOutcome {
+        let mut changed = EntryRows::with_capacity(planned.len() + 1);
+        for (row, replaced) in planned {
+            self.add_changed_row(row, replaced, &mut changed);
+        }
+        // An earlier call of the same turn may have evicted the session. It must then stay unknown,
+        // because its other replies are gone.
+        if let Some(tag) = command.session
+            && self.check_session(tag, self.applied.time_ms).is_none()
+        {
+            let extra = max_cached_call_reply_bytes(command.max_value_bytes);
+            let watermarks = &mut self.applied.session_watermarks;
+            self.sessions.cache_large_reply(tag, &reply, extra, revision, watermarks, &mut changed);
+        }
+        ApplyOutcome { reply: Some(reply), rows: changed }
     }
 
     /// Returns the reply if the command must not be executed, or `None` if it should be executed. A
@@ -429,7 +494,14 @@ impl StateMachine {
             return Some(malformed_command_reply(detail));
         }
         plant!(DedupeOnlyBeforePropose, return None);
-        let tag = command.session?;
+        self.check_session(command.session?, time_ms)
+    }
+
+    /// Returns `None` if a request with this session tag is new and may be executed. Otherwise,
+    /// returns its cached reply or a rejection.
+    ///
+    /// `time_ms` must not exceed the group's time at the entry that executes the request.
+    pub fn check_session(&self, tag: SessionTag, time_ms: u64) -> Option<CommandReply> {
         let error = match self.sessions.check_command(tag) {
             Ok(SessionDecision::Execute) => return None,
             Ok(SessionDecision::Duplicate(reply)) => return Some(reply),
@@ -499,8 +571,8 @@ type KeyStates<'a> = SmallVec<[KeyState<'a>; 2]>;
 /// What a transaction has done to one key so far.
 struct KeyState<'a> {
     id: (KeyspaceId, &'a Key),
-    /// The digest of the stored value. A transaction reads every key before it writes it.
-    stored_digest: StateDigest,
+    /// The stored value. A transaction reads every key before it writes it.
+    replaced: ReplacedValue,
     /// The buffered write. A set that an update left unchanged is also buffered, but with its old
     /// revision.
     written: Option<StoredValue>,
@@ -509,10 +581,10 @@ struct KeyState<'a> {
 impl KeyState<'_> {
     /// Returns the initial state of each distinct key of `ops`.
     fn for_ops(ops: &[TxnOp]) -> KeyStates<'_> {
-        let stored_digest = StateDigest::default();
+        let replaced = ReplacedValue::default();
         let mut keys = KeyStates::with_capacity(ops.len());
         for op in ops {
-            keys.push(KeyState { id: (op.keyspace, &op.key), stored_digest, written: None });
+            keys.push(KeyState { id: (op.keyspace, &op.key), replaced, written: None });
         }
         keys.sort_unstable_by(|a, b| a.id.cmp(&b.id));
         keys.dedup_by(|a, b| a.id == b.id);
@@ -524,12 +596,12 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
     /// Executes the operations in order, and returns the reply.
     ///
     /// Once all operations have succeeded, calls `write` with each changed row in key order, and
-    /// with the digest of the value that the row replaces. If any operation is rejected, the reply
+    /// with the value that the row replaces. If any operation is rejected, the reply
     /// is that rejection and there are no rows.
     fn run(
         mut self,
         ops: &'a [TxnOp],
-        mut write: impl FnMut(Row, StateDigest),
+        mut write: impl FnMut(Row, ReplacedValue),
     ) -> Result<CommandReply, R::Error> {
         let mut results = TxnOpResults::with_capacity(ops.len());
         let mut result_bytes = 0;
@@ -555,10 +627,10 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
         // among those sets.
         let written = self.keys.iter().filter_map(|state| state.written.as_ref());
         let revision = written.map(|stored| stored.modified).max().unwrap_or(self.revision);
-        for KeyState { id: (keyspace, key), stored_digest, written } in self.keys {
+        for KeyState { id: (keyspace, key), replaced, written } in self.keys {
             if let Some(stored) = written.filter(|stored| stored.modified == self.revision) {
                 let row = Row { keyspace, key: key.clone(), record: stored.to_record() };
-                write(row, stored_digest);
+                write(row, replaced);
             }
         }
         Ok(CommandReply::Written { revision, results })
@@ -579,7 +651,7 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
         let before = match buffered {
             Some(stored) => Some(stored.clone()),
             None => self.rows.stored_value(op.keyspace, &op.key)?.inspect(|stored| {
-                self.keys[slot].stored_digest = StateDigest::of_value(&op.key, stored);
+                self.keys[slot].replaced = ReplacedValue::new(&op.key, stored);
             }),
         };
         Ok(self.apply_op(op_index, &op.action, slot, before))
@@ -610,13 +682,13 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
             return Err(WriteRejection::ConditionFailed { op_index, current: before });
         }
         let outcome = ActionOutcome::for_action(action, before.as_ref(), self.time.ttl_start_ms);
-        let ActionOutcome { value, is_set, expires_at, count, elements } =
+        let ActionOutcome { value, kind, expires_at, count, elements } =
             outcome.map_err(wrong_value)?;
         let created = before.as_ref().map_or(self.revision, |before| before.created);
         // A set update that adds and removes nothing keeps the set's revision.
         let is_unchanged = matches!(action, Action::UpdateSet(_)) && count == 0;
         let modified = if is_unchanged { last_modified } else { self.revision };
-        let after = StoredValue { created, modified, value, is_set, expires_at };
+        let after = StoredValue { created, modified, value, kind, expires_at };
         // Setting an expiry in the past deletes the value.
         let after = Some(after).filter(|after| after.is_live_at(self.time.reached_ms));
         let result =
@@ -660,7 +732,7 @@ pub fn build_op_result(
         existed: before.is_some(),
         created: after.map(|after| after.created),
         value_bytes: value.map_or(0, |value| value.len() as u64),
-        is_set: reported.is_some_and(|reported| reported.is_set),
+        kind: reported.map(|reported| reported.kind).unwrap_or_default(),
         expires_at: after.and_then(|after| after.expires_at),
         previous: before.and_then(|stored| stored.value).filter(|_| action.returns_value()),
         ..TxnOpResult::default()
@@ -707,6 +779,9 @@ fn condition_holds(
         (_, None) => false,
         (Precondition::Present, Some(_)) => true,
         (Precondition::Revision(revision), Some(before)) => before.modified == *revision,
-        (Precondition::Value(value), Some(before)) => before.value.as_ref() == Some(value),
+        (Precondition::Value(value), Some(before)) => {
+            reject_collection(Some(before))?;
+            before.value.as_ref() == Some(value)
+        }
     })
 }

@@ -2,6 +2,7 @@
 //! runs.
 //!
 //! * [`command`]: the commands stored in the Raft log.
+//! * `effects`: the encoding of the rows that a procedure wrote.
 //! * [`reply`] and `rejection`: the results of commands.
 //! * `machine`: applies log entries and returns the changed rows.
 //! * [`cross_shard`]: two-phase commit for transactions across shards.
@@ -13,6 +14,7 @@
 //! * [`apply_batch`]: batching of rows across entries.
 //! * [`digest`] and [`verification`]: detection of corrupt replicas.
 //! * `value`: the effect of each action on a value.
+//! * `replaced`: the summary of a value that a write replaces.
 //! * [`integer`]: numeric conditions and the bounds of increments.
 //! * [`range_delete`]: the batch of values that a range delete removes.
 //! * `expiry`: the index of values that expire next.
@@ -25,16 +27,18 @@
 pub mod applied_state;
 pub mod apply_batch;
 mod cached_replies;
-mod codec;
+pub(crate) mod codec;
 pub mod command;
 pub mod cross_shard;
 pub mod digest;
+mod effects;
 pub mod expiry;
 pub mod feed;
 pub mod integer;
 pub mod machine;
 pub mod range_delete;
 mod rejection;
+mod replaced;
 pub mod reply;
 pub mod row_source;
 pub mod session_expiry;

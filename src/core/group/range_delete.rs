@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 
-use crate::group::digest::StateDigest;
+use crate::group::replaced::ReplacedValue;
 use crate::group::reply::CommandReply;
 use crate::group::stored::StoredValue;
 use crate::types::{Key, KeyspaceId, Revision, Row};
@@ -27,7 +27,7 @@ struct BatchEntry {
     key: Key,
     /// The stored value with its bytes omitted, so that a batch needs little memory.
     metadata: StoredValue,
-    digest: StateDigest,
+    replaced: ReplacedValue,
 }
 
 /// The first stored values of a range, up to the limits of one command.
@@ -47,9 +47,9 @@ impl RangeBatch {
             return;
         }
         self.bytes += key.as_bytes().len() + value.len();
-        let digest = StateDigest::of_value(&key, &stored);
+        let replaced = ReplacedValue::new(&key, &stored);
         let metadata = StoredValue { value: Some(Bytes::new()), ..stored };
-        self.entries.push(BatchEntry { key, metadata, digest });
+        self.entries.push(BatchEntry { key, metadata, replaced });
     }
 
     /// Returns whether the range has a value that did not fit. Further rows then have no effect.
@@ -58,7 +58,7 @@ impl RangeBatch {
     }
 
     /// Deletes the batch, unless `atomic` is set and the range has more values. Calls `write` with
-    /// each tombstone, and with the digest of the value that it replaces.
+    /// each tombstone, and with the value that it replaces.
     ///
     /// Values that have expired by the group's time `time_ms` are replaced too, but not counted.
     pub(super) fn delete(
@@ -67,7 +67,7 @@ impl RangeBatch {
         atomic: bool,
         revision: Revision,
         time_ms: u64,
-        mut write: impl FnMut(Row, StateDigest),
+        mut write: impl FnMut(Row, ReplacedValue),
     ) -> CommandReply {
         let reached = self.entries.last().filter(|_| self.has_more).map(|last| last.key.clone());
         if atomic && self.has_more {
@@ -76,13 +76,13 @@ impl RangeBatch {
         let tombstone =
             StoredValue { created: revision, modified: revision, ..StoredValue::default() };
         let mut deleted = 0;
-        for BatchEntry { key, metadata, digest } in self.entries {
+        for BatchEntry { key, metadata, replaced } in self.entries {
             let is_live = metadata.is_live_at(time_ms);
             deleted += u32::from(is_live);
             let expired_at = metadata.expires_at.filter(|_| !is_live);
             write(
                 Row { keyspace, key, record: tombstone.to_record().with_expiry(expired_at) },
-                digest,
+                replaced,
             );
         }
         CommandReply::RangeDeleted { deleted, reached }

@@ -6,7 +6,7 @@ use crate::group::codec::{
     DecodeError, Reader, bytes_len, put_bytes, put_option, put_tagged_bytes,
 };
 use crate::group::command::SESSION_WINDOW;
-use crate::group::stored::StoredValue;
+use crate::group::stored::{StoredValue, ValueKind};
 use crate::types::Revision;
 
 /// The reason why a command was rejected without changing anything.
@@ -84,11 +84,26 @@ pub enum ValueError {
     /// The result of an increment or decrement would not fit in an `i64`.
     #[error("the result would overflow a signed 64-bit integer")]
     Overflow = 4,
+    /// An operation on the content of a value was applied to a collection.
+    #[error(
+        "the value is a Redis hash, list, set or sorted set; use the Redis protocol to access its \
+         elements"
+    )]
+    IsCollection = 5,
+    /// The elements of a value were requested, but it is not a collection.
+    #[error("the value is not a Redis hash, list, set or sorted set; read it with get")]
+    NotACollection = 6,
 }
 
 impl ValueError {
-    pub(super) const ALL: [ValueError; 4] =
-        [ValueError::IsSet, ValueError::NotASet, ValueError::NotAnInteger, ValueError::Overflow];
+    pub(super) const ALL: [ValueError; 6] = [
+        Self::IsSet,
+        Self::NotASet,
+        Self::NotAnInteger,
+        Self::Overflow,
+        Self::IsCollection,
+        Self::NotACollection,
+    ];
 }
 
 /// The reason why the state machine's deduplication check rejected a command. The check compares
@@ -345,7 +360,7 @@ pub(super) fn put_stored_value(stored: &StoredValue, out: &mut Vec<u8>) {
     out.put_u64_le(stored.created.0);
     out.put_u64_le(stored.modified.0);
     put_option(stored.value.as_ref(), out, |value, out| put_bytes(value, out));
-    out.put_u8(u8::from(stored.is_set));
+    out.put_u8(stored.kind as u8);
     put_option(stored.expires_at.as_ref(), out, |at, out| out.put_u64_le(at.0));
 }
 
@@ -353,9 +368,9 @@ pub(super) fn read_stored_value(reader: &mut Reader<'_>) -> Result<StoredValue, 
     let created = Revision(reader.read_u64()?);
     let modified = Revision(reader.read_u64()?);
     let value = reader.read_option("a stored value", Reader::read_bytes)?;
-    let is_set = reader.read_flag("a stored value's type (string or set)")?;
+    let kind = ValueKind::read(reader)?;
     let expires_at = reader.read_option("a value's expiry", Reader::read_expiry)?;
-    Ok(StoredValue { created, modified, value, is_set, expires_at })
+    Ok(StoredValue { created, modified, value, kind, expires_at })
 }
 
 fn read_op_index(reader: &mut Reader<'_>) -> Result<usize, DecodeError> {

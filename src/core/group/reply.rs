@@ -11,7 +11,7 @@ use crate::group::codec::{
 };
 use crate::group::cross_shard::CrossShardReply;
 use crate::group::rejection::WriteRejection;
-use crate::group::stored::StoredValue;
+use crate::group::stored::{StoredValue, ValueKind};
 use crate::types::{Expiry, Key, Revision};
 
 /// The result of a command.
@@ -35,6 +35,13 @@ pub enum CommandReply {
         /// deleted nothing.
         reached: Option<Key>,
     },
+    /// The writes of a procedure's call were applied.
+    Called {
+        /// The revision of the writes.
+        revision: Revision,
+        /// The procedure's reply. `None` if it was too large to replicate or to cache.
+        reply: Option<Bytes>,
+    },
     /// The command was rejected and changed nothing.
     Rejected(WriteRejection),
     /// The reply to a step of a transaction across shards. It is never cached in a session.
@@ -56,9 +63,9 @@ pub struct TxnOpResult {
     /// The value before the operation, for actions that return it. `None` in the cached reply to a
     /// retry if the original reply was too large to cache in full.
     pub previous: Option<Bytes>,
-    /// Whether the key's value is a set. For actions that return the previous value, this describes
+    /// The format of the key's value. For actions that return the previous value, this describes
     /// the previous value. For all other actions, it describes the new value.
-    pub is_set: bool,
+    pub kind: ValueKind,
     /// For an increment, the resulting value. For a set update, the number of elements that were
     /// added or removed. Zero for other actions.
     pub count: i64,
@@ -76,6 +83,7 @@ const KIND_WRITTEN: u8 = 1;
 /// The kind byte of the reply to a range delete.
 const KIND_RANGE_DELETED: u8 = 17;
 const KIND_CROSS_SHARD: u8 = 14;
+const KIND_CALLED: u8 = 18;
 
 // The bits of the first byte of an encoded `TxnOpResult`. Absent fields are omitted, so that a
 // session can cache the results of a large transaction.
@@ -85,6 +93,7 @@ const FLAG_CREATED: u8 = 1 << 2;
 const FLAG_PREVIOUS: u8 = 1 << 3;
 const FLAG_EXPIRY: u8 = 1 << 4;
 const FLAG_COUNTS: u8 = 1 << 5;
+const FLAG_IS_COLLECTION: u8 = 1 << 6;
 
 impl CommandReply {
     /// Returns the reply to an executed command that has no operations on keys.
@@ -112,6 +121,7 @@ impl CommandReply {
                 let current = current.map(|current| StoredValue { value: None, ..current });
                 CommandReply::Rejected(WriteRejection::ConditionFailed { op_index, current })
             }
+            CommandReply::Called { revision, .. } => CommandReply::Called { revision, reply: None },
             other => other,
         }
     }
@@ -137,6 +147,11 @@ impl CommandReply {
                 out.put_u32_le(*deleted);
                 put_option(reached.as_ref(), out, |key, out| put_bytes(key.as_bytes(), out));
             }
+            CommandReply::Called { revision, reply } => {
+                out.put_u8(KIND_CALLED);
+                out.put_u64_le(revision.0);
+                put_option(reply.as_ref(), out, |reply, out| put_bytes(reply, out));
+            }
             CommandReply::Rejected(rejection) => rejection.encode(out),
             CommandReply::CrossShard(reply) => {
                 out.put_u8(KIND_CROSS_SHARD);
@@ -154,6 +169,7 @@ impl CommandReply {
             CommandReply::RangeDeleted { reached, .. } => {
                 2 + 4 + 1 + reached.as_ref().map_or(0, |key| COUNT_BYTES + key.as_bytes().len())
             }
+            CommandReply::Called { reply, .. } => 2 + 8 + 1 + reply.as_ref().map_or(0, bytes_len),
             CommandReply::Rejected(rejection) => 1 + rejection.encoded_len(),
             CommandReply::CrossShard(reply) => 2 + reply.encoded_len(),
         }
@@ -186,6 +202,10 @@ impl CommandReply {
                     reader.read_slice().map(Key::new)
                 })?,
             },
+            KIND_CALLED => CommandReply::Called {
+                revision: Revision(reader.read_u64()?),
+                reply: reader.read_option("a call's reply", Reader::read_bytes)?,
+            },
             kind => CommandReply::Rejected(WriteRejection::decode(kind, &mut reader)?),
         };
         reader.finish(reply)
@@ -196,7 +216,8 @@ impl CommandReply {
 fn result_flags(result: &TxnOpResult) -> u8 {
     let flag = |flag: u8, is_present: bool| if is_present { flag } else { 0 };
     flag(FLAG_EXISTED, result.existed)
-        | flag(FLAG_IS_SET, result.is_set)
+        | flag(FLAG_IS_SET, result.kind == ValueKind::InlineSet)
+        | flag(FLAG_IS_COLLECTION, result.kind == ValueKind::Collection)
         | flag(FLAG_CREATED, result.created.is_some())
         | flag(FLAG_PREVIOUS, result.previous.is_some())
         | flag(FLAG_EXPIRY, result.expires_at.is_some())
@@ -236,7 +257,11 @@ pub(super) fn read_txn_op_result(reader: &mut Reader<'_>) -> Result<TxnOpResult,
     let has = |flag: u8| flags & flag != 0;
     let result = TxnOpResult {
         existed: has(FLAG_EXISTED),
-        is_set: has(FLAG_IS_SET),
+        kind: match (has(FLAG_IS_SET), has(FLAG_IS_COLLECTION)) {
+            (true, _) => ValueKind::InlineSet,
+            (false, true) => ValueKind::Collection,
+            (false, false) => ValueKind::String,
+        },
         value_bytes: reader.read_u64()?,
         created: has(FLAG_CREATED).then(|| reader.read_u64().map(Revision)).transpose()?,
         previous: has(FLAG_PREVIOUS).then(|| reader.read_bytes()).transpose()?,

@@ -237,6 +237,20 @@ impl SessionTable {
         watermarks: &mut SessionWatermarks,
         changed: &mut EntryRows,
     ) {
+        self.cache_large_reply(tag, reply, 0, revision, watermarks, changed);
+    }
+
+    /// Like [`cache_reply`](Self::cache_reply), but the reply may exceed the usual limit by
+    /// `extra_bytes`. All replies of the session share that allowance, because they are in one row.
+    pub(super) fn cache_large_reply(
+        &mut self,
+        tag: SessionTag,
+        reply: &CommandReply,
+        extra_bytes: usize,
+        revision: Revision,
+        watermarks: &mut SessionWatermarks,
+        changed: &mut EntryRows,
+    ) {
         // Stay in the existing session even if authentication was enabled after it was opened. If
         // the replies were split between two sessions, one could expire without the other, and a
         // retry would find a session that lacks its reply.
@@ -254,7 +268,13 @@ impl SessionTable {
         // did. Never lower the acknowledged sequence number.
         session.acknowledged = session.acknowledged.max(tag.acknowledged);
         session.replies.discard_through(session.acknowledged);
-        let reply = reply.clone().truncated_to_fit(self.limits.max_reply_bytes);
+        let mut max_bytes = self.limits.max_reply_bytes;
+        if extra_bytes > 0 {
+            let large = session.replies.iter().map(|(_, cached)| cached.len());
+            let used_bytes: usize = large.map(|bytes| bytes.saturating_sub(max_bytes)).sum();
+            max_bytes += extra_bytes.saturating_sub(used_bytes);
+        }
+        let reply = reply.clone().truncated_to_fit(max_bytes);
         let request = tag.request.map(|request| request.operation);
         session.replies.insert(tag.sequence, &CachedReply { request, reply });
         changed.push(session.to_row());

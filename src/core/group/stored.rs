@@ -2,8 +2,8 @@
 //!
 //! A [`StoredValue`] is stored as an ordinary record. The record's version is the revision of the
 //! last change, with incarnation 0. The record's value is the creation revision (eight bytes,
-//! little-endian) followed by the user's bytes. If the top bit of the creation revision is 1, the
-//! value is a set. A deleted key has a tombstone, as in a quorum keyspace.
+//! little-endian) followed by the user's bytes. The two top bits of the creation revision hold the
+//! [`ValueKind`]. A deleted key has a tombstone, as in a quorum keyspace.
 //!
 //! A value expires when the Raft group's time reaches the value's expiry time. That time is
 //! replicated state, so every replica expires a value at the same log entry (see decision 0046 in
@@ -11,8 +11,37 @@
 
 use bytes::{Buf, BufMut, Bytes};
 
-use crate::group::codec::StoredValueError;
-use crate::types::{Expiry, Record, Revision};
+use crate::group::codec::{DecodeError, Reader, StoredValueError};
+use crate::types::{Expiry, MergeStrategy, Record, Revision};
+
+/// The format of a value's bytes. The discriminants are stored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ValueKind {
+    /// Arbitrary bytes.
+    #[default]
+    String = 0,
+    /// A set of UTF-8 strings, stored as a JSON array whose elements are sorted by their bytes.
+    InlineSet = 1,
+    /// The header of a [collection](crate::collection), whose elements are separate rows.
+    Collection = 2,
+}
+
+impl ValueKind {
+    /// Every variant, in the order of the discriminants.
+    pub const ALL: [ValueKind; 3] = [Self::String, Self::InlineSet, Self::Collection];
+
+    /// Returns the kind of the values in a quorum keyspace that merges them with `merge`.
+    pub fn for_merge_strategy(merge: MergeStrategy) -> ValueKind {
+        if merge == MergeStrategy::Set { ValueKind::InlineSet } else { ValueKind::String }
+    }
+
+    /// Reads a kind that is encoded as its discriminant.
+    pub(super) fn read(reader: &mut Reader<'_>) -> Result<ValueKind, DecodeError> {
+        let kind = reader.read_u8()?;
+        let unknown = DecodeError::UnknownKind { what: "a value", kind };
+        ValueKind::ALL.get(usize::from(kind)).copied().ok_or(unknown)
+    }
+}
 
 /// A value or tombstone in a strong keyspace, with the revisions at which it was created and last
 /// modified. A revision is a timestamp that increases with every entry that the Raft group applies.
@@ -25,9 +54,8 @@ pub struct StoredValue {
     /// The value's bytes. `None` for a tombstone. Also `None` in a cached reply that was too large
     /// to cache with the value.
     pub value: Option<Bytes>,
-    /// Whether the value is a set of strings. A set is stored as a JSON array whose elements are
-    /// sorted by their bytes.
-    pub is_set: bool,
+    /// The format of `value`.
+    pub kind: ValueKind,
     /// The time at which the value expires, if any. A tombstone has one if it replaces an expired
     /// value, so that watches can distinguish expiries from deletes.
     pub expires_at: Option<Expiry>,
@@ -35,8 +63,10 @@ pub struct StoredValue {
 
 const CREATED_REVISION_BYTES: usize = 8;
 
-/// This bit is set in the stored creation revision if the value is a set of strings.
+// The bits of the stored creation revision that hold the kind. `Revision::next` keeps revisions
+// below them.
 const SET_FLAG: u64 = 1 << 63;
+const COLLECTION_FLAG: u64 = 1 << 62;
 
 impl StoredValue {
     /// Returns whether there is a value that has not expired at the Unix time `time_ms`.
@@ -48,7 +78,12 @@ impl StoredValue {
     pub fn to_record(&self) -> Record {
         let value = self.value.as_ref().map(|value| {
             let mut bytes = Vec::with_capacity(CREATED_REVISION_BYTES + value.len());
-            bytes.put_u64_le(if self.is_set { self.created.0 | SET_FLAG } else { self.created.0 });
+            let flag = match self.kind {
+                ValueKind::String => 0,
+                ValueKind::InlineSet => SET_FLAG,
+                ValueKind::Collection => COLLECTION_FLAG,
+            };
+            bytes.put_u64_le(self.created.0 | flag);
             bytes.put_slice(value);
             Bytes::from(bytes)
         });
@@ -74,12 +109,16 @@ impl StoredValue {
         let mut value = encoded.clone();
         let header = value.try_get_u64_le();
         let header = header.map_err(|_| StoredValueError::TooShort { bytes: encoded.len() })?;
-        let created = Revision(header & !SET_FLAG);
-        let is_set = header & SET_FLAG != 0;
+        let (kind, flag) = match header {
+            SET_FLAG.. => (ValueKind::InlineSet, SET_FLAG),
+            COLLECTION_FLAG.. => (ValueKind::Collection, COLLECTION_FLAG),
+            _ => (ValueKind::String, 0),
+        };
+        let created = Revision(header & !flag);
         if created > modified {
             return Err(StoredValueError::CreatedAfterModified { created, modified });
         }
-        Ok(StoredValue { created, modified, value: Some(value), is_set, expires_at })
+        Ok(StoredValue { created, modified, value: Some(value), kind, expires_at })
     }
 }
 
@@ -108,17 +147,17 @@ mod tests {
     proptest! {
         #[test]
         fn stored_value_round_trips(
-            created in 0..SET_FLAG,
+            created in 0..COLLECTION_FLAG,
             later in any::<u64>(),
             value in proptest::option::of(proptest::collection::vec(any::<u8>(), 0..50)),
-            is_set in any::<bool>(),
+            kind in proptest::sample::select(&ValueKind::ALL[..]),
             expiry in proptest::option::of(any::<u64>().prop_map(Expiry)),
         ) {
             let modified = Revision(created.saturating_add(later));
             let created = if value.is_some() { Revision(created) } else { modified };
-            let is_set = is_set && value.is_some();
+            let kind = if value.is_some() { kind } else { ValueKind::String };
             let value = value.map(Bytes::from);
-            let stored = StoredValue { created, modified, value, is_set, expires_at: expiry };
+            let stored = StoredValue { created, modified, value, kind, expires_at: expiry };
             prop_assert_eq!(StoredValue::from_record(&stored.to_record()), Ok(stored));
         }
     }
@@ -131,6 +170,15 @@ mod tests {
         let stored = StoredValue { created, modified, value, ..StoredValue::default() };
         let bytes = Bytes::from_static(&[3, 0, 0, 0, 0, 0, 0, 0, b'v']);
         assert_eq!(stored.to_record(), Record::new(modified.into(), Some(bytes)));
+    }
+
+    #[test]
+    fn revisions_stay_below_the_kind_bits() {
+        let below = [COLLECTION_FLAG - 1, Timestamp::MAX_PLAUSIBLE.0];
+        for timestamp in below.into_iter().chain([COLLECTION_FLAG, SET_FLAG, u64::MAX]) {
+            let remaining = COLLECTION_FLAG - Revision(0).next(Timestamp(timestamp)).0;
+            assert!(remaining > 1 << 58, "{timestamp:x}");
+        }
     }
 
     #[test]

@@ -31,7 +31,8 @@ const STEPS_PER_RETENTION: u32 = 4;
 pub struct TombstoneState {
     /// Tombstones at or below this revision may have been removed. It never decreases.
     pub watermark: Revision,
-    /// The revision of the latest tombstone of a user key. The watermark never exceeds it.
+    /// The revision of the latest tombstone of a user key or element. The watermark never exceeds
+    /// it.
     newest: Revision,
     /// The holds by holder, which is a hash of a backup destination.
     holds: BTreeMap<u64, TombstoneHold>,

@@ -3,16 +3,20 @@
 //! A value is either a byte string or a set. Integers are stored as decimal strings. A set is
 //! stored as a JSON array whose elements are sorted by their bytes. Quorum keyspaces return sets in
 //! the same form.
+//!
+//! A key may also hold the header of a [collection](crate::collection), which only procedures can
+//! modify. Actions can overwrite it, delete it and change its expiry, but not use its content.
 
 use std::borrow::Cow;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::collection::header::CollectionId;
 use crate::group::command::{Action, SetUpdate};
 use crate::group::integer::{BoundViolation, IntegerBounds};
 use crate::group::rejection::ValueError;
-use crate::group::stored::StoredValue;
+use crate::group::stored::{StoredValue, ValueKind};
 use crate::plant;
 use crate::types::Expiry;
 
@@ -21,8 +25,8 @@ use crate::types::Expiry;
 pub struct ActionOutcome {
     /// The key's value after the action, or `None` if the key is deleted or remains absent.
     pub value: Option<Bytes>,
-    /// Whether `value` holds a set, encoded as a sorted JSON array, instead of a byte string.
-    pub is_set: bool,
+    /// The format of `value`.
+    pub kind: ValueKind,
     /// The value's expiry time in Unix milliseconds, or `None` if it has no TTL.
     pub expires_at: Option<Expiry>,
     /// For an increment, the resulting value. For a set update, the number of elements that were
@@ -50,7 +54,7 @@ impl ActionOutcome {
             let current = current.cloned().unwrap_or_default();
             ActionOutcome {
                 value: current.value,
-                is_set: current.is_set,
+                kind: current.kind,
                 expires_at,
                 ..ActionOutcome::default()
             }
@@ -69,7 +73,11 @@ impl ActionOutcome {
             Action::CompareAndSet { new_value, .. } => {
                 ActionOutcome { value: new_value.clone(), ..ActionOutcome::default() }
             }
-            Action::Delete | Action::GetAndDelete => ActionOutcome::default(),
+            Action::Delete => ActionOutcome::default(),
+            Action::GetAndDelete => {
+                reject_collection(current)?;
+                ActionOutcome::default()
+            }
             Action::Add(delta) | Action::BoundedAdd { by: delta, .. } => {
                 let count = parse_integer_value(current)?
                     .checked_add(*delta)
@@ -90,12 +98,17 @@ impl ActionOutcome {
 }
 
 impl StoredValue {
+    /// Returns the ID of the collection, if this is the header of one.
+    pub fn collection_id(&self) -> Option<CollectionId> {
+        CollectionId::of_header(self.kind, self.value.as_ref()?)
+    }
+
     /// Returns the actions that recreate this value, regardless of the key's current state.
     pub fn into_recreating_actions(self) -> Vec<Action> {
         let expires_at = self.expires_at.filter(|_| self.value.is_some());
         let expiry = expires_at.map(|expiry| Action::SetExpiry(Some(expiry)));
         let mut actions = match self.value {
-            Some(array) if self.is_set => {
+            Some(array) if self.kind == ValueKind::InlineSet => {
                 let add = decode_set_elements(&array)
                     .map(|element| Bytes::from(element.into_owned()))
                     .collect();
@@ -108,11 +121,21 @@ impl StoredValue {
     }
 }
 
-/// Returns the value's bytes, or an error if it is a set. A missing value is empty.
-fn string_value(current: Option<&StoredValue>) -> Result<&[u8], ValueError> {
+/// Fails if the value is the header of a collection.
+pub(super) fn reject_collection(current: Option<&StoredValue>) -> Result<(), ValueError> {
     match current {
-        Some(current) if current.is_set => Err(ValueError::IsSet),
-        current => Ok(current.and_then(|current| current.value.as_deref()).unwrap_or_default()),
+        Some(current) if current.kind == ValueKind::Collection => Err(ValueError::IsCollection),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the value's bytes, or an error if it is not a string. A missing value is empty.
+fn string_value(current: Option<&StoredValue>) -> Result<&[u8], ValueError> {
+    let Some(current) = current else { return Ok(&[]) };
+    match current.kind {
+        ValueKind::String => Ok(current.value.as_deref().unwrap_or_default()),
+        ValueKind::InlineSet => Err(ValueError::IsSet),
+        ValueKind::Collection => Err(ValueError::IsCollection),
     }
 }
 
@@ -156,10 +179,11 @@ fn update_set(
     SetUpdate { add, remove }: &SetUpdate,
     current: Option<&StoredValue>,
 ) -> Result<ActionOutcome, ValueError> {
+    reject_collection(current)?;
     let mut elements: Vec<SetElement<'_>> = match current {
         None => Vec::new(),
         Some(current) => {
-            let array = current.value.as_deref().filter(|_| current.is_set);
+            let array = current.value.as_deref().filter(|_| current.kind == ValueKind::InlineSet);
             let elements = array.and_then(|array| serde_json::from_slice(array).ok());
             elements.ok_or(ValueError::NotASet)?
         }
@@ -180,7 +204,7 @@ fn update_set(
         serde_json::to_string(&elements).expect("invariant: strings always serialize to JSON");
     Ok(ActionOutcome {
         value: (!elements.is_empty()).then(|| array.into()),
-        is_set: true,
+        kind: ValueKind::InlineSet,
         count,
         elements: elements.len() as u32,
         ..ActionOutcome::default()

@@ -12,10 +12,11 @@
 //!
 //! # Scanning under concurrent writes
 //!
-//! A scan proceeds in key order and maintains one invariant: its sum is the digest of the current
-//! rows up to its cursor. Each page extends the cursor and adds the page's current rows. Each write
-//! to a key at or before the cursor changes the sum as it changes the rolling digest. When the
-//! cursor reaches the end, both describe the same log index. The scan needs constant memory.
+//! A scan reads the user keys and then the elements of collections, each in key order. It maintains
+//! one invariant: its sum is the digest of the current rows up to its cursor. Each page extends the
+//! cursor and adds the page's current rows. Each write to a key at or before the cursor changes the
+//! sum as it changes the rolling digest. When the cursor reaches the end, both describe the same log
+//! index. The scan needs constant memory.
 //!
 //! # Finding a common log index
 //!
@@ -30,8 +31,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::group::digest::StateDigest;
 use crate::plant;
+use crate::procedure::rows::Table;
 use crate::raft::membership::Membership;
-use crate::types::{Key, LogIndex, ReplicaId};
+use crate::types::{Key, KeyspaceId, LogIndex, ReplicaId};
 
 /// Digests are sampled at multiples of the powers of two up to this exponent.
 const MAX_SAMPLE_LEVEL: u32 = 20;
@@ -88,7 +90,7 @@ impl ReplicaReport {
 pub struct DigestPage {
     /// The digest of each row, or `None` if the row is unreadable.
     pub rows: BTreeMap<Key, Option<StateDigest>>,
-    /// The last key of the range, or `None` if the range extends to the end of the shard.
+    /// The last key of the range, or `None` if the range extends to the end of the table.
     pub last: Option<Key>,
 }
 
@@ -105,7 +107,9 @@ pub struct ScanMismatch {
 /// A scan in progress.
 #[derive(Clone, Debug, Default)]
 struct Scan {
-    /// The last key that `sum` covers, or `None` before the first page.
+    /// Whether `sum` covers all user keys, so that `cursor` refers to the elements.
+    has_read_keys: bool,
+    /// The last key that `sum` covers, or `None` before the first page of a table.
     cursor: Option<Key>,
     sum: StateDigest,
     unreadable_rows: u64,
@@ -148,7 +152,13 @@ impl Verification {
         self.mismatch
     }
 
-    /// Returns the key after which the next page of the scan starts, or `None` for the first page.
+    /// Returns the table from which the next page of the scan is read.
+    pub fn scan_table(&self) -> Table {
+        if self.scan.has_read_keys { Table::Elements } else { Table::Keys }
+    }
+
+    /// Returns the key after which the next page of the scan starts, or `None` for the first page
+    /// of a table.
     pub fn scan_cursor(&self) -> Option<&Key> {
         self.scan.cursor.as_ref()
     }
@@ -181,9 +191,10 @@ impl Verification {
     }
 
     /// Records that an entry changed the digest of the row at `key` by `change`.
-    pub(super) fn on_row_changed(&mut self, key: &Key, change: StateDigest) {
+    pub(super) fn on_row_changed(&mut self, keyspace: KeyspaceId, key: &Key, change: StateDigest) {
         plant!(ScanIgnoresConcurrentWrites, return);
-        if self.scan.cursor.as_ref().is_some_and(|cursor| key <= cursor) {
+        let table = if keyspace == KeyspaceId::ELEMENTS { Table::Elements } else { Table::Keys };
+        if (table, Some(key)) <= (self.scan_table(), self.scan_cursor()) {
             self.scan.sum += change;
         }
     }
@@ -199,7 +210,8 @@ impl Verification {
     pub(super) fn add_page(&mut self, page: DigestPage, expected: StateDigest) -> bool {
         self.scan.sum += page.rows.values().flatten().copied().sum::<StateDigest>();
         self.scan.unreadable_rows += page.rows.values().filter(|row| row.is_none()).count() as u64;
-        if page.last.is_some() {
+        if page.last.is_some() || !self.scan.has_read_keys {
+            self.scan.has_read_keys |= page.last.is_none();
             self.scan.cursor = page.last;
             return false;
         }

@@ -401,6 +401,9 @@ pub struct ReplicaOutage {
     replicas: usize,
     /// The sorted names of the nodes that are down.
     down: Vec<String>,
+    /// The name of the request's level and the regions in which it cannot be met, if the level
+    /// counts replicas by region.
+    unmet_level: Option<Box<(&'static str, Vec<String>)>>,
 }
 
 impl ReplicaOutage {
@@ -408,19 +411,29 @@ impl ReplicaOutage {
     pub fn new(replicas: usize, down: impl Iterator<Item = String>) -> Option<Self> {
         let mut down: Vec<String> = down.collect();
         down.sort();
-        (!down.is_empty()).then_some(ReplicaOutage { replicas, down })
+        (!down.is_empty()).then_some(ReplicaOutage { replicas, down, unmet_level: None })
+    }
+
+    /// Adds the regions that have too few reachable replicas for the level named `level`.
+    #[must_use]
+    pub fn with_unmet_level(self, level: &'static str, regions: Vec<String>) -> Self {
+        let unmet_level = (!regions.is_empty()).then(|| Box::new((level, regions)));
+        ReplicaOutage { unmet_level, ..self }
     }
 }
 
 impl fmt::Display for ReplicaOutage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ReplicaOutage { replicas, down } = self;
+        let ReplicaOutage { replicas, down, unmet_level } = self;
         let names = down.join(", ");
         match down.len() {
             1 if *replicas == 1 => write!(f, "the only replica is down ({names})"),
             1 => write!(f, "1 of {replicas} replicas is down ({names})"),
             count => write!(f, "{count} of {replicas} replicas are down ({names})"),
-        }
+        }?;
+        let Some((level, regions)) = unmet_level.as_deref() else { return Ok(()) };
+        let noun = if regions.len() == 1 { "region" } else { "regions" };
+        write!(f, ", so level {level} cannot be met in {noun} {}", regions.join(", "))
     }
 }
 

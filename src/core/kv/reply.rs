@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use serde::{Serialize, Serializer};
 
+use crate::collection::summary::ReportedValue;
 use crate::group::reply::TxnOpResult;
+use crate::group::stored::ValueKind;
 use crate::group::value::decode_set_elements;
 use crate::quorum::level::{Level, ReplicaList};
 use crate::types::{Expiry, NodeId, Revision, Version};
@@ -19,8 +21,8 @@ pub struct Reply {
     /// All values of the key in write order, if a read found more than one. Only keyspaces that
     /// keep siblings set this.
     pub siblings: Vec<Bytes>,
-    /// Whether the value that was read is a set.
-    pub is_set: bool,
+    /// The format of the value that was read.
+    pub kind: ValueKind,
     /// The counter's value after an increment, or the number of elements after a set update.
     ///
     /// In a quorum keyspace this is the view of the replica that applied the update, so it may miss
@@ -38,10 +40,15 @@ pub struct Reply {
 }
 
 impl Reply {
+    /// Returns the value that was read in the form in which clients see it.
+    pub fn reported_value(&self) -> ReportedValue {
+        ReportedValue::new(self.kind, self.value.clone())
+    }
+
     /// Returns the elements of the set that was read, in byte order. Returns an empty list for any
     /// other type of value.
     pub fn elements(&self) -> Vec<String> {
-        let array = self.value.iter().filter(|_| self.is_set);
+        let array = self.value.iter().filter(|_| self.kind == ValueKind::InlineSet);
         array.flat_map(|array| decode_set_elements(array)).map(String::from).collect()
     }
 

@@ -5,14 +5,18 @@
 //! the receiver needs, so an interrupted transfer can resume. Chunks are checksummed, because Raft
 //! would never repair a corrupt row in one replica's state.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::consistency::Consistency;
+use crate::group::command::SessionTag;
+use crate::group::stored::ValueKind;
 use crate::group::verification::ReplicaReport;
 use crate::message::replica::{PeerReply, RequestId};
 use crate::message::{ListPage, ListRange};
+use crate::procedure::call::{Call, CallResponse};
 use crate::raft;
 use crate::raft::entry::LogStart;
 use crate::types::{GroupId, Key, KeyspaceId, LogIndex, NodeId, Record, ReplicaId, Revision, Row};
@@ -76,6 +80,10 @@ pub enum GroupRequest {
     /// Returns the digests of the receiving node's replica, whether or not it is the leader. The
     /// request does not wake a quiet group.
     Digests,
+    /// Executes a procedure at the leader, and replicates its writes.
+    Call(Box<Call>),
+    /// Reports that the caller no longer waits for the call with this tag. There is no response.
+    CancelCall(Box<SessionTag>),
 }
 
 /// The reply to a [`Forward`].
@@ -100,13 +108,15 @@ pub enum GroupResponse {
     Listed {
         /// The records in the requested order, and the last key that the page covers.
         page: ListPage,
-        /// The keys in the page whose value is a set, in ascending order.
-        sets: Vec<Key>,
+        /// The kind of each value in the page that is not a string.
+        kinds: BTreeMap<Key, ValueKind>,
     },
     /// The changes found by a watch request.
     Watched(WatchPage),
     /// The digests of the responding replica.
     Digests(ReplicaReport),
+    /// The result of a call to a procedure.
+    Called(CallResponse),
 }
 
 /// The reason why a forwarded request failed. The request had no effect, unless

@@ -275,7 +275,9 @@ fn check_replicas(
         ensure(known.contains(region), "replicas", replicas, unknown_region_reason(region, known))?;
     }
     let total = replicas.total();
-    let reason = format!("the total is {total}, and must be at most {}", Replication::MAX_FACTOR);
+    // `total` saturates, so the error reports a wider sum.
+    let sum: u64 = replicas.iter().map(|(_, count)| u64::from(count)).sum();
+    let reason = format!("the total is {sum}, and must be at most {}", Replication::MAX_FACTOR);
     ensure(total <= Replication::MAX_FACTOR, "replicas", replicas, reason)?;
     let factor = factor.unwrap_or(total);
     let reason = format!("the replicas {replicas} have a total of {total}; omit n");

@@ -64,7 +64,9 @@ pub enum SystemRejection {
     /// The change would leave a keyspace with replicas per region without any node in its regions.
     #[error(
         "the change would leave no node in the regions of keyspace {keyspace:?} (replicas \
-         {replicas}); first add a node in one of them, change the keyspace's replicas, or drop it"
+         {replicas}); if its nodes are running, first add a node in one of these regions or change \
+         the keyspace's replicas; if they are permanently lost, its data cannot be moved, so drop \
+         the keyspace and restore it from a backup afterwards"
     )]
     NoNodeInRegions {
         /// The name of the keyspace.

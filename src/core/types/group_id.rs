@@ -1,11 +1,12 @@
 //! The identity of a Raft group, and where its rows are stored.
 //!
-//! Each shard of a strong keyspace is one Raft group. A group has four kinds of rows: user rows,
-//! client sessions, the change feed, and its own state, such as the applied position. The state
-//! machine and snapshots distinguish them by [`Row::keyspace`], which is the group's keyspace,
-//! [`KeyspaceId::SESSIONS`], [`KeyspaceId::FEED`] or [`KeyspaceId::GROUP`].
+//! Each shard of a strong keyspace is one Raft group. A group has five kinds of rows: user rows, the
+//! elements of collections, client sessions, the change feed, and its own state, such as the
+//! applied position. The state machine and snapshots distinguish them by [`Row::keyspace`], which
+//! is the group's keyspace, [`KeyspaceId::ELEMENTS`], [`KeyspaceId::SESSIONS`],
+//! [`KeyspaceId::FEED`] or [`KeyspaceId::GROUP`].
 //!
-//! In the store, all four kinds are in the group's keyspace, in separate partitions. Dropping the
+//! In the store, all five kinds are in the group's keyspace, in separate partitions. Dropping the
 //! keyspace from the store therefore removes every row of its groups.
 
 use std::fmt;
@@ -27,6 +28,9 @@ const FIRST_FEED_PARTITION: u16 = 0x9000;
 
 /// The store partition that holds the install marker of shard 0.
 const FIRST_MARKER_PARTITION: u16 = 0xa000;
+
+/// The store partition that holds the collection elements of shard 0.
+const FIRST_ELEMENTS_PARTITION: u16 = 0xb000;
 
 /// The store partition that holds the state rows of shard 0.
 const FIRST_STATE_PARTITION: u16 = 0xc000;
@@ -76,6 +80,11 @@ impl GroupId {
         (self.keyspace, self.shard)
     }
 
+    /// Returns where the elements of the group's collections are stored.
+    pub fn elements_location(self) -> KeyspacePartition {
+        (self.keyspace, PartitionId(FIRST_ELEMENTS_PARTITION + self.shard.0))
+    }
+
     /// Returns where the group's client sessions are stored.
     pub fn sessions_location(self) -> KeyspacePartition {
         (self.keyspace, PartitionId(FIRST_SESSIONS_PARTITION + self.shard.0))
@@ -103,6 +112,7 @@ impl GroupId {
             KeyspaceId::GROUP => self.state_location(),
             KeyspaceId::SESSIONS => self.sessions_location(),
             KeyspaceId::FEED => self.feed_location(),
+            KeyspaceId::ELEMENTS => self.elements_location(),
             _ => self.data_location(),
         }
     }
@@ -196,7 +206,8 @@ mod tests {
     fn reserved_partitions_are_above_all_ring_partitions() {
         let group = GroupId::for_test(0);
         let reserved = [group.sessions_location(), group.marker_location(), group.state_location()];
-        for (_, partition) in reserved.into_iter().chain([group.feed_location()]) {
+        let optional = [group.feed_location(), group.elements_location()];
+        for (_, partition) in reserved.into_iter().chain(optional) {
             assert!(u32::from(partition.0) >= crate::ring::MAX_PARTITIONS, "{partition:?}");
         }
     }
@@ -206,8 +217,8 @@ mod tests {
         let mut seen = BTreeSet::new();
         for group in (0..=LAST_SHARD).map(GroupId::for_test).chain([GroupId::SYSTEM]) {
             let rows = [group.data_location(), group.sessions_location(), group.state_location()];
-            for location in rows.into_iter().chain([group.marker_location(), group.feed_location()])
-            {
+            let more = [group.marker_location(), group.feed_location(), group.elements_location()];
+            for location in rows.into_iter().chain(more) {
                 assert!(seen.insert(location), "{location:?}");
                 assert_eq!(GroupId::from_location(location), group);
             }

@@ -141,6 +141,7 @@ mod tests {
             key: Key::new(&[number]),
             value: Some(vec![0; bytes].into()),
             is_expired: false,
+            is_collection: false,
         };
         let entry = |(index, sizes): (u64, Vec<usize>)| WatchEntry {
             index: LogIndex(index),

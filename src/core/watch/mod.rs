@@ -25,7 +25,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::group::stored::StoredValue;
+use crate::collection::summary::ReportedValue;
+use crate::group::stored::{StoredValue, ValueKind};
 use crate::ring::{Partitioning, partition_ids};
 use crate::types::{Key, KeyspaceId, LogIndex, PartitionId, Revision, Row};
 
@@ -60,6 +61,8 @@ pub struct WatchEvent {
     pub value: Option<Bytes>,
     /// Whether the key was removed because its value expired.
     pub is_expired: bool,
+    /// Whether `value` is the header of a collection.
+    pub is_collection: bool,
 }
 
 /// The changes that one Raft log entry atomically made to watched keys.
@@ -141,7 +144,14 @@ impl WatchEvent {
     /// Returns the event for a write of `stored` to `key`.
     fn new(key: Key, stored: StoredValue) -> WatchEvent {
         let is_expired = stored.value.is_none() && stored.expires_at.is_some();
-        WatchEvent { key, value: stored.value, is_expired }
+        let is_collection = stored.kind == ValueKind::Collection;
+        WatchEvent { key, value: stored.value, is_expired, is_collection }
+    }
+
+    /// Returns the new value in the form in which clients see it.
+    pub fn reported_value(&self) -> ReportedValue {
+        let kind = if self.is_collection { ValueKind::Collection } else { ValueKind::String };
+        ReportedValue::new(kind, self.value.clone())
     }
 
     /// Converts a row written by the state machine into an event, with its keyspace and revision.

@@ -1,9 +1,15 @@
 //! Encoding of client requests forwarded to Raft groups, and of their responses.
 
+use coterie_core::access::KeyPermissions;
 use coterie_core::consistency::Consistency;
+use coterie_core::group::SessionError;
+use coterie_core::group::command::SessionTag;
 use coterie_core::group::digest::StateDigest;
+use coterie_core::group::stored::ValueKind;
 use coterie_core::group::verification::{DigestSample, ReplicaReport};
 use coterie_core::message::{Forward, ForwardRejection, ForwardReply, GroupRequest, GroupResponse};
+use coterie_core::procedure::call::{Call, CallResponse};
+use coterie_core::procedure::transaction::DeniedAccess;
 use coterie_core::watch::{
     KeySelection, WatchEntry, WatchEvent, WatchPage, WatchPoll, WatchTarget,
 };
@@ -18,12 +24,60 @@ wire_structs! {
     WatchPoll { target, after, max_bytes, wait }
     WatchTarget { keyspace, selection }
     WatchEntry { index, revision, events }
-    WatchEvent { key, value, is_expired }
+    WatchEvent { key, value, is_expired, is_collection }
 
     ReplicaReport { replica, condition, samples }
     DigestSample { index, digest }
-    StateDigest { hash, rows }
+    StateDigest { hash, rows, keys }
 }
+
+wire_structs! {
+    Call { procedure, input, permissions, session, is_retry, max_wait, time_left }
+    DeniedAccess { key, is_write }
+}
+
+/// The tag of a call. It has no fingerprint, because nodes never reuse a sequence number.
+impl Wire for SessionTag {
+    fn write(&self, writer: &mut Writer) {
+        self.client.write(writer);
+        self.started_ms.write(writer);
+        self.sequence.write(writer);
+        self.acknowledged.write(writer);
+    }
+
+    fn read(reader: &mut Reader<'_>, _: &'static str) -> Result<Self> {
+        Ok(SessionTag {
+            client: Wire::read(reader, "SessionTag.client")?,
+            started_ms: Wire::read(reader, "SessionTag.started_ms")?,
+            sequence: Wire::read(reader, "SessionTag.sequence")?,
+            acknowledged: Wire::read(reader, "SessionTag.acknowledged")?,
+            request: None,
+        })
+    }
+}
+
+wire_enum! { KeyPermissions {
+    0 => (KeyPermissions::All);
+    1 => (KeyPermissions::ReadAll);
+    2 => (KeyPermissions::Prefixes { read, write }) read, write;
+} }
+
+wire_enum! { CallResponse {
+    0 => (CallResponse::Replied { reply, denied, is_logged }) reply, denied, is_logged;
+    1 => (CallResponse::ReplyDiscarded);
+    2 => (CallResponse::Locked);
+    3 => (CallResponse::SessionRejected(error)) error;
+    4 => (CallResponse::Failed);
+} }
+
+wire_enum! { SessionError {
+    0 => (SessionError::Unknown { sequence, usable_start_ms }) sequence, usable_start_ms;
+    1 => (SessionError::StartInFuture { started_ms, usable_start_ms }) started_ms, usable_start_ms;
+    2 => (SessionError::StartChanged { started_ms }) started_ms;
+    3 => (SessionError::Acknowledged { sequence, acknowledged }) sequence, acknowledged;
+    4 => (SessionError::WindowExceeded { sequence, acknowledged }) sequence, acknowledged;
+    5 => (SessionError::Reused { sequence }) sequence;
+} }
 
 wire_enum! { GroupRequest {
     0 => (GroupRequest::Propose(command)) command then copy_command;
@@ -31,14 +85,17 @@ wire_enum! { GroupRequest {
     2 => (GroupRequest::List { keyspace, range, consistency }) keyspace, range, consistency;
     3 => (GroupRequest::Watch(poll)) poll;
     4 => (GroupRequest::Digests);
+    5 => (GroupRequest::Call(call)) call;
+    6 => (GroupRequest::CancelCall(tag)) tag;
 } }
 
 wire_enum! { GroupResponse {
     0 => (GroupResponse::Proposed(result)) result;
     1 => (GroupResponse::Read { record, applied, revision }) record, applied, revision;
-    2 => (GroupResponse::Listed { page, sets }) page, sets;
+    2 => (GroupResponse::Listed { page, kinds }) page, kinds;
     3 => (GroupResponse::Watched(page)) page;
     4 => (GroupResponse::Digests(report)) report;
+    5 => (GroupResponse::Called(response)) response;
 } }
 
 wire_enum! { ForwardRejection {
@@ -52,6 +109,12 @@ wire_enum! { ForwardRejection {
     8 => (ForwardRejection::Lost);
     9 => (ForwardRejection::TimeUnconfirmed);
     10 => (ForwardRejection::ResponseDropped);
+} }
+
+wire_enum! { ValueKind {
+    0 => (ValueKind::String);
+    1 => (ValueKind::InlineSet);
+    2 => (ValueKind::Collection);
 } }
 
 wire_enum! { Consistency {

@@ -222,6 +222,33 @@ fn backup_or_report_message_strategy() -> impl Strategy<Value = Message> {
     })
 }
 
+fn broadcast_message_strategy() -> impl Strategy<Value = Message> {
+    use coterie_core::message::{
+        Broadcast, BroadcastOperation, BroadcastReply, BroadcastResult, Namespace, TopicMessage,
+    };
+    use coterie_core::types::Key;
+
+    let topic = || prop::collection::vec(any::<u8>(), 0..40).prop_map(|name| Key::new(&name));
+    let topics = move || prop::collection::vec(topic(), 0..3);
+    let message =
+        (topic(), bytes_strategy()).prop_map(|(topic, payload)| TopicMessage { topic, payload });
+    let operation = prop_oneof![
+        prop::collection::vec(message, 0..3).prop_map(BroadcastOperation::Publish),
+        topics().prop_map(BroadcastOperation::CountSubscribers),
+        topic().prop_map(BroadcastOperation::ListTopics),
+        Just(BroadcastOperation::ListPatterns),
+    ];
+    let request = (any::<(u64, u32)>(), operation).prop_map(|((id, namespace), operation)| {
+        let namespace = Namespace(namespace);
+        Message::Broadcast(Box::new(Broadcast { request: RequestId(id), namespace, operation }))
+    });
+    let reply = (any::<(u64, [u64; 2])>(), topics()).prop_map(|((id, counts), names)| {
+        let result = BroadcastResult { counts: counts.to_vec(), names };
+        Message::BroadcastReply(BroadcastReply { request: RequestId(id), result })
+    });
+    prop_oneof![request, reply]
+}
+
 fn trace_message_strategy() -> impl Strategy<Value = Message> {
     any::<(u64, [u64; 2], u64)>().prop_map(|(request, trace, span)| {
         Message::Trace(RequestId(request), TraceParent { trace, span, sampled: true })
@@ -277,6 +304,7 @@ fn message_strategy() -> impl Strategy<Value = Message> {
         tree::merkle_tree_request_strategy(),
         tree::merkle_tree_reply_strategy(),
         backup_or_report_message_strategy(),
+        broadcast_message_strategy(),
         trace_message_strategy(),
     ]
 }

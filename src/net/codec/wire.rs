@@ -8,9 +8,10 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use coterie_core::group::verification::RowCondition;
 use coterie_core::message::{ReplicaRejection, RequestId, SnapshotRejection, TrafficClass};
+use coterie_core::procedure::ProcedureId;
 use coterie_core::types::{
-    Epoch, Expiry, GroupId, Incarnation, Key, KeyspaceId, LogIndex, Moment, NodeId, PartitionId,
-    ReplicaId, Revision, Term, Timestamp,
+    ClientId, Epoch, Expiry, GroupId, Incarnation, Key, KeyspaceId, LogIndex, Moment, NodeId,
+    PartitionId, ReplicaId, Revision, Term, Timestamp,
 };
 use coterie_core::version::dvv::SiblingsDecodeError;
 
@@ -321,7 +322,7 @@ macro_rules! varint_newtypes {
     )*};
 }
 
-varint_newtypes! { Epoch KeyspaceId LogIndex Moment PartitionId ReplicaId Term }
+varint_newtypes! { Epoch KeyspaceId LogIndex Moment PartitionId ProcedureId ReplicaId Term }
 
 /// Implements [`Wire`] for `u64` newtypes whose values are usually large, as 8 bytes.
 macro_rules! fixed_newtypes {
@@ -340,7 +341,7 @@ macro_rules! fixed_newtypes {
     )*};
 }
 
-fixed_newtypes! { Expiry Incarnation NodeId RequestId Revision Timestamp }
+fixed_newtypes! { ClientId Expiry Incarnation NodeId RequestId Revision Timestamp }
 
 /// Implements [`Wire`] for fieldless enums. A variant is encoded as its discriminant.
 macro_rules! fieldless_enums {

@@ -16,6 +16,7 @@ use hyper::body::Incoming;
 use hyper::{HeaderMap, Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::AsyncBufReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, watch};
@@ -25,6 +26,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::bodies::{ResponseBody, ResponseFuture, is_grpc};
+use crate::connections::protocol::{ClientProtocol, RESP_FIRST_BYTE};
 use crate::connections::stream::MeteredStream;
 use crate::connections::{ConnectionGuard, ConnectionState, FAIR_SHARE_BYTES, PortConnections};
 use crate::tls::peer_certificate::PeerCertificate;
@@ -49,8 +51,9 @@ const STREAM_OVERHEAD_BYTES: usize = 2 << 10;
 /// The smallest maximum frame size that HTTP/2 allows (RFC 9113, section 4.2).
 const MIN_HTTP2_FRAME_BYTES: u32 = 16 << 10;
 
-/// The first byte of a RESP command. No HTTP request starts with it.
-const RESP_FIRST_BYTE: u8 = b'*';
+/// How long a connection is silent before TCP probes whether the other end still exists. Redis
+/// connections have no idle timeout, so nothing else would detect a host that has disappeared.
+const TCP_KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 
 /// The builder that holds hyper's HTTP/1 and HTTP/2 server settings for a port.
 pub type HttpServerBuilder = auto::Builder<TokioExecutor>;
@@ -91,7 +94,7 @@ pub trait ConnectionHandler: Send + Sync {
 /// [`RedisClient::finish`] is notified.
 pub type RedisFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// A new client connection that uses the Redis protocol (RESP), as detected from its first byte.
+/// A new client connection that uses the Redis protocol (RESP), as detected from its first bytes.
 pub struct RedisClient<S = MeteredStream> {
     /// The byte stream to the client, either TLS or plaintext.
     pub stream: S,
@@ -186,7 +189,7 @@ fn log_task_panic(result: Result<(), JoinError>) {
 }
 
 /// Serves one connection: performs the TLS handshake if the client starts one, then serves RESP or
-/// HTTP, depending on the first application byte.
+/// HTTP, depending on the first application bytes.
 async fn serve_connection(
     stream: TcpStream,
     mut protocol: HttpServerBuilder,
@@ -199,6 +202,10 @@ async fn serve_connection(
     // Responses are small and written in full, so Nagle's algorithm would only add latency.
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%error, "cannot set TCP_NODELAY");
+    }
+    let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE_TIME);
+    if let Err(error) = SockRef::from(&stream).set_tcp_keepalive(&keepalive) {
+        tracing::debug!(%error, "cannot enable TCP keepalive");
     }
     let address = stream.peer_addr().ok();
     // Peek at the first byte to distinguish TLS from plaintext.
@@ -231,8 +238,17 @@ async fn serve_connection(
         // The connection will only receive errors, so do not let it buffer a large frame.
         protocol.http2().max_frame_size(MIN_HTTP2_FRAME_BYTES);
     }
-    let stream = MeteredStream::new(stream, &state);
-    if first_byte == Some(RESP_FIRST_BYTE) {
+    let mut stream = MeteredStream::new(stream, &state);
+    let client_protocol = match (first_byte, port_kind) {
+        (Some(RESP_FIRST_BYTE), _) => ClientProtocol::Redis,
+        (None, _) | (_, PortKind::Peers) => ClientProtocol::Http,
+        (Some(_), PortKind::Clients) => tokio::select! { biased;
+            _ = stopped.changed() => return,
+            () = state.close_requested.notified() => return,
+            detected = stream.peek_protocol() => detected,
+        },
+    };
+    if client_protocol == ClientProtocol::Redis {
         let connection = Arc::clone(&state);
         let finish = Arc::new(Notify::new());
         let client = RedisClient { stream, connection, is_rejected, finish: Arc::clone(&finish) };

@@ -9,9 +9,11 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use bytes::Bytes;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use crate::connections::ConnectionState;
+use crate::connections::protocol::{ClientProtocol, detect_protocol};
 use crate::tls::MaybeTlsStream;
 
 /// Maximum size of one read from an unauthenticated client. A typical first request fits.
@@ -24,11 +26,26 @@ pub struct MeteredStream {
     connection: Arc<ConnectionState>,
     /// Whether the next read must yield first.
     must_yield: bool,
+    /// The input that was read to detect the protocol. The next reads return it again.
+    peeked: Bytes,
 }
 
 impl MeteredStream {
     pub(super) fn new(stream: MaybeTlsStream, connection: &Arc<ConnectionState>) -> MeteredStream {
-        MeteredStream { stream, connection: Arc::clone(connection), must_yield: false }
+        let connection = Arc::clone(connection);
+        MeteredStream { stream, connection, must_yield: false, peeked: Bytes::new() }
+    }
+
+    /// Reads until the client's protocol is known, without consuming the input. If the input ends
+    /// first, the result is HTTP, whose server reports the error.
+    pub(super) async fn peek_protocol(&mut self) -> ClientProtocol {
+        let mut input = Vec::with_capacity(MAX_UNAUTHENTICATED_READ_BYTES);
+        let mut protocol = None;
+        while protocol.is_none() && self.read_buf(&mut input).await.is_ok_and(|bytes| bytes > 0) {
+            protocol = detect_protocol(&input);
+        }
+        self.peeked = input.into();
+        protocol.unwrap_or(ClientProtocol::Http)
     }
 }
 
@@ -40,6 +57,15 @@ impl AsyncRead for MeteredStream {
     ) -> Poll<io::Result<()>> {
         if self.connection.is_aborted() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+        if !self.peeked.is_empty() {
+            let bytes = self.peeked.len().min(buffer.remaining());
+            buffer.put_slice(&self.peeked.split_to(bytes));
+            if self.peeked.is_empty() {
+                // An empty handle would keep the allocation alive.
+                self.peeked = Bytes::new();
+            }
+            return Poll::Ready(Ok(()));
         }
         if self.connection.is_authenticated() {
             return Pin::new(&mut self.stream).poll_read(context, buffer);

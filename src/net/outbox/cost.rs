@@ -1,9 +1,10 @@
 //! Estimates the size of a message in memory and on the wire, without encoding it.
 
 use coterie_core::message::{
-    GroupRequest, GroupResponse, ListPage, ListRange, Message, RecordOrVersion, TreeQuery,
-    TreeResult,
+    BroadcastOperation, GroupRequest, GroupResponse, ListPage, ListRange, Message, RecordOrVersion,
+    TreeQuery, TreeResult,
 };
+use coterie_core::procedure::call::CallResponse;
 use coterie_core::raft::entry::Entry;
 use coterie_core::raft::message::Body;
 use coterie_core::types::{self, Key, Record, Row};
@@ -52,13 +53,25 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
             GroupRequest::Read { key, .. } => key.0.len(),
             GroupRequest::List { range, .. } => estimated_list_range_bytes(range),
             GroupRequest::Watch(request) => request.target.selection.key_or_prefix().len(),
-            GroupRequest::Digests => 0,
+            GroupRequest::Call(call) => call.input.len(),
+            GroupRequest::Digests | GroupRequest::CancelCall(_) => 0,
         },
         Message::ForwardReply(reply) => {
             reply.outcome.as_ref().map_or(0, estimated_group_response_bytes)
         }
         Message::NodeHeartbeat(heartbeat) => size_of_val(heartbeat.changes.as_slice()),
         Message::Snapshot(chunk) => chunk.rows.iter().map(Row::cost_bytes).sum(),
+        Message::Broadcast(broadcast) => match &broadcast.operation {
+            BroadcastOperation::Publish(messages) => {
+                messages.iter().map(|message| size_of_val(message) + message.size_bytes()).sum()
+            }
+            BroadcastOperation::CountSubscribers(topics) => estimated_keys_bytes(topics),
+            BroadcastOperation::ListTopics(prefix) => prefix.0.len(),
+            BroadcastOperation::ListPatterns => 0,
+        },
+        Message::BroadcastReply(reply) => {
+            size_of_val(&reply.result.counts[..]) + estimated_keys_bytes(&reply.result.names)
+        }
         Message::BackupTask(task)
         | Message::BackupTaskReply(task)
         | Message::AccessRevision(task)
@@ -72,6 +85,10 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
         | Message::SnapshotReply(_) => 0,
     };
     MESSAGE_OVERHEAD_BYTES + payload
+}
+
+fn estimated_keys_bytes(keys: &[Key]) -> usize {
+    keys.iter().map(|key| size_of_val(key) + key.0.len()).sum()
 }
 
 fn estimated_rows_bytes(rows: &[(Key, Record)]) -> usize {
@@ -113,6 +130,8 @@ fn estimated_group_response_bytes(response: &GroupResponse) -> usize {
             entries.iter().map(WatchEntry::estimated_size_bytes).sum()
         }
         GroupResponse::Watched(WatchPage::Gone { .. }) => 0,
+        GroupResponse::Called(CallResponse::Replied { reply, .. }) => reply.len(),
+        GroupResponse::Called(_) => 0,
         GroupResponse::Digests(report) => size_of_val(&report.samples[..]),
         GroupResponse::Read { record, .. } => record.as_ref().map_or(0, Record::value_len),
     }

@@ -10,6 +10,8 @@
 //! file is detected.
 //!
 //! Two rows with the same key may appear in the chunks of one partition. The later row wins.
+//!
+//! A chunk holds either keys or the element rows of collections. Its manifest entry records which.
 
 use bytes::{Buf, BufMut, Bytes};
 use coterie_core::types::{Key, Record, Sha256};
@@ -35,9 +37,15 @@ const COMPRESSION_LEVEL: i32 = 1;
 pub(crate) struct ChunkWriter {
     rows: Vec<u8>,
     count: u64,
+    has_elements: bool,
 }
 
 impl ChunkWriter {
+    /// Creates a writer for element rows if `has_elements` is true, and otherwise for keys.
+    pub(crate) fn new(has_elements: bool) -> ChunkWriter {
+        ChunkWriter { has_elements, ..ChunkWriter::default() }
+    }
+
     pub(crate) fn add_row(&mut self, key: &Key, record: &Record) {
         for bytes in [key.as_bytes(), &record_codec::encode(key, record)[..]] {
             write_length_prefix(bytes.len(), &mut self.rows);
@@ -49,10 +57,6 @@ impl ChunkWriter {
     /// Returns whether the uncompressed size of the buffered rows has reached `full_bytes`.
     pub(crate) fn is_full(&self, full_bytes: u32) -> bool {
         self.rows.len() >= full_bytes as usize
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.count == 0
     }
 
     /// Compresses the chunk, and encrypts it if a backup key is configured. Returns the chunk's
@@ -73,7 +77,8 @@ impl ChunkWriter {
         let bytes = keys.encrypt(&object_name(backup, &file), bytes, random);
         let length = bytes.len() as u64;
         let sha256 = Sha256::digest(&bytes);
-        (BackupChunk { file, bytes: length, sha256, rows: self.count }, bytes)
+        let has_elements = self.has_elements;
+        (BackupChunk { file, bytes: length, sha256, rows: self.count, has_elements }, bytes)
     }
 }
 

@@ -26,9 +26,13 @@ use serde_json::{Value, json};
 use crate::backup::Backup;
 use crate::backup::encryption::{BackupFileError, BackupKeys};
 
-/// The format version of the backup files that this binary writes. Version 1 was used only before
-/// the first release.
-pub(crate) const BACKUP_FORMAT: u32 = 2;
+/// The format version of the backup files that this binary writes. Version 3 added chunks of
+/// elements, which an older binary would mistake for keys.
+pub(crate) const BACKUP_FORMAT: u32 = 3;
+
+/// The oldest format version that this binary reads. Version 1 was used only before the first
+/// release.
+const OLDEST_BACKUP_FORMAT: u32 = 2;
 
 /// Maximum size of a JSON file in a backup. A manifest of this size describes about 100,000 chunks.
 pub(crate) const MAX_DOCUMENT_BYTES: u64 = 32 << 20;
@@ -160,6 +164,9 @@ pub(crate) struct BackupChunk {
     /// The hash of the file as stored, after compression and encryption.
     pub(crate) sha256: Sha256,
     pub(crate) rows: u64,
+    /// Whether the rows are elements of collections, and not keys.
+    #[serde(rename = "elements", default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_elements: bool,
 }
 
 impl Manifest {
@@ -277,7 +284,7 @@ pub(crate) fn decrypt_document(
 
     let json = keys.decrypt(name, file)?;
     match serde_json::from_slice(&json) {
-        Ok(Header { format: BACKUP_FORMAT }) => Ok(json),
+        Ok(Header { format: OLDEST_BACKUP_FORMAT..=BACKUP_FORMAT }) => Ok(json),
         Ok(Header { format: found }) => {
             Err(BackupFileError::UnsupportedFormat { found, supported: BACKUP_FORMAT })
         }
@@ -297,7 +304,8 @@ mod tests {
 
     fn sample_part() -> BackupPart {
         let file = "rows/orders.3.1.0".to_owned();
-        let chunk = BackupChunk { file, bytes: 5, sha256: Sha256::digest(b"rows"), rows: 2 };
+        let sha256 = Sha256::digest(b"rows");
+        let chunk = BackupChunk { file, bytes: 5, sha256, rows: 2, has_elements: true };
         let keyspace = "orders".to_owned();
         let since = Some(u64::MAX - 1);
         let through = u64::MAX;
@@ -333,9 +341,9 @@ mod tests {
         assert_eq!(read("{"), corrupt);
         assert_eq!(read("[]"), "b/x is not a Coterie backup file");
         assert_eq!(read(r#"{"format":2}"#), corrupt);
-        for other in [1, 3] {
+        for other in [1, 4] {
             let expected =
-                format!("b/x has format version {other}, but this binary supports only version 2");
+                format!("b/x has format version {other}, but this binary supports only version 3");
             assert_eq!(read(&format!(r#"{{"format":{other},"name":"b"}}"#)), expected);
         }
     }

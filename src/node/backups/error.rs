@@ -67,6 +67,18 @@ pub(crate) enum BackupJobError {
     IncompatibleRow { key: Key, keyspace: String },
     #[error("cannot decode the backed-up record of {key:?}: {cause}")]
     UndecodableRecord { key: Key, cause: Box<dyn std::error::Error + Send + Sync> },
+    #[error("cannot restore: the backed-up collection at {key:?} is corrupt; use another backup")]
+    CorruptCollection { key: Key },
+    #[error(
+        "cannot restore collections: other writes or the cleanup of another restore interfered; \
+         run the restore again"
+    )]
+    CollectionsInterrupted,
+    #[error(
+        "cannot restore a collection: its key or one of its elements is too large for this \
+         cluster; raise --max-key-size and --max-value-size to the values of the original cluster"
+    )]
+    CollectionRejected,
     #[error(
         "the restore was cancelled: another restore into the same keyspace has started, the \
          restore was aborted, or the keyspace was dropped"

@@ -5,6 +5,7 @@
 //! is a JSON array that contains a destination and a [`BackupJob`]. Results are also JSON, and
 //! errors are messages for the operator.
 
+pub(crate) mod collections;
 mod error;
 pub(crate) mod parts;
 
@@ -74,6 +75,9 @@ pub(crate) enum BackupJob {
     /// [`parts::RestoredRows`]. `run` identifies the restore attempt that this job belongs to.
     /// Rows that are dated after the Unix millisecond `latest_ms` are backdated to it.
     Restore { backup: String, part: BackupPart, into: KeyspaceId, run: u64, latest_ms: u64 },
+    /// Restores the collections of one backed-up shard, which [`BackupJob::Restore`] skips. `chain`
+    /// holds the shard's parts, oldest first, each with the name of its backup.
+    RestoreCollections { chain: Vec<(String, BackupPart)>, into: KeyspaceId, run: u64 },
     /// Waits until this node rejects client requests for the keyspaces of the restore attempt `run`.
     AwaitRestoreMark { into: Vec<KeyspaceId>, run: u64 },
     /// An operation on the backup files that neither reads nor writes the cluster's data.
@@ -161,7 +165,10 @@ impl BackupWorker {
         let has_rows = match &job {
             BackupJob::Files(job) => matches!(job, BackupFileJob::VerifyPart { .. }),
             BackupJob::AwaitRestoreMark { .. } => false,
-            BackupJob::Write(_) | BackupJob::Extend { .. } | BackupJob::Restore { .. } => true,
+            BackupJob::Write(_)
+            | BackupJob::Extend { .. }
+            | BackupJob::Restore { .. }
+            | BackupJob::RestoreCollections { .. } => true,
         };
         let _permit = if has_rows { self.permits.acquire().await.ok() } else { None };
         match job {
@@ -193,6 +200,11 @@ impl BackupWorker {
                     latest_ms,
                 );
                 Ok(to_json(self.run_unless_superseded(&[into], run, restoring).await?))
+            }
+            BackupJob::RestoreCollections { chain, into, run } => {
+                let restoring =
+                    collections::restore_collections(self, &destination, &chain, into, run);
+                self.run_unless_superseded(&[into], run, restoring).await.map(to_json)
             }
             BackupJob::AwaitRestoreMark { into, run } => {
                 self.run_unless_superseded(&into, run, self.wait_for_restore_mark(&into)).await?;

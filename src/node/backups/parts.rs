@@ -8,25 +8,28 @@
 //! version of that key. The exception is a row that a wrong clock has dated after the backup, which
 //! is backdated (see [`backdate_record`]).
 //!
-//! **Strong keyspaces** are have one part per shard. The shard's leader reads it as a consistent
+//! **Strong keyspaces** have one part per shard. The shard's leader reads it as a consistent
 //! snapshot (see `raft::outgoing`). A row that changed while the backup ran
 //! can appear in the files more than once, and the last entry must win. A restore therefore writes
-//! the rows in file order, using transactions.
+//! the rows in file order, using transactions. The snapshot includes the element rows of
+//! collections, in chunks of their own. The `collections` module restores those.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::collection::header::CollectionId;
 use coterie_core::consistency::Consistency;
 use coterie_core::group::SessionError;
 use coterie_core::group::command::Operation::HoldTombstones;
 use coterie_core::group::command::{Action, Command, Precondition, SessionTag};
 use coterie_core::group::session_watermarks::MAX_START_LEAD_MS;
-use coterie_core::group::stored::StoredValue;
+use coterie_core::group::stored::{StoredValue, ValueKind};
 use coterie_core::kv::{Guarantee, Operation, QuorumSize, Request, RequestError, RequestOptions};
 use coterie_core::listing::KeyRange;
 use coterie_core::message::{ForwardRejection, GroupRequest, ListRange, TrafficClass};
 use coterie_core::plant;
+use coterie_core::procedure::rows::Table;
 use coterie_core::quorum::level::Level;
 use coterie_core::quorum::listing::MergedPage;
 use coterie_core::system::SystemState;
@@ -66,9 +69,9 @@ const MIN_PAGE_BYTES: u32 = 32 << 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a failing request is retried before the backup or restore of the partition fails.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay between retries.
-const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Maximum number of concurrent row writes while restoring into a quorum keyspace.
 const MAX_ROWS_IN_FLIGHT: usize = 256;
@@ -77,14 +80,14 @@ const MAX_BYTES_IN_FLIGHT: usize = 8 << 20;
 
 /// Maximum number of rows in one restore transaction. Transactions are kept small, because other
 /// Raft groups wait while one is applied.
-const TRANSACTION_ROWS: usize = 500;
+pub(super) const TRANSACTION_ROWS: usize = 500;
 /// Maximum total size of the keys and values in one restore transaction. A single larger row gets a
 /// transaction of its own.
-const TRANSACTION_BYTES: usize = 512 << 10;
+pub(super) const TRANSACTION_BYTES: usize = 512 << 10;
 
 /// How often one restore transaction is attempted with a new fence. An attempt fails if one of its
 /// keys has expired since the fence was acquired, or was written by an earlier transaction.
-const MAX_FENCE_ATTEMPTS: usize = 20;
+pub(super) const MAX_FENCE_ATTEMPTS: usize = 20;
 
 /// A request to back up one partition of a keyspace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,6 +127,8 @@ pub(crate) struct RestoredRows {
     pub(crate) written: u64,
     /// The number of rows of a quorum keyspace that were dated after the backup.
     pub(crate) backdated: u64,
+    /// The number of headers of collections, which were skipped and need a job of their own.
+    pub(crate) headers: u64,
 }
 
 impl BackupWorker {
@@ -155,7 +160,7 @@ impl BackupWorker {
             backup: request.backup.clone(),
             file_prefix: format!("rows/{}.{partition}.{attempt:016x}", request.keyspace),
             mode,
-            chunk: ChunkWriter::default(),
+            chunks: BTreeMap::new(),
             part: BackupPart {
                 keyspace: request.keyspace.clone(),
                 partition,
@@ -207,7 +212,8 @@ impl BackupWorker {
         if self.fetch_system_state().await?.keyspace(keyspace.id).is_none() {
             return Err(BackupJobError::KeyspaceDropped(keyspace.name.clone()));
         }
-        writer.flush_chunk().await
+        writer.flush_chunk(Table::Keys).await?;
+        writer.flush_chunk(Table::Elements).await
     }
 
     /// Copies a partition of a quorum keyspace, reading each page from a quorum.
@@ -257,7 +263,7 @@ impl BackupWorker {
                 None => !is_deleted_or_expired(record, now_ms),
                 Some(since) => record.version.timestamp > since,
             });
-            writer.add_rows(rows).await?;
+            writer.add_rows(Table::Keys, rows).await?;
             done = last_key.is_none();
             after = last_key;
         }
@@ -282,20 +288,7 @@ impl BackupWorker {
         let partition = PartitionId(writer.part.partition);
         let group = GroupId::new(keyspace, partition);
         let gateway = &self.groups.gateway;
-        let to_error = |rejection: ForwardRejection| {
-            let state = gateway.durable_system_state();
-            let with_names = |text: String| match &state {
-                Some(state) => state.replace_node_ids_with_names(&text),
-                None => text,
-            };
-            match rejection {
-                ForwardRejection::NotLeader { leader: Some(leader) } => {
-                    let leader = with_names(format!("node {leader}"));
-                    BackupJobError::NotLeader { leader }
-                }
-                other => BackupJobError::Rejected { reason: with_names(other.to_string()) },
-            }
-        };
+        let to_error = |rejection| self.rejection_error(rejection);
         // Perform a linearizable read first. After it, the local store has applied all previously
         // acknowledged writes, so the scan below sees them.
         self.read_as_leader(group, keyspace, Key::default()).await.map_err(to_error)?;
@@ -327,41 +320,19 @@ impl BackupWorker {
         writer.part.generation = generation;
         writer.part.since = since;
         // Phase 1: scan the store while the group keeps applying writes.
-        let mut after = None::<Key>;
-        let mut done = is_continued && since.is_some();
-        while !done {
-            let max_bytes = self.wait_for_page_budget().await as usize;
-            let store = Arc::clone(&self.ownership.replica.store);
-            let from = after.take();
-            let scan = move || store.scan((keyspace, partition), from.as_ref(), max_bytes);
-            let page = run_blocking(&*self.ownership.env, scan).await;
-            let mut page = page.map_err(|error| BackupJobError::Store(error.into()))?;
-            if let Some(key) = page.first_corrupt_key_without_row().cloned() {
-                // Read the corrupt key through the Raft group, so that the group's local replica
-                // also detects the corruption and transfers leadership to another replica.
-                let _result = self.read_as_leader(group, keyspace, key.clone()).await;
-                return Err(BackupJobError::CorruptRecord { key });
+        if !is_continued || since.is_none() {
+            for table in [Table::Keys, Table::Elements] {
+                self.scan_table(group, table, &mut copy, writer).await?;
             }
-            if !copy.is_still_leader() {
-                return Err(to_error(ForwardRejection::NotLeader {
-                    leader: gateway.known_leader_of(group),
-                }));
-            }
-            self.rate.charge_low_priority(page.cost_bytes());
-            after = page.rows.last().map(|(key, _)| key.clone());
-            done = page.done;
-            page.rows.retain(|(_, record)| match since {
-                None => record.value.is_some(),
-                Some(since) => record.version.timestamp.0 > since,
-            });
-            writer.add_rows(page.rows).await?;
         }
         // Phase 2: append the rows that changed during the scan. Repeat until the group reports no
         // remaining changes. At that point the backup is a consistent snapshot.
         loop {
             let changes = gateway.take_changed_rows(&copy).await.map_err(to_error)?;
-            let rows = changes.rows.into_iter().map(|row| (row.key, row.record));
-            writer.add_rows(rows.collect()).await?;
+            for Row { keyspace: row_keyspace, key, record } in changes.rows {
+                let table = if row_keyspace == keyspace { Table::Keys } else { Table::Elements };
+                writer.add_row(table, &key, &record).await?;
+            }
             if let Some(through) = changes.through {
                 if since > Some(through.0) {
                     return Err(BackupJobError::BaseAhead);
@@ -381,6 +352,63 @@ impl BackupWorker {
                 }
                 return Ok(());
             }
+        }
+    }
+
+    /// Copies one table of a shard from the local store. An incremental part gets only the rows that
+    /// changed since its base, including tombstones.
+    async fn scan_table(
+        &self,
+        group: GroupId,
+        table: Table,
+        copy: &mut KeyspaceCopyHandle,
+        writer: &mut PartitionBackupWriter<'_>,
+    ) -> Result<(), BackupJobError> {
+        let keyspace = table.keyspace(group.keyspace);
+        let since = writer.part.since;
+        let mut after = None::<Key>;
+        let mut done = false;
+        while !done {
+            let max_bytes = self.wait_for_page_budget().await as usize;
+            let store = Arc::clone(&self.ownership.replica.store);
+            let from = after.take();
+            let scan = move || store.scan(group.location_of(keyspace), from.as_ref(), max_bytes);
+            let page = run_blocking(&*self.ownership.env, scan).await;
+            let mut page = page.map_err(|error| BackupJobError::Store(error.into()))?;
+            if let Some(key) = page.first_corrupt_key_without_row().cloned() {
+                // Read the corrupt key through the Raft group, so that the group's local replica
+                // also detects the corruption and transfers leadership to another replica.
+                let _result = self.read_as_leader(group, keyspace, key.clone()).await;
+                return Err(BackupJobError::CorruptRecord { key });
+            }
+            if !copy.is_still_leader() {
+                let leader = self.groups.gateway.known_leader_of(group);
+                return Err(self.rejection_error(ForwardRejection::NotLeader { leader }));
+            }
+            self.rate.charge_low_priority(page.cost_bytes());
+            after = page.rows.last().map(|(key, _)| key.clone());
+            done = page.done;
+            page.rows.retain(|(_, record)| match since {
+                None => record.value.is_some(),
+                Some(since) => record.version.timestamp.0 > since,
+            });
+            writer.add_rows(table, page.rows).await?;
+        }
+        Ok(())
+    }
+
+    /// Converts a Raft group's rejection to an error that refers to nodes by name.
+    fn rejection_error(&self, rejection: ForwardRejection) -> BackupJobError {
+        let state = self.groups.gateway.durable_system_state();
+        let with_names = |text: String| match &state {
+            Some(state) => state.replace_node_ids_with_names(&text),
+            None => text,
+        };
+        match rejection {
+            ForwardRejection::NotLeader { leader: Some(leader) } => {
+                BackupJobError::NotLeader { leader: with_names(format!("node {leader}")) }
+            }
+            other => BackupJobError::Rejected { reason: with_names(other.to_string()) },
         }
     }
 
@@ -484,7 +512,8 @@ impl BackupWorker {
         let state = self.fetch_system_state().await?;
         let keyspace = state.keyspace(into).ok_or(BackupJobError::TargetDropped)?;
         let mut restored = RestoredRows::default();
-        for chunk in part.chunks.clone() {
+        for chunk in part.chunks.iter().filter(|chunk| !chunk.has_elements) {
+            let chunk = chunk.clone();
             let repository = repository.clone();
             let backup = backup.to_owned();
             let read = move || repository.read_chunk(&backup, &chunk);
@@ -496,7 +525,12 @@ impl BackupWorker {
                     self.restore_quorum_rows(rows, keyspace, part.since.is_none(), latest_ms)
                         .await?
                 }
-                Mode::Strong => self.restore_strong_rows(rows, keyspace, run).await?,
+                Mode::Strong => {
+                    let count = rows.len() as u64;
+                    let written = self.restore_strong_rows(rows, keyspace, run).await?;
+                    restored.headers += count - written;
+                    written
+                }
             };
         }
         Ok(restored)
@@ -610,7 +644,8 @@ impl BackupWorker {
     }
 
     /// Restores rows into a strong keyspace using transactions. Shards are restored
-    /// concurrently. Within a shard, rows are written in order.
+    /// concurrently. Within a shard, rows are written in order. Skips the headers of collections,
+    /// and returns the number of other rows.
     async fn restore_strong_rows(
         &self,
         rows: Vec<(Key, Record)>,
@@ -619,13 +654,13 @@ impl BackupWorker {
     ) -> Result<u64, BackupJobError> {
         let partitioning = self.ownership.topology.load().state.partitioning_of(keyspace);
         let mut operations = BTreeMap::<PartitionId, Vec<_>>::new();
-        let restored = rows.len() as u64;
+        let mut restored = 0;
         for (key, record) in rows {
-            let stored = StoredValue::from_record(&record);
-            let stored = stored.map_err(|error| BackupJobError::UndecodableRecord {
-                key: key.clone(),
-                cause: error.into(),
-            })?;
+            let stored = decode_stored_value(&key, &record)?;
+            if stored.kind == ValueKind::Collection {
+                continue;
+            }
+            restored += 1;
             let actions =
                 stored.into_recreating_actions().into_iter().map(|action| (key.clone(), action));
             operations
@@ -637,14 +672,21 @@ impl BackupWorker {
         // taken, and larger values in the backup must still be restored.
         let limits =
             Limits { max_value_bytes: MAX_TRANSACTION_BYTES, ..self.config.limits.clone() };
-        let client = &self.groups.client;
-        let clock = &*self.ownership.replica.clock;
-        let timeout = self.ownership.replica.live.request_timeout.get();
-        let strong =
-            StrongKeyspaceCoordinator { client, clock, limits: &limits, timeout, keyspace };
+        let strong = self.strong_coordinator(keyspace, &limits);
         let write = |(partition, rows)| self.write_in_transactions(&strong, partition, rows, run);
         try_join_all(operations.into_iter().map(write)).await?;
         Ok(restored)
+    }
+
+    fn strong_coordinator<'a>(
+        &'a self,
+        keyspace: &'a Keyspace,
+        limits: &'a Limits,
+    ) -> StrongKeyspaceCoordinator<'a> {
+        let client = &self.groups.client;
+        let clock = &*self.ownership.replica.clock;
+        let timeout = self.ownership.replica.live.request_timeout.get();
+        StrongKeyspaceCoordinator { client, clock, limits, timeout, keyspace }
     }
 
     /// Returns a revision of the partition that is lower than that of every client write after the
@@ -654,12 +696,13 @@ impl BackupWorker {
     /// revision was committed, and clients can write only after the attempt has ended. A transaction
     /// that requires its keys to be unmodified since the revision therefore cannot overwrite a
     /// client's write, however long it is delayed.
-    async fn acquire_restore_fence(
+    pub(super) async fn acquire_restore_fence(
         &self,
-        strong: &StrongKeyspaceCoordinator<'_>,
+        keyspace: &Keyspace,
         partition: PartitionId,
         run: u64,
     ) -> Result<Revision, BackupJobError> {
+        let strong = self.strong_coordinator(keyspace, &self.config.limits);
         let options = request_options_for_keyspace(strong.keyspace, Guarantee::Default);
         let fence = self.with_retries(|| strong.current_revision(partition, &options)).await?;
         plant!(RestoreUnfenced, return Ok(fence));
@@ -685,7 +728,7 @@ impl BackupWorker {
         rows: Vec<Vec<(Key, Action)>>,
         run: u64,
     ) -> Result<(), BackupJobError> {
-        let mut fence = self.acquire_restore_fence(strong, partition, run).await?;
+        let mut fence = self.acquire_restore_fence(strong.keyspace, partition, run).await?;
         // Use a client session with sequence numbers. It ensures that a retried transaction is
         // applied only once, and never after a later transaction.
         let new_session = |started_ms| SessionTag {
@@ -722,7 +765,7 @@ impl BackupWorker {
                     Err(BackupJobError::Request(RequestError::ConditionFailed { .. }))
                         if attempt < MAX_FENCE_ATTEMPTS =>
                     {
-                        fence = self.acquire_restore_fence(strong, partition, run).await?;
+                        fence = self.acquire_restore_fence(strong.keyspace, partition, run).await?;
                     }
                     // Sending the transaction again in a new session is safe. If an earlier attempt
                     // was applied, it modified the keys after the fence, so the condition fails.
@@ -736,6 +779,17 @@ impl BackupWorker {
         }
         Ok(())
     }
+}
+
+/// Decodes a backed-up row of a strong keyspace.
+pub(super) fn decode_stored_value(
+    key: &Key,
+    record: &Record,
+) -> Result<StoredValue, BackupJobError> {
+    StoredValue::from_record(record).map_err(|error| BackupJobError::UndecodableRecord {
+        key: key.clone(),
+        cause: error.into(),
+    })
 }
 
 /// Returns a transaction that applies `operations` only if none of their keys has been modified
@@ -766,31 +820,48 @@ struct PartitionBackupWriter<'b> {
     /// The prefix of the chunk file names. It is unique to this attempt to back up the partition.
     file_prefix: String,
     mode: CopyMode,
-    chunk: ChunkWriter,
+    /// The buffered rows of each table.
+    chunks: BTreeMap<Table, ChunkWriter>,
     part: BackupPart,
 }
 
 impl PartitionBackupWriter<'_> {
-    async fn add_rows(&mut self, rows: Vec<(Key, Record)>) -> Result<(), BackupJobError> {
-        // Each chunk file is compressed, hashed and synced in one blocking job, which can delay
-        // client requests. Scale the file size by the factor that currently throttles background
-        // work, so that a busy node writes smaller files.
-        let full_bytes = self.backups.rate.scale_batch_size(TARGET_CHUNK_BYTES);
+    async fn add_rows(
+        &mut self,
+        table: Table,
+        rows: Vec<(Key, Record)>,
+    ) -> Result<(), BackupJobError> {
         for (key, record) in rows {
-            self.chunk.add_row(&key, &record);
-            if self.chunk.is_full(full_bytes) {
-                self.flush_chunk().await?;
-            }
+            self.add_row(table, &key, &record).await?;
         }
         Ok(())
     }
 
-    /// Writes the buffered rows, if any, to the backup destination as one chunk file.
-    async fn flush_chunk(&mut self) -> Result<(), BackupJobError> {
-        let writer = std::mem::take(&mut self.chunk);
-        if writer.is_empty() {
+    async fn add_row(
+        &mut self,
+        table: Table,
+        key: &Key,
+        record: &Record,
+    ) -> Result<(), BackupJobError> {
+        let has_elements = table == Table::Elements;
+        // Markers are not backed up, because a restore takes only the elements of live collections.
+        if has_elements && CollectionId::of_element_key(key).is_none() {
             return Ok(());
         }
+        let chunk = self.chunks.entry(table).or_insert_with(|| ChunkWriter::new(has_elements));
+        chunk.add_row(key, record);
+        // Each chunk file is compressed, hashed and synced in one blocking job, which can delay
+        // client requests. Scale the file size by the factor that currently throttles background
+        // work, so that a busy node writes smaller files.
+        if chunk.is_full(self.backups.rate.scale_batch_size(TARGET_CHUNK_BYTES)) {
+            self.flush_chunk(table).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the buffered rows of a table, if any, to the backup destination as one chunk file.
+    async fn flush_chunk(&mut self, table: Table) -> Result<(), BackupJobError> {
+        let Some(writer) = self.chunks.remove(&table) else { return Ok(()) };
         let file = format!("{}.{}", self.file_prefix, self.part.chunks.len());
         let repository = self.repository.clone();
         let backup = self.backup.clone();

@@ -3,6 +3,7 @@
 //! The name determines the flag (`--vnodes`), the environment variable (`COTERIE_VNODES`), and the
 //! TOML key within the setting's section (`vnodes` in `[ring]`).
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
@@ -18,7 +19,7 @@ use crate::config::live::LiveSettings;
 use crate::config::memory::DERIVED_SETTINGS;
 use crate::config::units::{format_duration, format_size, parse_duration, parse_size};
 use crate::config::{
-    Config, LogFormat, LogOptions, MultiPolicy, ParseError, PipelineOrder, Trigger,
+    Config, LogFormat, LogOptions, ParseError, PipelineOrder, RedisOptions, Trigger,
 };
 
 /// The name of the log level setting. Unlike the other dynamic settings, its current value is held
@@ -302,10 +303,15 @@ settings! {
              further behind receives a snapshot";
     }
     "redis" {
-        "redis-keyspace" "NAME" config.redis.keyspace as TEXT,
-            "Use this keyspace for new Redis connections and for SELECT 0";
-        "redis-multi" "each|reject" config.redis.multi as MULTI_POLICY,
-            "Run a MULTI that spans partitions separately on each partition, or reject it";
+        "redis-databases" "NUMBER=KEYSPACE,..." config.redis.databases as REDIS_DATABASES,
+            "Map Redis databases to existing keyspaces, such as 0=cache,1=jobs. Any other database \
+             N is the keyspace redis-N, which is created on first use";
+        "redis-scripts" "true|false" config.redis.scripts as BOOL,
+            "Allow Redis clients to run Lua scripts";
+        "redis-script-timeout" "DURATION" config.redis.script_timeout as DURATION,
+            "Abort a Lua script that runs for longer than this. Its shard waits while it runs";
+        "redis-script-memory" "SIZE" config.redis.script_memory_bytes as SIZE,
+            "Abort a Lua script that uses more memory than this";
         "redis-pipeline-order" "partition|strict" config.redis.pipeline_order as PIPELINE_ORDER,
             "Keep pipelined commands in order within each partition, or across all partitions";
     }
@@ -391,12 +397,35 @@ const LOG_FORMAT: ValueType<LogFormat> =
     ValueType { read: |text| parse_choice(text, &LogFormat::ALL), show: LogFormat::to_string };
 const TRIGGER: ValueType<Trigger> =
     ValueType { read: |text| parse_choice(text, &Trigger::ALL), show: Trigger::to_string };
-const MULTI_POLICY: ValueType<MultiPolicy> =
-    ValueType { read: |text| parse_choice(text, &MultiPolicy::ALL), show: MultiPolicy::to_string };
+const REDIS_DATABASES: ValueType<BTreeMap<u8, String>> = ValueType {
+    read: parse_redis_databases,
+    show: |databases| {
+        let entries = databases.iter().map(|(number, keyspace)| format!("{number}={keyspace}"));
+        entries.collect::<Vec<_>>().join(",")
+    },
+};
 const PIPELINE_ORDER: ValueType<PipelineOrder> = ValueType {
     read: |text| parse_choice(text, &PipelineOrder::ALL),
     show: PipelineOrder::to_string,
 };
+
+/// Parses a list such as `0=cache,1=jobs`.
+fn parse_redis_databases(text: &str) -> Result<BTreeMap<u8, String>, ParseError> {
+    let parse_entry = |entry: &str| {
+        let (number, keyspace) = entry.split_once('=')?;
+        let number = number.trim().parse::<u8>().ok()?;
+        let is_valid = number < RedisOptions::DATABASE_COUNT && !keyspace.trim().is_empty();
+        is_valid.then(|| (number, keyspace.trim().to_owned()))
+    };
+    let mut databases = BTreeMap::new();
+    for entry in split_comma_list(text) {
+        let expected = "comma-separated NUMBER=KEYSPACE with different numbers from 0 to 15";
+        let entry = parse_entry(entry).filter(|(number, _)| !databases.contains_key(number));
+        let (number, keyspace) = entry.ok_or(ParseError::Expected(expected))?;
+        databases.insert(number, keyspace);
+    }
+    Ok(databases)
+}
 
 /// Returns the choice whose name is `text`.
 fn parse_choice<T: Copy + Display>(text: &str, choices: &[T]) -> Result<T, ParseError> {

@@ -55,6 +55,7 @@ pub(super) fn check_config(config: &Config) -> Result<Vec<String>, ConfigError> 
     check_storage_settings(config)?;
     check_limit_settings(config)?;
     check_durations_and_rates(config)?;
+    check_script_limits(config)?;
     Ok(risky_setting_warnings(config, replication))
 }
 
@@ -73,6 +74,23 @@ fn require_valid_setting(
         value: value.to_string(),
         constraint: message.to_string(),
     })
+}
+
+fn check_script_limits(config: &Config) -> Result<(), ConfigError> {
+    let timeout = config.redis.script_timeout;
+    require_valid_setting(
+        (1..=60_000).contains(&timeout.as_millis()),
+        "redis-script-timeout",
+        format_duration(timeout),
+        "must be between 1ms and 60s",
+    )?;
+    let memory_bytes = config.redis.script_memory_bytes;
+    require_valid_setting(
+        memory_bytes >= 1 << 20,
+        "redis-script-memory",
+        format_size(memory_bytes),
+        "must be at least 1MiB",
+    )
 }
 
 fn check_addresses(config: &Config) -> Result<(), ConfigError> {

@@ -41,6 +41,8 @@ pub(crate) struct NodeHealth {
     failure: Mutex<Option<String>>,
     disabled_reason: OnceLock<String>,
     notices: Mutex<Vec<String>>,
+    /// Why the system group rejects this node's registration, if it does.
+    registration_rejection: Mutex<Option<String>>,
     /// The peers that violated the protocol, and the total number of violations.
     violations: Mutex<(BTreeSet<NodeId>, u64)>,
 }
@@ -148,6 +150,27 @@ impl NodeHealth {
         self.notices.lock().push(text);
     }
 
+    /// Records why the system group rejected this node's registration. Returns whether the reason
+    /// differs from that of the previous attempt.
+    pub(crate) fn set_registration_rejection(&self, reason: &str) -> bool {
+        let previous = self.registration_rejection.lock().replace(reason.to_owned());
+        previous.as_deref() != Some(reason)
+    }
+
+    /// Records that this node's registration is no longer rejected.
+    pub(crate) fn clear_registration_rejection(&self) {
+        *self.registration_rejection.lock() = None;
+    }
+
+    /// Returns a warning while the system group rejects this node's registration.
+    pub(crate) fn registration_warning(&self) -> Option<String> {
+        let reason = self.registration_rejection.lock().clone()?;
+        Some(format!(
+            "the cluster rejected this node's registration, so changes to its region, zone or \
+             addresses have not taken effect: {reason}"
+        ))
+    }
+
     /// Records that a message from `peer` was rejected as a protocol violation. The first violation
     /// by each peer also adds a warning to the node's status.
     pub(crate) fn record_protocol_violation(&self, peer: NodeId, message_description: &str) {
@@ -228,5 +251,16 @@ mod tests {
             (health.failure_cause(), health.check_writable()),
             (None, Err(ReplicaRejection::LogFailed))
         );
+    }
+
+    #[test]
+    fn registration_rejection_is_new_once_per_reason_and_warns_until_cleared() {
+        let health = NodeHealth::default();
+        let reasons = ["first", "first", "second"];
+        let is_new = reasons.map(|reason| health.set_registration_rejection(reason));
+        assert_eq!(is_new, [true, false, true]);
+        assert!(health.registration_warning().is_some_and(|text| text.ends_with(": second")));
+        health.clear_registration_rejection();
+        assert_eq!(health.registration_warning(), None);
     }
 }

@@ -216,6 +216,9 @@ async fn keep_node_registered(dispatcher: Arc<Dispatcher>, auto_join: bool) {
         let node = attached.ownership.local_id;
         let registered =
             state.as_ref().is_some_and(|state| is_registration_up_to_date(state, node, &member));
+        if registered {
+            attached.ownership.replica.health.clear_registration_rejection();
+        }
         let register = propose_registration(
             attached,
             SystemCommand::RegisterMember { node, member, auto_join },
@@ -244,8 +247,10 @@ async fn propose_registration(attached: &ClusterComponents, command: SystemComma
             "unexpected response from the system group to this node's registration; retrying"
         ),
         Err(RequestError::Rejected { reason }) => {
-            tracing::warn!(%reason,
-                "the cluster rejected this node's request to register as a member");
+            if attached.ownership.replica.health.set_registration_rejection(&reason) {
+                tracing::warn!(%reason,
+                    "the cluster rejected this node's request to register as a member");
+            }
         }
         Err(error) => tracing::debug!(%error, "failed to register with the system group; retrying"),
     }

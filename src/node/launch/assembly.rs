@@ -106,7 +106,7 @@ pub fn attach_to_cluster(
         &calls,
         &topology,
         &node.tasks,
-        node.config.groups,
+        &node.config,
         bootstrap_state,
     )?;
     // Apply the system state recovered from disk before any request is served.
@@ -178,6 +178,7 @@ fn build_cluster_components(
             incoming: Mutex::default(),
         }),
         backups: Arc::new(backups),
+        subscriptions: Arc::clone(&node.broadcasts().registry),
         verifier: Arc::new(verifier),
         anti_entropy,
         transport,

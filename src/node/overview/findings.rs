@@ -24,8 +24,14 @@ const OUTLIER_SYNC_FACTOR: u64 = 8;
 /// Maximum number of node names to list in one message. Longer lists are abbreviated.
 const MAX_NAMES: usize = 4;
 
+/// The kind of the finding that reports unavailable partitions or shards.
+const NO_QUORUM: &str = "no_quorum";
+
 /// Returns the problems (findings) that the members' reports reveal, with root causes before their
 /// symptoms.
+///
+/// The reports do not show which keyspaces are unavailable. If `overview` already has a finding
+/// from [`describe_unavailable_keyspaces`], the result includes it.
 pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
     let nodes = &overview.nodes;
     let for_each_node = |check: &dyn Fn(&Member) -> Option<Finding>| -> Vec<Finding> {
@@ -51,18 +57,45 @@ pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
     findings.extend(find_version_mismatch(nodes));
     findings.extend(find_critical_zones(overview));
     findings.extend(collect_warnings(nodes));
+    // During an outage, the first finding must be a fault that can cause it, or else the outage
+    // itself. The outage is at most second, so that it is shown without `--verbose`.
+    if let Some(outage) = overview.findings.iter().find(|finding| finding.kind == NO_QUORUM) {
+        findings.sort_by_key(|finding| !can_cause_outage(finding));
+        let position = usize::from(findings.first().is_some_and(can_cause_outage));
+        findings.insert(position, outage.clone());
+    }
     // If some partitions are unavailable but none of the checks above found a cause, add a generic
     // finding, so that every outage has at least one finding.
     if findings.is_empty() && !overview.is_fully_available() {
         let text = "some partitions or shards have no quorum".to_owned();
-        findings.push(new_finding(
-            "no_quorum",
-            Vec::new(),
-            text,
-            "Run `coterie status --verbose`.",
-        ));
+        findings.push(new_finding(NO_QUORUM, Vec::new(), text, "Run `coterie status --verbose`."));
     }
     findings
+}
+
+/// Returns whether `finding` reports a fault that keeps replicas from counting toward quorums.
+fn can_cause_outage(finding: &Finding) -> bool {
+    matches!(
+        finding.kind.as_str(),
+        "failed" | "region_down" | "down" | "silent" | "link_cut" | "disk_full" | "disk_stalled"
+    )
+}
+
+/// Returns the finding that names the keyspaces with unavailable keys, or `None` if there are none.
+/// `total` is the number of keyspaces in the cluster.
+pub(crate) fn describe_unavailable_keyspaces(names: &[String], total: usize) -> Option<Finding> {
+    let mut text = match names {
+        [] => return None,
+        [name] => format!("keyspace {name} has unavailable keys"),
+        names => format!("keyspaces {} have unavailable keys", join_names(names)),
+    };
+    if names.len() < total {
+        text.push_str("; the other keyspaces are fully available");
+    }
+    let remedy = "A partition counts as unavailable if it lacks a quorum in any keyspace. Restore \
+                  the missing replicas, or run `coterie raft recover` if a shard has permanently \
+                  lost its majority.";
+    Some(new_finding(NO_QUORUM, Vec::new(), text, remedy))
 }
 
 fn new_finding(kind: &str, nodes: Vec<String>, text: String, remedy: &str) -> Finding {

@@ -18,6 +18,7 @@ use coterie_core::types::ROW_OVERHEAD_BYTES;
 use coterie_proto::v1::{KeyspaceReport, Member, NodeReport, Overview, RegionLag};
 use prost::Message;
 
+pub(crate) use self::findings::describe_unavailable_keyspaces;
 pub use self::findings::join_names;
 
 /// Encodes the report for sending to a peer.

@@ -180,6 +180,23 @@ fn fully_drained_cluster_is_an_outage() {
 }
 
 #[test]
+fn outage_is_listed_after_its_cause_and_before_lesser_findings() {
+    let mut overview = healthy_cluster_overview(3);
+    overview.quorums.as_mut().expect("quorums").writable = 0;
+    overview.findings.extend(describe_unavailable_keyspaces(&["orders".to_owned()], 2));
+    report_mut(&mut overview.nodes[0]).warnings = vec!["too few nodes".to_owned()];
+    report_mut(&mut overview.nodes[1]).clock_error_ms = 30_000;
+    assert_eq!(
+        aggregate_overview(overview.clone()).findings[0].text,
+        "keyspace orders has unavailable keys; the other keyspaces are fully available"
+    );
+    kill_node(&mut overview.nodes, 2);
+    let findings = aggregate_overview(overview).findings;
+    let kinds = Vec::from_iter(findings.iter().map(|finding| &*finding.kind));
+    assert_eq!(kinds, ["down", "no_quorum", "clock", "warning"]);
+}
+
+#[test]
 fn outage_is_always_explained_by_a_finding() {
     let mut overview = healthy_cluster_overview(3);
     overview.quorums.as_mut().expect("quorums").writable = 7;

@@ -24,11 +24,11 @@ use crate::replica::group_rows::{is_installing_snapshot, read_applied_state};
 /// How often to look for tombstones that can be deleted.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The user rows or the sessions of a group.
+/// The user rows, the elements or the sessions of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SweepTarget {
     group: GroupId,
-    /// The group's keyspace, or [`KeyspaceId::SESSIONS`].
+    /// The group's keyspace, [`KeyspaceId::ELEMENTS`] or [`KeyspaceId::SESSIONS`].
     keyspace: KeyspaceId,
 }
 
@@ -83,7 +83,8 @@ fn find_due_targets(
             && oldest <= stored_watermark(&local.store, *target)
     };
     let targets = groups.into_iter().flat_map(|group| {
-        [group.keyspace, KeyspaceId::SESSIONS].map(|keyspace| SweepTarget { group, keyspace })
+        [group.keyspace, KeyspaceId::ELEMENTS, KeyspaceId::SESSIONS]
+            .map(|keyspace| SweepTarget { group, keyspace })
     });
     targets.filter(is_due).collect()
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::types::{
-    Key, KeyspaceId, KeyspacePartition, MergeStrategy, NodeId, Record, cost_bytes,
+    GroupId, Key, KeyspaceId, KeyspacePartition, MergeStrategy, NodeId, Record, cost_bytes,
 };
 use coterie_core::version::dvv::Siblings;
 use coterie_proto::v1::Activity;
@@ -49,8 +49,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(10);
 /// because values expire.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The number of live keys, the total size of those keys and their values, and the number of
-/// tombstones and expired values that have not been removed yet.
+/// The number of live keys, the total size of those keys with their values and elements, and the
+/// number of tombstones and expired values that have not been removed yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DataSize {
     pub(crate) keys: u64,
@@ -118,16 +118,22 @@ impl SizeEstimator {
     /// Returns, for each keyspace, the number of its partitions on this node and their estimated
     /// total size.
     pub(crate) fn sizes_by_keyspace(&self) -> BTreeMap<KeyspaceId, (u32, DataSize)> {
-        let mut grouped = BTreeMap::<KeyspaceId, Vec<PartitionCount>>::new();
-        for ((keyspace, _), count) in &self.counts.lock().by_partition {
-            grouped.entry(*keyspace).or_default().push(*count);
+        // Elements are extrapolated separately, because they grow independently of the keys.
+        let mut grouped = BTreeMap::<(KeyspaceId, bool), Vec<PartitionCount>>::new();
+        for (&location, count) in &self.counts.lock().by_partition {
+            grouped.entry((location.0, holds_elements(location))).or_default().push(*count);
         }
-        let size = |counts: &[PartitionCount]| DataSize {
-            keys: estimate_total(counts, |size| size.keys),
-            bytes: estimate_total(counts, |size| size.bytes),
-            tombstones: estimate_total(counts, |size| size.tombstones),
-        };
-        grouped.into_iter().map(|(id, counts)| (id, (counts.len() as u32, size(&counts)))).collect()
+        let mut sizes = BTreeMap::<KeyspaceId, (u32, DataSize)>::new();
+        for ((keyspace, are_elements), counts) in grouped {
+            let (partitions, size) = sizes.entry(keyspace).or_default();
+            if !are_elements {
+                *partitions = counts.len() as u32;
+                size.keys = estimate_total(&counts, |size| size.keys);
+            }
+            size.bytes += estimate_total(&counts, |size| size.bytes);
+            size.tombstones += estimate_total(&counts, |size| size.tombstones);
+        }
+        sizes
     }
 
     /// Reports the progress of the background task that measures partition sizes.
@@ -224,8 +230,15 @@ fn local_partitions(topology: &Topology, node: NodeId) -> BTreeSet<KeyspaceParti
     let mut local_partitions: BTreeSet<KeyspacePartition> =
         topology.partitions_owned_by(node).map(|(partition_key, ..)| partition_key).collect();
     let groups = state.groups().iter().filter(|(_, group)| group.replica_on(node).is_some());
-    local_partitions.extend(groups.map(|(group, _)| group.data_location()));
+    for (group, _) in groups {
+        local_partitions.extend([group.data_location(), group.elements_location()]);
+    }
     local_partitions
+}
+
+/// Returns whether `location` holds the collection elements of a shard.
+fn holds_elements(location: KeyspacePartition) -> bool {
+    GroupId::from_location(location).elements_location() == location
 }
 
 fn has_live_value(record: &Record, merge: MergeStrategy, now_ms: u64) -> bool {

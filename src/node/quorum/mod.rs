@@ -38,7 +38,7 @@ use coterie_core::version::{counter, set};
 use parking_lot::Mutex;
 
 use self::read::ReadOperation;
-use self::rule::{QuorumRule, level_for_preparatory_read};
+use self::rule::{QuorumRule, level_for_preparatory_read, regions_below_level};
 use self::write::WriteOperation;
 use crate::context::tasks::StopSignal;
 use crate::hints::HintedHandoff;
@@ -333,6 +333,7 @@ impl Coordinator {
 
     /// If `error` is [`RequestError::QuorumUnavailable`], adds the names of the partition's
     /// unreachable replicas to it. At a local level, it names only replicas in this node's region.
+    /// At a level that counts replicas by region, it also names the regions that have too few.
     /// Other errors are returned unchanged.
     fn with_unreachable_replicas(
         &self,
@@ -360,6 +361,10 @@ impl Coordinator {
         let down = owners.iter().filter(|owner| !owner.reachable);
         let names = down.map(|owner| topology.state.node_name(owner.node));
         *outage = ReplicaOutage::new(owners.len(), names);
+        if let Some(level) = rule.level() {
+            let regions = regions_below_level(level, &owners, |node| topology.region_of(node));
+            *outage = outage.take().map(|outage| outage.with_unmet_level(level.name(), regions));
+        }
         error
     }
 

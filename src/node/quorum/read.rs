@@ -4,6 +4,7 @@
 use std::sync::Weak;
 use std::time::Duration;
 
+use coterie_core::group::stored::ValueKind;
 use coterie_core::kv::{Receipt, Reply, RequestError};
 use coterie_core::message::{
     Message, Read, ReadMode, ReadReply, ReplicaReadResult, ReplicaRejection, TrafficClass, Write,
@@ -592,7 +593,7 @@ fn build_reply(
         return Reply {
             value,
             siblings,
-            is_set: merge == MergeStrategy::Set,
+            kind: ValueKind::for_merge_strategy(merge),
             receipt,
             ..Reply::default()
         };

@@ -229,6 +229,25 @@ pub(crate) fn level_for_backups(placement: &Placement, access: AccessKind) -> Op
     (uses_local_levels && !covers_every_region).then_some(Level::EachQuorum)
 }
 
+/// Returns the regions in which too few of `owners` are reachable for `level`. Returns none if the
+/// level does not count replicas by region, or if the cluster has no regions.
+pub(super) fn regions_below_level<'t>(
+    level: Level,
+    owners: &[PrimaryReplica],
+    region_of: impl Fn(NodeId) -> &'t str,
+) -> Vec<String> {
+    if !level.is_local() && level != Level::EachQuorum {
+        return Vec::new();
+    }
+    let mut regions: BTreeSet<&str> = owners.iter().map(|owner| region_of(owner.node)).collect();
+    regions.retain(|region| {
+        let in_region = || owners.iter().filter(|owner| region_of(owner.node) == *region);
+        let reachable = in_region().filter(|owner| owner.reachable).count() as u32;
+        !region.is_empty() && reachable < level.required_responses(in_region().count() as u32)
+    });
+    regions.into_iter().map(str::to_owned).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -248,5 +267,20 @@ mod tests {
         for (write, default_read, expected) in cases {
             assert_eq!(level_for_preparatory_read(write, default_read), expected, "{write:?}");
         }
+    }
+
+    #[test]
+    fn unavailable_error_names_the_level_and_the_region() {
+        let owners = [1, 2, 3, 4].map(|id| PrimaryReplica { node: NodeId(id), reachable: id < 3 });
+        let region_of = |node: NodeId| if node.0 < 4 { "eu" } else { "ap" };
+        assert!(regions_below_level(Level::Quorum, &owners, region_of).is_empty());
+        assert!(regions_below_level(Level::EachQuorum, &owners, |_| "").is_empty());
+        let regions = regions_below_level(Level::EachQuorum, &owners, region_of);
+        let down = ["n3", "n4"].map(String::from).into_iter();
+        let outage = coterie_core::kv::error::ReplicaOutage::new(4, down).unwrap();
+        assert_eq!(
+            outage.with_unmet_level("each_quorum", regions).to_string(),
+            "2 of 4 replicas are down (n3, n4), so level each_quorum cannot be met in region ap"
+        );
     }
 }

@@ -12,6 +12,7 @@ use coterie_core::group::digest::StateDigest;
 use coterie_core::group::verification::{DigestPage, DigestSample, ReplicaReport, RowCondition};
 use coterie_core::message::{ForwardRejection, GroupResponse};
 use coterie_core::plant;
+use coterie_core::procedure::rows::Table;
 use coterie_core::types::{GroupId, Key, NodeId, ReplicaId};
 use coterie_storage::store::{Store, StoreError};
 use coterie_storage::wal::WalRecord;
@@ -133,19 +134,20 @@ impl RaftDriver {
         if restart {
             machine.restart_scan();
         }
+        let table = machine.verification().scan_table();
         let after = machine.verification().scan_cursor().cloned();
         // Keep every row that the read may miss in the overlay until the read has completed.
         let start = group.fetches.start_fetch(group.overlay.published);
         let replica = group.replica;
         self.spawn_disk_read(move |store| {
-            let result = read_digest_page(store, id, after.as_ref(), max_bytes);
-            let read = PageRead { replica, start, after, result, reply };
+            let result = read_digest_page(store, id, table, after.as_ref(), max_bytes);
+            let read = PageRead { replica, start, table, after, result, reply };
             DriverEvent::Verify(id, VerifyEvent::PageRead(Box::new(read)))
         });
     }
 
     fn on_page_read(&mut self, id: GroupId, read: PageRead) {
-        let PageRead { replica, start, after, result, reply } = read;
+        let PageRead { replica, start, table, after, result, reply } = read;
         let is_dropped = self.deps.local.store.is_keyspace_dropped(id.keyspace);
         let Some(group) = self.host.replica_mut(id, replica) else { return };
         // The page is obsolete if a snapshot or a drop has begun to replace the rows.
@@ -153,15 +155,18 @@ impl RaftDriver {
         match (result, &mut group.machine) {
             // The scan has restarted during the read.
             (Ok(_), GroupStateMachine::Strong(machine))
-                if machine.verification().scan_cursor() != after.as_ref() => {}
+                if machine.verification().scan_table() != table
+                    || machine.verification().scan_cursor() != after.as_ref() => {}
             (Ok((mut page, bytes_read)), GroupStateMachine::Strong(machine)) if is_current => {
                 // The overlay has the current version of every row that changed around the read.
-                let changed = group.overlay.rows_after(id.keyspace, after.as_ref());
+                let keyspace = table.keyspace(id.keyspace);
+                let changed = group.overlay.rows_after(keyspace, after.as_ref());
                 for (key, record) in changed {
                     if page.last.as_ref().is_some_and(|last| key > last) {
                         break;
                     }
-                    page.rows.insert(key.clone(), Some(StateDigest::of_record(key, record)));
+                    let digest = StateDigest::of_record(keyspace, key, record);
+                    page.rows.insert(key.clone(), Some(digest));
                 }
                 let is_complete = machine.add_scan_page(page);
                 _ = reply.send(ScanProgress { bytes_read, is_complete });
@@ -221,15 +226,17 @@ impl RaftDriver {
     }
 }
 
-/// Reads and hashes the stored rows after the key `after`. Blocks on the disk.
+/// Reads and hashes the stored rows of `table` after the key `after`. Blocks on the disk.
 fn read_digest_page(
     store: &Store,
     group: GroupId,
+    table: Table,
     after: Option<&Key>,
     max_bytes: usize,
 ) -> Result<(DigestPage, u64), StoreError> {
     let mut page = DigestPage::default();
-    let stored = match store.scan(group.data_location(), after, max_bytes) {
+    let keyspace = table.keyspace(group.keyspace);
+    let stored = match store.scan(group.location_of(keyspace), after, max_bytes) {
         // The store gives up after very many corrupt rows. End the scan with one of them.
         Err(StoreError::TooManyCorrupt { key, .. }) => {
             page.rows.insert(key, None);
@@ -240,7 +247,7 @@ fn read_digest_page(
     // A memtable may have a newer version of a corrupt row, which then replaces its entry.
     page.rows.extend(stored.corrupt_keys.iter().map(|key| (key.clone(), None)));
     for (key, record) in &stored.rows {
-        page.rows.insert(key.clone(), Some(StateDigest::of_record(key, record)));
+        page.rows.insert(key.clone(), Some(StateDigest::of_record(keyspace, key, record)));
     }
     page.last = stored.rows.last().filter(|_| !stored.done).map(|(key, _)| key.clone());
     Ok((page, stored.cost_bytes()))

@@ -43,6 +43,7 @@ use crate::raft::outgoing::{KeyspaceCopyTracker, OutgoingSnapshot};
 use crate::raft::pending::{GroupResult, Requester};
 use crate::raft::report::{GroupStats, LeaderlessTracker};
 use crate::raft::timers::TICK_US;
+use crate::raft::turn_job::TurnRunner;
 use crate::replica::LocalNode;
 use crate::replica::committer::ReplyTo;
 use crate::replica::committer::batching::{GroupCommitPacer, TARGET_BATCH_WRITES};
@@ -67,6 +68,7 @@ pub(crate) struct RaftDriverDependencies {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) blocking_reads: Arc<BlockingReadLimiter>,
+    pub(crate) turns: Arc<TurnRunner>,
 }
 
 /// Owns a subset of the node's Raft groups and performs their I/O.
@@ -103,7 +105,7 @@ pub(crate) struct RaftDriver {
     /// Whether an operator has requested forced recovery of the system group from this node.
     pub(super) system_recovery_requested: bool,
     /// This driver's current contribution to each of the node-wide gauges.
-    gauge_contributions: [u64; 11],
+    gauge_contributions: [u64; 13],
     /// Completes when the batch in flight is durable or has failed.
     pending_wal_write: Option<oneshot::Receiver<Result<(), ReplicaRejection>>>,
     retry_at: Option<Moment>,
@@ -144,7 +146,7 @@ impl RaftDriver {
             transfer_cooldowns: TransferCooldowns::default(),
             leaderless: LeaderlessTracker::default(),
             system_recovery_requested: false,
-            gauge_contributions: [0; 11],
+            gauge_contributions: [0; 13],
             pending_wal_write: None,
             retry_at: None,
             group_commit: GroupCommitPacer::default(),
@@ -298,6 +300,7 @@ impl RaftDriver {
                 let response = self.host.on_fetch_completed(*fetched);
                 self.send_responses(response);
             }
+            DriverEvent::TurnFinished(turn) => self.on_turn_finished(*turn),
             DriverEvent::SnapshotPage(key, transfer, page) => {
                 self.on_snapshot_page(key, transfer, page)
             }
@@ -370,6 +373,9 @@ impl RaftDriver {
         self.send_responses(effects.responses.drain(..));
         for (group, _, rows) in effects.applied.drain(..) {
             self.record_changed_rows(group, &rows);
+        }
+        for group in effects.calls_due.drain(..) {
+            self.advance_calls(group);
         }
         for row_fetch in effects.fetches.drain(..) {
             let values = effects.values.clone();
@@ -519,7 +525,12 @@ impl RaftDriver {
             led.filter_map(|group| group.machine.pending_transactions()).collect();
         let has_transactions = !transactions.is_empty();
         let prepared = transactions.iter().map(|table| table.activity().prepared as usize).sum();
+        let calls = groups.values().filter_map(|group| group.calls.as_ref());
+        let parked = calls.map(|calls| calls.scheduler.parked_count()).sum();
+        let garbage = groups.values().map(|group| group.garbage_count() as usize).sum();
         let gauges = [
+            (&metrics.calls_parked, parked),
+            (&metrics.garbage_collections, garbage),
             (&metrics.transactions_prepared, prepared),
             (&metrics.groups, groups.len()),
             (&metrics.groups_led, count(|group| group.raft.is_leader())),

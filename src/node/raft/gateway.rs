@@ -24,6 +24,7 @@ use crate::raft::fetch::FetchResult;
 use crate::raft::outgoing::{ChangedRows, KeyspaceCopyHandle};
 use crate::raft::pending::{GroupResult, Requester};
 use crate::raft::report::{GroupStats, GroupStatus};
+use crate::raft::turn_job::FinishedTurn;
 use crate::raft::verify_events::{ReplicaSummary, VerifyEvent};
 
 /// Maximum number of drivers per node. Each can have one WAL batch in flight.
@@ -66,6 +67,8 @@ pub(crate) enum DriverEvent {
     Drain(oneshot::Sender<usize>),
     /// A disk read for a group has completed.
     Fetched(Box<FetchResult>),
+    /// A turn has executed its calls.
+    TurnFinished(Box<FinishedTurn>),
     /// A page of an outgoing snapshot has been read from disk. The fields are the group and replica
     /// that receive the snapshot, the ID of the snapshot transfer, and the page.
     SnapshotPage((GroupId, ReplicaId), u64, Result<ScanPage, StoreError>),
@@ -98,6 +101,7 @@ impl DriverEvent {
             DriverEvent::GroupsAffected(groups) => *groups.first().unwrap_or(&GroupId::SYSTEM),
             DriverEvent::SnapshotReply(reply) => reply.group,
             DriverEvent::Fetched(fetched) => fetched.group,
+            DriverEvent::TurnFinished(turn) => turn.group,
             DriverEvent::SnapshotPage((group, _), ..)
             | DriverEvent::Request(group, ..)
             | DriverEvent::Transfer(group, ..)

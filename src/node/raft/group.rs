@@ -15,6 +15,7 @@ use coterie_core::group::apply_batch::EntryRows;
 use coterie_core::group::cross_shard::TransactionRole;
 use coterie_core::group::expiry::ExpiryIndex;
 use coterie_core::message::{ForwardRejection, GroupMessage, SnapshotChunk, SnapshotRejection};
+use coterie_core::procedure::call::Call;
 use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogStart, RestoredState};
 use coterie_core::raft::message::{Body, Message as RaftMessage};
 use coterie_core::raft::retention::LogRetention;
@@ -28,6 +29,7 @@ use crate::raft::batch::{AppliedChanges, WalBatch};
 use crate::raft::fetch::{FetchTracker, RowFetch};
 use crate::raft::in_flight::InFlightEstimate;
 use crate::raft::incoming::{ChunkAction, IncomingSnapshot};
+use crate::raft::leader_calls::{CallOrigin, HeldProposal, LeaderCalls};
 use crate::raft::machine::GroupStateMachine;
 use crate::raft::overlay::{GroupRows, RowOverlay};
 use crate::raft::pending::{GroupResult, PendingRead, PendingRequests, Requester};
@@ -69,6 +71,8 @@ pub(crate) struct StepEffects {
     /// The rows changed by each applied entry, for watches and for snapshots in progress.
     pub(crate) applied: Vec<(GroupId, LogIndex, EntryRows)>,
     pub(crate) fetches: Vec<RowFetch>,
+    /// The groups whose calls need attention, for example because a turn can start.
+    pub(crate) calls_due: Vec<GroupId>,
     /// The groups that stopped because of a fatal error, with the reason.
     pub(crate) stopped: Vec<(GroupId, String)>,
     /// Empty buffers, which all groups reuse for the output of their Raft core.
@@ -91,6 +95,8 @@ pub(crate) struct GroupReplica {
     backlog: ApplyBacklog,
     pub(super) fetches: FetchTracker,
     pub(super) pending: PendingRequests,
+    /// The calls to procedures. `None` unless this replica has received one as the leader.
+    pub(super) calls: Option<Box<LeaderCalls>>,
     /// Maps each replica from which this replica has received a message to the node that hosts it.
     /// The map is used to reply to replicas that are not in the local Raft membership yet.
     learned_nodes: BTreeMap<ReplicaId, NodeId>,
@@ -172,6 +178,7 @@ impl GroupReplica {
             backlog: ApplyBacklog::default(),
             fetches: FetchTracker::default(),
             pending: PendingRequests::default(),
+            calls: None,
             learned_nodes: BTreeMap::new(),
             logged: durable,
             durable,
@@ -211,7 +218,67 @@ impl GroupReplica {
     /// Proposes a command to the Raft group. The requester gets a response once the entry is
     /// applied locally or is known to be lost. If the proposal is rejected immediately, this method
     /// returns the requester and the rejection instead.
+    ///
+    /// If calls are waiting for a turn, the command enters the log after that turn.
     pub(crate) fn propose(
+        &mut self,
+        command: Bytes,
+        requester: Requester,
+    ) -> Option<(Requester, GroupResult)> {
+        match self.calls_holding_proposals() {
+            Some(calls) => calls.hold(HeldProposal::Request(command, requester)),
+            None => self.append_proposal(command, requester),
+        }
+    }
+
+    /// Queues a call for the next turn. `is_behind` is whether storage cannot keep up with writes.
+    /// If the call is rejected immediately, returns the requester and the rejection.
+    pub(super) fn submit_call(
+        &mut self,
+        call: Call,
+        requester: Requester,
+        is_behind: bool,
+        now: u64,
+    ) -> Option<(Requester, GroupResult)> {
+        let rejection = if self.id == GroupId::SYSTEM {
+            ForwardRejection::NotReplica
+        } else if !self.raft.is_leader() || self.installing {
+            let leader = self.leader_node().filter(|_| !self.raft.is_leader());
+            ForwardRejection::NotLeader { leader }
+        } else if is_behind && call.session.is_some() || !self.pending.can_accept_call() {
+            ForwardRejection::Overloaded
+        } else {
+            self.leader_calls().submit(call, CallOrigin::Request(requester), now);
+            return None;
+        };
+        Some((requester, Err(rejection)))
+    }
+
+    /// Returns the calls of this replica, which must be the leader.
+    pub(super) fn leader_calls(&mut self) -> &mut LeaderCalls {
+        self.calls.get_or_insert_with(|| Box::new(LeaderCalls::new(self.raft.term())))
+    }
+
+    /// Returns the group's calls if other proposals must be held for their next turn.
+    pub(super) fn calls_holding_proposals(&mut self) -> Option<&mut LeaderCalls> {
+        self.calls.as_deref_mut().filter(|calls| calls.scheduler.is_holding_proposals())
+    }
+
+    /// Returns whether every entry in the log has been applied, so that the rows are the state after
+    /// the last entry.
+    pub(super) fn is_log_applied(&self) -> bool {
+        !self.installing && self.machine.applied_state().position == self.raft.log().last_position()
+    }
+
+    /// Returns whether the group's calls need attention at tick `now`.
+    pub(super) fn has_calls_due(&self, now: u64) -> bool {
+        self.calls.as_ref().is_some_and(|calls| {
+            !calls.is_current(&self.raft) || calls.scheduler.has_work(now, self.is_log_applied())
+        })
+    }
+
+    /// Like [`GroupReplica::propose`], but never holds the command.
+    pub(super) fn append_proposal(
         &mut self,
         command: Bytes,
         requester: Requester,
@@ -297,7 +364,7 @@ impl GroupReplica {
             }
             self.backlog.append(committed);
             for read in reads.drain(..) {
-                self.pending.on_read_index(read.token, read.index);
+                self.pending.on_read_index(read.token, read.index, &mut effects.responses);
             }
             if !reads_lost.is_empty() {
                 let rejection = ForwardRejection::NotLeader { leader: self.leader_node() };
@@ -465,7 +532,8 @@ impl GroupReplica {
     }
 
     pub(crate) fn pending_request_count(&self) -> usize {
-        self.pending.len() + self.fetches.in_flight_count()
+        let calls = self.calls.as_ref().map_or(0, |calls| calls.scheduler.active_count());
+        self.pending.len() + self.fetches.in_flight_count() + calls
     }
 
     /// Returns a follower's match index, or `None` if this replica is not the leader or `replica`
@@ -554,7 +622,7 @@ impl GroupReplica {
         batch.writers.push((group, replica));
     }
 
-    fn to_forward_rejection(&self, error: &LeaderRequestError) -> ForwardRejection {
+    pub(super) fn to_forward_rejection(&self, error: &LeaderRequestError) -> ForwardRejection {
         match error {
             LeaderRequestError::TooMuchUncommitted { .. } => ForwardRejection::Overloaded,
             _ => ForwardRejection::NotLeader { leader: self.leader_node() },

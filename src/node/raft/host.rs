@@ -172,6 +172,8 @@ impl GroupHost {
         self.quiet.liveness.lock().withdraw(id);
         self.campaigns.finish(id);
         let mut responses = group.pending.fail_all();
+        let calls = group.calls.take().into_iter();
+        responses.extend(calls.flat_map(|calls| calls.fail_all(ForwardRejection::NotReplica)));
         responses.extend(self.watches.remove_group(id));
         Some((group, responses))
     }
@@ -295,6 +297,11 @@ impl GroupHost {
     /// in-flight messages to `node` may have been lost, and each group that `node` leads prepares
     /// an early election. Quiet groups learn of the event from the node heartbeats instead.
     pub(crate) fn on_disconnected(&mut self, node: NodeId) {
+        for id in self.group_ids_matching(|group| group.calls.is_some()) {
+            if let Some(calls) = self.group_mut(id).and_then(|group| group.calls.as_mut()) {
+                calls.cancel_calls_from(node);
+            }
+        }
         let is_follower = |group: &GroupReplica| group.leader_node() == Some(node);
         for id in self.group_ids_matching(|group| !group.raft.is_quiet() && is_follower(group)) {
             if let Some(group) = self.group_mut(id) {
@@ -384,6 +391,11 @@ impl GroupHost {
                 return Some((requester, Err(ForwardRejection::Overloaded)));
             }
             GroupRequest::Propose(command) => return group.propose(command, requester),
+            GroupRequest::Call(call) => return group.submit_call(*call, requester, is_behind, now),
+            GroupRequest::CancelCall(tag) => {
+                group.calls.as_mut()?.cancel_call(*tag);
+                return None;
+            }
             GroupRequest::Read { keyspace, key, consistency } => {
                 (keyspace, ReadTarget::Key(key), consistency)
             }
@@ -397,7 +409,9 @@ impl GroupHost {
                 return self.watches.add_poll(id, *request, requester, now);
             }
         };
-        if keyspace != id.keyspace {
+        // A backup reads an element row that it found corrupt, so that the replica detects it too.
+        let is_element = keyspace == KeyspaceId::ELEMENTS && matches!(target, ReadTarget::Key(_));
+        if keyspace != id.keyspace && !is_element {
             return Some((requester, Err(ForwardRejection::NotReplica)));
         }
         group.queue_read(PendingRead { keyspace, target, requester }, consistency, now)
@@ -482,7 +496,11 @@ impl GroupHost {
             }
             let deadline =
                 group.raft.next_timer_deadline().min(self.watches.earliest_poll_deadline(id));
-            self.timers.schedule(id, deadline);
+            let calls_deadline = group.calls.as_ref().and_then(|calls| calls.next_deadline(now));
+            self.timers.schedule(id, deadline.min(calls_deadline.unwrap_or(u64::MAX)));
+            if group.has_calls_due(now) {
+                effects.calls_due.push(id);
+            }
             // No heartbeat causes the next step of a quiet group.
             if group.raft.is_quiet() && group.has_unfinished_work() {
                 self.timers.schedule(id, now + self.options.heartbeat_ticks);

@@ -29,6 +29,7 @@ use crate::peers::pending::RequestKind;
 use crate::raft::driver::RaftDriver;
 use crate::raft::gateway::DriverEvent;
 use crate::raft::group::{GroupReplica, ReplicaInitialState};
+use crate::raft::leader_calls::HeldProposal;
 use crate::raft::open;
 use crate::raft::pending::Requester;
 use crate::raft::timers::duration_to_ticks;
@@ -86,6 +87,7 @@ impl RaftDriver {
         self.propose_session_expiry();
         self.propose_expiry_in_led_groups();
         self.propose_watermarks();
+        self.start_reclaiming_garbage();
         self.remove_dropped_keyspaces();
         self.update_stats();
     }
@@ -447,7 +449,9 @@ impl RaftDriver {
         let Some(group) = self.host.group_mut(id) else { return };
         // If the proposal fails and the command is still needed, the next housekeeping round
         // proposes it again.
-        if let Err(error) = group.raft.propose(command) {
+        if let Some(calls) = group.calls_holding_proposals() {
+            calls.hold(HeldProposal::Maintenance(command));
+        } else if let Err(error) = group.raft.propose(command) {
             tracing::debug!(group = %id, %error, "maintenance proposal deferred");
         }
     }
@@ -462,6 +466,14 @@ impl GroupReplica {
     /// Proposes a command that advances the group's time to `now_ms`, which must be a confirmed
     /// time, and removes the values that have expired by then.
     pub(super) fn propose_removal_of_expired_values(&mut self, now_ms: u64) {
+        match self.calls_holding_proposals() {
+            Some(calls) => _ = calls.hold(HeldProposal::ExpiredValues { now_ms }),
+            None => self.append_removal_of_expired_values(now_ms),
+        }
+    }
+
+    /// Like [`GroupReplica::propose_removal_of_expired_values`], but does not wait for a turn.
+    pub(super) fn append_removal_of_expired_values(&mut self, now_ms: u64) {
         let mut expired = self.expiry_index.expired_entries(self.time_after_advancing_to(now_ms));
         // One locked key would cause the whole command to be rejected.
         if let Some(transactions) = self.machine.pending_transactions() {

@@ -144,13 +144,18 @@ pub(crate) fn wal_records_for_chunk(
     records
 }
 
-/// Returns the WAL records that drop a group's user rows, sessions and change feed. The system
-/// group has none.
+/// Returns the WAL records that drop a group's user rows, elements, sessions and change feed. The
+/// system group has none.
 pub(super) fn wal_records_to_drop_rows(group: GroupId) -> Vec<WalRecord> {
     if group == GroupId::SYSTEM {
         return Vec::new();
     }
-    let locations = [group.data_location(), group.sessions_location(), group.feed_location()];
+    let locations = [
+        group.data_location(),
+        group.elements_location(),
+        group.sessions_location(),
+        group.feed_location(),
+    ];
     locations.map(|(keyspace, partition)| WalRecord::DropPartition(keyspace, partition)).into()
 }
 
@@ -216,12 +221,12 @@ mod tests {
             };
             records.iter().map(describe).collect()
         };
-        assert_eq!(steps(&sample_chunk(1, 0, false)), ["set", "drop", "drop", "drop"]);
+        assert_eq!(steps(&sample_chunk(1, 0, false)), ["set", "drop", "drop", "drop", "drop"]);
         assert!(steps(&sample_chunk(1, 1, false)).is_empty());
         assert_eq!(steps(&sample_chunk(1, 2, true)), ["drop", "clear"]);
         assert_eq!(
             steps(&sample_chunk(1, 0, true)),
-            ["set", "drop", "drop", "drop", "drop", "clear"]
+            ["set", "drop", "drop", "drop", "drop", "drop", "clear"]
         );
     }
 }

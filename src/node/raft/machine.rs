@@ -82,6 +82,7 @@ pub(crate) fn is_valid_snapshot_row(group: GroupId, row: &Row) -> bool {
         }
         KeyspaceId::SESSIONS => Session::from_row(row).is_ok(),
         KeyspaceId::FEED => FeedRow::decode(&row.key, &row.record).is_some(),
+        KeyspaceId::ELEMENTS => StoredValue::from_record(&row.record).is_ok(),
         keyspace => keyspace == group.keyspace && StoredValue::from_record(&row.record).is_ok(),
     }
 }

@@ -12,6 +12,7 @@
 //! tick clock.
 
 mod batch;
+mod calls;
 mod campaigns;
 pub(crate) mod client;
 mod cooldowns;
@@ -27,12 +28,14 @@ mod housekeeping;
 mod idle_rounds;
 mod in_flight;
 mod incoming;
+mod leader_calls;
 mod leadership;
 pub(crate) mod machine;
 pub(crate) mod open;
 pub(crate) mod outgoing;
 mod overlay;
 pub(crate) mod pending;
+pub(crate) mod procedure_client;
 mod quiet;
 mod quiet_groups;
 mod range_fetch;
@@ -49,6 +52,7 @@ pub(crate) mod system;
 mod timers;
 pub(crate) mod transaction_recovery;
 pub(crate) mod transactions;
+mod turn_job;
 pub(crate) mod verify_events;
 pub(crate) mod watches;
 mod watermarks;

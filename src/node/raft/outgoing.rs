@@ -228,7 +228,7 @@ impl KeyspaceCopyHandle {
 /// continues the copy must then scan the shard again.
 const MAX_OPEN_COPY_KEYS: usize = 100_000;
 
-/// The driver's side of a keyspace copy, which tracks the changed keys.
+/// The driver's side of a keyspace copy, which tracks the changed keys and element rows.
 pub(super) struct KeyspaceCopyTracker {
     pub(super) group: GroupId,
     keyspace: KeyspaceId,
@@ -253,7 +253,7 @@ impl KeyspaceCopyTracker {
         // Some applied rows are not in the store yet, so a scan of the store would miss them. Treat
         // them as already changed.
         let mut changed = group.overlay.keys();
-        changed.retain(|(row_keyspace, _)| *row_keyspace == keyspace);
+        changed.retain(|(row_keyspace, _)| [keyspace, KeyspaceId::ELEMENTS].contains(row_keyspace));
         let term = group.raft.term();
         let watermark = group.machine.applied_state().tombstones.watermark;
         let group = group.id;
@@ -264,7 +264,8 @@ impl KeyspaceCopyTracker {
     }
 
     pub(super) fn record_changes(&mut self, group: GroupId, rows: &[Row]) {
-        let rows = rows.iter().filter(|row| (group, row.keyspace) == (self.group, self.keyspace));
+        let copied = [self.keyspace, KeyspaceId::ELEMENTS];
+        let rows = rows.iter().filter(|row| group == self.group && copied.contains(&row.keyspace));
         self.changed.extend(rows.map(|row| (row.keyspace, row.key.clone())));
     }
 

@@ -6,11 +6,13 @@
 //! This is safe because the commands that produced the rows are already durable on a quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
 
 use coterie_core::group::StoredValueError;
 use coterie_core::group::range_delete::RangeBatch;
 use coterie_core::group::row_source::RowSource;
-use coterie_core::group::stored::StoredValue;
+use coterie_core::group::stored::{StoredValue, ValueKind};
 use coterie_core::listing::KeyRange;
 use coterie_core::message::{GroupResponse, ListPage, ListRange};
 use coterie_core::types::{GroupId, Key, KeyspaceId, Record, Revision, Row};
@@ -24,9 +26,10 @@ use crate::replica::group_rows::GroupError;
 ///
 /// Invariant: the store has every row with a revision up to `published`, the overlay has every row
 /// with a revision above `trimmed`, and `trimmed <= published`.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct RowOverlay {
-    rows: BTreeMap<(KeyspaceId, Key), Record>,
+    /// The rows. A clone of the overlay shares them until either side changes.
+    rows: Arc<BTreeMap<(KeyspaceId, Key), Record>>,
     /// The revision up to which the group's rows have been written to the store.
     pub(super) published: Revision,
     /// The revision up to which rows have been removed from the overlay.
@@ -37,12 +40,13 @@ impl RowOverlay {
     /// Creates an empty overlay, given that the store has all of the group's rows up to the
     /// revision `published`.
     pub(crate) fn new(published: Revision) -> RowOverlay {
-        RowOverlay { rows: BTreeMap::new(), published, trimmed: published }
+        RowOverlay { rows: Arc::default(), published, trimmed: published }
     }
 
     pub(crate) fn insert_rows(&mut self, rows: &[Row]) {
+        let overlay = Arc::make_mut(&mut self.rows);
         for row in rows {
-            self.rows.insert((row.keyspace, row.key.clone()), row.record.clone());
+            overlay.insert((row.keyspace, row.key.clone()), row.record.clone());
         }
     }
 
@@ -52,7 +56,7 @@ impl RowOverlay {
         let through = pinned_above.map_or(self.published, |revision| revision.min(self.published));
         if through > self.trimmed {
             self.trimmed = through;
-            self.rows.retain(|_, record| record.version > through.into());
+            Arc::make_mut(&mut self.rows).retain(|_, record| record.version > through.into());
         }
     }
 
@@ -76,11 +80,15 @@ impl RowOverlay {
         &'a self,
         keyspace: KeyspaceId,
         keys: &'a KeyRange,
-    ) -> impl Iterator<Item = (&'a Key, &'a Record)> {
-        let from = self.rows.range((keyspace, keys.start.clone())..);
-        let rows = from.take_while(move |((row_keyspace, key), _)| {
-            *row_keyspace == keyspace && keys.contains(key)
-        });
+    ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a Record)> {
+        let end = match &keys.end {
+            Some(end) => Bound::Excluded((keyspace, end.max(&keys.start).clone())),
+            None => match keyspace.0.checked_add(1) {
+                Some(next) => Bound::Excluded((KeyspaceId(next), Key::default())),
+                None => Bound::Unbounded,
+            },
+        };
+        let rows = self.rows.range((Bound::Included((keyspace, keys.start.clone())), end));
         rows.map(|((_, key), record)| (key, record))
     }
 
@@ -105,17 +113,22 @@ impl RowOverlay {
         let newer = newer.filter(|(key, _)| direction.is_within(key, last_key.as_ref()));
         rows.extend(newer.map(|(key, record)| (key.clone(), record.clone())));
         let mut page = ListPage { rows: Vec::new(), reached: last_key };
-        let mut sets = Vec::new();
+        let mut kinds = BTreeMap::new();
         for (key, record) in direction.iterate(rows.into_iter()) {
             let stored = StoredValue::from_record(&record)?;
             if stored.is_live_at(time_ms) {
-                sets.extend(stored.is_set.then(|| key.clone()));
+                if stored.kind != ValueKind::String {
+                    kinds.insert(key.clone(), stored.kind);
+                }
                 let record = Record { value: stored.value, ..record };
-                page.rows.push((key, range.strip_value_if_keys_only(record)));
+                // A listing without values still reports the type and length from a header.
+                page.rows.push(match stored.kind {
+                    ValueKind::Collection => (key, record),
+                    _ => (key, range.strip_value_if_keys_only(record)),
+                });
             }
         }
-        sets.sort();
-        Ok(GroupResponse::Listed { page, sets })
+        Ok(GroupResponse::Listed { page, kinds })
     }
 
     pub(super) fn get(&self, keyspace: KeyspaceId, key: &Key) -> Option<&Record> {

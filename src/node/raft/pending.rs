@@ -7,6 +7,7 @@ use coterie_core::group::cross_shard::TransactionTable;
 use coterie_core::message::{
     ForwardRejection, ForwardReply, GroupResponse, ListRange, Message, RequestId, TrafficClass,
 };
+use coterie_core::procedure::call::CallResponse;
 use coterie_core::raft::entry::LogPosition;
 use coterie_core::types::{Key, KeyspaceId, LogIndex, NodeId, Revision, Term};
 use coterie_net::transport::{SendError, Transport};
@@ -90,6 +91,17 @@ const MAX_BLOCKED_READS: usize = 1024;
 /// Maximum number of pending reads per group. Further reads are rejected.
 const MAX_PENDING_READS: usize = 8192;
 
+/// Maximum number of turns per group that wait for confirmed leadership. Further calls are rejected.
+const MAX_UNCONFIRMED_TURNS: usize = 8192;
+
+/// A requester that waits for a log entry to be applied.
+#[derive(Debug)]
+struct Proposer {
+    requester: Requester,
+    /// The response of a call, which is known in advance. Several calls can wait for one entry.
+    call_response: Option<CallResponse>,
+}
+
 /// The proposals and reads of one replica that are waiting for a response.
 ///
 /// Each queue is sorted by the first field of its elements. Requests normally arrive and complete
@@ -97,7 +109,9 @@ const MAX_PENDING_READS: usize = 8192;
 #[derive(Debug, Default)]
 pub(crate) struct PendingRequests {
     /// Proposals, with their log position.
-    proposals: VecDeque<(LogPosition, Requester)>,
+    proposals: VecDeque<(LogPosition, Proposer)>,
+    /// The responses of turns without entries, with the token that confirms the leadership.
+    unconfirmed: VecDeque<(u64, Vec<(Requester, CallResponse)>)>,
     /// The term of the last applied entry. `proposals` contains no proposal from an earlier term,
     /// because such proposals can no longer commit, and their requesters have already received an
     /// error.
@@ -126,13 +140,45 @@ impl PendingRequests {
 
     /// Queues the requester of a proposal that has been appended to the log at `position`.
     pub(crate) fn add_proposal(&mut self, position: LogPosition, requester: Requester) {
-        insert_sorted(&mut self.proposals, position, requester);
+        insert_sorted(&mut self.proposals, position, Proposer { requester, call_response: None });
     }
 
-    /// Returns whether a requester waits for the entry at `position`, which is applied next.
+    /// Holds the response to a call until the entry at `position` is applied.
+    pub(crate) fn add_call(
+        &mut self,
+        position: LogPosition,
+        requester: Requester,
+        response: CallResponse,
+    ) {
+        let proposer = Proposer { requester, call_response: Some(response) };
+        insert_sorted(&mut self.proposals, position, proposer);
+    }
+
+    /// Holds the responses to calls until the read index for `token` confirms the leadership.
+    pub(crate) fn add_unconfirmed_calls(
+        &mut self,
+        token: u64,
+        responses: Vec<(Requester, CallResponse)>,
+    ) {
+        self.unconfirmed.push_back((token, responses));
+    }
+
+    fn remove_unconfirmed_calls(&mut self, token: u64) -> Vec<(Requester, CallResponse)> {
+        let index = self.unconfirmed.binary_search_by_key(&token, |(queued, _)| *queued).ok();
+        let removed = index.and_then(|index| self.unconfirmed.remove(index));
+        removed.map(|(_, responses)| responses).unwrap_or_default()
+    }
+
+    /// Returns whether another call can be accepted.
+    pub(crate) fn can_accept_call(&self) -> bool {
+        self.unconfirmed.len() < MAX_UNCONFIRMED_TURNS
+    }
+
+    /// Returns whether a requester waits for the reply to the entry at `position`, which is applied
+    /// next.
     pub(crate) fn has_proposal_at(&self, position: LogPosition) -> bool {
-        let mut positions = self.proposals.iter().map(|(proposed_at, _)| *proposed_at);
-        positions.find(|proposed_at| *proposed_at >= position) == Some(position)
+        let next = self.proposals.iter().find(|(proposed_at, _)| *proposed_at >= position);
+        next.is_some_and(|(at, proposer)| *at == position && proposer.call_response.is_none())
     }
 
     /// Queues a read for which a read index has been requested with `token`.
@@ -145,8 +191,18 @@ impl PendingRequests {
         self.reads.remove(index).map(|(_, read)| read)
     }
 
-    pub(crate) fn on_read_index(&mut self, token: u64, index: LogIndex) {
-        if let Some(read) = self.remove_read(token) {
+    /// Handles a confirmed read index. Responses that waited only for it are added to `responses`.
+    pub(crate) fn on_read_index(
+        &mut self,
+        token: u64,
+        index: LogIndex,
+        responses: &mut Vec<(Requester, GroupResult)>,
+    ) {
+        let calls = self.remove_unconfirmed_calls(token);
+        if !calls.is_empty() {
+            let called = |(requester, response)| (requester, Ok(GroupResponse::Called(response)));
+            responses.extend(calls.into_iter().map(called));
+        } else if let Some(read) = self.remove_read(token) {
             self.queue_read_until_applied(index, read);
         }
     }
@@ -162,8 +218,13 @@ impl PendingRequests {
         tokens: &[u64],
         rejection: ForwardRejection,
     ) -> Vec<(Requester, GroupResult)> {
-        let lost = tokens.iter().filter_map(|token| self.remove_read(*token));
-        lost.map(|read| (read.requester, Err(rejection))).collect()
+        let mut lost = Vec::new();
+        for token in tokens {
+            let calls = self.remove_unconfirmed_calls(*token);
+            lost.extend(calls.into_iter().map(|(requester, _)| (requester, Err(rejection))));
+            lost.extend(self.remove_read(*token).map(|read| (read.requester, Err(rejection))));
+        }
+        lost
     }
 
     /// Holds a read until the transactions that block it are resolved. If too many reads wait,
@@ -212,21 +273,25 @@ impl PendingRequests {
         responses: &mut Vec<(Requester, GroupResult)>,
     ) {
         let mut response = Some(response);
-        while let Some((proposed_at, requester)) =
+        while let Some((proposed_at, Proposer { requester, call_response })) =
             pop_front_if(&mut self.proposals, |proposed_at| proposed_at.index <= position.index)
         {
-            let response = response.take_if(|_| proposed_at == position);
+            let response = match call_response {
+                _ if proposed_at != position => None,
+                Some(call_response) => Some(Ok(GroupResponse::Called(call_response))),
+                None => response.take(),
+            };
             responses.push((requester, response.unwrap_or(Err(ForwardRejection::Lost))));
         }
         // Fail the proposals from terms before the applied entry's term. New proposals always have
         // the current term, so this full scan is needed only when the applied term increases.
         if position.term > self.term {
             self.term = position.term;
-            for (proposed_at, requester) in std::mem::take(&mut self.proposals) {
+            for (proposed_at, proposer) in std::mem::take(&mut self.proposals) {
                 if proposed_at.term < position.term {
-                    responses.push((requester, Err(ForwardRejection::Lost)));
+                    responses.push((proposer.requester, Err(ForwardRejection::Lost)));
                 } else {
-                    self.proposals.push_back((proposed_at, requester));
+                    self.proposals.push_back((proposed_at, proposer));
                 }
             }
         }
@@ -241,21 +306,24 @@ impl PendingRequests {
     ) -> Vec<(Requester, GroupResult)> {
         let count = self.proposals.partition_point(|(proposed_at, _)| proposed_at.index <= through);
         let covered = self.proposals.drain(..count);
-        covered.map(|(_, requester)| (requester, Err(ForwardRejection::Unknown))).collect()
+        covered.map(|(_, proposer)| (proposer.requester, Err(ForwardRejection::Unknown))).collect()
     }
 
     /// Fails all pending requests because the local replica is being removed.
     pub(crate) fn fail_all(&mut self) -> Vec<(Requester, GroupResult)> {
-        let PendingRequests { proposals, reads, awaiting_apply, blocked, .. } =
+        let PendingRequests { proposals, unconfirmed, reads, awaiting_apply, blocked, .. } =
             std::mem::take(self);
         let reads = reads.into_iter().map(|(_, read)| read);
         let reads = reads.chain(awaiting_apply.into_iter().map(|(_, read)| read));
         let reads = reads.chain(blocked.into_iter().map(|(_, read)| read));
-        let reads = reads.map(|read| (read.requester, Err(ForwardRejection::NotReplica)));
+        let calls = unconfirmed.into_iter().flat_map(|(_, responses)| responses);
+        let reads = reads.map(|read| read.requester).chain(calls.map(|(requester, _)| requester));
+        let reads = reads.map(|requester| (requester, Err(ForwardRejection::NotReplica)));
         // Report an unknown outcome for proposals, because they are already in the log and the
         // other replicas may still commit them.
-        let proposals =
-            proposals.into_iter().map(|(_, requester)| (requester, Err(ForwardRejection::Unknown)));
+        let proposals = proposals
+            .into_iter()
+            .map(|(_, proposer)| (proposer.requester, Err(ForwardRejection::Unknown)));
         proposals.chain(reads).collect()
     }
 
@@ -267,7 +335,9 @@ impl PendingRequests {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.proposals.len() + self.reads.len() + self.awaiting_apply.len() + self.blocked.len()
+        let calls: usize = self.unconfirmed.iter().map(|(_, responses)| responses.len()).sum();
+        let reads = self.reads.len() + self.awaiting_apply.len() + self.blocked.len();
+        self.proposals.len() + calls + reads
     }
 }
 

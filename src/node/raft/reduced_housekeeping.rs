@@ -36,6 +36,7 @@ impl RaftDriver {
             if group.raft.is_leader() {
                 let time_ms = group.time_after_advancing_to(now_ms);
                 is_active |= group.machine.pending_transactions().is_some();
+                is_active |= group.garbage_count() > 0;
                 is_active |= group.expiry_index.needs_scan(time_ms) || is_moving(group);
                 expiring
                     .extend(group.expiry_index.has_expired_entries(time_ms).then_some(group.id));

@@ -110,8 +110,13 @@ impl RaftDriver {
     /// Rows can be left over if a node loses its WAL during a memtable flush.
     pub(super) fn delete_rows_without_applied_state(&mut self, id: GroupId) {
         let store = &self.deps.local.store;
-        let locations =
-            [id.data_location(), id.sessions_location(), id.feed_location()].into_iter();
+        let locations = [
+            id.data_location(),
+            id.elements_location(),
+            id.sessions_location(),
+            id.feed_location(),
+        ]
+        .into_iter();
         let stale = locations.filter(|location| has_rows(*location, store).unwrap_or(true));
         let records = stale.map(drop_record).collect();
         self.host.queue_wal_records(records);

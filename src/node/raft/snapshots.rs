@@ -379,12 +379,15 @@ impl RaftDriver {
         }
     }
 
-    /// Returns the values of [`Row::keyspace`] that a group's user rows, sessions and feed have.
+    /// Returns the values of [`Row::keyspace`] that a group's user rows, sessions, elements and
+    /// feed have.
     pub(super) fn keyspaces_of_group(&self, group: GroupId) -> VecDeque<KeyspaceId> {
         if group == GroupId::SYSTEM {
             return VecDeque::new();
         }
         let mut keyspaces = VecDeque::from([group.keyspace, KeyspaceId::SESSIONS]);
+        plant!(ElementsNotInSnapshot, return keyspaces);
+        keyspaces.push_back(KeyspaceId::ELEMENTS);
         plant!(FeedNotInSnapshot, return keyspaces);
         if self.host.group(group).is_some_and(|group| group.machine.applied_state().feed.is_enabled)
         {

@@ -3,13 +3,17 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use coterie_core::collection::garbage::ReclaimGarbage;
+use coterie_core::collection::requests::ServeElements;
+use coterie_core::collection::staging::StageCollections;
+use coterie_core::procedure::{ProcedureId, ProcedureRegistry};
 use coterie_core::raft::RaftOptions;
 use coterie_core::system::{SystemRejection, SystemState};
 use coterie_core::types::{GroupId, NodeId};
 use coterie_storage::group_log::MAX_REWRITE_RECORD_BYTES;
 use coterie_storage::wal::WalRecord;
 
-use crate::config::GroupOptions;
+use crate::config::{Config, GroupOptions};
 use crate::context::blocking_reads::BlockingReadLimiter;
 use crate::context::observer::ObserverContext;
 use crate::context::start_error::StartError;
@@ -21,8 +25,10 @@ use crate::raft::gateway::{MAX_DRIVERS, RaftGateway, driver_index_of};
 use crate::raft::group::MAX_UNCOMMITTED_BYTES;
 use crate::raft::host::GroupHost;
 use crate::raft::open;
+use crate::raft::procedure_client::ProcedureClient;
 use crate::raft::system::SystemClient;
 use crate::raft::timers::TICK_US;
+use crate::raft::turn_job::TurnRunner;
 use crate::replica::LocalNode;
 use crate::topology::TopologyCell;
 
@@ -32,6 +38,7 @@ pub(crate) struct GroupHandles {
     pub(crate) gateway: Arc<RaftGateway>,
     pub(crate) client: Arc<GroupClient>,
     pub(crate) system: Arc<SystemClient>,
+    pub(crate) procedures: Arc<ProcedureClient>,
 }
 
 /// Opens the Raft groups that have a log in the WAL and creates their drivers, one for every two
@@ -45,10 +52,10 @@ pub(crate) fn start_groups(
     calls: &Arc<PeerCalls>,
     topology: &Arc<TopologyCell>,
     tasks: &Arc<NodeTasks>,
-    limits: GroupOptions,
+    config: &Config,
     bootstrap_state: Option<Result<SystemState, SystemRejection>>,
 ) -> Result<(Vec<RaftDriver>, GroupHandles), StartError> {
-    let hosts = open_group_hosts(local, local_id, limits, bootstrap_state)?;
+    let hosts = open_group_hosts(local, local_id, config.groups, bootstrap_state)?;
     let gateway = Arc::new(RaftGateway::new(hosts[0].system_state().cloned(), hosts.len()));
     let client = Arc::new(GroupClient {
         local_id,
@@ -61,6 +68,8 @@ pub(crate) fn start_groups(
         transaction_fence: AtomicU64::default(),
     });
     let system = Arc::new(SystemClient::new(Arc::clone(&client)));
+    let procedures = Arc::new(ProcedureClient::new(&client, &local.clock));
+    let registry = with_built_in_procedures(config.procedures.clone());
     let deps = RaftDriverDependencies {
         local_id,
         incarnation: local.identity.incarnation(),
@@ -68,6 +77,7 @@ pub(crate) fn start_groups(
         local: Arc::clone(local),
         transport: Arc::clone(&calls.transport),
         blocking_reads: BlockingReadLimiter::new(tasks, &local.metrics),
+        turns: Arc::new(TurnRunner::new(local, tasks, registry, &config.limits)),
     };
     let hosts = hosts.into_iter().enumerate();
     let mut drivers: Vec<RaftDriver> = hosts
@@ -80,7 +90,15 @@ pub(crate) fn start_groups(
             driver.delete_orphaned_rows(&state);
         }
     }
-    Ok((drivers, GroupHandles { gateway, client, system }))
+    Ok((drivers, GroupHandles { gateway, client, system, procedures }))
+}
+
+/// Adds the procedures that every node has to those of the binary.
+fn with_built_in_procedures(registry: ProcedureRegistry) -> ProcedureRegistry {
+    registry
+        .with(ProcedureId::RECLAIM_GARBAGE, ReclaimGarbage)
+        .with(ProcedureId::ELEMENTS, ServeElements)
+        .with(ProcedureId::STAGE_COLLECTIONS, StageCollections)
 }
 
 /// Creates one [`GroupHost`] for each Raft driver. There is always at least one driver. The groups

@@ -15,7 +15,7 @@ use coterie_core::group::cross_shard::{
 };
 use coterie_core::group::machine::MAX_TXN_RESULT_BYTES;
 use coterie_core::group::reply::{CommandReply as GroupReply, TxnOpResult};
-use coterie_core::group::stored::StoredValue;
+use coterie_core::group::stored::{StoredValue, ValueKind};
 use coterie_core::group::value::find_bound_violation;
 use coterie_core::kv::{
     Guarantee, Operation, Receipt, Reply, Request, RequestError, RequestOptions,
@@ -375,7 +375,7 @@ impl StrongKeyspaceCoordinator<'_> {
         let stored = stored.unwrap_or_default();
         Ok(Reply {
             value: stored.value,
-            is_set: stored.is_set,
+            kind: stored.kind,
             read_revision: Some(revision),
             receipt: Receipt { expires_at: stored.expires_at, ..receipt },
             ..Reply::default()
@@ -436,24 +436,24 @@ impl StrongKeyspaceCoordinator<'_> {
         Ok(consistency)
     }
 
-    /// Lists one page of a shard's keys, including only keys that have a value. Also returns a
-    /// sorted list of the page's keys that hold a set.
+    /// Lists one page of a shard's keys, including only keys that have a value. Also returns the
+    /// kind of each value that is not a string.
     pub(crate) async fn list(
         &self,
         shard: PartitionId,
         range: ListRange,
         options: &RequestOptions,
         deadline: Moment,
-    ) -> Result<(ListPage, Vec<Key>), RequestError> {
+    ) -> Result<(ListPage, BTreeMap<Key, ValueKind>), RequestError> {
         let group = GroupId::new(self.keyspace.id, shard);
         let consistency = self.requested_read_consistency(options)?;
-        let (mut page, sets) = self.read_page(group, &range, consistency, deadline).await?;
+        let (mut page, kinds) = self.read_page(group, &range, consistency, deadline).await?;
         if !page.rows.iter().any(|(_, record)| self.is_expired_locally(record)) {
-            return Ok((page, sets));
+            return Ok((page, kinds));
         }
         if let Consistency::Stale { .. } = consistency {
             page.rows.retain(|(_, record)| !self.is_expired_locally(record));
-            return Ok((page, sets));
+            return Ok((page, kinds));
         }
         self.advance_group_clock(group, TxnOps::new(), deadline).await?;
         self.read_page(group, &range, consistency, deadline).await
@@ -465,12 +465,12 @@ impl StrongKeyspaceCoordinator<'_> {
         range: &ListRange,
         consistency: Consistency,
         deadline: Moment,
-    ) -> Result<(ListPage, Vec<Key>), RequestError> {
+    ) -> Result<(ListPage, BTreeMap<Key, ValueKind>), RequestError> {
         let keyspace = self.keyspace.id;
         let request =
             || GroupRequest::List { keyspace, range: Box::new(range.clone()), consistency };
         match self.send_read(group, &request, deadline).await? {
-            GroupResponse::Listed { page, sets } => Ok((page, sets)),
+            GroupResponse::Listed { page, kinds } => Ok((page, kinds)),
             _ => Err(unknown_response_error(self.group_name(group))),
         }
     }
@@ -647,7 +647,7 @@ fn decode_write_result(
     let GroupResponse::Proposed(reply) = &call_result.response else { return Err(unknown()) };
     match GroupReply::decode(reply).map_err(|_| unknown())? {
         GroupReply::Written { revision, results } => Ok((revision, results.into_vec())),
-        GroupReply::RangeDeleted { .. } => Err(unknown()),
+        GroupReply::RangeDeleted { .. } | GroupReply::Called { .. } => Err(unknown()),
         // The group rejected the client's session, but an earlier attempt of this write may have
         // been applied before the session expired. The outcome is therefore unknown.
         GroupReply::Rejected(WriteRejection::Session(_))

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use coterie_core::group::verification::{DigestPage, ReplicaReport, RowCondition, ScanMismatch};
+use coterie_core::procedure::rows::Table;
 use coterie_core::raft::membership::Membership;
 use coterie_core::types::{GroupId, Key, LogIndex, ReplicaId};
 use coterie_storage::store::StoreError;
@@ -76,6 +77,8 @@ pub(crate) struct ScanProgress {
 pub(crate) struct PageRead {
     pub(super) replica: ReplicaId,
     pub(super) start: FetchStartState,
+    /// The table that was read.
+    pub(super) table: Table,
     /// The scan's cursor when the read started.
     pub(super) after: Option<Key>,
     /// The page and its size in bytes.

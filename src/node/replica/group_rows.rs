@@ -101,9 +101,10 @@ pub(crate) fn has_state_rows(group: GroupId, store: &Store) -> Result<bool, Stor
 
 /// Returns every location at which a replica of the group stores rows, with the install marker's
 /// last.
-pub(crate) fn all_locations(group: GroupId) -> [KeyspacePartition; 5] {
+pub(crate) fn all_locations(group: GroupId) -> [KeyspacePartition; 6] {
     [
         group.data_location(),
+        group.elements_location(),
         group.sessions_location(),
         group.feed_location(),
         group.state_location(),
@@ -122,7 +123,7 @@ pub(crate) fn groups_with_state_rows(store: &Store) -> Result<BTreeSet<GroupId>,
         let (_, partition) = GroupId { shard, ..GroupId::SYSTEM }.state_location();
         for keyspace in store.keyspaces_in_partition(partition) {
             let group = GroupId::new(keyspace, shard);
-            let is_possible = keyspace < KeyspaceId::SESSIONS || group == GroupId::SYSTEM;
+            let is_possible = !keyspace.is_internal() || group == GroupId::SYSTEM;
             if is_possible && has_state_rows(group, store)? {
                 groups.insert(group);
             }

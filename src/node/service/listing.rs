@@ -4,11 +4,13 @@
 //! replicas. In a strong keyspace, each shard of the range is read from its Raft group, and the
 //! shards' rows are merged here.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use coterie_core::access::RequiredAccess;
+use coterie_core::collection::summary::{CollectionSummary, ReportedValue};
+use coterie_core::group::stored::ValueKind;
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::listing::cursor::CursorScope;
 use coterie_core::listing::page_builder::PageBuilder;
@@ -120,7 +122,7 @@ pub struct KeyPage {
 pub struct ListedRow {
     /// The key.
     pub key: Key,
-    /// The value, or `None` if only keys were requested.
+    /// The value, or `None` if only keys were requested or the key holds a collection.
     pub value: Option<Bytes>,
     /// The version of the value.
     pub version: Version,
@@ -129,8 +131,10 @@ pub struct ListedRow {
     /// The number of siblings (concurrently written values), if there is more than one. In that
     /// case, `value` holds the most recently written sibling.
     pub siblings: Option<u32>,
-    /// Whether the value is a set, encoded as a JSON array.
-    pub is_set: bool,
+    /// The format of the value.
+    pub kind: ValueKind,
+    /// The type and the length of a collection. It is set even if only keys were requested.
+    pub collection: Option<CollectionSummary>,
 }
 
 impl ListedRow {
@@ -359,7 +363,7 @@ impl ListingService {
         // In a CRDT keyspace, whether a key still exists is known only after merging the values
         // from its replicas. Values are therefore fetched even for a keys-only request.
         range.keys_only &= !merge.is_crdt();
-        let (rows, reached, sets, wall_ms) = match &context.target {
+        let (rows, reached, kinds, wall_ms) = match &context.target {
             ResolvedKeyspace::Quorum(keyspace) => {
                 let lists = &attached.lists;
                 let merged = attached
@@ -367,20 +371,23 @@ impl ListingService {
                     .list(lists, *keyspace, partitions, range, options, deadline)
                     .await?;
                 self.repair_stale_keys(context, *keyspace, merged.stale);
-                (merged.rows, merged.complete_up_to, Vec::new(), self.local.clock.expiry_check_ms())
+                let wall_ms = self.local.clock.expiry_check_ms();
+                (merged.rows, merged.complete_up_to, BTreeMap::new(), wall_ms)
             }
             ResolvedKeyspace::Strong(keyspace) => {
                 let strong = self.requests.strong_coordinator(attached, keyspace);
-                let (page, sets) = strong.list(partitions[0], range, options, deadline).await?;
+                let (page, kinds) = strong.list(partitions[0], range, options, deadline).await?;
                 // The Raft group has already omitted expired values. Use 0 as the current time, so
                 // that `to_listed_row` treats no row as expired.
-                (page.rows, page.reached, sets, 0)
+                (page.rows, page.reached, kinds, 0)
             }
         };
         let row = |(key, record): (Key, Record)| {
-            let row = to_listed_row(key.clone(), record, merge, keys_only, wall_ms)?;
-            let is_set = row.is_set || sets.binary_search(&row.key).is_ok();
-            Some((key, ListedRow { is_set, ..row }))
+            let row = to_listed_row(key.clone(), record, merge, wall_ms)?;
+            let kind = kinds.get(&row.key).copied().unwrap_or(row.kind);
+            let ReportedValue { bytes, collection } = ReportedValue::new(kind, row.value);
+            let value = bytes.filter(|_| !keys_only);
+            Some((key, ListedRow { kind, value, collection, ..row }))
         };
         Ok(Page { rows: rows.into_iter().filter_map(row).collect(), reached })
     }
@@ -408,7 +415,6 @@ fn to_listed_row(
     key: Key,
     record: Record,
     merge: MergeStrategy,
-    keys_only: bool,
     wall_ms: u64,
 ) -> Option<ListedRow> {
     if record.is_expired(wall_ms) {
@@ -422,10 +428,10 @@ fn to_listed_row(
         None => CrdtContent { value, ..CrdtContent::default() },
         Some(row) => CrdtContent::from_row(&row, merge),
     };
-    let value = value.map(|value| (!keys_only).then_some(value))?;
+    let value = Some(value?);
     let siblings = Some(siblings.len() as u32).filter(|siblings| *siblings > 1);
-    let is_set = merge == MergeStrategy::Set;
-    Some(ListedRow { key, value, version, expires_at, siblings, is_set })
+    let kind = ValueKind::for_merge_strategy(merge);
+    Some(ListedRow { key, value, version, expires_at, siblings, kind, collection: None })
 }
 
 /// Returns the maximum number of keys that the request lists or counts.
@@ -462,15 +468,11 @@ mod tests {
     fn deleted_and_expired_keys_are_not_listed() {
         let version = Version { timestamp: Timestamp(1), incarnation: Incarnation(1) };
         let value = Record::new(version, Some(Bytes::from_static(b"v")));
-        let convert = |record: Record, keys_only| {
-            to_listed_row(Key::from("k"), record, MergeStrategy::Lww, keys_only, 100)
-        };
-        let has_value =
-            |record, keys_only| convert(record, keys_only).map(|row| row.value.is_some());
-        assert_eq!(has_value(value.clone(), false), Some(true));
-        assert_eq!(has_value(value.clone(), true), Some(false));
-        assert_eq!(has_value(Record::new(version, None), false), None);
-        assert_eq!(has_value(value.clone().with_expiry(Some(Expiry(100))), true), None);
-        assert_eq!(has_value(value.with_expiry(Some(Expiry(101))), true), Some(false));
+        let is_listed =
+            |record| to_listed_row(Key::from("k"), record, MergeStrategy::Lww, 100).is_some();
+        assert!(is_listed(value.clone()));
+        assert!(!is_listed(Record::new(version, None)));
+        assert!(!is_listed(value.clone().with_expiry(Some(Expiry(100)))));
+        assert!(is_listed(value.with_expiry(Some(Expiry(101)))));
     }
 }

@@ -44,6 +44,8 @@ pub(crate) enum OperationKind {
     Watch,
     /// A request to inspect each replica's copy of a key.
     Inspect,
+    /// A call to a procedure that only reads.
+    ReadCall,
     Put,
     Delete,
     /// One batch of a range delete.
@@ -51,21 +53,25 @@ pub(crate) enum OperationKind {
     Increment,
     UpdateSet,
     Transact,
+    /// A call to a procedure that may write.
+    WriteCall,
 }
 
 /// The operation names, in the order of [`OperationKind`]: reads first, then writes.
-const OPERATIONS: [&str; 11] = [
+const OPERATIONS: [&str; 13] = [
     "get",
     "exists",
     "list",
     "watch",
     "inspect",
+    "read_call",
     "put",
     "delete",
     "delete_range",
     "increment",
     "update_set",
     "transact",
+    "write_call",
 ];
 
 impl OperationKind {

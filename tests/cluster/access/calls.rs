@@ -93,6 +93,11 @@ fn kv_calls() -> Vec<AccessCase> {
         "List" READ_ALL QUORUM ListRequest { start: "user:1".to_owned(), end: "users".to_owned() }
         "DeleteRange" READ_AND_WRITE QUORUM DeleteRangeRequest { prefix: "user:none".to_owned() }
         "DeleteRange" READ_AND_WRITE STRONG DeleteRangeRequest { prefix: "user:none".to_owned() }
+        "ListElements" READ STRONG ListElementsRequest { key: key() }
+        "ListElements" READ_ALL STRONG ListElementsRequest { key: "users".to_owned() }
+        "PutElements" WRITE STRONG PutElementsRequest {
+            key: "user:none".to_owned(), r#type: "set".to_owned()
+        }
         "Scan" READ STRONG ListRequest { prefix: prefix() }
         "Scan" READ_ALL STRONG ListRequest {}
         "Increment" READ_AND_WRITE QUORUM IncrementRequest { key: key() }

@@ -1,31 +1,14 @@
 """Exercises Coterie with redis-py, using both its standalone and its cluster client.
 
     python clients.py PORT
-
-The nodes must use a strong keyspace for Redis clients and `--redis-multi=each`.
 """
 
 import sys
 
 from redis import Redis
 from redis.cluster import RedisCluster
-from redis.exceptions import LockNotOwnedError
-from redis.lock import Lock
 
 PAGES = {b"page:%d" % number: b"%d" % number for number in range(100)}
-
-
-class TransactionLock(Lock):
-    """A lock that is released with a transaction, because redis-py's Lock needs a Lua script."""
-
-    def do_release(self, expected_token):
-        def release(pipe):
-            if pipe.get(self.name) != expected_token:
-                raise LockNotOwnedError("The lock is held by another client", self.name)
-            pipe.multi()
-            pipe.delete(self.name)
-
-        self.redis.transaction(release, self.name)
 
 
 def check_values(client):
@@ -42,7 +25,6 @@ def check_values(client):
 
 
 def check_pipelines(client):
-    # redis-py wraps this in MULTI and EXEC, although the keys span many shards.
     with client.pipeline() as pipe:
         for page, text in PAGES.items():
             pipe.set(page, text)
@@ -52,7 +34,7 @@ def check_pipelines(client):
 
 
 def check_locks(client):
-    with client.lock("deploy", timeout=60, lock_class=TransactionLock) as lock:
+    with client.lock("deploy", timeout=60) as lock:
         assert lock.owned()
         assert not client.lock("deploy", timeout=60).acquire(blocking=False)
     assert not lock.locked()

@@ -71,7 +71,9 @@ fn check_reads_are_monotonic(node: SocketAddr, keys: [&str; 2]) {
 }
 
 fn start_node(arguments: &[&str]) -> Cluster {
-    let arguments = [&["--partitions=8", "--request-timeout=60s"], arguments].concat();
+    let arguments =
+        [&["--partitions=8", "--request-timeout=60s", "--redis-databases=0=default"], arguments]
+            .concat();
     let cluster = Cluster::start_with(1, &arguments);
     let create = ["keyspace", "create", "s", "--mode", "strong"];
     assert_eq!(run_coterie_cli(&cluster.nodes[0], &create).0, 0);

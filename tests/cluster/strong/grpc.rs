@@ -155,7 +155,10 @@ fn check_compare_and_set(cluster: &Cluster) {
     let found = v1::ConditionFailed::from_details(status.details()).expect("a ConditionFailed");
     let version = created.version.clone();
     let value = Bytes::from_static(b"1");
-    assert_eq!(found, v1::ConditionFailed { operation_index: 0, found: true, value, version });
+    assert_eq!(
+        found,
+        v1::ConditionFailed { operation_index: 0, found: true, value, version, collection: None }
+    );
     let same = condition_expecting(condition::Expect::Version(created.version));
     compare_and_set(&other, "cas", same.clone(), Some("2")).expect("the version must match");
     let stale = compare_and_set(&grpc, "cas", same, Some("3"));

@@ -72,7 +72,7 @@ const STRONG_CASES: [(&str, &str); 15] = [
     ("SET a 1; INCR a; INCRBY a 5; GET a; APPEND a 0; STRLEN a", "OK; 2; 7; 7; 2; 2"),
     ("SET a x NX; SET a y XX GET; GET a; GETSET a z; GETDEL a; GET a", "nil; 70; y; y; z; nil"),
     ("SADD s b a; SADD s a c; SCARD s; SISMEMBER s c; GET s; TYPE s", "2; 1; 3; 1; WRONGTYPE; set"),
-    ("INCR s; SMEMBERS s; SREM s a b c; EXISTS s; SREM s a", "WRONGTYPE; [a b c]; 3; 0; 0"),
+    ("INCR s; SMEMBERS s; SREM s a b c; EXISTS s; SREM s a", "WRONGTYPE; [b a c]; 3; 0; 0"),
     (
         "SET e v PX 1000000; TTL e; EXPIRE e 2000 LT; EXPIRE e 500 LT; TTL e; PERSIST e; TTL e",
         "OK; 1000; 0; 1; 500; 1; -1",
@@ -85,7 +85,7 @@ const STRONG_CASES: [(&str, &str); 15] = [
     ("MULTI; NOSUCH; SET a 1; EXEC; GET a", "OK; ERR; QUEUED; EXECABORT; nil"),
     ("MULTI; SET a 1; EXEC a; EXEC; GET a; EXEC a", "OK; QUEUED; EXECABORT; ERR; nil; EXECABORT"),
     ("MULTI; DISCARD a; WATCH; SET a 1; EXEC; GET a", "OK; ERR; ERR; QUEUED; EXECABORT; nil"),
-    ("MULTI; MSET a 1 b 2 c 3; MGET a b c d; EXEC", "OK; QUEUED; QUEUED; [OK [1 2 3 nil]]"),
+    ("MULTI; MSET a 1 b 2 c 3 d 4; EXEC; MGET a b c d", "OK; QUEUED; CROSSSLOT; [nil nil nil nil]"),
     ("MULTI; UNWATCH; PING; EXEC", "OK; QUEUED; QUEUED; [OK PONG]"),
     ("MSETNX {t}1 a {t}2 b; MSETNX {t}2 c {t}3 d", "1; 0"),
     ("MGET {t}1 {t}2 {t}3; DEL {t}1 {t}2 {t}3 {t}4; EXISTS {t}1", "[a b nil]; 2; 0"),
@@ -97,13 +97,13 @@ const QUORUM_CASES: [(&str, &str); 5] = [
     ("SELECT default; SET q 1 EX 100; GET q; TTL r; DEL q r; GET q", "OK; OK; 1; -2; 1; nil"),
     ("MSET q 1 r 2; MGET q r none; EXISTS q r none; TYPE q", "OK; [1 2 nil]; 2; string"),
     ("INCR q; SADD q a; SETNX q 2; EXPIRE q 5; WATCH q; GET q", "ERR; ERR; ERR; ERR; ERR; 1"),
-    ("MULTI; SET q 5; GET q; EXEC", "OK; QUEUED; QUEUED; [OK 5]"),
+    ("MULTI; SET q 5; EXEC; GET q; SET q 5", "OK; QUEUED; ERR; 1; OK"),
     ("SELECT nowhere; GET q; SELECT 0; GET q", "ERR; 5; OK; nil"),
 ];
 
 #[test]
 fn redis_commands_work_in_both_keyspace_modes() {
-    let cluster = start_strong_cluster_with_arguments(&[&format!("--redis-keyspace={NAME}")]);
+    let cluster = start_strong_cluster_with_arguments(&[&format!("--redis-databases=0={NAME}")]);
     let runtime = Runtime::new().expect("a runtime");
     runtime.block_on(async {
         let mut client = connect_plaintext(&cluster.nodes[1]).await;
@@ -163,9 +163,8 @@ async fn check_rejected_command_is_atomic(cluster: &Cluster) {
     let commands = format!("SET {{p}}a 1; MSET {{p}}b 1 {{p}}c {too_large}; SET {{p}}d 1");
     assert_eq!(client.run_pipeline(&commands).await, "OK; ERR; OK");
     assert_eq!(client.run_pipeline("MGET {p}a {p}b {p}c {p}d").await, "[1 nil nil 1]");
-    // Together, the two pipelined DEL commands have more operations than one transaction allows.
-    // Both must still succeed.
-    let keys: String = (0..600).map(|key| format!(" {{p}}{key}")).collect();
+    // The number of keys is not subject to `--max-batch-keys`.
+    let keys: String = (0..5000).map(|key| format!(" {{p}}{key}")).collect();
     assert_eq!(client.run_pipeline(&format!("DEL{keys}; DEL {{p}}a {{p}}d{keys}")).await, "0; 2");
 }
 
@@ -234,8 +233,9 @@ fn redis_clients_authenticate_over_tls() {
         stdout
     };
     let token = run("token create admin");
+    run("keyspace create redis-0 --mode strong --shards 1");
     run("role create loads");
-    run("role grant loads write --keyspace default --prefix w:");
+    run("role grant loads write --keyspace redis-0 --prefix w:");
     run("user create loader --role loads");
     let loader = run("token create loader");
     let ca = node.spec.data_dir.join("keys/ca.pem").display().to_string();
@@ -254,7 +254,20 @@ fn redis_clients_authenticate_over_tls() {
         // The user `loader` may write keys with the prefix `w:`, and may not read any key.
         let login = format!("AUTH {}; SET w:a 1; SET w:a 2 EX 50; SET a 2", loader.trim());
         assert_eq!(client.run_pipeline(&login).await, "OK; OK; OK; NOPERM");
-        let forbidden = "GET w:a; MGET a w:a; DEL w:a; TYPE w:a; SCAN 0; SCAN 0 MATCH w:*; DBSIZE";
-        assert_eq!(client.run_pipeline(forbidden).await, ["NOPERM"; 7].join("; "));
+        let forbidden = "GET w:a; MGET a w:a; TYPE w:a; SCAN 0; SCAN 0 MATCH w:*; DBSIZE; KEYS *; \
+                         FLUSHDB; FLUSHALL; INCR w:a; BLPOP w:b 0; WATCH w:a";
+        assert_eq!(client.run_pipeline(forbidden).await, ["NOPERM"; 12].join("; "));
+        let transaction = "MULTI; SET w:b 1; SET b 1; EXEC";
+        assert_eq!(client.run_pipeline(transaction).await, "OK; QUEUED; QUEUED; NOPERM");
+        assert!(!client.run_pipeline("INFO keyspace").await.contains("db0"));
+        // Only an administrator may create a database, or see and close others' connections.
+        assert_eq!(client.run_pipeline("SELECT 1; SET w:a 1").await, "OK; NOPERM");
+        let mut admin =
+            RespClient(BufReader::new(connect_tls(node.spec.client_address, &ca, None).await));
+        let login = format!("AUTH {}; EXISTS w:b; SELECT 1; SET a 1", token.trim());
+        assert_eq!(admin.run_pipeline(&login).await, "OK; 0; OK; OK");
+        assert!(admin.run_pipeline("CLIENT LIST").await.contains("user=loader"));
+        assert!(!client.run_pipeline("CLIENT LIST").await.contains("user=admin"));
+        assert_eq!(client.run_pipeline("CLIENT KILL USER admin").await, "0");
     });
 }

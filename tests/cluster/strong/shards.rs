@@ -28,7 +28,7 @@ const ROUNDS: usize = 10;
 
 /// Starts three nodes with the keyspace `one`, which has one shard.
 fn start_cluster_with_one_shard() -> Cluster {
-    let arguments = ["--partitions=8", "--redis-keyspace=one", "--redis-multi=reject"];
+    let arguments = ["--partitions=8", "--redis-databases=0=one"];
     let cluster = Cluster::start_with(3, &arguments);
     run_expecting_success(&cluster.nodes[0], "keyspace create one --mode strong --shards 1 -n 3");
     for node in &cluster.nodes {

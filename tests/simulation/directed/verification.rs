@@ -251,7 +251,11 @@ fn replica_that_lost_its_applied_state_is_rebuilt() {
 fn replica_that_differs_from_the_majority_is_rebuilt() {
     assert_detects_planted_bug(PlantedBug::ReplicaDigestsNotCompared, async || {
         let fixture = Fixture::start(3).await;
-        let lost = StateDigest::of_record(&key(7), &fixture.stored(1, 7).expect("stored"));
+        let lost = StateDigest::of_record(
+            fixture.group.keyspace,
+            &key(7),
+            &fixture.stored(1, 7).expect("stored"),
+        );
         let location = fixture.group.state_location();
         fixture.restart_with(&[1], |_, disk| {
             fixture.lose_row(disk, 7);
@@ -279,9 +283,14 @@ fn scan_is_exact_under_concurrent_writes() {
             for machine in 0..SPEC.machines {
                 fixture.cluster.machine(machine).set_max_disk_job_ms(Some(20));
             }
+            let has_mismatch = || fixture.metric("coterie_group_digest_mismatches_total") != [0; 3];
             let mut is_healthy = true;
             for _ in 0..3 {
-                let results = fixture.repair(false).await;
+                // If scans report false mismatches, a repair may rebuild replicas indefinitely.
+                let results = tokio::select! { biased;
+                    true = wait_until(&fixture.cluster, 2 * STEP_TIMEOUT, has_mismatch) => break,
+                    results = fixture.repair(false) => results,
+                };
                 println!("{results:?}");
                 is_healthy &= results.iter().all(|it| it.verified == 1 && it.rebuilt.is_empty());
                 if !is_healthy {

@@ -118,6 +118,7 @@ mod tests {
     use std::ops::Range;
 
     use bytes::Bytes;
+    use coterie_core::group::stored::ValueKind;
 
     use super::*;
     use crate::history::OperationResult;
@@ -136,8 +137,9 @@ mod tests {
             value: Some(Bytes::copy_from_slice(value.as_bytes())),
             version: version_at(*timestamp),
             expires_at: None,
-            is_set: false,
+            kind: ValueKind::String,
             siblings: None,
+            collection: None,
         };
         let lists = vec![ListResult {
             region: None,

@@ -257,7 +257,12 @@ mod tests {
 
     fn delivered_changes(index: u64, value: &str) -> LogEntryChanges {
         let value = Some(Bytes::copy_from_slice(value.as_bytes()));
-        let events = vec![WatchEvent { key: Key::from("k"), value, is_expired: false }];
+        let events = vec![WatchEvent {
+            key: Key::from("k"),
+            value,
+            is_expired: false,
+            is_collection: false,
+        }];
         let entry = WatchEntry { index: LogIndex(index), revision: Revision(index), events };
         LogEntryChanges { partition: PARTITION, entry }
     }

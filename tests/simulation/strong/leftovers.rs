@@ -54,6 +54,7 @@ async fn find_on_node(cluster: &Cluster, session: Session) -> Vec<String> {
             (running.iter().any(|status| status.group == group), "a running replica"),
             (cluster.steps.has_durable_log(node_id, group), "the Raft log"),
             (has_rows(group.data_location()), "rows"),
+            (has_rows(group.elements_location()), "elements"),
             (has_rows(group.sessions_location()), "sessions"),
             (has_rows(group.feed_location()), "the change feed"),
         ];

@@ -20,7 +20,9 @@ from coterie._errors import (
 )
 from coterie._model import (
     ChangeBatch,
+    Collection,
     Condition,
+    Element,
     Entry,
     OperationResult,
     Receipt,
@@ -35,9 +37,11 @@ from coterie._sync._watch import Watch
 __all__ = [
     "ChangeBatch",
     "Client",
+    "Collection",
     "Condition",
     "ConditionFailedError",
     "CoterieError",
+    "Element",
     "Entry",
     "Keyspace",
     "Lease",

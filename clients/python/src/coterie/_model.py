@@ -2,10 +2,10 @@
 
 import json
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from coterie.v1 import kv_pb2, receipt_pb2, transaction_pb2, watch_pb2
+from coterie.v1 import collection_pb2, kv_pb2, receipt_pb2, transaction_pb2, watch_pb2
 
 Key = str | bytes
 """A key. Text is encoded as UTF-8."""
@@ -83,12 +83,36 @@ class Condition:
 
 
 @dataclass(frozen=True)
+class Collection:
+    """A hash, list, set or sorted set that Redis commands created. See `Keyspace.elements`."""
+
+    type: str
+    """One of "hash", "list", "set" and "zset"."""
+    length: int
+    """The number of elements."""
+
+
+@dataclass(frozen=True)
+class Element:
+    """One element of a collection. The fields that its type does not have are `None`."""
+
+    member: bytes | None = None
+    """The field name in a hash, or the member of a set or a sorted set."""
+    value: bytes | None = None
+    """The value of a field in a hash, or the item of a list."""
+    score: float | None = None
+    """The score of a member of a sorted set."""
+
+
+@dataclass(frozen=True)
 class KeyValue:
     """The fields that entries and watch events share."""
 
     key_bytes: bytes
     value: bytes
     version: str
+    collection: Collection | None = field(default=None, kw_only=True)
+    """The type and the length, if the key holds a collection. `value` is then empty."""
 
     @property
     def key(self) -> str:
@@ -153,6 +177,8 @@ class OperationResult:
     """The value that `get` or `get_and_delete` read. A retry may omit a large value."""
     count: int
     """The total after `increment`, or the number of elements that `update_set` changed."""
+    collection: Collection | None = None
+    """The type and the length, if `get` found a collection. `value` is then `None`."""
 
 
 @dataclass(frozen=True)
@@ -171,16 +197,44 @@ def value_of(
     return message.value_bytes or message.value.encode()
 
 
+def collection_of(
+    message: kv_pb2.GetResponse
+    | kv_pb2.ListedRow
+    | transaction_pb2.OperationResult
+    | watch_pb2.WatchEvent,
+) -> Collection | None:
+    if not message.HasField("collection"):
+        return None
+    return Collection(message.collection.type, message.collection.length)
+
+
+def element_from_message(element: collection_pb2.Element) -> Element:
+    return Element(
+        element.member if element.HasField("member") else None,
+        element.value if element.HasField("value") else None,
+        element.score if element.HasField("score") else None,
+    )
+
+
 def entry_from_get(key: bytes, response: kv_pb2.GetResponse) -> Entry:
     receipt = response.receipt
     siblings = tuple(value_of(sibling) for sibling in response.siblings)
     expires_at_ms = receipt.expires_at_ms or None
-    return Entry(key, value_of(response), receipt.version, expires_at_ms, siblings, receipt)
+    return Entry(
+        key,
+        value_of(response),
+        receipt.version,
+        expires_at_ms,
+        siblings,
+        receipt,
+        collection=collection_of(response),
+    )
 
 
 def entry_from_row(row: kv_pb2.ListedRow) -> Entry:
     key = row.key_bytes or row.key.encode()
-    return Entry(key, value_of(row), row.version, row.expires_at_ms or None)
+    expires_at_ms = row.expires_at_ms or None
+    return Entry(key, value_of(row), row.version, expires_at_ms, collection=collection_of(row))
 
 
 def batch_from_response(response: watch_pb2.WatchResponse) -> ChangeBatch:
@@ -189,7 +243,8 @@ def batch_from_response(response: watch_pb2.WatchResponse) -> ChangeBatch:
             key_bytes=event.key_bytes or event.key.encode(),
             value=value_of(event),
             version=event.version,
-            deleted=not event.HasField("data"),
+            collection=collection_of(event),
+            deleted=not event.HasField("data") and not event.HasField("collection"),
             expired=event.expired,
             snapshot=event.snapshot,
         )
@@ -202,7 +257,10 @@ def batch_from_response(response: watch_pb2.WatchResponse) -> ChangeBatch:
 def transaction_result(response: kv_pb2.TransactResponse) -> TransactionResult:
     results = [
         OperationResult(
-            result.existed, result.previous if result.HasField("previous") else None, result.count
+            result.existed,
+            result.previous if result.HasField("previous") else None,
+            result.count,
+            collection_of(result),
         )
         for result in response.results
     ]

@@ -142,10 +142,15 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
         ),
         "limit" => (
             positive(),
-            "The maximum number of keys in the page, up to 1000. With `count_only`, the number at \
-             which counting stops, which may be higher.",
+            "The maximum number of keys or elements in the page, up to 1000. With `count_only`, \
+             the number at which counting stops, which may be higher.",
         ),
         "cursor" => (string(), "The `cursor` of the previous response."),
+        "elements" => (
+            boolean(),
+            "If `true`, return a page of the elements of a collection; `false` is rejected. Such \
+             a request accepts only `limit`, `cursor` and `timeout`. Strong keyspaces only.",
+        ),
         "keys_only" => (boolean(), "Omit the values."),
         "watch" => (
             boolean(),

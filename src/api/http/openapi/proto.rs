@@ -33,6 +33,7 @@ macro_rules! message_schemas {
 
 // The messages that handlers return. The messages that they contain need not be listed.
 message_schemas!(
+    Collection,
     EventsResponse,
     Grant,
     InspectResponse,

@@ -45,6 +45,7 @@ export function formatTime(unixMs) {
 export const plural = (count, noun) => `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
 export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 export const formatKeyspaceKind = (kind) => (kind === "lww" ? "last write wins" : kind);
+export const formatCollectionType = (type) => (type === "zset" ? "sorted set" : type);
 export const formatRegionReplicas = (replicas) => Object.entries(replicas).map(([region, count]) => `${region}=${count}`).join(", ");
 
 // Control characters other than tab and line breaks, and characters that are invisible or reverse

@@ -2,7 +2,7 @@
 
 import { getJson } from "./api.js";
 import { badge, errorMessage, h, pageHeader, pageUrl, placeholder, setContent } from "./dom.js";
-import { formatKey, formatKeyspaceKind, plural } from "./format.js";
+import { formatCollectionType, formatCount, formatKey, formatKeyspaceKind, plural } from "./format.js";
 import { loadKeyDetails } from "./value.js";
 
 const PAGE_KEYS = 100;
@@ -69,11 +69,12 @@ class KeyList {
     const { keyspace, prefix } = this;
     // A page URL holds text, so a key that is not UTF-8 has no link.
     const binaryItem = ({ key_hex }) => h("li", {}, h("span", { class: "key grow" }, `0x${key_hex}`));
-    const item = ({ key, expires_at_ms, siblings, is_set }) => h("li", {},
+    const item = ({ key, expires_at_ms, siblings, is_set, collection }) => h("li", {},
       h("a", { href: pageUrl("keys", { keyspace, prefix, key }), "aria-current": key === this.#selectedKey },
         h("span", { class: "key grow" }, formatKey(key)),
         expires_at_ms && badge("neutral", "TTL"),
         is_set && badge("neutral", "set"),
+        collection && badge("neutral", `${formatCollectionType(collection.type)} · ${formatCount(collection.length)}`),
         siblings && badge("warning", plural(siblings, "sibling"))));
     setContent(this.#list, this.#rows.map((row) => (row.key_hex ? binaryItem(row) : item(row))));
   }

@@ -1,8 +1,9 @@
-// Shows one key: its value as text, JSON or hex, its metadata, and the copy on each replica.
+// Shows one key: its value as text, JSON or hex, or the elements of its collection; its metadata; and
+// the copy on each replica.
 
 import { getJson, request, toApiError } from "./api.js";
 import { badge, errorMessage, factList, h, placeholder, setContent, table } from "./dom.js";
-import { capitalize, escapeHidden, formatDuration, formatKey, formatSize, formatTime, plural } from "./format.js";
+import { capitalize, escapeHidden, formatCollectionType, formatDuration, formatKey, formatSize, formatTime, plural } from "./format.js";
 
 // Limits on what is drawn, so that a large or deeply nested value cannot freeze the page.
 const MAX_TEXT_BYTES = 64 * 1024;
@@ -10,6 +11,9 @@ const MAX_HEX_BYTES = 16 * 1024;
 const MAX_JSON_INDENT = 32;
 const MAX_ELEMENTS = 1000;
 const MAX_SIBLINGS = 20;
+const MAX_CELL_CHARS = 200;
+
+const PAGE_ELEMENTS = 100;
 
 const HEX_ROW_BYTES = 16;
 const JSON_TOKEN = /"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:"]+/g;
@@ -22,8 +26,8 @@ function toBytes({ value, value_hex }) {
   return Uint8Array.from(value_hex.match(/../g) ?? [], (digits) => parseInt(digits, 16));
 }
 
-// Reads a key. Returns its receipt, and either the `elements` of a set or `values`, which holds the
-// bytes of each sibling. A key without a value has no `values`.
+// Reads a key. Returns its receipt, and one of these: a `collection` and its `path`, the `elements` of
+// a set, or `values`, which holds the bytes of each sibling. A key without a value has no `values`.
 async function readKey(keyspace, key) {
   // A browser resolves these names as relative paths, even if they are percent-encoded.
   if (key === "." || key === "..") throw new Error("A browser cannot request this key. Use `coterie get`.");
@@ -41,6 +45,7 @@ async function readKey(keyspace, key) {
   // Siblings are returned with the status 300.
   if (!response.ok && response.status !== 300) throw await toApiError(response);
   const body = await response.json();
+  if (body.collection) return { receipt: body, collection: body.collection, path };
   if (body.elements) return { receipt: body, elements: body.elements };
   return { receipt: body, values: (body.values ?? [body]).map(toBytes) };
 }
@@ -127,7 +132,54 @@ function valueViewer(bytes, label) {
   return h("div", { class: "viewer" }, toolbar, output);
 }
 
-function valueSection({ values, elements }) {
+// Shows the beginning of a member or value, which the node sends either as text or in hexadecimal.
+function elementCell(text, hex) {
+  const full = text ?? `0x${hex}`;
+  return h("span", { class: "key" }, formatKey(full.slice(0, MAX_CELL_CHARS)), full.length > MAX_CELL_CHARS && "…");
+}
+
+const memberCell = ({ member, member_hex }) => elementCell(member, member_hex);
+const valueCell = ({ value, value_hex }) => elementCell(value, value_hex);
+const ELEMENT_COLUMNS = {
+  hash: { Field: memberCell, Value: valueCell },
+  list: { Index: ({ index }) => String(index), Value: valueCell },
+  set: { Member: memberCell },
+  zset: { Member: memberCell, ">Score": ({ score }) => score },
+};
+
+// Shows the elements of a collection, and loads one page at a time.
+function collectionViewer(path, initial) {
+  const rows = [];
+  let collection = initial;
+  let cursor = null;
+  const summary = h("p", { class: "note" });
+  const output = h("div", { id: "elements" });
+  const status = h("div", { class: "grow" });
+  const more = h("button", { id: "more-elements", hidden: "", onclick: loadPage }, "Load more");
+
+  async function loadPage() {
+    more.hidden = true;
+    setContent(status, placeholder("Loading…"));
+    try {
+      const page = await getJson(path, { elements: true, limit: PAGE_ELEMENTS, cursor });
+      for (const element of page.elements) rows.push({ ...element, index: rows.length });
+      ({ collection, cursor } = page);
+      setContent(output, table(rows, ELEMENT_COLUMNS[collection.type]));
+      setContent(status, cursor && rows.length >= MAX_ELEMENTS && h("p", { class: "note" }, "Use ", h("code", {}, "coterie elements"), " to see all of them."));
+    } catch (error) {
+      setContent(status, errorMessage(error));
+    }
+    const shown = cursor ? `, showing ${rows.length}` : "";
+    setContent(summary, `A ${formatCollectionType(collection.type)} of ${plural(collection.length, "element")}${shown}`);
+    more.hidden = !cursor || rows.length >= MAX_ELEMENTS;
+  }
+
+  loadPage();
+  return [summary, output, h("div", { class: "toolbar" }, status, more)];
+}
+
+function valueSection({ values, elements, collection, path }) {
+  if (collection) return collectionViewer(path, collection);
   if (elements) {
     const shown = elements.length > MAX_ELEMENTS ? `, showing the first ${MAX_ELEMENTS}` : "";
     return [
@@ -166,7 +218,7 @@ function replicaSection({ agree, summary, replicas }) {
       Role: ({ role }) => role,
       State: state,
       Version: ({ version }) => version && h("code", { class: "long" }, version),
-      ">Size": ({ size_bytes }) => (size_bytes === null ? null : formatSize(size_bytes)),
+      ">Size": ({ size_bytes, collection }) => (collection ? plural(collection.length, "element") : size_bytes === null ? null : formatSize(size_bytes)),
       ">Written": ({ age_ms }) => (age_ms === null ? null : `${formatDuration(age_ms)} ago`),
     }),
   ];

@@ -2,6 +2,8 @@ use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
 
 use super::*;
+use crate::group::stored::ValueKind;
+use crate::procedure::rows::{Table, Value};
 
 fn any_bytes() -> impl Strategy<Value = Bytes> {
     vec(any::<u8>(), 0..40).prop_map(Bytes::from)
@@ -53,6 +55,27 @@ fn any_txn_op() -> impl Strategy<Value = TxnOp> {
     })
 }
 
+fn any_writes() -> impl Strategy<Value = WriteSet> {
+    // Some keys share a prefix that is too long to omit entirely.
+    let key = (prop_oneof![Just(0), 250..260_usize], vec(0..3_u8, 1..4))
+        .prop_map(|(prefix, suffix)| Key::new(&[vec![7; prefix], suffix].concat()));
+    let value = (vec(any::<u8>(), 0..200), 0..3_usize, any::<Option<u64>>()).prop_map(
+        |(bytes, kind, expiry)| Value {
+            bytes: bytes.into(),
+            kind: ValueKind::ALL[kind],
+            expires_at: expiry.map(Expiry),
+        },
+    );
+    let table = prop_oneof![Just(Table::Keys), Just(Table::Elements)];
+    vec((table, key, proptest::option::of(value)), 0..8).prop_map(|rows| {
+        let mut writes = WriteSet::default();
+        for (table, key, value) in rows {
+            writes.insert(table, key, value);
+        }
+        writes
+    })
+}
+
 fn any_command() -> impl Strategy<Value = Command> {
     let numbers = any::<(u64, u64, u64, u64)>();
     let session = (numbers, any::<Option<(u64, u64)>>()).prop_map(
@@ -70,6 +93,8 @@ fn any_command() -> impl Strategy<Value = Command> {
             let keys = Box::new(KeyRange { start: Key::from(start), end: end.map(Key::from) });
             Operation::DeleteRange { keys, atomic }
         }),
+        3 => (any_writes(), proptest::option::of(any_bytes()))
+            .prop_map(|(writes, reply)| Operation::Effects { writes, reply }),
         1 => Just(Operation::ResetTime),
         1 => any::<(u64, bool)>()
             .prop_map(|(generation, is_enabled)| Operation::SetFeed { generation, is_enabled }),

@@ -154,7 +154,7 @@ impl TransactionTable {
     fn decode_row(&mut self, key: &Key, stored: &StoredValue) -> Result<(), DecodeError> {
         let Some(value) = &stored.value else { return Ok(()) };
         let revision = stored.modified;
-        let digest = StateDigest::of_value(key, stored);
+        let digest = StateDigest::of_value_in(KeyspaceId::SESSIONS, key, stored);
         let mut key = Reader::new(key.as_bytes());
         let mut reader = Reader::with_version_check(DESCRIPTION, VERSION, value)?;
         match key.read_u8()? {
@@ -215,6 +215,14 @@ impl TransactionTable {
     /// Returns whether a prepared transaction locks any key that `is_selected` accepts.
     pub fn is_any_locked(&self, is_selected: impl Fn(&Key) -> bool) -> bool {
         self.locks.keys().any(is_selected)
+    }
+
+    /// Returns the locked keys, each with whether its lock also blocks reads at the time `time_ms`.
+    pub fn lock_snapshot(&self, time_ms: u64) -> BTreeMap<Key, bool> {
+        let blocks_reads =
+            |(_, lock): &(_, KeyLock)| lock.is_exclusive || lock.has_value_expired(time_ms);
+        let locks = self.locks.iter();
+        locks.map(|(key, holders)| (key.clone(), holders.iter().any(blocks_reads))).collect()
     }
 
     /// Returns whether a read of `key` must wait. `ready_at` is the shard's revision when it had
@@ -411,7 +419,7 @@ impl TransactionTable {
             out.put_u8(VERSION);
             encode(out);
         });
-        let digest = StateDigest::of_record(&key, &record);
+        let digest = StateDigest::of_record(KeyspaceId::SESSIONS, &key, &record);
         self.digest += digest;
         changed.push(Row { keyspace: KeyspaceId::SESSIONS, key, record });
         digest

@@ -14,6 +14,7 @@ use crate::group::range_delete::RangeBatch;
 use crate::group::rejection::SessionError;
 use crate::group::session_watermarks::MAX_START_LEAD_MS;
 use crate::group::sessions::SESSION_OVERHEAD_BYTES;
+use crate::group::stored::ValueKind;
 use crate::listing::KeyRange;
 use crate::types::{ClientId, Expiry, Record, Term};
 use crate::version::lww;
@@ -141,11 +142,11 @@ impl ModelValue {
 pub(super) fn live_user_values(table: &RowTable) -> ModelValues {
     let applied = table.0.get(&(KeyspaceId::GROUP, AppliedState::row_key()));
     let now = applied.and_then(|record| Revision::from_version(record.version)).unwrap_or_default();
-    let user_rows = table.rows().filter(|row| row.keyspace < KeyspaceId::SESSIONS);
+    let user_rows = table.rows().filter(|row| !row.keyspace.is_internal());
     let values = user_rows.filter_map(|row| {
         let stored = StoredValue::from_record(&row.record).unwrap();
-        let StoredValue { created, modified, value, is_set, expires_at } = stored;
-        let content = (value?.to_vec(), is_set, expires_at);
+        let StoredValue { created, modified, value, kind, expires_at } = stored;
+        let content = (value?.to_vec(), kind == ValueKind::InlineSet, expires_at);
         Some(((row.keyspace, row.key), ModelValue { created, modified, content }))
     });
     values.filter(|(_, value)| !value.is_expired(now)).collect()
@@ -255,7 +256,9 @@ impl ReferenceModel {
             }
             Operation::Write(_) | Operation::SetFeed { .. } => {}
             Operation::CrossShard(_) => unreachable!("the model has a single shard"),
-            Operation::DeleteRange { .. } => unreachable!("the model has only single-key writes"),
+            Operation::DeleteRange { .. } | Operation::Effects { .. } => {
+                unreachable!("the model has only single-key writes")
+            }
             Operation::RaiseWatermark { .. } | Operation::HoldTombstones { .. } => {
                 unreachable!("the model keeps all tombstones")
             }
@@ -393,7 +396,8 @@ impl ReferenceModel {
         if !is_allowed.map_err(|problem| WriteRejection::WrongValue { op_index, problem })? {
             let current = current.map(|ModelValue { created, modified, content }| {
                 let (bytes, is_set, expires_at) = content;
-                StoredValue { created, modified, value: Some(bytes.into()), is_set, expires_at }
+                let kind = value_kind(is_set);
+                StoredValue { created, modified, value: Some(bytes.into()), kind, expires_at }
             });
             return Err(WriteRejection::ConditionFailed { op_index, current });
         }
@@ -428,12 +432,16 @@ impl ReferenceModel {
             created: after.map(|value| value.created),
             value_bytes: after.map_or(0, |value| value.content.0.len() as u64),
             previous: content.filter(|_| returns_value).map(|(bytes, ..)| bytes.into()),
-            is_set: reported.is_some_and(|value| value.content.1),
+            kind: value_kind(reported.is_some_and(|value| value.content.1)),
             count,
             elements,
             expires_at: after.and_then(|value| value.content.2),
         })
     }
+}
+
+fn value_kind(is_set: bool) -> ValueKind {
+    if is_set { ValueKind::InlineSet } else { ValueKind::String }
 }
 
 /// Replaces a TTL that counts from `start_ms` with the equivalent expiry time.

@@ -195,12 +195,13 @@ fn apply_and_record_history(entries: &[Entry]) -> (Vec<Vec<Row>>, Vec<RowTable>)
 }
 
 /// Adds a page of at most one row to the verification scan, and returns whether it is complete.
-fn scan_next_row(replica: &mut InMemoryReplica) -> bool {
+pub(super) fn scan_next_row(replica: &mut InMemoryReplica) -> bool {
     let cursor = replica.machine.verification().scan_cursor();
-    let is_next = |row: &Row| row.keyspace == KEYSPACE && Some(&row.key) > cursor;
+    let keyspace = replica.machine.verification().scan_table().keyspace(KEYSPACE);
+    let is_next = |row: &Row| row.keyspace == keyspace && Some(&row.key) > cursor;
     let mut page = DigestPage::default();
     if let Some(Row { key, record, .. }) = replica.table.rows().find(is_next) {
-        page.rows.insert(key.clone(), Some(StateDigest::of_record(&key, &record)));
+        page.rows.insert(key.clone(), Some(StateDigest::of_record(keyspace, &key, &record)));
         page.last = Some(key);
     }
     replica.machine.add_scan_page(page)

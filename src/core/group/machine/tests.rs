@@ -1,3 +1,4 @@
+mod effects;
 mod value_types;
 
 use bytes::Bytes;

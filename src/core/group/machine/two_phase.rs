@@ -15,9 +15,9 @@ use crate::group::cross_shard::{
     CrossShardCommand, CrossShardReply, KeyLock, MAX_CROSS_SHARD_BYTES, Participant,
     PreparedTransaction, Resolution, TransactionId,
 };
-use crate::group::digest::StateDigest;
 use crate::group::machine::{ApplyOutcome, StateMachine};
 use crate::group::rejection::WriteRejection;
+use crate::group::replaced::ReplacedValue;
 use crate::group::reply::{CommandReply, TxnOpResult};
 use crate::group::row_source::RowSource;
 use crate::group::stored::StoredValue;
@@ -185,7 +185,7 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
         let mut replaced = BTreeMap::new();
         for key in self.machine.keys_written_by(resolutions) {
             let stored = self.rows.stored_value(keyspace, key)?.unwrap_or_default();
-            replaced.insert(key.clone(), StateDigest::of_value(key, &stored));
+            replaced.insert(key.clone(), ReplacedValue::new(key, &stored));
         }
         let revision = self.revision;
         for resolution in resolutions {
@@ -196,7 +196,8 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
             for (key, stored) in prepared.writes {
                 // The writes take effect now, so they get this revision and not that of the prepare.
                 let record = StoredValue { modified: revision, ..stored }.to_record();
-                let replaced = replaced[&key];
+                // Several transactions that read the same expired value each write its tombstone.
+                let replaced = replaced.remove(&key).unwrap_or_default();
                 let row = Row { keyspace, key, record };
                 self.machine.add_changed_row(row, replaced, &mut self.changed);
             }

@@ -8,10 +8,13 @@ use crate::group::rejection::{SessionError, ValueError};
 
 fn any_txn_op_result() -> impl Strategy<Value = TxnOpResult> {
     let previous = prop_oneof![3 => Just(None), 1 => option::of(vec(any::<u8>(), 0..40))];
-    let extended = prop_oneof![3 => Just((false, 0_i64, 0_u32)), 1 => any::<(bool, i64, u32)>()];
+    let extended = prop_oneof![
+        3 => Just((ValueKind::String, 0_i64, 0_u32)),
+        1 => (any_kind(), any::<i64>(), any::<u32>()),
+    ];
     let numbers = (any::<bool>(), option::of(any::<u64>()), any::<u64>());
     (numbers, previous, extended, any_expiry()).prop_map(
-        |((existed, created, value_bytes), previous, (is_set, count, elements), expires_at)| {
+        |((existed, created, value_bytes), previous, (kind, count, elements), expires_at)| {
             let created = created.map(Revision);
             let previous = previous.map(Bytes::from);
             TxnOpResult {
@@ -19,7 +22,7 @@ fn any_txn_op_result() -> impl Strategy<Value = TxnOpResult> {
                 created,
                 value_bytes,
                 previous,
-                is_set,
+                kind,
                 count,
                 elements,
                 expires_at,
@@ -28,18 +31,22 @@ fn any_txn_op_result() -> impl Strategy<Value = TxnOpResult> {
     )
 }
 
+fn any_kind() -> impl Strategy<Value = ValueKind> {
+    select(&ValueKind::ALL[..])
+}
+
 fn any_expiry() -> impl Strategy<Value = Option<Expiry>> {
     option::weighted(0.2, any::<u64>().prop_map(Expiry))
 }
 
 fn any_stored_value() -> impl Strategy<Value = StoredValue> {
     let value = option::of(vec(any::<u8>(), 0..40));
-    (value, any::<(u64, u64)>(), any::<bool>(), any_expiry()).prop_map(
-        |(value, (created, modified), is_set, expires_at)| StoredValue {
+    (value, any::<(u64, u64)>(), any_kind(), any_expiry()).prop_map(
+        |(value, (created, modified), kind, expires_at)| StoredValue {
             value: value.map(Bytes::from),
             created: Revision(created),
             modified: Revision(modified),
-            is_set,
+            kind,
             expires_at,
         },
     )
@@ -78,7 +85,11 @@ pub(in crate::group) fn any_reply() -> impl Strategy<Value = CommandReply> {
     let written = (any::<u64>(), vec(any_txn_op_result(), 0..5)).prop_map(|(revision, results)| {
         CommandReply::Written { revision: Revision(revision), results: results.into() }
     });
-    prop_oneof![written, any_rejection().prop_map(CommandReply::Rejected)]
+    let called =
+        (any::<u64>(), option::of(vec(any::<u8>(), 0..40))).prop_map(|(revision, reply)| {
+            CommandReply::Called { revision: Revision(revision), reply: reply.map(Bytes::from) }
+        });
+    prop_oneof![written, called, any_rejection().prop_map(CommandReply::Rejected)]
 }
 
 proptest! {
@@ -163,7 +174,7 @@ fn reply_encoding_is_stable() {
     let full = TxnOpResult {
         created: Some(Revision(2)),
         previous: Some(Bytes::from_static(b"v")),
-        is_set: true,
+        kind: ValueKind::InlineSet,
         count: 3,
         elements: 4,
         expires_at: Some(Expiry(6)),

@@ -270,7 +270,7 @@ fn large_reply_is_truncated_in_cache() {
             value: value.map(Bytes::from),
             created,
             modified,
-            is_set: false,
+            kind: crate::group::stored::ValueKind::String,
             expires_at: None,
         });
         CommandReply::Rejected(WriteRejection::ConditionFailed { op_index: 0, current })

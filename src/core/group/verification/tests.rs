@@ -16,7 +16,10 @@ fn judge(count: u64, replicas: &[(RowCondition, u64)]) -> Verdict {
     let report = |(id, &(condition, hash))| ReplicaReport {
         replica: ReplicaId(id),
         condition,
-        samples: vec![DigestSample { index: INDEX, digest: StateDigest { hash, rows: 1 } }],
+        samples: vec![DigestSample {
+            index: INDEX,
+            digest: StateDigest { hash, rows: 1, keys: 1 },
+        }],
     };
     let reports: Vec<ReplicaReport> = (1..).zip(replicas).map(report).collect();
     judge_replica(&reports[0], &reports[1..], &voters(count))
@@ -90,7 +93,7 @@ fn shrink_does_not_remove_the_last_intact_replica() {
 fn report_at(replica: u64, applied: u64) -> ReplicaReport {
     let mut verification = Verification::default();
     for index in 1..=applied {
-        let digest = StateDigest { hash: index, rows: 0 };
+        let digest = StateDigest { hash: index, ..StateDigest::default() };
         verification.on_entry_applied(DigestSample { index: LogIndex(index), digest });
     }
     let samples = verification.samples().collect();

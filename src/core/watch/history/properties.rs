@@ -89,7 +89,12 @@ impl GroupModel {
         history.advance_applied_index(group, LogIndex(self.applied));
         let events = rows.iter().filter(|row| row_matches_watch(target, row)).map(|row| {
             let stored = StoredValue::from_record(&row.record).expect("the record is well-formed");
-            WatchEvent { key: row.key.clone(), value: stored.value, is_expired: false }
+            WatchEvent {
+                key: row.key.clone(),
+                value: stored.value,
+                is_expired: false,
+                is_collection: false,
+            }
         });
         let events: Vec<WatchEvent> = events.collect();
         if !events.is_empty() {

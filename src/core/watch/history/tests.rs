@@ -38,6 +38,7 @@ fn watch_entry_at(index: u64, events: &[(&str, Option<&str>)]) -> WatchEntry {
         key: Key::from(*key),
         value: value.map(|text| Bytes::copy_from_slice(text.as_bytes())),
         is_expired: false,
+        is_collection: false,
     };
     let events = events.iter().map(event).collect();
     WatchEntry { index: LogIndex(index), revision: Revision(index * 100), events }

@@ -1,12 +1,18 @@
 //! Proptest strategies and encoding tests for Raft messages.
 
+use coterie_core::access::KeyPermissions;
 use coterie_core::consistency::Consistency;
+use coterie_core::group::SessionError;
+use coterie_core::group::command::SessionTag;
 use coterie_core::group::digest::StateDigest;
+use coterie_core::group::stored::ValueKind;
 use coterie_core::group::verification::{DigestSample, ReplicaReport, RowCondition};
 use coterie_core::message::{
     Forward, ForwardRejection, ForwardReply, GroupMessage, GroupRequest, GroupResponse,
     SnapshotChunk, SnapshotRejection, SnapshotReply,
 };
+use coterie_core::procedure::call::{Call, CallResponse};
+use coterie_core::procedure::transaction::DeniedAccess;
 use coterie_core::raft::entry::{Entry, LogPosition, LogStart, Payload};
 use coterie_core::raft::membership::Membership;
 use coterie_core::raft::message::{
@@ -153,6 +159,8 @@ pub(super) fn forwarded_request_strategy() -> impl Strategy<Value = Message> {
     let request = prop_oneof![
         bytes_strategy().prop_map(GroupRequest::Propose),
         Just(GroupRequest::Digests),
+        call_strategy().prop_map(|call| GroupRequest::Call(Box::new(call))),
+        session_tag_strategy().prop_map(|tag| GroupRequest::CancelCall(Box::new(tag))),
         read,
         list,
         watch::watch_request_strategy()
@@ -166,6 +174,53 @@ pub(super) fn forwarded_request_strategy() -> impl Strategy<Value = Message> {
             relay: time_left_us % 2 == 0,
         })
     })
+}
+
+fn session_tag_strategy() -> impl Strategy<Value = SessionTag> {
+    any::<[u64; 4]>().prop_map(|[client, started_ms, sequence, acknowledged]| SessionTag {
+        client: coterie_core::types::ClientId(client),
+        started_ms,
+        sequence,
+        acknowledged,
+        request: None,
+    })
+}
+
+fn call_strategy() -> impl Strategy<Value = Call> {
+    let prefixes = || prop::collection::vec(bytes_strategy().prop_map(Key::from), 0..3);
+    let permissions = prop_oneof![
+        Just(KeyPermissions::All),
+        Just(KeyPermissions::ReadAll),
+        (prefixes(), prefixes()).prop_map(|(read, write)| KeyPermissions::Prefixes { read, write }),
+    ];
+    let session = prop::option::of(session_tag_strategy());
+    (any::<(u8, bool, u32, u32)>(), bytes_strategy(), permissions, session).prop_map(
+        |((procedure, is_retry, wait_us, left_us), input, permissions, session)| Call {
+            procedure: coterie_core::procedure::ProcedureId(procedure),
+            input,
+            permissions,
+            session,
+            is_retry,
+            max_wait: Duration::from_micros(u64::from(wait_us)),
+            time_left: Duration::from_micros(u64::from(left_us)),
+        },
+    )
+}
+
+fn call_response_strategy() -> impl Strategy<Value = CallResponse> {
+    let denied = (bytes_strategy(), any::<bool>())
+        .prop_map(|(key, is_write)| DeniedAccess { key: Key::from(key), is_write });
+    prop_oneof![
+        (bytes_strategy(), prop::option::of(denied), any::<bool>()).prop_map(
+            |(reply, denied, is_logged)| CallResponse::Replied { reply, denied, is_logged }
+        ),
+        any::<[u64; 2]>().prop_map(|[sequence, usable_start_ms]| {
+            CallResponse::SessionRejected(SessionError::Unknown { sequence, usable_start_ms })
+        }),
+        Just(CallResponse::ReplyDiscarded),
+        Just(CallResponse::Locked),
+        Just(CallResponse::Failed),
+    ]
 }
 
 fn forward_rejection_strategy() -> impl Strategy<Value = ForwardRejection> {
@@ -186,7 +241,7 @@ fn forward_rejection_strategy() -> impl Strategy<Value = ForwardRejection> {
 fn replica_report_strategy() -> impl Strategy<Value = ReplicaReport> {
     let sample = any::<[u64; 3]>().prop_map(|[index, hash, rows]| DigestSample {
         index: LogIndex(index),
-        digest: StateDigest { hash, rows },
+        digest: StateDigest { hash, rows, keys: rows / 2 },
     });
     let condition = prop::sample::select(RowCondition::ALL.to_vec());
     (any::<u64>().prop_map(ReplicaId), condition, prop::collection::vec(sample, 0..3))
@@ -206,11 +261,16 @@ pub(super) fn forward_reply_strategy() -> impl Strategy<Value = Message> {
         read.prop_map(Ok),
         (
             listing::list_page_strategy(),
-            prop::collection::vec(bytes_strategy().prop_map(Key::from), 0..3)
+            prop::collection::btree_map(
+                bytes_strategy().prop_map(Key::from),
+                prop::sample::select(&ValueKind::ALL[..]),
+                0..3
+            )
         )
-            .prop_map(|(page, sets)| Ok(GroupResponse::Listed { page, sets })),
+            .prop_map(|(page, kinds)| Ok(GroupResponse::Listed { page, kinds })),
         watch::watch_page_strategy().prop_map(|page| Ok(GroupResponse::Watched(page))),
         replica_report_strategy().prop_map(|report| Ok(GroupResponse::Digests(report))),
+        call_response_strategy().prop_map(|response| Ok(GroupResponse::Called(response))),
         forward_rejection_strategy().prop_map(Err),
     ];
     (any::<u64>(), outcome).prop_map(|(request, outcome)| {

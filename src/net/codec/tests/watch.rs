@@ -29,8 +29,13 @@ pub(super) fn watch_request_strategy() -> impl Strategy<Value = GroupRequest> {
 }
 
 pub(super) fn watch_page_strategy() -> impl Strategy<Value = WatchPage> {
-    let event = (bytes_strategy(), prop::option::of(bytes_strategy()), any::<bool>())
-        .prop_map(|(key, value, is_expired)| WatchEvent { key: Key::from(key), value, is_expired });
+    let event = (bytes_strategy(), prop::option::of(bytes_strategy()), any::<(bool, bool)>())
+        .prop_map(|(key, value, (is_expired, is_collection))| WatchEvent {
+            key: Key::from(key),
+            value,
+            is_expired,
+            is_collection,
+        });
     let entry = (any::<(u64, u64)>(), prop::collection::vec(event, 1..3)).prop_map(
         |((index, revision), events)| WatchEntry {
             index: LogIndex(index),

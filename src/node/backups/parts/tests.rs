@@ -499,7 +499,10 @@ async fn rows_dated_in_the_future_are_backdated_and_keep_their_order() {
         // A task that was reassigned can write the rows of the base again.
         for (part, latest_ms) in [&base, &incremental, &base] {
             let restored = worker.restore_partition_backup(&source, "b", part, into, 1, *latest_ms);
-            assert_eq!(restored.await.unwrap(), RestoredRows { written: 1, backdated: 1 });
+            assert_eq!(
+                restored.await.unwrap(),
+                RestoredRows { written: 1, backdated: 1, headers: 0 }
+            );
         }
         let read = execute_operation(node, name, "k", Operation::Get { one: false }).await;
         assert_eq!(read.value.unwrap(), before);

@@ -66,6 +66,9 @@ impl GroupReplica {
                         effects.applied.push((self.id, entry.index, rows.clone()));
                     }
                     self.overlay.insert_rows(&rows);
+                    if let Some(calls) = &mut self.calls {
+                        calls.on_rows_applied(self.id, &rows);
+                    }
                     if rows.is_empty() && self.machine.pending_transactions().is_some() {
                         // If the entry removes expired values, a lock may have prevented that.
                         self.expiry_index.retry_deletions_in(entry.position());

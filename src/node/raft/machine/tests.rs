@@ -55,6 +55,8 @@ fn invalid_command_is_rejected_before_proposal() {
     let expire = command(Operation::ExpireSessions { idle_since: Timestamp(1), max_bytes: 1 });
     let rejection = validate_command(GroupId::for_test(1), &expire);
     assert!(rejection.is_some(), "only the leader may expire sessions");
+    let effects = command(Operation::Effects { writes: Default::default(), reply: None });
+    assert!(validate_command(GroupId::for_test(1), &effects).is_some());
 }
 
 #[test]
@@ -64,6 +66,7 @@ fn only_state_machine_rows_are_valid_in_snapshots() {
     let group = GroupId::for_test(1);
     for row in [
         row(KeyspaceId(1), Key::from("k")),
+        row(KeyspaceId::ELEMENTS, Key::from("k")),
         row(KeyspaceId::SESSIONS, Key::from("k")),
         row(KeyspaceId::GROUP, AppliedState::row_key()),
         row(KeyspaceId::GROUP, SystemStateMachine::system_state_key()),

@@ -300,7 +300,8 @@ impl BackupCoordinator<'_> {
         into: Option<(KeyspaceId, u64)>,
     ) -> Result<u64, BackupError> {
         let mut backdated = 0;
-        for (backup, part) in chain {
+        let mut headers = 0;
+        for &(backup, part) in &chain {
             let candidates = CandidateNodes::Holders(nodes_with_part_files(
                 files,
                 &self.reachable_members(),
@@ -320,9 +321,31 @@ impl BackupCoordinator<'_> {
             let restored: Option<RestoredRows> =
                 self.run_task_on_any_candidate(&candidates, &task).await?;
             backdated += restored.map_or(0, |rows| rows.backdated);
+            headers += restored.map_or(0, |rows| rows.headers);
             self.record_part_done(part);
         }
+        if let Some((into, run)) = into.filter(|_| headers > 0) {
+            self.restore_collections(files, &chain, into, run).await?;
+        }
         Ok(backdated)
+    }
+
+    /// Restores the collections of one shard, on a member that can access all parts in `chain`.
+    async fn restore_collections(
+        &self,
+        files: &FileLocations,
+        chain: &PartChain<'_>,
+        into: KeyspaceId,
+        run: u64,
+    ) -> Result<(), BackupError> {
+        let mut nodes = self.reachable_members();
+        for (backup, part) in chain {
+            nodes = nodes_with_part_files(files, &nodes, backup, part)?.into_iter().collect();
+        }
+        let candidates = CandidateNodes::Holders(nodes.into_iter().collect());
+        let chain = chain.iter().map(|&(backup, part)| (backup.to_owned(), part.clone())).collect();
+        let task = BackupJob::RestoreCollections { chain, into, run };
+        self.run_task_on_any_candidate(&candidates, &task).await
     }
 
     /// Runs jobs with a concurrency proportional to the cluster size. The results are unordered.
@@ -615,6 +638,7 @@ mod tests {
             file: format!("rows/orders.3.1.{number}"),
             bytes: 1,
             sha256: Sha256::digest(b""),
+            has_elements: false,
             rows: 1,
         };
         let part = |chunks| BackupPart {

@@ -3,14 +3,16 @@
 //! While its rows are being loaded, a keyspace is marked as restoring in the system state
 //! ([`coterie_core::system::backups`]), and serves no clients.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coterie_core::access::Caller;
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::system::backups::{BackupCommand, RestoreTarget};
-use coterie_core::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
+use coterie_core::system::keyspace::{DEFAULT_KEYSPACE_NAME, Keyspace, Mode};
 use coterie_core::system::{SystemCommand, SystemReply, SystemState};
-use coterie_core::types::{KeyspaceId, Revision};
+use coterie_core::types::{KeyspaceId, NodeId, Revision};
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 
 use crate::backup::catalog::add_note;
@@ -18,6 +20,7 @@ use crate::backup::chunk::object_name;
 use crate::backup::manifest::{BackupKeyspace, Manifest, USERS_FILE};
 use crate::backup::{BackupProgress, BackupRequest};
 use crate::backups::BackupJob;
+use crate::backups::collections::discard_unpublished_collections;
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::access::AccessService;
@@ -25,7 +28,7 @@ use crate::service::backups::coordinator::{BackupCoordinator, FileLocations};
 use crate::service::backups::error::BackupError;
 use crate::service::backups::error::unfinished_backup_error;
 use crate::service::backups::users::UsersSnapshot;
-use crate::service::cluster::{ClusterService, check_cluster_formed};
+use crate::service::cluster::{ClusterService, check_cluster_formed, reachable_members};
 use crate::service::listing::{ListRequest, ListingService};
 
 const NEWER_WRITES_WIN_NOTE: &str = "in quorum keyspaces, writes and deletes made after the backup take precedence over restored \
@@ -57,8 +60,9 @@ impl BackupRestorer {
     /// instead.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] if a keyspace exists and must not be overwritten; nothing is
-    /// restored in that case. [`RequestError::Unfinished`] names the keyspaces that were only
+    /// [`RequestError::Invalid`] if a keyspace exists and must not be overwritten, and
+    /// [`RequestError::Rejected`] if all nodes in a keyspace's regions are down; nothing is
+    /// restored in those cases. [`RequestError::Unfinished`] names the keyspaces that were only
     /// partially restored.
     pub(super) async fn restore_backup(
         &self,
@@ -95,8 +99,8 @@ impl BackupRestorer {
             .cluster
             .propose_and_wait_until_applied(SystemCommand::Backup(restore), None, marked)
             .await?;
-        let names = names.join(", ");
-        add_note(&mut coordinator.progress.lock(), &format!("restored keyspaces: {names}"));
+        let listed = names.join(", ");
+        add_note(&mut coordinator.progress.lock(), &format!("restored keyspaces: {listed}"));
         if request.overwrite && copies.iter().any(|entry| entry.keyspace.mode == Mode::Quorum) {
             add_note(&mut coordinator.progress.lock(), NEWER_WRITES_WIN_NOTE);
         }
@@ -117,7 +121,7 @@ impl BackupRestorer {
             coordinator.attached.backups.run_unless_superseded(&into, run, restoring).await;
         restored.map_err(|error| {
             let cause = Box::new(error);
-            unfinished_backup_error(BackupError::RestoreIncomplete { keyspaces: names, cause })
+            unfinished_backup_error(BackupError::RestoreIncomplete { keyspaces: listed, cause })
         })?;
         let keyspaces = into.iter().copied().collect();
         let finish = BackupCommand::Restored { keyspaces, run };
@@ -131,7 +135,18 @@ impl BackupRestorer {
         };
         self.cluster
             .propose_and_wait_until_applied(SystemCommand::Backup(finish), None, unmarked)
-            .await
+            .await?;
+        self.discard_unpublished_collections(&names).await
+    }
+
+    /// Removes the collections that failed jobs have left in the keyspaces of a restore that has
+    /// ended.
+    async fn discard_unpublished_collections(&self, names: &[String]) -> Result<(), RequestError> {
+        let worker = &self.cluster.require_cluster_components()?.backups;
+        let state = self.cluster.require_system_state()?;
+        let keyspaces = names.iter().filter_map(|name| state.keyspace_named(name));
+        join_all(keyspaces.map(|keyspace| discard_unpublished_collections(worker, keyspace))).await;
+        Ok(())
     }
 
     /// Returns the keyspaces into which `copies` are restored.
@@ -150,6 +165,7 @@ impl BackupRestorer {
         let state = state.map_err(unfinished_backup_error)?;
         let is_own_backup =
             manifests[0].summary.cluster_id == state.settings().cluster_id.to_string();
+        let reachable = reachable_members(self.cluster.require_cluster_components()?);
         let mut targets = Vec::new();
         let mut overwritten = Vec::new();
         for copy in copies {
@@ -158,6 +174,7 @@ impl BackupRestorer {
                 keyspace.name.clone_from(&request.into);
             }
             let existing = state.keyspace_named(&keyspace.name);
+            check_regions_reachable(existing.unwrap_or(&keyspace), &state, &reachable)?;
             if keyspace.mode == Mode::Strong {
                 let current = existing.and_then(|existing| existing.shards);
                 check_shards_unchanged(&keyspace.name, current, request.shards)?;
@@ -199,7 +216,8 @@ impl BackupRestorer {
         };
         self.cluster
             .propose_and_wait_until_applied(SystemCommand::Backup(abort), None, unmarked)
-            .await
+            .await?;
+        self.discard_unpublished_collections(names).await
     }
 
     async fn is_default_keyspace_empty(&self) -> Result<bool, RequestError> {
@@ -289,6 +307,29 @@ fn select_keyspaces_to_restore(
     Ok(selected)
 }
 
+/// Rejects restoring into a keyspace if all nodes in its regions are down, because no row could be
+/// written. Regions without any member are left to the system group, which rejects them.
+fn check_regions_reachable(
+    keyspace: &Keyspace,
+    state: &SystemState,
+    reachable: &BTreeSet<NodeId>,
+) -> Result<(), RequestError> {
+    let replicas = &keyspace.regions.replicas;
+    let members = state.members().iter();
+    let in_regions = members.filter(|(_, entry)| replicas.get(&entry.member.region).is_some());
+    let nodes: BTreeSet<NodeId> = in_regions.map(|(node, _)| *node).collect();
+    if nodes.is_empty() || !nodes.is_disjoint(reachable) {
+        return Ok(());
+    }
+    let reason = format!(
+        "cannot restore keyspace {:?}: all nodes in its regions (replicas {replicas}) are down; \
+         restart them, or create a keyspace with other --replicas and restore into it with --into \
+         NAME --overwrite",
+        keyspace.name
+    );
+    Err(RequestError::Rejected { reason })
+}
+
 /// Rejects a requested shard count that differs from the `current` one of an existing keyspace.
 fn check_shards_unchanged(
     name: &str,
@@ -304,5 +345,30 @@ fn check_shards_unchanged(
             Err(RequestError::invalid_field("shards", problem))
         }
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::system::fixtures::{ClusterFixture, alter_regions_command, node_id_set};
+    use coterie_core::system::regions::RegionOptions;
+
+    use super::*;
+
+    #[test]
+    fn restore_needs_a_reachable_node_in_the_regions_of_the_keyspace() {
+        let check = |state: &SystemState, up: u64| {
+            let keyspace = state.keyspace_named(DEFAULT_KEYSPACE_NAME).unwrap();
+            check_regions_reachable(keyspace, state, &node_id_set([up]))
+        };
+        let mut cluster = ClusterFixture::with_locations(&["eu/a", "ap/a", "ap/b", "ap/c"]);
+        cluster.complete_all_moves();
+        assert!(check(&cluster.state, 1).is_ok());
+        let replicas = Some("ap=3".parse().unwrap());
+        let regions = RegionOptions { replicas, ..RegionOptions::default() };
+        cluster.apply(alter_regions_command(DEFAULT_KEYSPACE_NAME, regions)).unwrap();
+        assert!(check(&cluster.state, 2).is_ok());
+        let error = check(&cluster.state, 1).unwrap_err().to_string();
+        assert!(error.contains("all nodes in its regions (replicas ap=3) are down"), "{error}");
     }
 }

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::message::{Message, OpaqueMessage, TrafficClass};
+use coterie_core::system::SystemState;
 use coterie_core::types::NodeId;
 use coterie_proto::v1::{Member, NodeReport, Overview};
 use futures_util::future::join_all;
 
 use crate::dispatcher::ClusterComponents;
-use crate::overview::decode_report;
+use crate::overview::{decode_report, describe_unavailable_keyspaces};
 use crate::service::report::{ReportService, members, quorums};
 
 /// How long to wait for a member's report, in addition to two network round trips.
@@ -74,6 +75,14 @@ pub(super) async fn collect_reports(service: &ReportService, scope: ReportScope)
         overview.epoch = topology.epoch.0;
         overview.protocol_version = topology.state.version().0;
         let state = attached.groups.gateway.durable_system_state();
+        // While the cluster is forming, no keyspace is available, regardless of its replicas.
+        let is_forming = attached.groups.gateway.formation_progress().is_some();
+        if !availability.quorums.is_fully_available() && !is_forming {
+            let state: &SystemState = state.as_deref().unwrap_or(&topology.state);
+            let names = available.unavailable_keyspaces(&topology, state);
+            let total = state.keyspaces().count();
+            overview.findings.extend(describe_unavailable_keyspaces(&names, total));
+        }
         let state = state.filter(|_| availability.quorums.is_fully_available());
         overview.fault_tolerance = state.map(|state| available.fault_tolerance(&topology, &state));
         overview.quorums = Some(availability.quorums);

@@ -161,6 +161,30 @@ impl AvailableNodes {
         AvailableNodes { readers, writers, sloppy: service.config.sloppy, leaderless }
     }
 
+    /// Returns the sorted names of the keyspaces that have an unavailable partition or shard.
+    pub(super) fn unavailable_keyspaces(
+        &self,
+        topology: &Topology,
+        state: &SystemState,
+    ) -> Vec<String> {
+        let lacks_quorum = |placement: &Placement| {
+            partition_ids(topology.ring.partition_count()).any(|partition| {
+                !self.is_readable(placement, partition) || !self.is_writable(placement, partition)
+            })
+        };
+        let placements = topology.placements().filter(|(_, placement)| lacks_quorum(placement));
+        let mut ids: BTreeSet<_> = placements.map(|(keyspace, _)| keyspace).collect();
+        for (degradation, groups) in self.find_degraded_shards(state) {
+            if !degradation.available {
+                ids.extend(groups.iter().map(|group| group.keyspace));
+            }
+        }
+        let keyspaces = ids.into_iter().filter_map(|id| state.keyspace(id));
+        let mut names: Vec<String> = keyspaces.map(|keyspace| keyspace.name.clone()).collect();
+        names.sort_unstable();
+        names
+    }
+
     /// Returns which further failures leave every partition and shard available.
     pub(super) fn fault_tolerance(
         &self,
@@ -527,6 +551,18 @@ mod tests {
         let up = fixtures::node_id_set(up.iter().copied());
         let leaderless = BTreeSet::new();
         AvailableNodes { readers: up.clone(), writers: up, sloppy: false, leaderless }
+    }
+
+    #[test]
+    fn only_keyspaces_without_a_quorum_are_named() {
+        let replication = Some(new_replication_options(3, 1, 3));
+        let create = create_keyspace_command("all", Mode::Quorum, replication);
+        let topology = build_test_topology(state_after_commands(vec![create]), 3);
+        let names =
+            |up: &[u64]| available_nodes(up).unavailable_keyspaces(&topology, &topology.state);
+        assert!(names(&[1, 2, 3]).is_empty());
+        assert_eq!(names(&[1, 2]), ["all"]);
+        assert_eq!(names(&[1]), ["all", "default"]);
     }
 
     #[test]

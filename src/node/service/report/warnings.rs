@@ -88,6 +88,7 @@ pub(super) fn general_warnings(
                 placement.replication.factor
             ));
         }
+        warnings.extend(service.local.health.registration_warning());
         warnings.extend(region_shortage_warnings(&topology.state));
         warnings.extend(stale_permissions_warning(attached).map(str::to_owned));
         warnings.extend(attached.verifier.warnings());

@@ -9,7 +9,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use coterie_core::collection::summary::ReportedValue;
+use coterie_core::group::stored::ValueKind;
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::{ListPage, ListRange};
@@ -38,7 +39,7 @@ pub struct SnapshotRow {
     /// The key.
     pub key: Key,
     /// The value.
-    pub value: Bytes,
+    pub value: ReportedValue,
     /// The version of the value.
     pub version: Version,
 }
@@ -79,7 +80,7 @@ impl ShardReader {
             return Ok(Vec::new());
         };
         plant!(WatchSnapshotIncludesLaterWrites, let start = Revision(u64::MAX));
-        let ListPage { rows, reached } =
+        let (ListPage { rows, reached }, kinds) =
             self.list(shard, selection, progress.after.as_ref()).await?;
         // A single key is the first one that has itself as a prefix.
         progress.after = reached.filter(|_| matches!(selection, KeySelection::Prefix(_)));
@@ -87,19 +88,22 @@ impl ShardReader {
             progress.pending.remove(&shard);
         }
         let unchanged = rows.into_iter().filter_map(|(key, record)| {
-            let row = SnapshotRow { key, value: record.value?, version: record.version };
+            let kind = kinds.get(&key).copied().unwrap_or_default();
+            let value = ReportedValue::new(kind, Some(record.value?));
+            let row = SnapshotRow { key, value, version: record.version };
             (selection.contains(&row.key) && row.version <= start.into()).then_some(row)
         });
         Ok(unchanged.collect())
     }
 
-    /// Lists the next keys of a shard, and charges them to the keyspace's rate limits.
+    /// Lists the next keys of a shard, and charges them to the keyspace's rate limits. Also returns
+    /// the kind of each value that is not a string.
     async fn list(
         &self,
         shard: PartitionId,
         selection: &KeySelection,
         after: Option<&Key>,
-    ) -> Result<ListPage, RequestError> {
+    ) -> Result<(ListPage, BTreeMap<Key, ValueKind>), RequestError> {
         let attached = self.cluster.require_cluster_components()?;
         let prefix = Key::new(selection.key_or_prefix());
         let cost = operation_cost(&prefix, 0);
@@ -113,9 +117,9 @@ impl ShardReader {
         };
         let strong = self.requests.strong_coordinator(attached, &self.keyspace);
         let deadline = strong.client.env.now() + strong.timeout;
-        let (page, _sets) = strong.list(shard, range, &self.options, deadline).await?;
+        let (page, kinds) = strong.list(shard, range, &self.options, deadline).await?;
         let bytes = page.rows.iter().map(|(key, record)| cost_bytes(key, record)).sum();
         self.requests.charge_read_bytes(self.keyspace.id, bytes);
-        Ok(page)
+        Ok((page, kinds))
     }
 }

@@ -11,12 +11,14 @@ from coterie._errors import CoterieError
 from coterie._model import (
     Condition,
     Consistency,
+    Element,
     Entry,
     Key,
     Level,
     Receipt,
     TransactionResult,
     Value,
+    element_from_message,
     entry_from_get,
     entry_from_row,
     set_elements,
@@ -29,7 +31,7 @@ from coterie.aio._core import ClientCore, Response
 from coterie.aio._locks import Lease, Lock
 from coterie.aio._watch import Watch
 from coterie.op import Operation
-from coterie.v1 import kv_pb2, watch_pb2
+from coterie.v1 import collection_pb2, kv_pb2, watch_pb2
 
 # The largest page that a node returns.
 MAX_PAGE_ROWS = 1000
@@ -273,6 +275,27 @@ class Keyspace:
                 return
             request.cursor = page.cursor
             remaining -= len(page.rows)
+
+    async def elements(self, key: Key) -> AsyncIterator[Element]:
+        """Yields the elements of a hash, list, set or sorted set that Redis commands created.
+
+        A list is in order from front to back, and the other types are in no particular order. Pages
+        are fetched as needed, and together they are not a snapshot. The iteration ends early if the
+        collection is deleted or replaced, and is empty for a missing key. Any other value raises a
+        `CoterieError` with the code `wrong_value`.
+        """
+        request = collection_pb2.ListElementsRequest(
+            keyspace=self.name, key_bytes=to_bytes(key), limit=MAX_PAGE_ROWS
+        )
+        while True:
+            page = await self._read(
+                "ListElements", request, collection_pb2.ListElementsResponse, request.key_bytes
+            )
+            for element in page.elements:
+                yield element_from_message(element)
+            if not page.cursor:
+                return
+            request.cursor = page.cursor
 
     async def count(self, prefix: Key = "", *, start: Key = "", end: Key = "") -> int:
         """Returns the number of keys in a range. Like a scan, a count is not a snapshot."""

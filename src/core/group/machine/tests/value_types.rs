@@ -3,6 +3,7 @@
 use super::*;
 use crate::group::command::SetUpdate;
 use crate::group::integer::{Comparison, IntegerBounds};
+use crate::group::stored::ValueKind;
 use crate::group::value::decode_set_elements;
 use crate::types::Expiry;
 
@@ -54,8 +55,8 @@ fn integer_and_set_updates_are_applied() {
     for (add, remove, count, value) in cases {
         let outcome = apply_action(&mut replica, 1, update_set_action(add, remove)).unwrap();
         assert_eq!(
-            (outcome.count, outcome.is_set, current_value(&replica).as_deref()),
-            (count, true, Some(value))
+            (outcome.count, outcome.kind, current_value(&replica).as_deref()),
+            (count, ValueKind::InlineSet, Some(value))
         );
         assert_eq!(
             decode_set_elements(&read_from_replica(&replica, "k").unwrap().value.unwrap()).len(),
@@ -63,7 +64,7 @@ fn integer_and_set_updates_are_applied() {
         );
     }
     let outcome = apply_action(&mut replica, 1, Action::Read).unwrap();
-    assert_eq!((outcome.is_set, outcome.previous), (true, Some(bytes(r#"["c"]"#))));
+    assert_eq!((outcome.kind, outcome.previous), (ValueKind::InlineSet, Some(bytes(r#"["c"]"#))));
     assert_eq!(
         apply_action(&mut replica, 1, update_set_action(&[], &["c"])).unwrap().created,
         None
@@ -76,7 +77,8 @@ fn unchanged_set_keeps_its_revision() {
     let mut replica = new_replica();
     replica.apply_command(&write_command(10, vec![txn_op("k", update_set_action(&["a"], &[]))]));
     let original = read_from_replica(&replica, "k");
-    let outcome = TxnOpResult { is_set: true, elements: 1, ..txn_op_result(true, Some(10), 5) };
+    let outcome =
+        TxnOpResult { kind: ValueKind::InlineSet, elements: 1, ..txn_op_result(true, Some(10), 5) };
     for action in [
         update_set_action(&["a"], &[]),
         update_set_action(&[], &["b"]),
@@ -162,7 +164,7 @@ fn action_on_wrong_type_is_rejected() {
     ] {
         let mut replica = new_replica();
         apply_action(&mut replica, 1, set()).unwrap();
-        assert!(!apply_action(&mut replica, 2, action).unwrap().is_set);
+        assert_eq!(apply_action(&mut replica, 2, action).unwrap().kind, ValueKind::String);
         assert_eq!(
             current_value(&replica).as_deref(),
             Some("t"),
@@ -344,8 +346,8 @@ fn into_actions_recreates_stored_value() {
         other.apply_command(&write_command(timestamp_at_ms(2), ops.collect()));
         let copied = read_from_replica(&other, "k").unwrap();
         assert_eq!(
-            (copied.value, copied.is_set, copied.expires_at),
-            (original.value, original.is_set, original.expires_at)
+            (copied.value, copied.kind, copied.expires_at),
+            (original.value, original.kind, original.expires_at)
         );
     }
 }

@@ -102,6 +102,7 @@ fn invalid_region_settings_are_rejected() {
     let cases = [
         (Mode::Quorum, none, replicas("ap=3"), "(the regions are eu, us)"),
         (Mode::Quorum, none, replicas("eu=3,us=0"), "must have at least 1 replica"),
+        (Mode::Quorum, none, replicas("eu=4294967295,us=2"), "the total is 4294967297,"),
         (Mode::Quorum, none, replicas("eu=8,us=8"), "the total is 16, and must be at most 15"),
         (Mode::Quorum, replication_options(Some(5), None, None), replicas("eu=3"), "invalid n (5)"),
         (Mode::Quorum, replication_options(None, Some(4), None), replicas("eu=3"), "invalid r (4)"),
@@ -255,6 +256,7 @@ fn keyspace_keeps_a_node_in_one_of_its_regions() {
     for command in [leave(1), remove_node_command(1), register_in(1, 2, "ap")] {
         let rejection = cluster.apply(command).unwrap_err();
         assert!(matches!(rejection, SystemRejection::NoNodeInRegions { .. }), "{rejection}");
+        assert!(rejection.to_string().contains("if they are permanently lost"), "{rejection}");
     }
     cluster.apply(register_in(8, 1, "us")).unwrap();
     cluster.complete_all_moves();

@@ -1,25 +1,16 @@
-//! Incremental parser for RESP commands, which are arrays of bulk strings.
+//! Incremental parser for commands, which are RESP arrays of bulk strings or inline lines of words.
 //!
 //! The client may split a command into any number of chunks. Each argument is consumed as soon as
 //! it is complete, so it is never parsed again. Memory is allocated only for data that has arrived,
 //! never for a length that the client has merely declared. Nested arrays are rejected, because
 //! commands never need them.
 
-use bytes::{Buf, Bytes, BytesMut};
-use coterie_core::types::SmallBytes;
-use smallvec::SmallVec;
+use bytes::{Buf, BytesMut};
+use coterie_redis_engine::batch::CommandArguments;
+use coterie_redis_engine::command::Argument;
 
-/// A command name or an argument. Names, options and most keys are short enough to be stored
-/// inline.
-pub(crate) type Argument = SmallBytes;
-
-/// A command name followed by its arguments. `GET key` and `SET key value` are stored inline.
-pub(crate) type CommandArguments = SmallVec<[Argument; 3]>;
-
-/// Converts an argument to a value that can be stored or returned. A long argument is not copied.
-pub(crate) fn to_value(argument: &Argument) -> Bytes {
-    Bytes::from_owner(argument.clone())
-}
+/// Maximum size of an inline command, as in Redis.
+const MAX_INLINE_BYTES: usize = 64 << 10;
 
 /// Maximum size of a length line such as `$5\r\n`.
 const MAX_LINE_BYTES: usize = 32;
@@ -49,6 +40,10 @@ pub(crate) enum ProtocolError {
          overhead per argument"
     )]
     TooLarge { max: usize },
+    #[error("Protocol error: unbalanced quotes in request")]
+    UnbalancedQuotes,
+    #[error("Protocol error: expected a command, got an HTTP request")]
+    HttpRequest,
 }
 
 /// Parser state: the part of a command that has been received so far.
@@ -61,10 +56,12 @@ pub(crate) struct CommandParser {
     bytes: usize,
     /// Number of bytes of a discarded argument that are still to be received.
     bytes_to_discard: usize,
+    /// Number of bytes of an incomplete inline command that are known not to end the line.
+    searched_bytes: usize,
 }
 
 impl CommandParser {
-    /// Returns whether a command has been partially received.
+    /// Returns whether a RESP array has been partially received.
     pub(crate) fn has_partial_command(&self) -> bool {
         self.remaining > 0
     }
@@ -110,12 +107,12 @@ impl CommandParser {
         let too_large = ProtocolError::TooLarge { max: max_bytes };
         // Parse the array header, unless a command is already in progress.
         while self.remaining == 0 {
-            // `redis-cli --pipe` sends an empty line before its last command.
-            while buffer.starts_with(b"\r\n") {
-                buffer.advance(2);
-            }
-            if **buffer == *b"\r" {
-                return Ok(None);
+            if buffer.first().is_some_and(|first| *first != b'*') {
+                match self.parse_inline(buffer, max_bytes)? {
+                    // `redis-cli --pipe` sends an empty line before its last command.
+                    Some(arguments) if arguments.is_empty() => continue,
+                    command => return Ok(command),
+                }
             }
             let Some((count, line_bytes)) = parse_length_line(buffer, b'*')? else {
                 return Ok(None);
@@ -153,6 +150,91 @@ impl CommandParser {
         }
         self.bytes = 0;
         Ok(Some(std::mem::take(&mut self.arguments)))
+    }
+
+    /// Consumes one line from `buffer` and returns its words, or `None` if it is incomplete.
+    fn parse_inline(
+        &mut self,
+        buffer: &mut BytesMut,
+        max_bytes: usize,
+    ) -> Result<Option<CommandArguments>, ProtocolError> {
+        let max_line_bytes = max_bytes.min(MAX_INLINE_BYTES);
+        let available = buffer.len().min(max_line_bytes);
+        let Some(end) = (self.searched_bytes..available).find(|at| buffer[*at] == b'\n') else {
+            self.searched_bytes = available;
+            let is_too_long = available == max_line_bytes;
+            return if is_too_long {
+                Err(ProtocolError::TooLarge { max: available })
+            } else {
+                Ok(None)
+            };
+        };
+        let arguments = split_words(&buffer[..end]).ok_or(ProtocolError::UnbalancedQuotes)?;
+        if memory_usage(&arguments) > max_bytes {
+            return Err(ProtocolError::TooLarge { max: max_bytes });
+        }
+        // The port does not pass HTTP requests here. Should one arrive anyway, stop at its headers,
+        // before any line of its body is executed.
+        let is_http = |name: &Argument| {
+            name.eq_ignore_ascii_case(b"POST") || name.eq_ignore_ascii_case(b"Host:")
+        };
+        if arguments.first().is_some_and(is_http) {
+            return Err(ProtocolError::HttpRequest);
+        }
+        buffer.advance(end + 1);
+        self.searched_bytes = 0;
+        Ok(Some(arguments))
+    }
+}
+
+/// Splits an inline command into words, which may be quoted. Returns `None` if a quote is not closed
+/// at the end of a word.
+fn split_words(mut line: &[u8]) -> Option<CommandArguments> {
+    let mut words = CommandArguments::new();
+    let mut word = Vec::new();
+    loop {
+        line = line.trim_ascii_start();
+        if line.is_empty() {
+            return Some(words);
+        }
+        let ends_text = |byte: &u8| byte.is_ascii_whitespace() || matches!(byte, b'"' | b'\'');
+        let (text, rest) = line.split_at(line.iter().position(ends_text).unwrap_or(line.len()));
+        word.clear();
+        word.extend_from_slice(text);
+        line = match rest {
+            [quote @ (b'"' | b'\''), quoted @ ..] => read_quoted(*quote, quoted, &mut word)?,
+            _ => rest,
+        };
+        line.first().is_none_or(u8::is_ascii_whitespace).then_some(())?;
+        words.push(Argument::new(&word));
+    }
+}
+
+/// Appends the text up to the closing `quote` to `word`, and returns the input after the quote.
+/// Double quotes allow escapes such as `\n` and `\xff`, and single quotes only `\'`.
+fn read_quoted<'a>(quote: u8, mut input: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
+    let hex_digit = |digit: &u8| char::from(*digit).to_digit(16).map(|value| value as u8);
+    loop {
+        let (byte, rest) = match (quote, input) {
+            (b'"', [b'\\', b'x', high, low, rest @ ..])
+                if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
+            {
+                (hex_digit(high)? * 16 + hex_digit(low)?, rest)
+            }
+            (b'"', [b'\\', b'n', rest @ ..]) => (b'\n', rest),
+            (b'"', [b'\\', b'r', rest @ ..]) => (b'\r', rest),
+            (b'"', [b'\\', b't', rest @ ..]) => (b'\t', rest),
+            (b'"', [b'\\', b'a', rest @ ..]) => (0x07, rest),
+            (b'"', [b'\\', b'b', rest @ ..]) => (0x08, rest),
+            (b'"', [b'\\', byte, rest @ ..]) | (b'\'', [b'\\', byte @ b'\'', rest @ ..]) => {
+                (*byte, rest)
+            }
+            (_, [byte, rest @ ..]) if *byte == quote => return Some(rest),
+            (_, [byte, rest @ ..]) => (*byte, rest),
+            (_, []) => return None,
+        };
+        word.push(byte);
+        input = rest;
     }
 }
 
@@ -262,11 +344,13 @@ mod tests {
         let marker = |expected, got| Some(ProtocolError::UnexpectedMarker { expected, got });
         let length = Some(ProtocolError::InvalidLength);
         let too_large = ProtocolError::TooLarge { max: MAX_BYTES };
-        let cases: [(&str, Option<ProtocolError>); 16] = [
+        let cases: [(&str, Option<ProtocolError>); 18] = [
             ("*1\r\n$4\r\nPING\r\n", None),
             ("*0\r\n*-1\r\n", None),
             ("\r\n\r\n*1\r\n$4\r\nPING\r\n\r\n", None),
-            ("PING\r\n", marker('*', b'P')),
+            ("GET \"a\r\n", Some(ProtocolError::UnbalancedQuotes)),
+            ("GET 'a'b\r\n", Some(ProtocolError::UnbalancedQuotes)),
+            ("host: example.com\r\n", Some(ProtocolError::HttpRequest)),
             ("*1\r\n:4\r\n", marker('$', b':')),
             ("*1\r\n*1\r\n*1\r\n", marker('$', b'*')),
             ("*x\r\n", length),
@@ -283,6 +367,17 @@ mod tests {
         for (buffer, expected) in cases {
             assert_eq!(parse_chunks(std::iter::once(buffer.as_bytes())).1, expected, "{buffer:?}");
         }
+    }
+
+    #[test]
+    fn inline_commands_are_split_into_words() {
+        let input = b"PING\n  SET \"a b\\n\\x41\\\"\" 'c\\'\\n' ''\r\n*1\r\n$4\r\nPING\r\n";
+        let set = ["SET", "a b\nA\"", "c'\\n", ""].map(|word| Argument::new(word.as_bytes()));
+        let expected =
+            vec![split_command("PING"), set.into_iter().collect(), split_command("PING")];
+        assert_eq!(parse_chunks(input.chunks(1)), (expected, None));
+        let too_large = Some(ProtocolError::TooLarge { max: MAX_BYTES });
+        assert_eq!(parse_chunks([b'a'; MAX_BYTES].chunks(999)).1, too_large);
     }
 
     #[test]

@@ -1,0 +1,20 @@
+//! Collections: values that consist of one header row and one row for each element.
+//!
+//! The [header](header::CollectionHeader) is the value of the user's key. It holds the type, the
+//! length and a unique ID, and the key of every element row starts with that ID. An operation
+//! therefore costs only the rows that it touches. Deleting, expiring or renaming a collection
+//! changes only the header. Elements whose header is gone are unreachable, and the leader removes
+//! them in the background. See decision 0079 in `docs/decisions`.
+
+pub mod elements;
+pub mod garbage;
+pub mod header;
+pub mod list;
+pub mod map;
+mod ordered_index;
+pub mod reader;
+pub mod requests;
+pub mod set;
+pub mod sorted_set;
+pub mod staging;
+pub mod summary;

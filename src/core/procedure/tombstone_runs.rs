@@ -1,0 +1,222 @@
+//! Range scans that remember long runs of tombstones, and skip them the next time.
+//!
+//! A queue is consumed from one end, so each scan for its first element would otherwise read the
+//! tombstones of all earlier elements until they are removed. The cost of a pop would then grow with
+//! the number of pops. The runs are only a cache at the leader, and are not replicated.
+
+use std::collections::BTreeMap;
+
+use crate::listing::{Direction, KeyRange};
+use crate::message::Page;
+use crate::types::Key;
+
+/// The number of consecutive tombstones from which a run is remembered.
+const MIN_RUN_ROWS: usize = 8;
+
+/// The maximum number of runs. Each holds two keys.
+const MAX_RUNS: usize = 1024;
+
+/// The maximum number of rows that a scan reads at a time.
+const MAX_PAGE_ROWS: usize = 256;
+
+/// Disjoint ranges of one table that are known to contain no values.
+#[derive(Clone, Debug, Default)]
+pub struct TombstoneRuns {
+    /// The exclusive end of each run, by its first key.
+    runs: BTreeMap<Key, Key>,
+    /// The start of the run that was evicted last. Evictions proceed round-robin.
+    last_evicted: Key,
+}
+
+impl TombstoneRuns {
+    /// Returns the first `limit` values in `keys`. `read_page` returns up to the given number of rows
+    /// of a range in `direction`, with `None` for a tombstone.
+    ///
+    /// # Errors
+    /// Returns the first error of `read_page`.
+    pub fn scan<T, E>(
+        &mut self,
+        keys: &KeyRange,
+        direction: Direction,
+        limit: usize,
+        mut read_page: impl FnMut(&KeyRange, usize) -> Result<Page<Option<T>>, E>,
+    ) -> Result<Vec<(Key, T)>, E> {
+        let mut values = Vec::new();
+        let mut unread = keys.clone();
+        // The part of the range after the last value, and the number of tombstones seen in it.
+        let mut gap = keys.clone();
+        let mut tombstones = 0;
+        let mut last_tombstone = None;
+        while values.len() < limit {
+            let page_rows = (limit - values.len()).max(tombstones).min(MAX_PAGE_ROWS);
+            let has_skipped = self.skip_run(&mut unread, direction);
+            if unread.is_empty() {
+                break;
+            }
+            let page = read_page(&unread, page_rows)?;
+            // The tombstones that follow a known run extend it, however few they are.
+            let min_rows = if has_skipped { 1 } else { MIN_RUN_ROWS };
+            for (key, row) in page.rows {
+                let Some(value) = row else {
+                    tombstones += 1;
+                    last_tombstone = (tombstones >= min_rows).then_some(key).or(last_tombstone);
+                    continue;
+                };
+                if let Some(last) = last_tombstone.take() {
+                    self.insert(gap.through(&last, direction), &last);
+                }
+                tombstones = 0;
+                gap = keys.after(&key, direction);
+                values.push((key, value));
+                if values.len() == limit {
+                    return Ok(values);
+                }
+            }
+            let Some(reached) = page.reached else { break };
+            unread = unread.after(&reached, direction);
+        }
+        if let Some(last) = last_tombstone {
+            self.insert(gap.through(&last, direction), &last);
+        }
+        Ok(values)
+    }
+
+    /// Records that `key` now has a value. This must be called for every value that is written.
+    pub fn on_value_written(&mut self, key: &Key) {
+        let Some((start, end)) = self.runs.range(..=key).next_back() else { return };
+        if key >= end {
+            return;
+        }
+        let before = KeyRange { start: start.clone(), end: Some(key.clone()) };
+        let after = KeyRange { end: Some(end.clone()), ..KeyRange::above(Some(key)) };
+        self.runs.remove(&before.start);
+        self.insert(before, key);
+        self.insert(after, key);
+    }
+
+    /// Removes a run from the end of `unread` that is read first. Returns whether there was one.
+    fn skip_run(&self, unread: &mut KeyRange, direction: Direction) -> bool {
+        match (direction, &unread.end) {
+            (Direction::Forward, _) => {
+                let run = self.runs.range(..=&unread.start).next_back();
+                let Some((_, end)) = run.filter(|(_, end)| **end > unread.start) else {
+                    return false;
+                };
+                unread.start = end.clone();
+            }
+            (Direction::Reverse, Some(unread_end)) => {
+                let run = self.runs.range(..unread_end).next_back();
+                let Some((start, _)) = run.filter(|(_, end)| *end >= unread_end) else {
+                    return false;
+                };
+                unread.end = Some(start.clone());
+            }
+            (Direction::Reverse, None) => return false,
+        }
+        true
+    }
+
+    /// Adds a run, and merges it with those that it touches. A run without an upper bound is cut
+    /// off after `last`.
+    fn insert(&mut self, run: KeyRange, last: &Key) {
+        let KeyRange { mut start, end } = run;
+        let mut end = end.unwrap_or_else(|| KeyRange::above(Some(last)).start);
+        if start >= end {
+            return;
+        }
+        while let Some((other_start, other_end)) = self.runs.range(..=&end).next_back()
+            && *other_end >= start
+        {
+            let other_start = other_start.clone();
+            end = end.max(other_end.clone());
+            self.runs.remove(&other_start);
+            start = start.min(other_start);
+        }
+        if self.runs.len() >= MAX_RUNS {
+            let next = self.runs.range(&self.last_evicted..).chain(&self.runs).next();
+            self.last_evicted = next.map(|(start, _)| start.clone()).unwrap_or_default();
+            self.runs.remove(&self.last_evicted);
+        }
+        self.runs.insert(start, end);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[derive(Default)]
+    struct Table {
+        rows: BTreeMap<Key, Option<()>>,
+        runs: TombstoneRuns,
+        rows_read: usize,
+    }
+
+    fn key(number: u16) -> Key {
+        Key::new(&number.to_be_bytes())
+    }
+
+    impl Table {
+        fn write(&mut self, key: Key, is_value: bool) {
+            if is_value {
+                self.runs.on_value_written(&key);
+            }
+            self.rows.insert(key, is_value.then_some(()));
+        }
+
+        fn scan(&mut self, keys: &KeyRange, direction: Direction, limit: usize) -> Vec<Key> {
+            let Ok(values) = self.runs.scan(keys, direction, limit, |keys, max_rows| {
+                let page = Page::from_map(&self.rows, keys, direction, max_rows);
+                self.rows_read += page.rows.len();
+                Ok::<_, Infallible>(page)
+            });
+            values.into_iter().map(|(key, ())| key).collect()
+        }
+    }
+
+    #[test]
+    fn popping_from_either_end_reads_a_constant_number_of_rows() {
+        for direction in [Direction::Forward, Direction::Reverse] {
+            let mut table = Table::default();
+            (0..2000).for_each(|number| table.write(key(number), true));
+            let keys = KeyRange { start: Key::default(), end: Some(key(u16::MAX)) };
+            while let Some(first) = table.scan(&keys, direction, 1).pop() {
+                table.write(first, false);
+            }
+            assert!(table.rows.values().all(Option::is_none));
+            assert!(table.rows_read < 3 * 2000, "{direction:?}: {}", table.rows_read);
+        }
+    }
+
+    #[test]
+    fn number_of_runs_is_bounded() {
+        let mut table = Table::default();
+        (0..20_000).for_each(|number| table.write(key(number), number % 10 == 0));
+        assert_eq!(table.scan(&KeyRange::default(), Direction::Forward, usize::MAX).len(), 2000);
+        assert_eq!(table.runs.runs.len(), MAX_RUNS);
+    }
+
+    proptest! {
+        #[test]
+        fn scans_return_every_value(
+            steps in vec((0..60_u16, 0..70_u16, any::<bool>(), 1..6_usize, 0..4_u8), 1..80),
+        ) {
+            let mut table = Table::default();
+            (0..60).for_each(|number| table.write(key(number), number % 25 == 24));
+            for (start, end, is_forward, limit, write) in steps {
+                let keys = KeyRange { start: key(start / 2), end: (end < 60).then(|| key(end)) };
+                let direction = if is_forward { Direction::Forward } else { Direction::Reverse };
+                let rows = direction.iterate(keys.select(&table.rows));
+                let values = rows.filter(|(_, row)| row.is_some()).map(|(key, _)| key.clone());
+                let expected: Vec<Key> = values.take(limit).collect();
+                prop_assert_eq!(table.scan(&keys, direction, limit), expected);
+                table.write(key(start), write == 0);
+            }
+        }
+    }
+}

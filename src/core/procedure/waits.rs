@@ -1,0 +1,114 @@
+//! The calls that are parked until a key is written.
+//!
+//! A write marks its key as *ready*. Each turn wakes the longest waiters of the ready keys, a few at
+//! a time. A key stays ready until a call blocks on it again or it has no more waiters, so a waiter
+//! that leaves without consuming anything does not strand the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::plant;
+use crate::types::Key;
+
+/// The maximum number of one key's waiters that a turn wakes. Those that follow the first one that
+/// blocks again are not executed.
+const MAX_WOKEN_PER_KEY: usize = 16;
+
+/// A parked call.
+#[derive(Debug)]
+pub(super) struct Waiter<T> {
+    pub(super) item: T,
+    /// The keys that the call waits for.
+    pub(super) keys: Vec<Key>,
+    /// The tick at which the call stops waiting.
+    pub(super) deadline: u64,
+}
+
+/// The parked calls of one shard. Each has a ticket, and lower tickets have waited longer.
+#[derive(Debug)]
+pub(super) struct WaitList<T> {
+    waiters: BTreeMap<u64, Waiter<T>>,
+    by_key: BTreeMap<Key, BTreeSet<u64>>,
+    by_deadline: BTreeSet<(u64, u64)>,
+    /// The keys that were written since a call last blocked on them.
+    ready: BTreeSet<Key>,
+}
+
+impl<T> Default for WaitList<T> {
+    fn default() -> Self {
+        WaitList {
+            waiters: BTreeMap::new(),
+            by_key: BTreeMap::new(),
+            by_deadline: BTreeSet::new(),
+            ready: BTreeSet::new(),
+        }
+    }
+}
+
+impl<T> WaitList<T> {
+    pub(super) fn len(&self) -> usize {
+        self.waiters.len()
+    }
+
+    pub(super) fn insert(&mut self, ticket: u64, waiter: Waiter<T>) {
+        for key in &waiter.keys {
+            self.by_key.entry(key.clone()).or_default().insert(ticket);
+        }
+        self.by_deadline.insert((waiter.deadline, ticket));
+        self.waiters.insert(ticket, waiter);
+    }
+
+    pub(super) fn remove(&mut self, ticket: u64) -> Option<Waiter<T>> {
+        let waiter = self.waiters.remove(&ticket)?;
+        self.by_deadline.remove(&(waiter.deadline, ticket));
+        for key in &waiter.keys {
+            if let Some(tickets) = self.by_key.get_mut(key) {
+                tickets.remove(&ticket);
+                if tickets.is_empty() {
+                    self.by_key.remove(key);
+                }
+            }
+        }
+        Some(waiter)
+    }
+
+    /// Returns the tickets of the waiters that `predicate` selects.
+    pub(super) fn find(&self, predicate: impl Fn(&T) -> bool) -> Vec<u64> {
+        let selected = self.waiters.iter().filter(|(_, waiter)| predicate(&waiter.item));
+        selected.map(|(ticket, _)| *ticket).collect()
+    }
+
+    /// Returns the earliest deadline, and the ticket of its waiter.
+    pub(super) fn next_deadline(&self) -> Option<(u64, u64)> {
+        self.by_deadline.first().copied()
+    }
+
+    pub(super) fn on_key_written(&mut self, key: &Key) {
+        plant!(WaiterNeverWoken, return);
+        if self.by_key.contains_key(key) {
+            self.ready.insert(key.clone());
+        }
+    }
+
+    /// Records that a call is blocked on `key`, so that waking its other waiters is pointless.
+    pub(super) fn on_key_exhausted(&mut self, key: &Key) {
+        self.ready.remove(key);
+    }
+
+    pub(super) fn has_ready_keys(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    /// Returns the keys of a waiter that are ready.
+    pub(super) fn ready_keys_of(&self, waiter: &Waiter<T>) -> Vec<Key> {
+        waiter.keys.iter().filter(|key| self.ready.contains(key)).cloned().collect()
+    }
+
+    /// Returns the tickets of at most `max` waiters to wake, longest waiter first.
+    pub(super) fn select_waiters_to_wake(&mut self, max: usize) -> Vec<u64> {
+        self.ready.retain(|key| self.by_key.contains_key(key));
+        let waiters = self.ready.iter().filter_map(|key| self.by_key.get(key));
+        let tickets: BTreeSet<&u64> =
+            waiters.flat_map(|tickets| tickets.iter().take(MAX_WOKEN_PER_KEY)).collect();
+        tickets.into_iter().take(max).copied().collect()
+    }
+}

@@ -1,0 +1,535 @@
+//! The subscriptions of one node, and the delivery of broadcast messages to them.
+//!
+//! A [`Subscriber`] subscribes to topics and to patterns of topics. Subscriptions are known only to
+//! the node that holds them, so subscribing sends no messages and takes effect immediately.
+//! [`BroadcastService`](crate::service::broadcast::BroadcastService) sends each published message
+//! to all nodes, and each node delivers it to its own subscribers.
+//!
+//! Delivery never waits. Each subscriber has a bounded mailbox, and a subscriber whose mailbox
+//! overflows is evicted: it receives [`Evicted`] instead of a stream with a gap.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use coterie_core::kv::RequestError;
+use coterie_core::message::{BroadcastOperation, BroadcastResult, Namespace, TopicMessage};
+use coterie_core::types::Key;
+use coterie_net::budget::{ByteBudget, ByteReservation};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
+
+use crate::telemetry::Metrics;
+
+/// Maximum length of a topic or pattern.
+pub const MAX_TOPIC_BYTES: usize = 2 << 10;
+
+/// Maximum number of distinct patterns on a node. Every message is matched against all of them.
+const MAX_PATTERNS: usize = 10_000;
+
+/// Maximum total [search size](search_bytes) of the distinct patterns on a node. Together with
+/// [`MAX_TOPIC_BYTES`], it bounds the time needed to match one message.
+const MAX_PATTERN_SEARCH_BYTES: usize = 16 << 10;
+
+/// Maximum size of the messages that wait for one subscriber. An empty mailbox accepts any message.
+const MAX_MAILBOX_BYTES: usize = 32 << 20;
+
+/// Maximum size of a mailbox while the memory budget for all mailboxes is exhausted.
+const MAX_SMALL_MAILBOX_BYTES: usize = 64 << 10;
+
+/// Estimated memory of a subscription or a waiting message, excluding its topic and payload.
+const ENTRY_OVERHEAD_BYTES: usize = 160;
+
+/// Maximum size of the names that one node returns for a listing. Further names are omitted.
+const MAX_LISTING_BYTES: usize = 4 << 20;
+
+/// Returns whether a pattern, the first argument, matches a topic.
+pub type Matcher = fn(&[u8], &[u8]) -> bool;
+
+/// Whether a subscription names one topic or a pattern.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SubscriptionKind {
+    /// One topic.
+    Topic,
+    /// All topics that match a pattern.
+    Pattern,
+}
+
+/// The namespace and kind of a subscription. Together with a name, it identifies the subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Scope {
+    /// The namespace of the topics.
+    pub namespace: Namespace,
+    /// Whether the names are topics or patterns.
+    pub kind: SubscriptionKind,
+}
+
+/// A message as a subscriber receives it. A subscriber receives a message once for each of its
+/// subscriptions that matches.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Delivery {
+    /// The namespace of the topic.
+    pub namespace: Namespace,
+    /// The pattern that matched, or `None` for a subscription to the topic itself.
+    pub pattern: Option<Key>,
+    /// The message.
+    pub message: TopicMessage,
+}
+
+impl Delivery {
+    fn size_bytes(&self) -> usize {
+        ENTRY_OVERHEAD_BYTES + self.message.size_bytes()
+    }
+}
+
+/// The subscriber fell too far behind, and its waiting messages were discarded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("messages were discarded because the subscriber did not read them fast enough")]
+pub struct Evicted;
+
+/// Receives all messages of a namespace. Unlike a [`Subscriber`], a listener has handled a message
+/// by the time that the node acknowledges it to the publisher.
+pub trait Listener: Send + Sync {
+    /// Handles a message. Must not block, publish or subscribe.
+    fn on_message(&self, message: &TopicMessage);
+}
+
+/// The messages that wait for one subscriber.
+struct Mailbox {
+    state: Mutex<MailboxState>,
+    changed: Notify,
+    matcher: Matcher,
+}
+
+struct MailboxState {
+    deliveries: VecDeque<Delivery>,
+    /// The size of `deliveries`, as a share of the budget for all mailboxes.
+    reservation: ByteReservation,
+    is_evicted: bool,
+}
+
+/// The mailboxes of the subscribers of each topic or pattern, by subscriber ID.
+type SubscribersByName = BTreeMap<Key, BTreeMap<u64, Arc<Mailbox>>>;
+
+/// The subscriptions and listeners of one node.
+pub(crate) struct SubscriptionRegistry {
+    scopes: RwLock<BTreeMap<Scope, SubscribersByName>>,
+    listeners: RwLock<Vec<(Namespace, Weak<dyn Listener>)>>,
+    next_subscriber_id: AtomicU64,
+    mailbox_budget: Arc<ByteBudget>,
+    subscription_budget: Arc<ByteBudget>,
+    /// The total search size of the patterns. It changes only while `scopes` is locked for writing.
+    pattern_search_bytes: AtomicUsize,
+    metrics: Arc<Metrics>,
+}
+
+impl SubscriptionRegistry {
+    /// Creates a registry. Waiting messages and subscriptions may each use `max_bytes` of memory.
+    pub(crate) fn new(max_bytes: usize, metrics: Arc<Metrics>) -> SubscriptionRegistry {
+        SubscriptionRegistry {
+            scopes: RwLock::default(),
+            listeners: RwLock::default(),
+            next_subscriber_id: AtomicU64::new(0),
+            mailbox_budget: ByteBudget::new(max_bytes),
+            subscription_budget: ByteBudget::new(max_bytes),
+            pattern_search_bytes: AtomicUsize::new(0),
+            metrics,
+        }
+    }
+
+    /// Creates a subscriber without subscriptions, whose patterns `matcher` interprets.
+    pub(crate) fn subscriber(self: &Arc<Self>, matcher: Matcher) -> Subscriber {
+        let state = MailboxState {
+            deliveries: VecDeque::new(),
+            reservation: self.mailbox_budget.new_reservation(),
+            is_evicted: false,
+        };
+        Subscriber {
+            id: self.next_subscriber_id.fetch_add(1, Ordering::Relaxed),
+            mailbox: Arc::new(Mailbox {
+                state: Mutex::new(state),
+                changed: Notify::new(),
+                matcher,
+            }),
+            names: BTreeMap::new(),
+            reservation: self.subscription_budget.new_reservation(),
+            registry: Arc::clone(self),
+        }
+    }
+
+    pub(crate) fn add_listener(&self, namespace: Namespace, listener: Weak<dyn Listener>) {
+        let mut listeners = self.listeners.write();
+        listeners.retain(|(_, listener)| listener.strong_count() > 0);
+        listeners.push((namespace, listener));
+    }
+
+    /// Returns the number of distinct topics or patterns that have subscribers.
+    pub(crate) fn name_count(&self, scope: Scope) -> usize {
+        self.scopes.read().get(&scope).map_or(0, BTreeMap::len)
+    }
+
+    /// Executes an operation of this node or a peer.
+    pub(crate) fn execute(
+        &self,
+        namespace: Namespace,
+        operation: &BroadcastOperation,
+    ) -> BroadcastResult {
+        let topics = Scope { namespace, kind: SubscriptionKind::Topic };
+        let patterns = Scope { namespace, kind: SubscriptionKind::Pattern };
+        let mut result = BroadcastResult::default();
+        match operation {
+            BroadcastOperation::Publish(messages) => {
+                result.counts.extend(messages.iter().map(|message| {
+                    self.notify_listeners(namespace, message);
+                    self.deliver(namespace, message)
+                }));
+            }
+            BroadcastOperation::CountSubscribers(names) => {
+                let scopes = self.scopes.read();
+                let count = |name| Some(scopes.get(&topics)?.get(name)?.len() as u64);
+                result.counts.extend(names.iter().map(|name| count(name).unwrap_or(0)));
+            }
+            BroadcastOperation::ListTopics(prefix) => result.names = self.list(topics, prefix),
+            BroadcastOperation::ListPatterns => result.names = self.list(patterns, &Key::new(b"")),
+        }
+        result
+    }
+
+    fn list(&self, scope: Scope, prefix: &Key) -> Vec<Key> {
+        let scopes = self.scopes.read();
+        let names = scopes.get(&scope).into_iter().flat_map(|names| names.range(prefix.clone()..));
+        let mut bytes = 0;
+        let is_listed = |name: &&Key| {
+            bytes += name.0.len() + size_of::<Key>();
+            bytes <= MAX_LISTING_BYTES && name.0.starts_with(&prefix.0)
+        };
+        names.map(|(name, _)| name).take_while(is_listed).cloned().collect()
+    }
+
+    fn notify_listeners(&self, namespace: Namespace, message: &TopicMessage) {
+        let listeners = self.listeners.read();
+        let listeners = listeners.iter().filter(|(listened, _)| *listened == namespace);
+        for listener in listeners.filter_map(|(_, listener)| listener.upgrade()) {
+            listener.on_message(message);
+        }
+    }
+
+    /// Adds a message to the mailboxes of its subscribers, and returns the number of deliveries.
+    fn deliver(&self, namespace: Namespace, message: &TopicMessage) -> u64 {
+        let scopes = self.scopes.read();
+        let subscribers = |kind| scopes.get(&Scope { namespace, kind });
+        let direct =
+            subscribers(SubscriptionKind::Topic).and_then(|topics| topics.get(&message.topic));
+        let direct = direct.into_iter().map(|mailboxes| (None, mailboxes));
+        let patterns = subscribers(SubscriptionKind::Pattern).into_iter().flatten();
+        let matching = patterns.filter(|(pattern, mailboxes)| {
+            // All subscribers of a namespace use the same matcher.
+            let first = mailboxes.values().next();
+            first.is_some_and(|mailbox| (mailbox.matcher)(&pattern.0, &message.topic.0))
+        });
+        let matching = matching.map(|(pattern, mailboxes)| (Some(pattern), mailboxes));
+        // A peer's payload is a slice of its frame. Copy it, so that a waiting message does not
+        // keep the whole frame in memory.
+        let mut copy: Option<TopicMessage> = None;
+        let mut count = 0;
+        for (pattern, mailboxes) in direct.chain(matching) {
+            let copy = copy.get_or_insert_with(|| TopicMessage {
+                topic: message.topic.clone(),
+                payload: Bytes::copy_from_slice(&message.payload),
+            });
+            for mailbox in mailboxes.values() {
+                let pattern = pattern.cloned();
+                let delivery = Delivery { namespace, pattern, message: copy.clone() };
+                count += u64::from(self.push(mailbox, delivery));
+            }
+        }
+        self.metrics.broadcast_deliveries.inc_by(count);
+        count
+    }
+
+    /// Adds a delivery to a mailbox, or evicts its subscriber. Returns whether it was added.
+    fn push(&self, mailbox: &Mailbox, delivery: Delivery) -> bool {
+        let mut state = mailbox.state.lock();
+        if state.is_evicted {
+            return false;
+        }
+        let is_exhausted = self.mailbox_budget.used_bytes() > self.mailbox_budget.max_bytes;
+        let max_bytes = if is_exhausted { MAX_SMALL_MAILBOX_BYTES } else { MAX_MAILBOX_BYTES };
+        let bytes = delivery.size_bytes();
+        let fits = state.deliveries.is_empty() || state.reservation.bytes() + bytes <= max_bytes;
+        if fits {
+            state.reservation.force_grow(bytes);
+            state.deliveries.push_back(delivery);
+        } else {
+            state.is_evicted = true;
+            state.deliveries = VecDeque::new();
+            state.reservation.release_all();
+            self.metrics.broadcast_subscribers_evicted.inc();
+        }
+        drop(state);
+        mailbox.changed.notify_one();
+        fits
+    }
+}
+
+/// A set of subscriptions with one mailbox. Dropping the subscriber ends the subscriptions.
+pub struct Subscriber {
+    registry: Arc<SubscriptionRegistry>,
+    id: u64,
+    mailbox: Arc<Mailbox>,
+    names: BTreeMap<Scope, BTreeSet<Key>>,
+    /// The size of `names`, as a share of the budget for all subscriptions.
+    reservation: ByteReservation,
+}
+
+impl Subscriber {
+    /// Adds a subscription, unless it exists. It receives every message that is published after
+    /// this method returns, on any node that is connected to this one.
+    ///
+    /// # Errors
+    /// [`RequestError::TooLarge`] if the name is too long. [`RequestError::Overloaded`] if the node
+    /// has too many subscriptions or patterns.
+    pub fn subscribe(&mut self, scope: Scope, name: &Key) -> Result<(), RequestError> {
+        check_topic_size(name)?;
+        let names = self.names.entry(scope).or_default();
+        if names.contains(name) {
+            return Ok(());
+        }
+        let mut scopes = self.registry.scopes.write();
+        let subscribers = scopes.entry(scope).or_default();
+        if scope.kind == SubscriptionKind::Pattern
+            && subscribers.len() >= MAX_PATTERNS
+            && !subscribers.contains_key(name)
+        {
+            let limit = "the number of subscribed patterns";
+            return Err(RequestError::Overloaded { limit, max: MAX_PATTERNS });
+        }
+        let added_bytes =
+            if subscribers.contains_key(name) { 0 } else { search_bytes(scope, name) };
+        let total_bytes = &self.registry.pattern_search_bytes;
+        if total_bytes.load(Ordering::Relaxed) + added_bytes > MAX_PATTERN_SEARCH_BYTES {
+            let limit = "the total bytes that follow a `*` in subscribed patterns";
+            return Err(RequestError::Overloaded { limit, max: MAX_PATTERN_SEARCH_BYTES });
+        }
+        if !self.reservation.try_grow(subscription_bytes(name)) {
+            let max = self.registry.subscription_budget.max_bytes;
+            return Err(RequestError::Overloaded { limit: "the memory for subscriptions", max });
+        }
+        total_bytes.fetch_add(added_bytes, Ordering::Relaxed);
+        subscribers.entry(name.clone()).or_default().insert(self.id, Arc::clone(&self.mailbox));
+        names.insert(name.clone());
+        self.registry.metrics.broadcast_subscriptions.inc();
+        Ok(())
+    }
+
+    /// Removes a subscription, if it exists. Messages that have already arrived stay in the mailbox.
+    pub fn unsubscribe(&mut self, scope: Scope, name: &Key) {
+        if !self.names.get_mut(&scope).is_some_and(|names| names.remove(name)) {
+            return;
+        }
+        self.reservation.release(subscription_bytes(name));
+        self.registry.metrics.broadcast_subscriptions.dec();
+        let mut scopes = self.registry.scopes.write();
+        let subscribers = scopes.entry(scope).or_default();
+        if let Some(mailboxes) = subscribers.get_mut(name) {
+            mailboxes.remove(&self.id);
+            if mailboxes.is_empty() {
+                subscribers.remove(name);
+                let bytes = search_bytes(scope, name);
+                self.registry.pattern_search_bytes.fetch_sub(bytes, Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Iterates over the subscribed topics or patterns.
+    pub fn names(&self, scope: Scope) -> impl Iterator<Item = &Key> {
+        self.names.get(&scope).into_iter().flatten()
+    }
+
+    /// Returns the number of subscribed topics or patterns.
+    pub fn count(&self, scope: Scope) -> usize {
+        self.names.get(&scope).map_or(0, BTreeSet::len)
+    }
+
+    /// Waits until the mailbox has a message, or the subscriber is evicted. This is cancel safe.
+    pub async fn ready(&self) {
+        let is_ready = || {
+            let state = self.mailbox.state.lock();
+            state.is_evicted || !state.deliveries.is_empty()
+        };
+        while !is_ready() {
+            self.mailbox.changed.notified().await;
+        }
+    }
+
+    /// Removes the oldest messages from the mailbox, until their size reaches `max_bytes`.
+    ///
+    /// # Errors
+    /// Fails permanently once the mailbox has overflowed.
+    pub fn take(&self, max_bytes: usize) -> Result<Vec<Delivery>, Evicted> {
+        let mut state = self.mailbox.state.lock();
+        if state.is_evicted {
+            return Err(Evicted);
+        }
+        let mut taken = Vec::new();
+        let mut bytes = 0;
+        while bytes < max_bytes
+            && let Some(delivery) = state.deliveries.pop_front()
+        {
+            bytes += delivery.size_bytes();
+            taken.push(delivery);
+        }
+        state.reservation.release(bytes);
+        if state.deliveries.is_empty() {
+            // Free the capacity that a burst left behind.
+            state.deliveries = VecDeque::new();
+        }
+        Ok(taken)
+    }
+}
+
+impl Drop for Subscriber {
+    fn drop(&mut self) {
+        for (scope, names) in self.names.clone() {
+            names.iter().for_each(|name| self.unsubscribe(scope, name));
+        }
+    }
+}
+
+/// Returns the number of bytes after the first `*` of a pattern, or 0 for a topic. A matcher may
+/// compare each of those bytes with every byte of a topic.
+fn search_bytes(scope: Scope, name: &Key) -> usize {
+    match scope.kind {
+        SubscriptionKind::Topic => 0,
+        SubscriptionKind::Pattern => {
+            name.0.splitn(2, |byte| *byte == b'*').nth(1).map_or(0, <[u8]>::len)
+        }
+    }
+}
+
+fn subscription_bytes(name: &Key) -> usize {
+    // Most of the memory is the node of the B-tree that holds the subscribers of the name.
+    2 * ENTRY_OVERHEAD_BYTES + name.0.len()
+}
+
+/// Rejects a topic or pattern that is longer than [`MAX_TOPIC_BYTES`].
+pub(crate) fn check_topic_size(topic: &Key) -> Result<(), RequestError> {
+    let got = topic.0.len();
+    if got > MAX_TOPIC_BYTES {
+        let limit = "the maximum length of a channel or pattern";
+        return Err(RequestError::TooLarge { limit, max: MAX_TOPIC_BYTES, got });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    const NAMESPACE: Namespace = Namespace(1);
+    const TOPICS: Scope = Scope { namespace: NAMESPACE, kind: SubscriptionKind::Topic };
+    const PATTERNS: Scope = Scope { namespace: NAMESPACE, kind: SubscriptionKind::Pattern };
+
+    fn new_registry(max_bytes: usize) -> Arc<SubscriptionRegistry> {
+        Arc::new(SubscriptionRegistry::new(max_bytes, Arc::default()))
+    }
+
+    fn key(name: &str) -> Key {
+        Key::new(name.as_bytes())
+    }
+
+    /// Creates a subscriber whose patterns are prefixes.
+    fn subscribe(registry: &Arc<SubscriptionRegistry>, scope: Scope, name: &str) -> Subscriber {
+        let mut subscriber = registry.subscriber(|prefix, topic| topic.starts_with(prefix));
+        subscriber.subscribe(scope, &key(name)).unwrap();
+        subscriber
+    }
+
+    fn publish(registry: &SubscriptionRegistry, topic: &str, payload: impl Into<Bytes>) -> u64 {
+        let message = TopicMessage { topic: key(topic), payload: payload.into() };
+        registry.execute(NAMESPACE, &BroadcastOperation::Publish(vec![message])).counts[0]
+    }
+
+    #[test]
+    fn message_is_delivered_once_for_each_matching_subscription() {
+        let registry = new_registry(1 << 20);
+        let mut subscriber = subscribe(&registry, TOPICS, "news");
+        subscriber.subscribe(TOPICS, &key("news")).unwrap();
+        subscriber.subscribe(PATTERNS, &key("ne")).unwrap();
+        let elsewhere = subscribe(&registry, Scope { namespace: Namespace(2), ..TOPICS }, "news");
+        assert!(subscriber.ready().now_or_never().is_none());
+
+        assert_eq!(publish(&registry, "news", "1"), 2);
+        assert_eq!(publish(&registry, "net", "2"), 1);
+        assert_eq!(publish(&registry, "other", "3"), 0);
+
+        assert!(subscriber.ready().now_or_never().is_some());
+        let received = subscriber.take(usize::MAX).unwrap().into_iter();
+        let received: Vec<_> = received.map(|got| (got.pattern, got.message.payload)).collect();
+        let pattern = Some(key("ne"));
+        let expected = [(None, "1"), (pattern.clone(), "1"), (pattern, "2")];
+        assert_eq!(received, expected.map(|(pattern, payload)| (pattern, Bytes::from(payload))));
+        assert_eq!(elsewhere.take(usize::MAX), Ok(Vec::new()));
+    }
+
+    #[test]
+    fn slow_subscriber_is_evicted_without_affecting_others() {
+        let registry = new_registry(1 << 20);
+        let slow = subscribe(&registry, TOPICS, "t");
+        let fast = subscribe(&registry, TOPICS, "t");
+        let mut counts = Vec::new();
+        for _ in 0..8 {
+            counts.push(publish(&registry, "t", vec![0; 300 << 10]));
+            assert_eq!(fast.take(1).unwrap().len(), 1);
+        }
+        assert_eq!(counts, [2, 2, 2, 2, 1, 1, 1, 1]);
+        assert_eq!(slow.take(1), Err(Evicted));
+        assert_eq!(registry.mailbox_budget.used_bytes(), 0);
+    }
+
+    #[test]
+    fn dropped_subscriber_leaves_nothing_behind() {
+        let registry = new_registry(1 << 20);
+        let subscribers = ["a1", "a1", "a2", "b"].map(|name| subscribe(&registry, TOPICS, name));
+        let count = BroadcastOperation::CountSubscribers(vec![key("a1"), key("c")]);
+        assert_eq!(registry.execute(NAMESPACE, &count).counts, [2, 0]);
+        let list = BroadcastOperation::ListTopics(key("a"));
+        assert_eq!(registry.execute(NAMESPACE, &list).names, [key("a1"), key("a2")]);
+        publish(&registry, "b", "unread");
+
+        drop(subscribers);
+        assert_eq!(registry.name_count(TOPICS), 0);
+        assert_eq!(registry.metrics.broadcast_subscriptions.get(), 0);
+        assert_eq!(registry.mailbox_budget.used_bytes(), 0);
+        assert_eq!(registry.subscription_budget.used_bytes(), 0);
+    }
+
+    #[test]
+    fn subscriptions_are_limited() {
+        let mut subscriber = subscribe(&new_registry(10 << 10), TOPICS, "t");
+        let long = subscriber.subscribe(TOPICS, &key(&"t".repeat(MAX_TOPIC_BYTES + 1)));
+        assert!(matches!(long, Err(RequestError::TooLarge { .. })));
+        let many = (0..100).try_for_each(|n| subscriber.subscribe(TOPICS, &key(&n.to_string())));
+        assert!(matches!(many, Err(RequestError::Overloaded { .. })));
+
+        let mut subscriber = subscribe(&new_registry(usize::MAX), PATTERNS, "p");
+        let mut names = (0..MAX_PATTERNS).map(|number| key(&number.to_string()));
+        assert!(names.try_for_each(|name| subscriber.subscribe(PATTERNS, &name)).is_err());
+        assert_eq!(subscriber.count(PATTERNS), MAX_PATTERNS);
+    }
+
+    #[test]
+    fn patterns_that_need_a_search_share_a_size_limit() {
+        let mut subscriber = subscribe(&new_registry(usize::MAX), PATTERNS, "p");
+        let pattern = |number: usize| key(&format!("*{number:0128}"));
+        let count = MAX_PATTERN_SEARCH_BYTES / 128;
+        (0..count).for_each(|number| subscriber.subscribe(PATTERNS, &pattern(number)).unwrap());
+        assert!(subscriber.subscribe(PATTERNS, &pattern(count)).is_err());
+        subscriber.subscribe(PATTERNS, &key("prefix:*")).unwrap();
+        subscriber.unsubscribe(PATTERNS, &pattern(0));
+        subscriber.subscribe(PATTERNS, &pattern(count)).unwrap();
+    }
+}

@@ -1,0 +1,290 @@
+//! Starts and finishes the turns in which a shard's leader executes calls to procedures.
+//!
+//! [`coterie_core::procedure::scheduler`] makes the decisions. This module connects it to Raft:
+//!
+//! 1. Once the whole log is applied, retries are answered from the session table, and the other
+//!    calls go to a [`TurnJob`].
+//! 2. When the job returns, its entries are appended, followed by the held proposals.
+//! 3. Responses are sent when the entries are applied. If there are none, they are sent when a read
+//!    index confirms the leadership.
+
+use std::sync::Arc;
+
+use coterie_core::group::WriteRejection;
+use coterie_core::group::reply::CommandReply;
+use coterie_core::message::ForwardRejection;
+use coterie_core::plant;
+use coterie_core::procedure::call::CallResponse;
+use coterie_core::procedure::scheduler::{ExecutedCall, PendingCall};
+use coterie_core::procedure::turn::{TurnContext, TurnTime};
+use coterie_core::ring::Partitioning;
+use coterie_core::types::GroupId;
+
+use crate::raft::driver::{RaftDriver, RaftDriverDependencies};
+use crate::raft::gateway::DriverEvent;
+use crate::raft::group::GroupReplica;
+use crate::raft::leader_calls::{CallOrigin, HeldProposal};
+use crate::raft::machine::GroupStateMachine;
+use crate::raft::pending::{GroupResult, Requester};
+use crate::raft::turn_job::{FinishedTurn, TurnJob};
+
+type Responses = Vec<(Requester, GroupResult)>;
+
+/// A turn whose entries have been appended.
+struct AppendedTurn {
+    /// Whether the turn removes a full batch of garbage, so that there is probably more.
+    has_more_garbage: bool,
+}
+
+impl RaftDriver {
+    /// Does the work that is due for a group's calls, after which none is due.
+    pub(super) fn advance_calls(&mut self, id: GroupId) {
+        let now = self.host.now;
+        let state = self.latest_system_state();
+        let partitioning =
+            state.and_then(|state| state.keyspace(id.keyspace)?.shard_partitioning());
+        let Some(group) = self.host.group_mut(id) else { return };
+        let Some(calls) = &mut group.calls else { return };
+        let Some(partitioning) = partitioning.filter(|_| calls.is_current(&group.raft)) else {
+            let rejection = ForwardRejection::NotLeader { leader: group.leader_node() };
+            let failed = group.calls.take().into_iter().flat_map(|calls| calls.fail_all(rejection));
+            return self.send_responses(failed);
+        };
+        calls.scheduler.tick(now);
+        if let Some(job) = group.start_turn(&self.deps, partitioning, now) {
+            let gateway = Arc::clone(&self.gateway);
+            self.deps.turns.spawn(job, move |turn| {
+                // If the driver has exited, the result is no longer needed.
+                let _gone = gateway.try_push_event(DriverEvent::TurnFinished(Box::new(turn)));
+            });
+        }
+        let mut responses = group.leader_calls().take_responses();
+        if group.calls_holding_proposals().is_none() {
+            group.append_held_proposals(&mut responses);
+        }
+        self.send_responses(responses);
+    }
+
+    /// Appends the entries of a turn, unless the turn must be discarded.
+    pub(super) fn on_turn_finished(&mut self, turn: FinishedTurn) {
+        let id = turn.group;
+        let mut responses = Vec::new();
+        let group = self.host.group_mut(id).filter(|group| group.replica == turn.replica);
+        let result = group.and_then(|group| group.finish_turn(turn, &mut responses));
+        self.send_responses(responses);
+        match result {
+            None => _ = self.deps.local.metrics.turns_discarded.inc(),
+            Some(AppendedTurn { has_more_garbage: true }) => self.reclaim_garbage(id),
+            Some(_) => {}
+        }
+    }
+
+    /// Starts to remove the elements of deleted collections in the groups that this node leads.
+    /// A full batch is followed by the next one without waiting for housekeeping.
+    pub(super) fn start_reclaiming_garbage(&mut self) {
+        let has_garbage = |group: &GroupReplica| {
+            group.raft.is_leader() && group.garbage_count() > 0 && !group.installing
+        };
+        for id in self.host.group_ids_matching(has_garbage) {
+            self.reclaim_garbage(id);
+        }
+    }
+
+    /// Queues a batch of garbage in a group that this node leads, unless storage is overloaded.
+    fn reclaim_garbage(&mut self, id: GroupId) {
+        let now = self.host.now;
+        if !self.host.is_engine_behind(id)
+            && let Some(calls) = self.host.group_mut(id).map(GroupReplica::leader_calls)
+            && !calls.is_reclaiming
+        {
+            calls.submit_garbage_batch(now);
+            self.deps.local.metrics.garbage_batches.inc();
+        }
+    }
+}
+
+impl GroupReplica {
+    /// Returns the number of deleted collections whose elements have not all been removed.
+    pub(super) fn garbage_count(&self) -> u64 {
+        self.machine.applied_state().garbage_markers
+    }
+
+    /// Starts a turn if one is due and the whole log is applied, and returns the job to run.
+    fn start_turn(
+        &mut self,
+        deps: &RaftDriverDependencies,
+        partitioning: Partitioning,
+        now: u64,
+    ) -> Option<TurnJob> {
+        let is_log_applied = self.is_log_applied();
+        let GroupStateMachine::Strong(machine) = &self.machine else { return None };
+        let calls = self.calls.as_mut().filter(|calls| calls.scheduler.is_turn_due());
+        let calls = calls.filter(|_| is_log_applied)?;
+        let applied = machine.applied_state();
+        let clock = &deps.local.clock;
+        let confirmed = clock.confirmed_time();
+        let time = TurnTime {
+            applied_ms: applied.time_ms,
+            confirmed_ms: confirmed.map(|time| time.reached_ms),
+            ttl_start_ms: confirmed
+                .map_or_else(|| clock.corrected_wall_ms(), |time| time.ttl_start_ms),
+        };
+        let preempt = |pending: &PendingCall<CallOrigin>| {
+            if pending.requester.requester().is_some_and(Requester::has_stopped_waiting) {
+                return Some(Err(ForwardRejection::Expired));
+            }
+            plant!(CallRetryExecutedAgain if pending.call.is_retry, return None);
+            machine.check_session(pending.call.session?, time.time_ms()).map(to_response).map(Ok)
+        };
+        let turn_calls = calls.scheduler.start_turn(applied.position, now, preempt);
+        if turn_calls.is_empty() {
+            return None;
+        }
+        Some(TurnJob {
+            group: self.id,
+            replica: self.replica,
+            term: calls.term,
+            context: TurnContext {
+                procedures: deps.turns.procedures.clone(),
+                partitioning,
+                shard: self.id.shard,
+                locks: machine.transactions().lock_snapshot(time.time_ms()),
+                time,
+                limits: deps.turns.limits,
+                seed: deps.local.env.random(),
+            },
+            calls: turn_calls,
+            overlay: self.overlay.clone(),
+            key_count: applied.key_count(),
+            watermark: applied.tombstones.watermark,
+            tombstone_runs: std::mem::take(&mut calls.tombstone_runs),
+        })
+    }
+
+    /// Ends the running turn, and appends its entries and the held proposals. Returns `None` if the
+    /// turn is discarded.
+    fn finish_turn(
+        &mut self,
+        turn: FinishedTurn,
+        responses: &mut Responses,
+    ) -> Option<AppendedTurn> {
+        let FinishedTurn { term, output, tombstone_runs, read_error, .. } = turn;
+        // Without its leadership, the replica rejects the calls when it is next stepped.
+        let calls = self.calls.as_mut();
+        let calls = calls.filter(|calls| calls.term == term && calls.is_current(&self.raft))?;
+        let output = if self.installing { Default::default() } else { output };
+        let executed = calls.scheduler.finish_turn(self.raft.log().last_position(), output);
+        let mut appended = None;
+        if let Some(executed) = executed {
+            calls.tombstone_runs = tombstone_runs;
+            let reclaimed = executed.iter().find(|call| call.requester.requester().is_none());
+            calls.is_reclaiming &= reclaimed.is_none();
+            let has_more_garbage = reclaimed.is_some_and(|call| {
+                matches!(&call.response, CallResponse::Replied { reply, .. } if !reply.is_empty())
+            });
+            appended = Some(AppendedTurn { has_more_garbage });
+            if let Some(error) = read_error {
+                self.machine.on_read_error(&error);
+                tracing::error!(group = %self.id, %error, "failed to read rows for a procedure");
+            }
+            self.append_executed_calls(executed, responses);
+        }
+        self.append_held_proposals(responses);
+        appended
+    }
+
+    /// Appends the entries of a turn, and holds each response until it is safe to send.
+    fn append_executed_calls(
+        &mut self,
+        executed: Vec<ExecutedCall<CallOrigin>>,
+        responses: &mut Responses,
+    ) {
+        let mut executed = executed.into_iter();
+        let mut last_entry = None;
+        let mut unlogged = Vec::new();
+        while let Some(ExecutedCall { requester, response, entry }) = executed.next() {
+            let requester = requester.into_requester();
+            let Some(entry) = entry else {
+                unlogged.extend(requester.map(|requester| (requester, response)));
+                continue;
+            };
+            match self.raft.propose(entry) {
+                Ok(position) => {
+                    last_entry = Some(position);
+                    let Some(requester) = requester else { continue };
+                    plant!(CallRepliedBeforeCommit, {
+                        let response = coterie_core::message::GroupResponse::Called(response);
+                        responses.push((requester, Ok(response)));
+                        continue;
+                    });
+                    self.pending.add_call(position, requester, response);
+                }
+                // The later calls have seen this call's writes, so they fail with it.
+                Err(error) => {
+                    let rejection = self.to_forward_rejection(&error);
+                    let later =
+                        executed.by_ref().filter_map(|call| call.requester.into_requester());
+                    responses.extend(later.chain(requester).map(|to| (to, Err(rejection))));
+                }
+            }
+        }
+        // A call without an entry may have read the turn's writes. Their commit also proves that
+        // this replica was still the leader when the call arrived.
+        if let Some(position) = last_entry {
+            for (requester, response) in unlogged {
+                self.pending.add_call(position, requester, response);
+            }
+        } else if !unlogged.is_empty() {
+            self.confirm_leadership(unlogged, responses);
+        }
+    }
+
+    /// Holds the responses of a turn without entries until a quorum has confirmed the leadership.
+    fn confirm_leadership(
+        &mut self,
+        unlogged: Vec<(Requester, CallResponse)>,
+        responses: &mut Responses,
+    ) {
+        plant!(CallReadUnconfirmed, {
+            use coterie_core::message::GroupResponse;
+            let called = |(to, response)| (to, Ok(GroupResponse::Called(response)));
+            return responses.extend(unlogged.into_iter().map(called));
+        });
+        let token = self.pending.next_read_token();
+        match self.raft.request_read_index(token) {
+            Ok(()) => self.pending.add_unconfirmed_calls(token, unlogged),
+            Err(error) => {
+                let rejection = self.to_forward_rejection(&error);
+                responses.extend(unlogged.into_iter().map(|(to, _)| (to, Err(rejection))));
+            }
+        }
+    }
+
+    fn append_held_proposals(&mut self, responses: &mut Responses) {
+        for proposal in self.leader_calls().scheduler.take_held_proposals() {
+            match proposal {
+                HeldProposal::Request(command, requester) => {
+                    responses.extend(self.append_proposal(command, requester));
+                }
+                // If this fails and the command is still needed, housekeeping proposes it again.
+                HeldProposal::Maintenance(command) => _ = self.raft.propose(command),
+                HeldProposal::ExpiredValues { now_ms } => {
+                    self.append_removal_of_expired_values(now_ms);
+                }
+            }
+        }
+    }
+}
+
+/// Converts the reply from the session table, for a call that must not be executed.
+fn to_response(reply: CommandReply) -> CallResponse {
+    match reply {
+        CommandReply::Called { reply: Some(reply), .. } => {
+            CallResponse::Replied { reply, denied: None, is_logged: true }
+        }
+        CommandReply::Rejected(WriteRejection::Session(error)) => {
+            CallResponse::SessionRejected(error)
+        }
+        _ => CallResponse::ReplyDiscarded,
+    }
+}

@@ -1,0 +1,247 @@
+//! Executes a turn on the blocking pool, so that a slow call or disk never delays the Raft driver.
+//!
+//! The job reads the store through a snapshot of the group's overlay. Together they are the state
+//! after the last applied entry, for as long as no further entry is applied. If one is, the
+//! scheduler discards the turn.
+
+use std::cell::{OnceCell, RefCell};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coterie_core::group::stored::StoredValue;
+use coterie_core::listing::{Direction, KeyRange};
+use coterie_core::message::{ListRange, Page};
+use coterie_core::procedure::ProcedureRegistry;
+use coterie_core::procedure::rows::{Modified, ReadFailed, RowState, ShardRows, Table, Value};
+use coterie_core::procedure::transaction::CallLimits;
+use coterie_core::procedure::turn::{
+    MAX_CALL_REPLY_BYTES, MAX_CALL_WRITE_BYTES, TurnCall, TurnContext, TurnOutput, TurnResources,
+};
+use coterie_core::types::{GroupId, Key, KeyspaceId, Record, ReplicaId, Revision, Term};
+use coterie_storage::store::Store;
+use tokio::sync::Semaphore;
+
+use crate::config::Limits;
+use crate::context::tasks::NodeTasks;
+use crate::raft::leader_calls::ShardTombstoneRuns;
+use crate::raft::overlay::RowOverlay;
+use crate::replica::LocalNode;
+use crate::replica::group_rows::GroupError;
+
+/// The maximum number of turns that a node executes at once. The limit leaves threads free for WAL
+/// commits and reads.
+const MAX_CONCURRENT_TURNS: usize = 64;
+
+/// The size at which a page that is read from the store ends.
+const MAX_PAGE_BYTES: u32 = 1 << 20;
+
+/// A turn, with everything that it needs from its group.
+pub(super) struct TurnJob {
+    pub(super) group: GroupId,
+    pub(super) replica: ReplicaId,
+    pub(super) term: Term,
+    pub(super) context: TurnContext,
+    pub(super) calls: Vec<TurnCall>,
+    pub(super) overlay: RowOverlay,
+    pub(super) key_count: u64,
+    /// The revision up to which tombstones may have been removed.
+    pub(super) watermark: Revision,
+    pub(super) tombstone_runs: ShardTombstoneRuns,
+}
+
+/// The result of a [`TurnJob`].
+pub(crate) struct FinishedTurn {
+    pub(super) group: GroupId,
+    pub(super) replica: ReplicaId,
+    pub(super) term: Term,
+    pub(super) output: TurnOutput,
+    pub(super) tombstone_runs: ShardTombstoneRuns,
+    /// The first error from reading rows.
+    pub(super) read_error: Option<GroupError>,
+}
+
+/// Runs the turns of all groups on a node.
+pub(crate) struct TurnRunner {
+    local: Arc<LocalNode>,
+    tasks: Arc<NodeTasks>,
+    running: Semaphore,
+    pub(super) procedures: ProcedureRegistry,
+    pub(super) limits: CallLimits,
+}
+
+impl TurnRunner {
+    pub(super) fn new(
+        local: &Arc<LocalNode>,
+        tasks: &Arc<NodeTasks>,
+        procedures: ProcedureRegistry,
+        limits: &Limits,
+    ) -> TurnRunner {
+        TurnRunner {
+            local: Arc::clone(local),
+            tasks: Arc::clone(tasks),
+            running: Semaphore::new(MAX_CONCURRENT_TURNS),
+            procedures,
+            limits: CallLimits {
+                max_key_bytes: limits.max_key_bytes,
+                max_value_bytes: limits.max_value_bytes,
+                max_write_bytes: MAX_CALL_WRITE_BYTES,
+                max_reply_bytes: MAX_CALL_REPLY_BYTES,
+            },
+        }
+    }
+
+    /// Starts a job, and calls `deliver` with its result. Each group has at most one job per term,
+    /// which bounds the number of those that wait.
+    pub(super) fn spawn(
+        self: &Arc<Self>,
+        job: TurnJob,
+        deliver: impl FnOnce(FinishedTurn) + Send + 'static,
+    ) {
+        let runner = Arc::clone(self);
+        self.tasks.spawn(async move {
+            // Acquiring cannot fail, because the semaphore is never closed.
+            let _permit = runner.running.acquire().await;
+            let local = Arc::clone(&runner.local);
+            runner.local.env.run_blocking(Box::new(move || deliver(job.run(&local)))).await;
+        });
+    }
+}
+
+impl TurnJob {
+    /// Executes the turn. Blocks on the disk and on the procedures.
+    fn run(self, local: &LocalNode) -> FinishedTurn {
+        let TurnJob { group, replica, term, context, calls, overlay, tombstone_runs, .. } = self;
+        let rows = TurnRows {
+            store: &local.store,
+            overlay,
+            group,
+            key_count: self.key_count,
+            watermark: self.watermark,
+            tombstone_runs: RefCell::new(tombstone_runs),
+            read_error: OnceCell::new(),
+        };
+        let started = local.env.now();
+        let output = context.execute(&calls, &rows, &NodeResources(local));
+        local.metrics.turn_seconds.observe(local.env.now().since(started));
+        local.metrics.turns.inc();
+        local.metrics.calls_executed.inc_by(output.outcomes.len() as u64);
+        let tombstone_runs = rows.tombstone_runs.into_inner();
+        let read_error = rows.read_error.into_inner();
+        FinishedTurn { group, replica, term, output, tombstone_runs, read_error }
+    }
+}
+
+struct NodeResources<'a>(&'a LocalNode);
+
+impl TurnResources for NodeResources<'_> {
+    fn now_ms(&self) -> u64 {
+        self.0.env.now().0 / 1000
+    }
+
+    fn track_reply(&self, reply: Bytes) -> Option<Bytes> {
+        self.0.admission.values.track_value(reply).ok()
+    }
+}
+
+/// The applied rows of a shard.
+struct TurnRows<'a> {
+    store: &'a Store,
+    overlay: RowOverlay,
+    group: GroupId,
+    key_count: u64,
+    watermark: Revision,
+    tombstone_runs: RefCell<ShardTombstoneRuns>,
+    read_error: OnceCell<GroupError>,
+}
+
+impl TurnRows<'_> {
+    fn keyspace_of(&self, table: Table) -> KeyspaceId {
+        table.keyspace(self.group.keyspace)
+    }
+
+    fn read_row(&self, keyspace: KeyspaceId, key: &Key) -> Result<RowState, GroupError> {
+        if let Some(record) = self.overlay.get(keyspace, key) {
+            return to_row_state(record);
+        }
+        let record = self.store.read_monotonic(self.group.location_of(keyspace), key)?;
+        record.as_ref().map_or(Ok(RowState::default()), to_row_state)
+    }
+
+    /// Reads the first rows of a range, including tombstones.
+    fn read_page(
+        &self,
+        keyspace: KeyspaceId,
+        range: &ListRange,
+    ) -> Result<Page<Option<Value>>, GroupError> {
+        let direction = range.direction;
+        let stored = self.store.list_monotonic(self.group.location_of(keyspace), range)?;
+        let mut newer = direction.iterate(self.overlay.rows_in(keyspace, &range.keys)).peekable();
+        let mut older = stored.rows.iter().map(|(key, record)| (key, record)).peekable();
+        let mut rows = Vec::new();
+        while rows.len() < range.max_rows as usize {
+            let is_newer_next = newer.peek().is_some_and(|(key, _)| {
+                let next_stored = older.peek().map(|(key, _)| *key);
+                direction.is_within(key, next_stored.or(stored.reached.as_ref()))
+            });
+            let next = if is_newer_next { newer.next() } else { older.next() };
+            let Some((key, record)) = next else {
+                return Ok(Page { rows, reached: stored.reached.clone() });
+            };
+            // A row of the overlay supersedes the stored one.
+            older.next_if(|(stored_key, _)| *stored_key == key);
+            rows.push((key.clone(), to_row_state(record)?.value));
+        }
+        let reached = rows.last().map(|(key, _)| key.clone());
+        Ok(Page { rows, reached })
+    }
+
+    fn keep_error(&self, error: GroupError) -> ReadFailed {
+        self.read_error.get_or_init(|| error);
+        ReadFailed
+    }
+}
+
+impl ShardRows for TurnRows<'_> {
+    fn get(&self, table: Table, key: &Key) -> Result<RowState, ReadFailed> {
+        let row = self.read_row(self.keyspace_of(table), key);
+        let row = row.map_err(|error| self.keep_error(error))?;
+        // A tombstone up to the watermark may have been removed, so assume the latest such delete.
+        let is_known = match row.modified {
+            Modified::At(revision) => row.value.is_some() || revision > self.watermark,
+            Modified::Never | Modified::Pending => self.watermark == Revision::default(),
+        };
+        Ok(if is_known { row } else { RowState { modified: Modified::At(self.watermark), ..row } })
+    }
+
+    fn scan(
+        &self,
+        table: Table,
+        keys: &KeyRange,
+        direction: Direction,
+        limit: usize,
+    ) -> Result<Vec<(Key, Value)>, ReadFailed> {
+        let read_page = |keys: &KeyRange, max_rows: usize| {
+            let range = ListRange {
+                keys: keys.clone(),
+                direction,
+                max_rows: u32::try_from(max_rows).unwrap_or(u32::MAX),
+                max_bytes: MAX_PAGE_BYTES,
+                keys_only: false,
+            };
+            self.read_page(self.keyspace_of(table), &range)
+        };
+        let mut runs = self.tombstone_runs.borrow_mut();
+        let values = runs.table_mut(table).scan(keys, direction, limit, read_page);
+        values.map_err(|error| self.keep_error(error))
+    }
+
+    fn key_count(&self) -> u64 {
+        self.key_count
+    }
+}
+
+fn to_row_state(record: &Record) -> Result<RowState, GroupError> {
+    let StoredValue { modified, value, kind, expires_at, .. } = StoredValue::from_record(record)?;
+    let value = value.map(|bytes| Value { bytes, kind, expires_at });
+    Ok(RowState { value, modified: Modified::At(modified) })
+}

@@ -1,0 +1,185 @@
+//! Reads and loads the elements of collections for the gRPC and HTTP APIs.
+//!
+//! Both operations run at the shard's leader as a built-in procedure (see
+//! [`coterie_core::collection::requests`]), so a page always matches its header.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_core::access::RequiredAccess;
+use coterie_core::collection::requests::{
+    CollectionPage, ElementBatch, ElementCursor, ElementOperation, ElementReply, ElementRequest,
+    MAX_PAGE_ELEMENTS,
+};
+use coterie_core::group::ValueError;
+use coterie_core::kv::error::KeyspaceFeature;
+use coterie_core::kv::{RequestError, RequestOptions};
+use coterie_core::procedure::ProcedureId;
+use coterie_core::procedure::call::CallMode;
+use coterie_core::types::{Key, KeyspaceId};
+
+use crate::replica::LocalNode;
+use crate::service::SharedComponents;
+use crate::service::access::AccessService;
+use crate::service::audit::{AuditService, DataAccess};
+use crate::service::procedures::{ProcedureCall, ProcedureService};
+use crate::service::requests::RequestService;
+use crate::telemetry::OperationKind;
+
+/// The number of elements in a page if the request has no limit.
+const DEFAULT_PAGE_ELEMENTS: u32 = 100;
+
+/// Serves requests for the elements of collections.
+pub struct ElementService {
+    local: Arc<LocalNode>,
+    access: Arc<AccessService>,
+    audit: Arc<AuditService>,
+    requests: Arc<RequestService>,
+    procedures: Arc<ProcedureService>,
+}
+
+impl ElementService {
+    pub(super) fn new(
+        shared: &SharedComponents,
+        access: &Arc<AccessService>,
+        audit: &Arc<AuditService>,
+        requests: &Arc<RequestService>,
+        procedures: &Arc<ProcedureService>,
+    ) -> Self {
+        ElementService {
+            local: Arc::clone(&shared.local),
+            access: Arc::clone(access),
+            audit: Arc::clone(audit),
+            requests: Arc::clone(requests),
+            procedures: Arc::clone(procedures),
+        }
+    }
+
+    /// Reads one page of the collection at `key`. Returns `None` if the key has no value, or no
+    /// longer holds the collection that `cursor` refers to.
+    ///
+    /// # Errors
+    /// [`RequestError::WrongValue`] if the key holds another kind of value, or any error of a read.
+    pub async fn list_elements(
+        &self,
+        key: Key,
+        cursor: Option<&str>,
+        limit: Option<u32>,
+        options: RequestOptions,
+    ) -> Result<Option<CollectionPage>, RequestError> {
+        let limit = limit.unwrap_or(DEFAULT_PAGE_ELEMENTS);
+        if !(1..=MAX_PAGE_ELEMENTS).contains(&limit) {
+            let problem = format!("must be between 1 and {MAX_PAGE_ELEMENTS}, got {limit}");
+            return Err(RequestError::invalid_field("limit", problem));
+        }
+        let malformed = || {
+            let problem = "is malformed; pass the cursor of the previous page of elements";
+            RequestError::invalid_field("cursor", problem)
+        };
+        let cursor = cursor.map(|text| ElementCursor::parse(text).ok_or_else(malformed));
+        let operation = ElementOperation::List { cursor: cursor.transpose()?, limit };
+        match self.call(ElementRequest { key, operation }, options).await? {
+            ElementReply::Page(page) => Ok(Some(page)),
+            _ => Ok(None),
+        }
+    }
+
+    /// Writes one batch of a collection that is being loaded. The call is idempotent.
+    ///
+    /// # Errors
+    /// [`RequestError::Invalid`] if the batch does not continue the key's collection, or any error
+    /// of a write.
+    pub async fn put_elements(
+        &self,
+        key: Key,
+        batch: ElementBatch,
+        options: RequestOptions,
+    ) -> Result<(), RequestError> {
+        let count = batch.elements.len();
+        if count > MAX_PAGE_ELEMENTS as usize {
+            let problem = format!(
+                "at most {MAX_PAGE_ELEMENTS} are allowed, got {count}; send the others with an offset"
+            );
+            return Err(RequestError::invalid_field("elements", problem));
+        }
+        let ElementBatch { collection_type, offset, .. } = batch;
+        let request = ElementRequest { key, operation: ElementOperation::Put(batch) };
+        if self.call(request, options).await? == ElementReply::Written {
+            return Ok(());
+        }
+        let problem = format!(
+            "the key does not hold a {collection_type} with the first {offset} elements; load the \
+             collection again from offset 0"
+        );
+        Err(RequestError::invalid_field("offset", problem))
+    }
+
+    /// Executes a request at the leader, and converts the replies that are errors for any request.
+    async fn call(
+        &self,
+        request: ElementRequest,
+        options: RequestOptions,
+    ) -> Result<ElementReply, RequestError> {
+        let key = &request.key;
+        self.requests.check_key_size(key.as_bytes())?;
+        let layout = self.procedures.layout(&options).await?;
+        let writes = matches!(request.operation, ElementOperation::Put(_));
+        self.authorize(layout.id, key, writes, &options)?;
+        let Some(shard) = layout.shard_of(key) else {
+            let feature = KeyspaceFeature::StrongOnly("a collection");
+            let merge = layout.id.merge_strategy();
+            return Err(RequestError::feature_not_available(
+                feature,
+                options.keyspace_name(),
+                merge,
+            ));
+        };
+        let call = ProcedureCall {
+            procedure: ProcedureId::ELEMENTS,
+            shard,
+            input: request.encode(),
+            mode: if writes { CallMode::Write } else { CallMode::ReadOnly },
+            keys: vec![key.clone()],
+            operations: 1,
+            max_wait: Duration::ZERO,
+            options,
+        };
+        match ElementReply::decode(&self.procedures.call(call).await?) {
+            Some(ElementReply::NotACollection) => {
+                let problem = ValueError::NotACollection;
+                Err(RequestError::WrongValue { operation_index: None, problem })
+            }
+            Some(ElementReply::Failed(reason)) => {
+                Err(RequestError::invalid_field("elements", reason))
+            }
+            Some(reply) => Ok(reply),
+            None => Err(RequestError::Unfinished {
+                reason: "the reply of the shard's leader cannot be decoded; check that all nodes \
+                         run the same version"
+                    .to_owned(),
+            }),
+        }
+    }
+
+    /// Checks the caller's permission on the key, and records a denial. The leader would deny the
+    /// access too, but only inside a successful reply.
+    fn authorize(
+        &self,
+        keyspace: KeyspaceId,
+        key: &Key,
+        writes: bool,
+        options: &RequestOptions,
+    ) -> Result<(), RequestError> {
+        let reads = !writes;
+        let required = RequiredAccess::Keys { keyspace, prefix: key.as_bytes(), reads, writes };
+        let Err(denial) = self.access.authorize(options.caller.as_deref(), required) else {
+            return Ok(());
+        };
+        let operation = if writes { OperationKind::WriteCall } else { OperationKind::ReadCall };
+        let access = DataAccess { reads, writes };
+        let event = self.audit.start_audit_event(operation, access, options, || vec![key.clone()]);
+        let name = options.keyspace.clone();
+        let now = self.local.env.now();
+        self.requests.record_finished_request(operation, name, now, event, Err(denial))
+    }
+}

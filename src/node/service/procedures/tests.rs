@@ -1,0 +1,239 @@
+//! Tests of the whole path of a call, on a cluster of one node.
+
+use std::sync::mpsc;
+
+use coterie_core::collection::header::{CollectionHeader, CollectionType};
+use coterie_core::kv::{Operation, Request};
+use coterie_core::listing::{Direction, KeyRange};
+use coterie_core::procedure::rows::Value;
+use coterie_core::procedure::transaction::ShardTransaction;
+use coterie_core::procedure::{Procedure, ProcedureOutput, ProcedureRegistry};
+use coterie_core::system::SystemCommand;
+use coterie_core::system::replication::Replication;
+use coterie_core::types::MergeStrategy;
+use coterie_test_support::ports::free_address;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tempfile::TempDir;
+
+use super::*;
+use crate::launch::launch_node;
+use crate::service::Node;
+
+/// A generous timeout, which only a failing test reaches.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+const PROCEDURE: ProcedureId = ProcedureId(200);
+
+/// Executes the operation that its input names, on the key `k`.
+struct TestProcedure {
+    /// The operation `block` returns once it receives a message.
+    release: Mutex<mpsc::Receiver<()>>,
+    blocked: Arc<tokio::sync::Notify>,
+}
+
+impl Procedure for TestProcedure {
+    fn execute(&self, input: &Bytes, transaction: &mut ShardTransaction<'_>) -> ProcedureOutput {
+        let key = Key::from("k");
+        let mut output = ProcedureOutput::default();
+        let scan = |transaction: &ShardTransaction<'_>, direction| {
+            transaction.scan_elements(&KeyRange::default(), direction, usize::MAX).unwrap()
+        };
+        match &input[..] {
+            b"append" => {
+                let before = transaction.get(&key).unwrap().unwrap_or_default().bytes;
+                transaction.put(&key, Value::string([&before[..], b"x"].concat())).unwrap();
+            }
+            b"take" => match transaction.get(&key).unwrap() {
+                Some(value) => {
+                    output.reply = value.bytes;
+                    transaction.delete(&key).unwrap();
+                }
+                None => output.wait_for.push(key),
+            },
+            b"fill" => {
+                let mut header = CollectionHeader::new(CollectionType::Set, transaction);
+                header.len = 1000;
+                for index in 0..header.len {
+                    let element = header.id.element_key(&[&index.to_be_bytes()]);
+                    transaction.put_element(element, Bytes::new()).unwrap();
+                }
+                header.store(transaction, &key).unwrap();
+            }
+            b"halve" => {
+                for (element, _) in scan(transaction, Direction::Forward).into_iter().step_by(2) {
+                    transaction.delete_element(element).unwrap();
+                }
+            }
+            b"count" => {
+                let mut elements = scan(transaction, Direction::Reverse);
+                elements.reverse();
+                assert_eq!(elements, scan(transaction, Direction::Forward));
+                output.reply = elements.len().to_string().into();
+            }
+            b"block" => {
+                self.blocked.notify_one();
+                self.release.lock().recv_timeout(TIMEOUT).unwrap();
+            }
+            _ => panic!("unknown operation"),
+        }
+        output
+    }
+}
+
+/// A node with the strong keyspaces `a` and `b`, each of one shard.
+struct Fixture {
+    node: Arc<Node>,
+    release: mpsc::Sender<()>,
+    blocked: Arc<tokio::sync::Notify>,
+    _dir: TempDir,
+}
+
+async fn wait_until(condition: impl Fn() -> bool) {
+    let poll = async {
+        while !condition() {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, poll).await.unwrap();
+}
+
+fn options(keyspace: &str) -> RequestOptions {
+    RequestOptions { keyspace: Some(keyspace.into()), timeout: Some(TIMEOUT), ..Default::default() }
+}
+
+impl Fixture {
+    async fn new() -> Fixture {
+        let dir = tempfile::tempdir().unwrap();
+        let (release, released) = mpsc::channel();
+        let blocked = Arc::default();
+        let procedure = TestProcedure { release: released.into(), blocked: Arc::clone(&blocked) };
+        let config = Config {
+            name: "n".to_owned(),
+            data_dir: dir.path().join("data"),
+            listen: free_address(),
+            peer_listen: free_address(),
+            partitions: 4,
+            replication: Some(Replication::with_majority_quorums(1)),
+            procedures: ProcedureRegistry::default().with(PROCEDURE, procedure),
+            ..Config::default()
+        };
+        let node = launch_node(config).await.unwrap();
+        wait_until(|| node.cluster().readiness().ready).await;
+        for name in ["a", "b"] {
+            let command = SystemCommand::CreateKeyspace {
+                name: name.to_owned(),
+                mode: Mode::Strong,
+                merge: MergeStrategy::Lww,
+                replication: None,
+                limits: Default::default(),
+                shards: Some(1),
+                regions: Default::default(),
+                feed: Default::default(),
+            };
+            node.cluster().propose(command).await.unwrap();
+        }
+        Fixture { node, release, blocked, _dir: dir }
+    }
+
+    async fn try_call(&self, keyspace: &str, input: &'static str) -> Result<Bytes, RequestError> {
+        let call = ProcedureCall {
+            procedure: PROCEDURE,
+            shard: PartitionId(0),
+            input: input.into(),
+            mode: CallMode::Write,
+            keys: Vec::new(),
+            operations: 1,
+            max_wait: MAX_CALL_WAIT,
+            options: options(keyspace),
+        };
+        self.node.procedures().call(call).await
+    }
+
+    async fn call(&self, keyspace: &str, input: &'static str) -> Bytes {
+        self.try_call(keyspace, input).await.unwrap()
+    }
+
+    /// Calls `take` until it returns a value.
+    async fn take(&self, keyspace: &str) -> Bytes {
+        loop {
+            let reply = self.call(keyspace, "take").await;
+            if !reply.is_empty() {
+                return reply;
+            }
+        }
+    }
+
+    /// Sends an ordinary request for the key `k`.
+    async fn request(&self, keyspace: &str, operation: Operation) {
+        let request = Request { key: Key::from("k"), operation, options: options(keyspace) };
+        self.node.kv().call(request).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn calls_and_ordinary_writes_to_one_key_lose_no_updates() {
+    let fixture = &Fixture::new().await;
+    let append = coterie_core::group::command::Action::Append("x".into());
+    let append = &Operation::Transact(vec![(Key::from("k"), append)]);
+    let client = async |index: usize| {
+        for _ in 0..10 {
+            match index % 2 {
+                0 => drop(fixture.call("a", "append").await),
+                _ => fixture.request("a", append.clone()).await,
+            }
+        }
+    };
+    join_all((0..20).map(client)).await;
+    assert_eq!(fixture.take("a").await.len(), 200);
+    let error = fixture.try_call("a", "panic").await.unwrap_err();
+    assert_ne!(error.outcome(), Outcome::Unknown, "{error}");
+    assert!(fixture.try_call("default", "append").await.is_err());
+    fixture.node.stop().await;
+}
+
+#[tokio::test]
+async fn slow_call_delays_only_its_own_shard() {
+    let fixture = Fixture::new().await;
+    let other_shard = async {
+        fixture.blocked.notified().await;
+        fixture.call("b", "append").await;
+        fixture.release.send(()).unwrap();
+    };
+    tokio::join!(fixture.call("a", "block"), other_shard);
+    fixture.node.stop().await;
+}
+
+#[tokio::test]
+async fn ordinary_write_wakes_a_waiter_but_not_a_cancelled_one() {
+    let fixture = Fixture::new().await;
+    let metrics = &fixture.node.local.metrics;
+    tokio::select! {
+        reply = fixture.take("a") => panic!("the key has no value, but the reply is {reply:?}"),
+        () = wait_until(|| metrics.calls_executed.get() > 0) => {}
+    }
+    let put = async {
+        wait_until(|| metrics.calls_executed.get() > 1).await;
+        fixture.request("a", Operation::Put { value: "v".into(), ttl: None }).await;
+    };
+    let both = async { tokio::join!(fixture.take("a"), put) };
+    assert_eq!(tokio::time::timeout(TIMEOUT, both).await.unwrap().0, "v");
+    fixture.node.stop().await;
+}
+
+#[tokio::test]
+async fn scans_skip_deleted_elements_and_garbage_is_reclaimed() {
+    let fixture = Fixture::new().await;
+    fixture.call("a", "fill").await;
+    for expected in ["500", "250", "125"] {
+        fixture.call("a", "halve").await;
+        assert_eq!(fixture.call("a", "count").await, expected);
+    }
+    // Replacing the collection and deleting its successor leaves both as garbage.
+    fixture.call("a", "fill").await;
+    fixture.request("a", Operation::Delete).await;
+    let reclaimed = async { while fixture.call("a", "count").await != "0" {} };
+    tokio::time::timeout(TIMEOUT, reclaimed).await.unwrap();
+    assert!(fixture.node.local.metrics.garbage_batches.get() >= 4);
+    fixture.node.stop().await;
+}

@@ -1,0 +1,91 @@
+//! The input and output of a call to the Redis procedure.
+//!
+//! Both are encoded with [`encode`](Batch::encode) and `decode` methods, because they travel between
+//! nodes, and the output is cached in the client's session.
+
+use coterie_core::types::{Key, Revision};
+use smallvec::SmallVec;
+
+use crate::command::{Argument, Blocked, Publication, ScriptLimits};
+use crate::reply::RespValue;
+
+/// A command name followed by its arguments. `GET key` and `SET key value` are stored inline.
+pub type CommandArguments = SmallVec<[Argument; 3]>;
+
+/// Consecutive commands of one connection, which the leader executes in order.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Batch {
+    /// The commands and transactions.
+    pub units: Vec<Unit>,
+    /// The limits of scripts, or `None` if scripting is disabled.
+    pub script_limits: Option<ScriptLimits>,
+}
+
+/// A part of a batch that has one reply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Unit {
+    /// A single command.
+    Command(CommandArguments),
+    /// The commands between `MULTI` and `EXEC`.
+    Transaction {
+        /// The keys that must not have changed. Otherwise the reply is the null array.
+        watched: Vec<WatchedKey>,
+        /// The commands. One that fails has no effect, and the others still run.
+        commands: Vec<CommandArguments>,
+    },
+}
+
+impl Unit {
+    /// Returns the commands of the unit.
+    pub fn commands(&self) -> &[CommandArguments] {
+        match self {
+            Unit::Command(arguments) => std::slice::from_ref(arguments),
+            Unit::Transaction { commands, .. } => commands,
+        }
+    }
+
+    /// Returns the keys that must not have changed.
+    pub fn watched(&self) -> &[WatchedKey] {
+        match self {
+            Unit::Command(_) => &[],
+            Unit::Transaction { watched, .. } => watched,
+        }
+    }
+
+    /// Returns an estimate of the size of the encoded unit.
+    pub fn size_bytes(&self) -> usize {
+        const OVERHEAD_BYTES: usize = 8;
+        let arguments = self.commands().iter().flatten();
+        let watched = self.watched().iter().map(|watched| &watched.key.0);
+        arguments.chain(watched).map(|bytes| bytes.len() + OVERHEAD_BYTES).sum()
+    }
+}
+
+/// A key as `WATCH` saw it.
+///
+/// `WATCH` is a linearizable read, which reports the shard's revision. Every later write or delete
+/// leaves a row with a higher revision, even if the key ends up as it was. A tombstone that has been
+/// removed counts as written at the shard's tombstone watermark. Expiry leaves no row at first, so
+/// `existed` detects it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WatchedKey {
+    /// The key.
+    pub key: Key,
+    /// Whether the key had a value.
+    pub existed: bool,
+    /// A revision that is at least that of the key's last change, and below that of any later one.
+    pub revision: Revision,
+}
+
+/// The result of executing a batch.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct BatchReply {
+    /// The replies to the first units, at least one. The leader stops early if the batch exceeds a
+    /// limit or reaches a command that blocks. The remaining units have not been executed.
+    pub replies: Vec<RespValue>,
+    /// Set if the first unit is a blocking command that found nothing to do. The only reply is then
+    /// the one for a timeout.
+    pub blocked: Option<Blocked>,
+    /// The messages that the units published.
+    pub publications: Vec<Publication>,
+}

@@ -1,0 +1,300 @@
+//! The definition of a command, and the context in which it runs.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use coterie_core::collection::header::CollectionError;
+use coterie_core::procedure::transaction::{ShardTransaction, TransactionError};
+use coterie_core::types::Key;
+
+use crate::reply::RespValue;
+
+/// A command name or an argument. Names, options and most keys are short enough to be stored
+/// inline.
+pub type Argument = coterie_core::types::SmallBytes;
+
+/// Executes a command. The arguments include the name, and their number matches the arity.
+///
+/// If the handler fails, its writes are rolled back.
+pub type Handler = fn(&mut Context<'_, '_>, &[Argument]) -> CommandResult;
+
+/// The reply to a command, or the reason why it failed.
+pub type CommandResult = Result<RespValue, CommandError>;
+
+/// What a command may do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effect {
+    /// It never writes.
+    Read,
+    /// It may write.
+    Write,
+    /// It may write, or [block](Context::block) until it can.
+    Blocking,
+}
+
+/// Which arguments of a command are keys. Position 0 is the name.
+#[derive(Clone, Copy, Debug)]
+pub enum KeySpec {
+    /// The command accesses no keys.
+    None,
+    /// The command accesses all keys of the database, as `KEYS` does.
+    Database,
+    /// Every `step`th argument from `first` to `last`. A negative `last` counts from the end.
+    Range {
+        /// The position of the first key.
+        first: usize,
+        /// The position of the last key.
+        last: isize,
+        /// The distance between keys.
+        step: usize,
+    },
+    /// The argument at `count_at` is the number of keys that follow it.
+    Counted {
+        /// The position of the count.
+        count_at: usize,
+        /// Whether the first argument is also a key.
+        has_destination: bool,
+    },
+    /// The function returns the positions.
+    Custom(fn(&[Argument]) -> Vec<usize>),
+}
+
+impl KeySpec {
+    /// The first argument is the only key.
+    pub const FIRST: KeySpec = KeySpec::Range { first: 1, last: 1, step: 1 };
+    /// The first two arguments are keys.
+    pub const FIRST_TWO: KeySpec = KeySpec::Range { first: 1, last: 2, step: 1 };
+    /// All arguments are keys.
+    pub const ALL: KeySpec = KeySpec::Range { first: 1, last: -1, step: 1 };
+    /// All arguments but the last are keys.
+    pub const ALL_BUT_LAST: KeySpec = KeySpec::Range { first: 1, last: -2, step: 1 };
+    /// Keys and values alternate.
+    pub const PAIRS: KeySpec = KeySpec::Range { first: 1, last: -1, step: 2 };
+
+    /// Returns the positions of the keys in `arguments`. Malformed arguments yield fewer positions.
+    pub fn positions(self, arguments: &[Argument]) -> Vec<usize> {
+        let existing = |range: Range<usize>| range.start..range.end.min(arguments.len());
+        match self {
+            KeySpec::None | KeySpec::Database => Vec::new(),
+            KeySpec::Range { first, last, step } => {
+                let end = match usize::try_from(last) {
+                    Ok(last) => last + 1,
+                    Err(_) => arguments.len().saturating_add_signed(last + 1),
+                };
+                existing(first..end).step_by(step).collect()
+            }
+            KeySpec::Counted { count_at, has_destination } => {
+                let count = arguments.get(count_at).and_then(|count| str::from_utf8(count).ok());
+                let count = count.and_then(|count| count.parse().ok()).unwrap_or(0);
+                let counted = existing(count_at + 1..(count_at + 1).saturating_add(count));
+                existing(1..1 + usize::from(has_destination)).chain(counted).collect()
+            }
+            KeySpec::Custom(positions) => positions(arguments),
+        }
+    }
+}
+
+/// A command that runs at the leader of a shard.
+#[derive(Debug)]
+pub struct Command {
+    /// The name in lower case.
+    pub name: &'static str,
+    /// The number of arguments including the name. A negative value `-n` means at least `n`.
+    pub arity: i32,
+    /// Whether the command writes or blocks.
+    pub effect: Effect,
+    /// Which arguments are keys.
+    pub keys: KeySpec,
+    pub(crate) handler: Handler,
+}
+
+impl Command {
+    pub(crate) const fn new(
+        name: &'static str,
+        arity: i32,
+        effect: Effect,
+        keys: KeySpec,
+        handler: Handler,
+    ) -> Command {
+        Command { name, arity, effect, keys, handler }
+    }
+
+    /// Returns whether the command accepts `count` arguments, including its name.
+    pub fn accepts_argument_count(&self, count: usize) -> bool {
+        let required = self.arity.unsigned_abs() as usize;
+        count == required || (self.arity < 0 && count > required)
+    }
+}
+
+/// Why a command failed. The text of each variant is the error reply.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CommandError {
+    /// The options are invalid.
+    #[error("ERR syntax error")]
+    Syntax,
+    /// The key holds a value of another type.
+    #[error("WRONGTYPE Operation against a key holding the wrong kind of value")]
+    WrongType,
+    /// An argument or value is not a 64-bit integer.
+    #[error("ERR value is not an integer or out of range")]
+    NotAnInteger,
+    /// An argument or value is not a number.
+    #[error("ERR value is not a valid float")]
+    NotAFloat,
+    /// The command has too few or too many arguments.
+    #[error("ERR wrong number of arguments for '{0}' command")]
+    WrongArity(&'static str),
+    /// The command is not supported.
+    #[error("ERR unknown command '{0}'")]
+    UnknownCommand(String),
+    /// The reply would exceed its size limit.
+    #[error("ERR the reply exceeds {max_bytes} bytes; request a range, or use a scan command")]
+    ReplyTooLarge {
+        /// The limit.
+        max_bytes: usize,
+    },
+    /// A script ran for too long.
+    #[error(
+        "ERR script exceeded its time limit of {max_ms} ms and had no effect; see --redis-script-timeout"
+    )]
+    ScriptTimeout {
+        /// The limit.
+        max_ms: u64,
+    },
+    /// A script needed too much memory.
+    #[error(
+        "ERR script exceeded its memory limit of {max_bytes} bytes and had no effect; see --redis-script-memory"
+    )]
+    ScriptOutOfMemory {
+        /// The limit.
+        max_bytes: u64,
+    },
+    /// A read or write failed.
+    #[error("{} {}", error_prefix(.0), .0)]
+    Transaction(#[from] TransactionError),
+    /// Any other error. The text starts with the error prefix.
+    #[error("{0}")]
+    Other(String),
+}
+
+fn error_prefix(error: &TransactionError) -> &'static str {
+    match error {
+        TransactionError::PermissionDenied { .. }
+        | TransactionError::KeyspacePermissionDenied(_) => "NOPERM",
+        TransactionError::OtherShard { .. } | TransactionError::SeveralShards => "CROSSSLOT",
+        _ => "ERR",
+    }
+}
+
+impl CommandError {
+    /// Creates an error with the prefix `ERR`.
+    pub fn invalid(message: impl std::fmt::Display) -> CommandError {
+        CommandError::Other(format!("ERR {message}"))
+    }
+}
+
+impl From<CollectionError> for CommandError {
+    fn from(error: CollectionError) -> CommandError {
+        match error {
+            CollectionError::WrongType => CommandError::WrongType,
+            CollectionError::Transaction(error) => CommandError::Transaction(error),
+            CollectionError::ReadTooLarge { max_bytes } => {
+                CommandError::ReplyTooLarge { max_bytes }
+            }
+            corrupt @ CollectionError::Corrupt(_) => CommandError::invalid(corrupt),
+        }
+    }
+}
+
+impl From<CommandError> for RespValue {
+    fn from(error: CommandError) -> RespValue {
+        RespValue::Error(error.to_string())
+    }
+}
+
+/// The limits of Lua scripts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ScriptLimits {
+    /// The maximum running time of one script in milliseconds.
+    pub max_time_ms: u64,
+    /// The maximum size of the Lua heap.
+    pub max_memory_bytes: u64,
+}
+
+impl Default for ScriptLimits {
+    fn default() -> ScriptLimits {
+        ScriptLimits { max_time_ms: 1000, max_memory_bytes: 64 << 20 }
+    }
+}
+
+/// A request to run a blocking command again later.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Blocked {
+    /// The keys whose change may let the command proceed.
+    pub keys: Vec<Key>,
+    /// How long the client is willing to wait in total, or `None` to wait indefinitely.
+    pub timeout_ms: Option<u64>,
+}
+
+/// A message that a script or transaction publishes once its writes are committed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Publication {
+    /// The channel.
+    pub channel: Bytes,
+    /// The message.
+    pub message: Bytes,
+}
+
+/// Looks up a command and checks its arity.
+pub(crate) type Resolver = fn(&[Argument]) -> Result<&'static Command, CommandError>;
+
+/// Everything that a command can access.
+pub struct Context<'a, 'b> {
+    /// The shard.
+    pub transaction: &'a mut ShardTransaction<'b>,
+    /// The limits of scripts, or `None` if scripting is disabled.
+    pub script_limits: Option<ScriptLimits>,
+    /// The messages to publish after the commit.
+    pub publications: Vec<Publication>,
+    /// Set by a blocking command that found nothing to do.
+    pub(crate) blocked: Option<Blocked>,
+    /// The command table. It is a field because the table imports the commands.
+    pub(crate) resolve: Resolver,
+}
+
+impl Context<'_, '_> {
+    /// Executes a command. If it fails, its writes and publications are discarded.
+    ///
+    /// # Errors
+    /// Fails if the command is unknown or fails.
+    pub fn run(&mut self, arguments: &[Argument]) -> CommandResult {
+        let command = (self.resolve)(arguments)?;
+        let savepoint = self.transaction.savepoint();
+        let publication_count = self.publications.len();
+        let result = (command.handler)(self, arguments).and_then(|reply| {
+            self.check_reply_size(reply.size_bytes())?;
+            Ok(reply)
+        });
+        if result.is_err() {
+            self.transaction.rollback(savepoint);
+            self.publications.truncate(publication_count);
+        }
+        result
+    }
+
+    /// Records that a blocking command has nothing to pop. The handler then returns the reply for a
+    /// timeout. In a transaction or script, that reply is sent immediately.
+    pub(crate) fn block(&mut self, keys: Vec<Key>, timeout_ms: Option<u64>) {
+        self.blocked = Some(Blocked { keys, timeout_ms });
+    }
+
+    /// Checks the size of a reply. A command that builds a large reply calls this as the reply
+    /// grows, to bound its memory use.
+    pub(crate) fn check_reply_size(&self, bytes: usize) -> Result<(), CommandError> {
+        let max_bytes = self.transaction.environment().limits().max_reply_bytes;
+        if bytes > max_bytes {
+            return Err(CommandError::ReplyTooLarge { max_bytes });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,290 @@
+//! The commands that apply to keys of any type.
+
+use coterie_core::access::Permission;
+use coterie_core::collection::header::CollectionHeader;
+use coterie_core::group::stored::ValueKind;
+use coterie_core::listing::{Direction, KeyRange};
+use coterie_core::procedure::rows::Value;
+use coterie_core::types::Key;
+
+use crate::arguments::{parse_integer, to_key, to_upper};
+use crate::command::Effect::{Read, Write};
+use crate::command::{Argument, Command, CommandError, CommandResult, Context, KeySpec};
+use crate::glob::{check_pattern, literal_prefix, match_before_deadline};
+use crate::reply::{OK, RespValue};
+
+pub(crate) const COMMANDS: &[Command] = &[
+    Command::new("copy", -3, Write, KeySpec::FIRST_TWO, copy),
+    Command::new("dbsize", 1, Read, KeySpec::Database, dbsize),
+    Command::new("del", -2, Write, KeySpec::ALL, del),
+    Command::new("exists", -2, Read, KeySpec::ALL, exists),
+    Command::new("flushdb", -1, Write, KeySpec::Database, flushdb),
+    Command::new("keys", 2, Read, KeySpec::Database, keys),
+    Command::new("randomkey", 1, Read, KeySpec::Database, randomkey),
+    Command::new("rename", 3, Write, KeySpec::FIRST_TWO, |context, arguments| {
+        rename(context, arguments, true).map(|_| OK)
+    }),
+    Command::new("renamenx", 3, Write, KeySpec::FIRST_TWO, |context, arguments| {
+        rename(context, arguments, false).map(RespValue::count)
+    }),
+    Command::new("scan", -2, Read, KeySpec::Database, scan),
+    Command::new("touch", -2, Read, KeySpec::ALL, exists),
+    Command::new("type", 2, Read, KeySpec::FIRST, type_of),
+    Command::new("unlink", -2, Write, KeySpec::ALL, del),
+];
+
+/// The number of keys that are read at once. Their values are read too, so it bounds memory use.
+const PAGE_KEYS: usize = 64;
+
+fn del(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    let mut count = 0;
+    for key in &arguments[1..] {
+        count += i64::from(context.transaction.delete(&to_key(key))?);
+    }
+    Ok(RespValue::Integer(count))
+}
+
+fn exists(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    let mut count = 0;
+    for key in &arguments[1..] {
+        count += i64::from(context.transaction.get(&to_key(key))?.is_some());
+    }
+    Ok(RespValue::Integer(count))
+}
+
+fn type_name(value: &Value) -> Result<&'static str, CommandError> {
+    Ok(match value.kind {
+        ValueKind::String => "string",
+        ValueKind::InlineSet => "set",
+        ValueKind::Collection => CollectionHeader::from_value(value)?.collection_type.name(),
+    })
+}
+
+fn type_of(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    let value = context.transaction.get(&to_key(&arguments[1]))?;
+    value.as_ref().map_or(Ok("none"), type_name).map(RespValue::simple)
+}
+
+/// Moves a value to another key, and returns whether it did. The elements of a collection do not
+/// move, because their rows do not contain the key.
+fn rename(
+    context: &mut Context<'_, '_>,
+    arguments: &[Argument],
+    may_replace: bool,
+) -> Result<bool, CommandError> {
+    let source = to_key(&arguments[1]);
+    let destination = to_key(&arguments[2]);
+    let value = context.transaction.get(&source)?;
+    let value = value.ok_or_else(|| CommandError::invalid("no such key"))?;
+    let is_occupied = context.transaction.get_for_write(&destination)?.is_some();
+    if source == destination || is_occupied && !may_replace {
+        return Ok(false);
+    }
+    context.transaction.delete(&source)?;
+    context.transaction.put(&destination, value)?;
+    Ok(true)
+}
+
+fn copy(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    let mut may_replace = false;
+    for (position, option) in arguments.iter().enumerate().skip(3) {
+        match &*to_upper(option) {
+            "REPLACE" => may_replace = true,
+            "DB" if position + 1 < arguments.len() => {
+                let message = "COPY does not support the DB option; copy within one database";
+                return Err(CommandError::invalid(message));
+            }
+            _ => return Err(CommandError::Syntax),
+        }
+    }
+    let source = to_key(&arguments[1]);
+    let destination = to_key(&arguments[2]);
+    if source == destination {
+        return Err(CommandError::invalid("source and destination objects are the same"));
+    }
+    let Some(mut value) = context.transaction.get(&source)? else {
+        return Ok(RespValue::Integer(0));
+    };
+    if context.transaction.get_for_write(&destination)?.is_some() && !may_replace {
+        return Ok(RespValue::Integer(0));
+    }
+    if value.kind == ValueKind::Collection {
+        let header = CollectionHeader::from_value(&value)?;
+        value = coterie_core::collection::elements::copy(context.transaction, &header)?.to_value();
+    }
+    context.transaction.put(&destination, value)?;
+    Ok(RespValue::Integer(1))
+}
+
+fn dbsize(context: &mut Context<'_, '_>, _arguments: &[Argument]) -> CommandResult {
+    context.transaction.check_keyspace_access(Permission::Read)?;
+    Ok(RespValue::count(context.transaction.key_count()))
+}
+
+/// Calls `visit` for every key that matches `pattern` and that the caller may read.
+fn for_each_key(
+    context: &mut Context<'_, '_>,
+    pattern: &[u8],
+    mut visit: impl FnMut(&mut Context<'_, '_>, &Key, &Value) -> Result<(), CommandError>,
+) -> Result<(), CommandError> {
+    check_pattern(pattern)?;
+    let mut unread = KeyRange::with_prefix(literal_prefix(pattern));
+    loop {
+        let page = context.transaction.scan_keys(&unread, PAGE_KEYS)?;
+        for (key, value) in &page {
+            if match_before_deadline(context.transaction, pattern, key.as_bytes())? {
+                visit(context, key, value)?;
+            }
+        }
+        let Some((last_key, _)) = page.get(PAGE_KEYS - 1) else { return Ok(()) };
+        unread = unread.after(last_key, Direction::Forward);
+    }
+}
+
+/// Returns the keys that match `pattern` and, if given, have the type `required_type`.
+fn matching_keys(
+    context: &mut Context<'_, '_>,
+    pattern: &[u8],
+    required_type: Option<&[u8]>,
+) -> CommandResult {
+    let mut keys = Vec::new();
+    let mut reply_bytes = 0;
+    for_each_key(context, pattern, |context, key, value| {
+        let actual_type = type_name(value)?.as_bytes();
+        if required_type.is_none_or(|required| required.eq_ignore_ascii_case(actual_type)) {
+            let reply = RespValue::Bulk(key.to_bytes());
+            reply_bytes += reply.size_bytes();
+            keys.push(reply);
+        }
+        context.check_reply_size(reply_bytes)
+    })?;
+    Ok(RespValue::Array(keys))
+}
+
+fn keys(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    matching_keys(context, &arguments[1], None)
+}
+
+/// Executes `SCAN` in a transaction or script. `COUNT` is only a hint, so it returns all matching
+/// keys at once, with the cursor 0.
+fn scan(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    let cursor = str::from_utf8(&arguments[1]).ok().and_then(|cursor| cursor.parse::<u64>().ok());
+    cursor.ok_or_else(|| CommandError::invalid("invalid cursor"))?;
+    let mut pattern = &b"*"[..];
+    let mut required_type = None;
+    for option in arguments[2..].chunks(2) {
+        let [name, value] = option else { return Err(CommandError::Syntax) };
+        match &*to_upper(name) {
+            "MATCH" => pattern = value,
+            "TYPE" => required_type = Some(&value[..]),
+            "COUNT" if parse_integer(value)? > 0 => {}
+            _ => return Err(CommandError::Syntax),
+        }
+    }
+    let keys = matching_keys(context, pattern, required_type)?;
+    Ok(RespValue::Array(vec![RespValue::bulk("0"), keys]))
+}
+
+/// Returns one of the first keys. Keys are stored in order, so a uniform choice would read them all.
+fn randomkey(context: &mut Context<'_, '_>, _arguments: &[Argument]) -> CommandResult {
+    let page = context.transaction.scan_keys(&KeyRange::default(), PAGE_KEYS)?;
+    let position = context.transaction.rng().random_below(page.len().max(1) as u64);
+    Ok(RespValue::bulk_or_null(page.get(position as usize).map(|(key, _)| key.to_bytes())))
+}
+
+fn flushdb(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    match &arguments[1..] {
+        [] => {}
+        [mode] if matches!(&*to_upper(mode), "SYNC" | "ASYNC") => {}
+        _ => return Err(CommandError::Syntax),
+    }
+    context.transaction.check_keyspace_access(Permission::Write)?;
+    context.transaction.check_keyspace_access(Permission::Read)?;
+    for_each_key(context, b"*", |context, key, _| {
+        Ok(context.transaction.delete(key).map(drop)?)
+    })?;
+    Ok(OK)
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::access::Permission;
+
+    use crate::reply::RespValue;
+    use crate::testing::TestDatabase;
+
+    #[test]
+    fn rename_moves_a_collection_with_its_ttl() {
+        let mut database = TestDatabase::default();
+        database.check("RENAME a b", "!ERR no such key");
+        database.check("RPUSH a 1 2", "2");
+        database.check("EXPIRE a 10", "1");
+        database.check("SET b x", "OK");
+        database.check("RENAMENX a b", "0");
+        database.check("RENAME a a", "OK");
+        database.check("RENAME a b", "OK");
+        database.check("TYPE a", "none");
+        database.check("LRANGE b 0 -1", "[1, 2]");
+        database.check("TTL b", "10");
+    }
+
+    #[test]
+    fn copy_is_independent_of_its_source() {
+        let mut database = TestDatabase::default();
+        database.check("HSET a f 1", "1");
+        database.check("COPY a b", "1");
+        database.check("HSET a f 2", "0");
+        database.check("COPY a b", "0");
+        database.check("HGET b f", "1");
+        database.check("COPY a b REPLACE", "1");
+        database.check("DEL a a", "1");
+        database.check("HGET b f", "2");
+    }
+
+    #[test]
+    fn keys_and_flushdb_cover_several_pages() {
+        let mut database = TestDatabase::default();
+        for number in 0..200 {
+            database.check(&format!("SET key:{number} v"), "OK");
+        }
+        database.check("SADD key:set a", "1");
+        assert!(matches!(database.run("KEYS key:*"), RespValue::Array(keys) if keys.len() == 201));
+        database.check("KEYS *:?99", "[key:199]");
+        database.check("SCAN 0 COUNT 1 TYPE set", "[0, [key:set]]");
+        database.check("FLUSHDB", "OK");
+        database.check("DBSIZE", "0");
+        database.check("RANDOMKEY", "nil");
+    }
+
+    #[test]
+    fn unreadable_keys_are_not_listed_renamed_or_copied() {
+        let mut database = TestDatabase::default();
+        database.check("MSET public 1 secret 2", "OK");
+        database.shard.denied.insert((Permission::Read, "secret".into()));
+        database.check("KEYS *", "[public]");
+        database.check("RENAME secret public", "!NOPERM");
+        database.check("COPY secret other", "!NOPERM");
+    }
+
+    #[test]
+    fn dbsize_and_flushdb_require_permissions_on_all_keys() {
+        for (permission, size) in [(Permission::Read, "!NOPERM"), (Permission::Write, "1")] {
+            let mut database = TestDatabase::default();
+            database.check("SET k v", "OK");
+            database.shard.denied.insert((permission, "".into()));
+            database.check("DBSIZE", size);
+            database.check("FLUSHDB", "!NOPERM");
+            database.check("EVAL redis.pcall('flushdb') 0", "!NOPERM");
+            database.check("GET k", "v");
+        }
+    }
+
+    #[test]
+    fn long_patterns_are_rejected() {
+        let mut database = TestDatabase::default();
+        database.check("SADD s a", "1");
+        for command in ["KEYS", "SCAN 0 MATCH", "SSCAN s 0 MATCH"] {
+            database.check(&format!("{command} *{}", "a".repeat(300)), "!ERR pattern exceeds");
+        }
+    }
+}

@@ -1,0 +1,474 @@
+//! The set commands.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use coterie_core::access::Permission;
+use coterie_core::collection::header::{CollectionError, CollectionType};
+use coterie_core::collection::map::{Map, MapEntry};
+use coterie_core::collection::reader::ReadBudget;
+use coterie_core::collection::set::{Set, sort_small_integer_set};
+use coterie_core::procedure::transaction::ShardTransaction;
+use coterie_core::types::Key;
+
+use crate::arguments::{to_key, to_upper};
+use crate::command::Effect::{Read, Write};
+use crate::command::{Argument, Command, CommandError, CommandResult, Context, KeySpec};
+use crate::counts::{RandomCount, parse_at_least, parse_pop_count};
+use crate::reply::RespValue;
+use crate::scan::{ScanOptions, ScanTarget, parse_cursor, scan_reply};
+
+const SINTERCARD_KEYS: KeySpec = KeySpec::Counted { count_at: 1, has_destination: false };
+
+pub(crate) const COMMANDS: &[Command] = &[
+    Command::new("sadd", -3, Write, KeySpec::FIRST, sadd),
+    Command::new("scard", 2, Read, KeySpec::FIRST, scard),
+    Command::new("sdiff", -2, Read, KeySpec::ALL, sdiff),
+    Command::new("sdiffstore", -3, Write, KeySpec::ALL, sdiffstore),
+    Command::new("sinter", -2, Read, KeySpec::ALL, sinter),
+    Command::new("sintercard", -3, Read, SINTERCARD_KEYS, sintercard),
+    Command::new("sinterstore", -3, Write, KeySpec::ALL, sinterstore),
+    Command::new("sismember", 3, Read, KeySpec::FIRST, sismember),
+    Command::new("smembers", 2, Read, KeySpec::FIRST, smembers),
+    Command::new("smismember", -3, Read, KeySpec::FIRST, smismember),
+    Command::new("smove", 4, Write, KeySpec::FIRST_TWO, smove),
+    Command::new("spop", -2, Write, KeySpec::FIRST, spop),
+    Command::new("srandmember", -2, Read, KeySpec::FIRST, srandmember),
+    Command::new("srem", -3, Write, KeySpec::FIRST, srem),
+    Command::new("sscan", -3, Read, KeySpec::FIRST, sscan),
+    Command::new("sunion", -2, Read, KeySpec::ALL, sunion),
+    Command::new("sunionstore", -3, Write, KeySpec::ALL, sunionstore),
+];
+
+/// Opens the set at `key` for reading. A missing key is an empty set.
+fn load(context: &Context<'_, '_>, key: &Argument) -> Result<Set, CommandError> {
+    Ok(Set::load(context.transaction, &to_key(key))?.unwrap_or_default())
+}
+
+fn load_all(context: &Context<'_, '_>, keys: &[Argument]) -> Result<Vec<Set>, CommandError> {
+    keys.iter().map(|key| load(context, key)).collect()
+}
+
+fn to_bulks(members: Vec<Bytes>) -> Vec<RespValue> {
+    members.into_iter().map(RespValue::Bulk).collect()
+}
+
+fn to_members(entries: Vec<MapEntry>) -> Vec<Bytes> {
+    entries.into_iter().map(|entry| entry.member).collect()
+}
+
+fn scard(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    Ok(RespValue::count(load(context, &arguments[1])?.len()))
+}
+
+fn sismember(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    let set = load(context, &arguments[1])?;
+    Ok(RespValue::count(set.contains(context.transaction, &arguments[2])?))
+}
+
+fn smismember(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    let set = load(context, &arguments[1])?;
+    let flags = arguments[2..].iter().map(|member| set.contains(context.transaction, member));
+    Ok(RespValue::Array(flags.map(|flag| flag.map(RespValue::count)).collect::<Result<_, _>>()?))
+}
+
+fn smembers(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    Ok(RespValue::Set(to_bulks(load(context, &arguments[1])?.members(context.transaction)?)))
+}
+
+fn sscan(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    let cursor = parse_cursor(&arguments[2])?;
+    let set = load(context, &arguments[1])?;
+    if set.is_empty() {
+        return Ok(scan_reply(0, Vec::new()));
+    }
+    let options = ScanOptions::parse(&arguments[3..], ScanTarget::Members)?;
+    let (next_cursor, members) = match &set {
+        Set::Inline { .. } => (0, set.members(context.transaction)?),
+        Set::Map(map) => {
+            let page = map.scan(context.transaction, cursor, options.count)?;
+            (page.next_cursor, to_members(page.entries))
+        }
+    };
+    let mut members = options.filter(context.transaction, members, |member| member)?;
+    sort_small_integer_set(&mut members);
+    Ok(scan_reply(next_cursor, to_bulks(members)))
+}
+
+fn sadd(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    add(context.transaction, &to_key(&arguments[1]), &arguments[2..]).map(RespValue::count)
+}
+
+fn srem(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    remove(context.transaction, &to_key(&arguments[1]), &arguments[2..]).map(RespValue::count)
+}
+
+/// Adds members to the set at `key`, and returns the number that were new.
+fn add(
+    transaction: &mut ShardTransaction<'_>,
+    key: &Key,
+    members: &[Argument],
+) -> Result<u64, CommandError> {
+    let set = Set::load_for_write(transaction, key)?;
+    if let Some(Set::Inline { members: existing, .. }) = &set
+        && members.iter().all(|member| existing.contains(&member[..]))
+    {
+        return Ok(0);
+    }
+    let mut map = match set {
+        Some(set) => set.into_map(transaction)?,
+        None => Map::new(transaction, CollectionType::Set),
+    };
+    let previous_len = map.len();
+    for member in members {
+        map.insert(transaction, member, &[])?;
+    }
+    if map.len() > previous_len {
+        map.store(transaction, key)?;
+    }
+    Ok(map.len() - previous_len)
+}
+
+/// Removes members from the set at `key`, and returns the number that it contained.
+fn remove(
+    transaction: &mut ShardTransaction<'_>,
+    key: &Key,
+    members: &[impl AsRef<[u8]>],
+) -> Result<u64, CommandError> {
+    let set = Set::load_for_write(transaction, key)?.unwrap_or_default();
+    if let Set::Inline { members: existing, .. } = &set
+        && !members.iter().any(|member| existing.contains(member.as_ref()))
+    {
+        return Ok(0);
+    }
+    let mut map = set.into_map(transaction)?;
+    let previous_len = map.len();
+    for member in members {
+        map.remove(transaction, member.as_ref())?;
+    }
+    if map.len() < previous_len {
+        map.store(transaction, key)?;
+    }
+    Ok(previous_len - map.len())
+}
+
+fn smove(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    let source_key = to_key(&arguments[1]);
+    let destination_key = to_key(&arguments[2]);
+    context.transaction.check_access(Permission::Write, &source_key)?;
+    context.transaction.check_access(Permission::Write, &destination_key)?;
+    let source = load(context, &arguments[1])?;
+    if source.is_empty() {
+        return Ok(RespValue::Integer(0));
+    }
+    // The destination must be a set even if nothing is moved.
+    Set::load_for_write(context.transaction, &destination_key)?;
+    let is_member = source.contains(context.transaction, &arguments[3])?;
+    if is_member && source_key != destination_key {
+        remove(context.transaction, &source_key, &arguments[3..])?;
+        add(context.transaction, &destination_key, &arguments[3..])?;
+    }
+    Ok(RespValue::count(is_member))
+}
+
+fn srandmember(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    let request = match &arguments[2..] {
+        [] => None,
+        count @ [_] => Some(RandomCount::parse(count, None)?),
+        _ => return Err(CommandError::Syntax),
+    };
+    let set = load(context, &arguments[1])?;
+    let Some(RandomCount { count, allows_repeats, .. }) = request else {
+        return Ok(RespValue::bulk_or_null(set.sample(context.transaction, 1)?.pop()));
+    };
+    Ok(RespValue::Array(to_bulks(match allows_repeats {
+        true => set.sample_with_repeats(context.transaction, count)?,
+        false => set.sample(context.transaction, count)?,
+    })))
+}
+
+fn spop(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    let count = match &arguments[2..] {
+        [] => None,
+        [count] => Some(parse_pop_count(count)?),
+        _ => return Err(CommandError::Syntax),
+    };
+    let key = to_key(&arguments[1]);
+    context.transaction.check_access(Permission::Write, &key)?;
+    let set = load(context, &arguments[1])?;
+    let mut popped = set.sample(context.transaction, count.unwrap_or(1))?;
+    if popped.len() as u64 * 2 > set.len() {
+        // Writing the remaining members under a new ID takes fewer rows than deleting the others.
+        let excluded: BTreeSet<&Bytes> = popped.iter().collect();
+        let mut remaining = set.members(context.transaction)?;
+        remaining.retain(|member| !excluded.contains(member));
+        let mut map = Set::build_map(context.transaction, &remaining, set.expires_at())?;
+        map.store(context.transaction, &key)?;
+    } else {
+        remove(context.transaction, &key, &popped)?;
+    }
+    Ok(match count {
+        Some(_) => RespValue::Set(to_bulks(popped)),
+        None => RespValue::bulk_or_null(popped.pop()),
+    })
+}
+
+/// Computes a set from the sets at several keys.
+type Operation = fn(&ShardTransaction<'_>, &[Set]) -> Result<Vec<Bytes>, CollectionError>;
+
+/// Iterates over the members of `base` that are in all of `others` if `is_in_others` is true, and
+/// in none of them otherwise.
+fn filter_members<'t>(
+    transaction: &'t ShardTransaction<'t>,
+    base: &'t Set,
+    others: impl Iterator<Item = &'t Set> + Clone + 't,
+    is_in_others: bool,
+) -> impl Iterator<Item = Result<Bytes, CollectionError>> + 't {
+    let check = move |member: Bytes| {
+        for other in others.clone() {
+            if other.contains(transaction, &member)? != is_in_others {
+                return Ok(None);
+            }
+        }
+        Ok(Some(member))
+    };
+    base.iter(transaction).filter_map(move |member| member.and_then(&check).transpose())
+}
+
+/// Iterates over the members that all sets contain. Only the smallest set is read in full.
+fn common_members<'t>(
+    transaction: &'t ShardTransaction<'t>,
+    sets: &'t [Set],
+) -> impl Iterator<Item = Result<Bytes, CollectionError>> + 't {
+    let smallest = (0..sets.len()).min_by_key(|index| sets[*index].len());
+    smallest.into_iter().flat_map(move |index| {
+        let others = sets[..index].iter().chain(&sets[index + 1..]);
+        filter_members(transaction, &sets[index], others, true)
+    })
+}
+
+fn intersection(
+    transaction: &ShardTransaction<'_>,
+    sets: &[Set],
+) -> Result<Vec<Bytes>, CollectionError> {
+    ReadBudget::new(transaction).collect(common_members(transaction, sets), Bytes::len)
+}
+
+fn difference(
+    transaction: &ShardTransaction<'_>,
+    sets: &[Set],
+) -> Result<Vec<Bytes>, CollectionError> {
+    let members = filter_members(transaction, &sets[0], sets[1..].iter(), false);
+    ReadBudget::new(transaction).collect(members, Bytes::len)
+}
+
+fn union(transaction: &ShardTransaction<'_>, sets: &[Set]) -> Result<Vec<Bytes>, CollectionError> {
+    let mut budget = ReadBudget::new(transaction);
+    let mut members = BTreeSet::new();
+    for member in sets.iter().flat_map(|set| set.iter(transaction)) {
+        let member = member?;
+        let bytes = member.len();
+        if members.insert(member) {
+            budget.charge(bytes)?;
+        }
+    }
+    Ok(members.into_iter().collect())
+}
+
+/// Executes `COMMAND key...`.
+fn combine(
+    context: &Context<'_, '_>,
+    arguments: &[Argument],
+    operation: Operation,
+) -> CommandResult {
+    let mut members = operation(context.transaction, &load_all(context, &arguments[1..])?)?;
+    sort_small_integer_set(&mut members);
+    Ok(RespValue::Set(to_bulks(members)))
+}
+
+/// Executes `COMMAND destination key...`. The result replaces a value of any type.
+fn combine_and_store(
+    context: &mut Context<'_, '_>,
+    arguments: &[Argument],
+    operation: Operation,
+) -> CommandResult {
+    let destination = to_key(&arguments[1]);
+    context.transaction.check_access(Permission::Write, &destination)?;
+    let members = operation(context.transaction, &load_all(context, &arguments[2..])?)?;
+    Set::build_map(context.transaction, &members, None)?
+        .store(context.transaction, &destination)?;
+    Ok(RespValue::count(members.len()))
+}
+
+fn sinter(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    combine(context, arguments, intersection)
+}
+
+fn sinterstore(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    combine_and_store(context, arguments, intersection)
+}
+
+fn sunion(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    combine(context, arguments, union)
+}
+
+fn sunionstore(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    combine_and_store(context, arguments, union)
+}
+
+fn sdiff(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    combine(context, arguments, difference)
+}
+
+fn sdiffstore(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    combine_and_store(context, arguments, difference)
+}
+
+fn sintercard(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
+    let key_count = parse_at_least(&arguments[1], 1, "numkeys should be greater than 0")?;
+    let split = usize::try_from(key_count).ok().and_then(|at| arguments[2..].split_at_checked(at));
+    let (keys, options) = split.ok_or_else(|| {
+        CommandError::invalid("Number of keys can't be greater than number of args")
+    })?;
+    let mut limit = 0;
+    for option in options.chunks(2) {
+        match option {
+            [name, value] if to_upper(name) == "LIMIT" => {
+                limit = parse_at_least(value, 0, "LIMIT can't be negative")?;
+            }
+            _ => return Err(CommandError::Syntax),
+        }
+    }
+    let sets = load_all(context, keys)?;
+    let mut count = 0;
+    for member in common_members(context.transaction, &sets) {
+        member?;
+        count += 1;
+        if count == limit {
+            break;
+        }
+    }
+    Ok(RespValue::count(count))
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::group::stored::ValueKind;
+    use coterie_core::procedure::rows::Value;
+
+    use super::*;
+    use crate::testing::TestDatabase;
+
+    #[test]
+    fn small_integer_sets_are_sorted() {
+        let mut database = TestDatabase::default();
+        database.check("SADD s 10 -1 2 10", "3");
+        database.check("SMEMBERS s", "[-1, 2, 10]");
+        database.check("SSCAN s 0 MATCH *1*", "[0, [-1, 10]]");
+        database.check("SMISMEMBER s 2 3", "[1, 0]");
+        database.check("SMOVE s s 2", "1");
+        database.check("SMOVE s t 2", "1");
+        database.check("SMOVE s t 2", "0");
+        database.check("SREM s -1 7", "1");
+        database.check("SRANDMEMBER s -2", "[10, 10]");
+        database.check("SPOP s 0", "[]");
+        database.check("SPOP s", "10");
+        database.check("EXISTS s", "0");
+        database.check("SPOP s", "nil");
+        database.check("SISMEMBER t 2", "1");
+    }
+
+    #[test]
+    fn sets_are_combined() {
+        let mut database = TestDatabase::default();
+        database.check("SADD a 1 2 3", "3");
+        database.check("SADD b 2 3 4", "3");
+        database.check("SINTER a b a", "[2, 3]");
+        database.check("SINTER a missing", "[]");
+        database.check("SUNION b missing a", "[1, 2, 3, 4]");
+        database.check("SDIFF a missing b", "[1]");
+        database.check("SINTERCARD 2 a b", "2");
+        database.check("SINTERCARD 2 a b LIMIT 1", "1");
+        database.check("SET d text EX 100", "OK");
+        database.check("SUNIONSTORE d a b", "4");
+        database.check("TTL d", "-1");
+        database.check("SDIFFSTORE d d a", "1");
+        database.check("SMEMBERS d", "[4]");
+        database.check("SINTERSTORE d d a", "0");
+        database.check("EXISTS d", "0");
+    }
+
+    #[test]
+    fn invalid_commands_are_rejected() {
+        let mut database = TestDatabase::default();
+        database.check("HSET h a 1", "1");
+        database.check("SADD s a", "1");
+        database.check("SINTER missing h", "!WRONGTYPE");
+        database.check("SMOVE s h x", "!WRONGTYPE");
+        database.check("SMOVE missing h x", "0");
+        database.check("SPOP s 1 1", "!ERR syntax error");
+        database.check("SINTERCARD 2 s", "!ERR Number of keys can't be greater");
+        database.check("SINTERCARD 1 s LIMIT -1", "!ERR LIMIT can't be negative");
+        database.check("SRANDMEMBER s -9000000000000000000", "!ERR the reply exceeds");
+    }
+
+    #[test]
+    fn inline_set_is_converted_by_the_first_change() {
+        let mut database = TestDatabase::default();
+        let key = Key::new(b"s");
+        let value = Value { kind: ValueKind::InlineSet, ..Value::string(r#"["a","b"]"#) };
+        database.shard.transact(|transaction| transaction.put(&key, value)).unwrap().unwrap();
+        let kind = |database: &mut TestDatabase| {
+            let value = database.shard.transact(|transaction| transaction.get(&key));
+            value.unwrap().unwrap().unwrap().kind
+        };
+        database.check("EXPIRE s 100", "1");
+        database.check("SSCAN s 0", "[0, [a, b]]");
+        database.check("SRANDMEMBER s 5", "[a, b]");
+        database.check("SRANDMEMBER s -9000000000000000000", "!ERR the reply exceeds");
+        database.check("SADD s a", "0");
+        database.check("SREM s c", "0");
+        assert_eq!(kind(&mut database), ValueKind::InlineSet);
+        database.check("SADD s c", "1");
+        assert_eq!(kind(&mut database), ValueKind::Collection);
+        database.check("SMEMBERS s", "[a, b, c]");
+        database.check("TTL s", "100");
+    }
+
+    #[test]
+    fn popping_most_members_writes_only_the_rest() {
+        let mut database = TestDatabase::default();
+        let members: String = (0..1000).map(|number| format!(" {number}")).collect();
+        database.run(&format!("SADD s{members}"));
+        database.check("EXPIRE s 100", "1");
+        database.shard.limits.max_write_bytes = 5000;
+        let RespValue::Set(mut members) = database.run("SPOP s 990") else { panic!("not a set") };
+        database.check("TTL s", "100");
+        let RespValue::Set(rest) = database.run("SMEMBERS s") else { panic!("not a set") };
+        assert!(rest.iter().all(|member| !members.contains(member)));
+        members.extend(rest);
+        assert_eq!(members.len(), 1000);
+    }
+
+    #[test]
+    fn cost_does_not_depend_on_size() {
+        let mut database = TestDatabase::default();
+        let elements: String = (0..5000).map(|number| format!(" {number}")).collect();
+        database.run(&format!("SADD s{elements}"));
+        database.run("SADD small 1 2 x");
+        for line in [
+            "SADD s new",
+            "SREM s 7",
+            "SCARD s",
+            "SPOP s",
+            "SSCAN s 0",
+            "SINTER s small",
+            "SDIFF small s",
+            "SINTERCARD 2 s s LIMIT 3",
+            "SMOVE s small 9",
+        ] {
+            let rows = database.count_rows_read(line);
+            assert!(rows <= 100, "{line} read {rows} rows");
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Executes a batch of commands at the leader of a shard.
+
+use bytes::Bytes;
+use coterie_core::procedure::rows::Modified;
+use coterie_core::procedure::transaction::{ShardTransaction, TransactionError};
+use coterie_core::procedure::{Procedure, ProcedureOutput};
+
+use crate::batch::{Batch, BatchReply, CommandArguments, Unit, WatchedKey};
+use crate::command::{CommandError, CommandResult, Context, Effect};
+use crate::reply::RespValue;
+use crate::table;
+
+/// A batch ends early once its replies exceed this size. The replies of a batch that writes are
+/// replicated and cached, so that a retry can return them.
+const MAX_BATCH_REPLY_BYTES: usize = 256 << 10;
+
+/// A batch ends early once it has run for this long, so that other clients get their turn.
+const MAX_BATCH_TIME_MS: u64 = 50;
+
+/// A command or transaction fails once its batch has run for this long, or for the time limit of
+/// scripts if that is longer. All other commands for the shard wait in the meantime.
+const MAX_UNIT_TIME_MS: u64 = 30_000;
+
+/// The procedure that executes Redis commands. Its input is a [`Batch`], and its output a
+/// [`BatchReply`].
+#[derive(Debug, Default)]
+pub struct RedisProcedure;
+
+impl Procedure for RedisProcedure {
+    fn execute(&self, input: &Bytes, transaction: &mut ShardTransaction<'_>) -> ProcedureOutput {
+        let reply = match Batch::decode(input.clone()) {
+            Some(batch) => execute_batch(&batch, transaction),
+            None => {
+                let error = RespValue::error("ERR the leader cannot decode the request");
+                BatchReply { replies: vec![error], ..BatchReply::default() }
+            }
+        };
+        let wait_for = reply.blocked.as_ref().map(|blocked| blocked.keys.clone());
+        ProcedureOutput { reply: reply.encode(), wait_for: wait_for.unwrap_or_default() }
+    }
+}
+
+/// Executes the first unit of a batch, and as many of the others as the limits allow.
+fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> BatchReply {
+    let environment = transaction.environment();
+    let script_time_ms = batch.script_limits.map_or(0, |limits| limits.max_time_ms);
+    transaction.replace_deadline(MAX_UNIT_TIME_MS.max(script_time_ms));
+    let mut context = Context {
+        transaction,
+        script_limits: batch.script_limits,
+        publications: Vec::new(),
+        blocked: None,
+        resolve: table::resolve,
+    };
+    let mut replies = Vec::with_capacity(batch.units.len());
+    let mut reply_bytes = 0;
+    for unit in &batch.units {
+        let savepoint = context.transaction.savepoint();
+        let publication_count = context.publications.len();
+        let result = execute_unit(&mut context, unit);
+        let blocked = context.blocked.take().filter(|_| result.is_ok() && may_block(unit));
+        let is_out_of_space = result.as_ref().is_err_and(exceeds_write_limit);
+        let reply = result.unwrap_or_else(RespValue::from);
+        let published = context.publications[publication_count..].iter();
+        reply_bytes += reply.size_bytes();
+        reply_bytes += published.map(|sent| sent.channel.len() + sent.message.len()).sum::<usize>();
+
+        // A unit that blocks, or that does not fit beside the earlier ones, is undone. The sender
+        // submits it again as the first unit of the next batch.
+        let needs_own_batch =
+            blocked.is_some() || is_out_of_space || reply_bytes > MAX_BATCH_REPLY_BYTES;
+        if needs_own_batch && !replies.is_empty() {
+            context.transaction.rollback(savepoint);
+            context.publications.truncate(publication_count);
+            break;
+        }
+        // Every timeout is a null array, even if the command returns a null string in a script.
+        replies.push(if blocked.is_some() { RespValue::NullArray } else { reply });
+        if blocked.is_some() {
+            return BatchReply { replies, blocked, publications: Vec::new() };
+        }
+        let is_aborted = context.transaction.abort_reason().is_some();
+        let has_more = replies.len() < batch.units.len();
+        if needs_own_batch || is_aborted || has_more && environment.elapsed_ms() > MAX_BATCH_TIME_MS
+        {
+            break;
+        }
+    }
+    BatchReply { replies, blocked: None, publications: context.publications }
+}
+
+/// Returns whether the unit is a blocking command. Those do not block in transactions and scripts.
+fn may_block(unit: &Unit) -> bool {
+    let Unit::Command(arguments) = unit else { return false };
+    table::resolve(arguments).is_ok_and(|command| command.effect == Effect::Blocking)
+}
+
+fn exceeds_write_limit(error: &CommandError) -> bool {
+    matches!(error, CommandError::Transaction(TransactionError::WritesTooLarge { .. }))
+}
+
+/// Executes a unit. If it fails, it has no effect.
+fn execute_unit(context: &mut Context<'_, '_>, unit: &Unit) -> CommandResult {
+    match unit {
+        Unit::Command(arguments) => context.run(arguments),
+        Unit::Transaction { watched, commands } => {
+            for key in watched {
+                if has_changed(context.transaction, key)? {
+                    return Ok(RespValue::NullArray);
+                }
+            }
+            let savepoint = context.transaction.savepoint();
+            let publication_count = context.publications.len();
+            execute_transaction(context, commands).inspect_err(|_| {
+                context.transaction.rollback(savepoint);
+                context.publications.truncate(publication_count);
+            })
+        }
+    }
+}
+
+/// Executes the commands of a transaction.
+///
+/// As in Redis, a command that fails on its arguments or on a value does not stop the others. An
+/// error that Redis would report before `EXEC`, or not at all, fails the whole transaction.
+fn execute_transaction(
+    context: &mut Context<'_, '_>,
+    commands: &[CommandArguments],
+) -> CommandResult {
+    let mut replies = Vec::with_capacity(commands.len());
+    let mut reply_bytes = 0;
+    for arguments in commands {
+        let reply = match context.run(arguments) {
+            Err(
+                error @ (CommandError::Transaction(_)
+                | CommandError::ScriptTimeout { .. }
+                | CommandError::ScriptOutOfMemory { .. }),
+            ) => return Err(error),
+            result => result.unwrap_or_else(RespValue::from),
+        };
+        reply_bytes += reply.size_bytes();
+        context.check_reply_size(reply_bytes)?;
+        replies.push(reply);
+    }
+    Ok(RespValue::Array(replies))
+}
+
+/// Returns whether a key was written, was deleted or has expired since `WATCH` saw it.
+fn has_changed(
+    transaction: &ShardTransaction<'_>,
+    watched: &WatchedKey,
+) -> Result<bool, TransactionError> {
+    let current = transaction.get_state(&watched.key)?;
+    let was_modified = match current.modified {
+        Modified::Never => false,
+        Modified::At(revision) => revision > watched.revision,
+        Modified::Pending => true,
+    };
+    Ok(was_modified || current.value.is_some() != watched.existed)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,120 @@
+//! Tests of batches and transactions.
+
+use coterie_core::procedure::rows::{Modified, ShardRows, Table};
+use coterie_core::types::{Key, Revision};
+
+use crate::batch::{BatchReply, Unit, WatchedKey};
+use crate::testing::{TestDatabase, parse_command, render};
+
+fn commands(lines: &[&str]) -> Vec<Unit> {
+    lines.iter().map(|line| Unit::Command(parse_command(line))).collect()
+}
+
+fn transaction(watched: Vec<WatchedKey>, lines: &[&str]) -> Unit {
+    Unit::Transaction { watched, commands: lines.iter().map(|line| parse_command(line)).collect() }
+}
+
+fn rendered(reply: &BatchReply) -> Vec<String> {
+    reply.replies.iter().map(render).collect()
+}
+
+/// Watches the key `k` at the shard's current revision.
+fn watch(database: &mut TestDatabase) -> Vec<WatchedKey> {
+    let existed = render(&database.run("EXISTS k")) == "1";
+    database.check("SET clock now", "OK");
+    let clock = database.shard.get(Table::Keys, &Key::from("clock")).unwrap();
+    let revision = if let Modified::At(revision) = clock.modified { revision } else { Revision(0) };
+    vec![WatchedKey { key: Key::from("k"), existed, revision }]
+}
+
+#[test]
+fn failed_command_does_not_affect_the_others_in_its_batch() {
+    let reply = TestDatabase::default().execute(commands(&["SET k a", "INCR k", "APPEND k b"]));
+    assert_eq!(rendered(&reply), ["OK", "!ERR value is not an integer or out of range", "2"]);
+}
+
+#[test]
+fn command_blocks_only_as_the_first_unit() {
+    let mut database = TestDatabase::default();
+    let reply = database.execute(commands(&["SET k v", "BLPOP list 2", "DEL k"]));
+    assert_eq!((rendered(&reply), reply.blocked), (vec!["OK".to_owned()], None));
+    let reply = database.execute(commands(&["BLPOP list 2", "DEL k"]));
+    assert_eq!(rendered(&reply), ["nil"]);
+    assert_eq!(reply.blocked.map(|blocked| blocked.timeout_ms), Some(Some(2000)));
+    let reply = database.execute(vec![transaction(Vec::new(), &["BLPOP list 2", "DEL k"])]);
+    assert_eq!((rendered(&reply), reply.blocked), (vec!["[nil, 1]".to_owned()], None));
+}
+
+#[test]
+fn unit_that_does_not_fit_is_undone_and_ends_the_batch() {
+    let mut database = TestDatabase::default();
+    database.check("SETRANGE large 300000 x", "300001");
+    let reply = database.execute(commands(&["INCR n", "GETDEL large", "INCR n"]));
+    assert_eq!(rendered(&reply), ["1"]);
+    assert_eq!(database.execute(commands(&["GETDEL large", "INCR n"])).replies.len(), 1);
+    database.check("MGET n large", "[1, nil]");
+
+    database.shard.limits.max_write_bytes = 1500;
+    let writes = commands(&["SETRANGE a 999 x", "SETRANGE b 999 x"]);
+    assert_eq!(rendered(&database.execute(writes)), ["1000"]);
+    database.check("EXISTS b", "0");
+}
+
+#[test]
+fn transaction_that_exceeds_a_limit_has_no_effect() {
+    let mut database = TestDatabase::default();
+    database.shard.limits.max_write_bytes = 1500;
+    let lines = ["PUBLISH news m", "SETRANGE a 999 x", "SETRANGE b 999 x"];
+    let reply = database.execute(vec![transaction(Vec::new(), &lines)]);
+    assert!(reply.replies[0].error_text().is_some() && reply.publications.is_empty());
+    database.check("EXISTS a b", "0");
+}
+
+#[test]
+fn watch_detects_every_change() {
+    // The commands before `WATCH`, those after it, and whether the transaction runs.
+    let cases: [(&[&str], &[&str], bool); 8] = [
+        (&[], &["SET other v"], true),
+        (&["SET k v"], &["GET k", "SET k w NX"], true),
+        (&["SET k v", "DEL k"], &["DEL k"], true),
+        (&["SET k v"], &["SET k v"], false),
+        (&["SET k v"], &["DEL k"], false),
+        (&[], &["SET k v", "DEL k"], false),
+        (&["HSET k f v"], &["HSET k f w"], false),
+        (&["SET k v"], &["EXPIRE k 100"], false),
+    ];
+    for (before, after, runs) in cases {
+        for is_same_batch in [false, true] {
+            let mut database = TestDatabase::default();
+            database.execute(commands(before));
+            let exec = transaction(watch(&mut database), &["PING"]);
+            let mut units = commands(after);
+            if !is_same_batch {
+                database.execute(std::mem::take(&mut units));
+            }
+            units.push(exec);
+            let reply = rendered(&database.execute(units)).pop().unwrap();
+            assert_eq!(reply, if runs { "[PONG]" } else { "nil" }, "{before:?}, {after:?}");
+        }
+    }
+}
+
+#[test]
+fn watch_detects_expiry() {
+    let mut database = TestDatabase::default();
+    database.check("SET k v PX 10", "OK");
+    let exec = transaction(watch(&mut database), &["PING"]);
+    database.shard.time_ms += 10;
+    assert_eq!(rendered(&database.execute(vec![exec])), ["nil"]);
+}
+
+#[test]
+fn command_that_runs_for_too_long_has_no_effect() {
+    let mut database = TestDatabase::default();
+    // Each read of this value checks the deadline, which advances the shard's clock by 1 ms.
+    database.check("SETRANGE large 300000 x", "300001");
+    let slow = format!("EXISTS{}", " large".repeat(31_000));
+    let reply = database.execute(vec![transaction(Vec::new(), &["SET k v", &slow])]);
+    assert!(rendered(&reply)[0].starts_with("!ERR the request ran for too long"));
+    database.check("EXISTS k", "0");
+}

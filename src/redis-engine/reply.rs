@@ -1,0 +1,170 @@
+//! Replies, and their encoding in RESP2 and RESP3.
+
+use std::borrow::Cow;
+use std::fmt::Display;
+use std::io::Write;
+
+use bytes::Bytes;
+
+/// A RESP value.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub enum RespValue {
+    /// A simple string, such as `OK`.
+    Simple(Cow<'static, str>),
+    /// A binary-safe string.
+    Bulk(Bytes),
+    /// An integer.
+    Integer(i64),
+    /// A floating-point number. RESP2 encodes it as a bulk string.
+    Double(f64),
+    /// A boolean. RESP2 encodes it as 1 or 0.
+    Boolean(bool),
+    /// The null bulk string.
+    #[default]
+    Null,
+    /// The null array, which only RESP2 distinguishes from the null bulk string.
+    NullArray,
+    /// An array.
+    Array(Vec<RespValue>),
+    /// A set. RESP2 encodes it as an array.
+    Set(Vec<RespValue>),
+    /// A map, stored as alternating keys and values. RESP2 encodes it as an array.
+    Map(Vec<RespValue>),
+    /// Pairs, such as members and their scores, stored as alternating values. RESP3 encodes them as
+    /// an array of two-element arrays, and RESP2 as one flat array.
+    Pairs(Vec<RespValue>),
+    /// An out-of-band message. RESP2 encodes it as an array.
+    Push(Vec<RespValue>),
+    /// An error message. Its first word is the error prefix, such as `ERR`.
+    Error(String),
+}
+
+/// The reply `OK`.
+pub const OK: RespValue = RespValue::simple("OK");
+
+impl RespValue {
+    /// Creates a simple string.
+    pub const fn simple(text: &'static str) -> RespValue {
+        RespValue::Simple(Cow::Borrowed(text))
+    }
+
+    /// Creates an error. `text` starts with the error prefix.
+    pub fn error(text: impl Into<String>) -> RespValue {
+        RespValue::Error(text.into())
+    }
+
+    /// Creates a bulk string.
+    pub fn bulk(bytes: impl Into<Bytes>) -> RespValue {
+        RespValue::Bulk(bytes.into())
+    }
+
+    /// Creates a bulk string, or null if there are no bytes.
+    pub fn bulk_or_null(bytes: Option<Bytes>) -> RespValue {
+        bytes.map_or(RespValue::Null, RespValue::Bulk)
+    }
+
+    /// Creates an integer from a length or a count.
+    pub fn count(count: impl TryInto<i64>) -> RespValue {
+        RespValue::Integer(count.try_into().unwrap_or(i64::MAX))
+    }
+
+    /// Creates a map from name-value pairs.
+    pub fn map<const N: usize>(pairs: [(&'static str, RespValue); N]) -> RespValue {
+        RespValue::Map(
+            pairs.into_iter().flat_map(|(name, value)| [RespValue::bulk(name), value]).collect(),
+        )
+    }
+
+    /// Returns the message if this is an error.
+    pub fn error_text(&self) -> Option<&str> {
+        match self {
+            RespValue::Error(text) => Some(text),
+            _ => None,
+        }
+    }
+
+    /// Returns an upper estimate of the size of the encoded value.
+    pub fn size_bytes(&self) -> usize {
+        const OVERHEAD_BYTES: usize = 12;
+        OVERHEAD_BYTES
+            + match self {
+                RespValue::Simple(text) => text.len(),
+                RespValue::Error(text) => text.len(),
+                RespValue::Bulk(bytes) => bytes.len(),
+                RespValue::Array(values)
+                | RespValue::Set(values)
+                | RespValue::Map(values)
+                | RespValue::Pairs(values)
+                | RespValue::Push(values) => values.iter().map(RespValue::size_bytes).sum(),
+                _ => 0,
+            }
+    }
+
+    /// Appends the encoded value to `out`, in RESP3 if `is_resp3` is true and in RESP2 otherwise.
+    pub fn write(&self, is_resp3: bool, out: &mut Vec<u8>) {
+        match self {
+            // A line break in the text would terminate the reply early.
+            RespValue::Simple(text) if text.contains(['\r', '\n']) => {
+                write_line('+', text.replace(['\r', '\n'], " "), out);
+            }
+            RespValue::Simple(text) => write_line('+', text, out),
+            RespValue::Error(text) => write_line('-', text.replace(char::is_control, " "), out),
+            RespValue::Integer(number) => write_line(':', number, out),
+            RespValue::Bulk(bytes) => write_bulk(bytes, out),
+            RespValue::Double(number) if is_resp3 => write_line(',', format_double(*number), out),
+            RespValue::Double(number) => write_bulk(format_double(*number).as_bytes(), out),
+            RespValue::Boolean(flag) if is_resp3 => {
+                write_line('#', if *flag { 't' } else { 'f' }, out);
+            }
+            RespValue::Boolean(flag) => write_line(':', u8::from(*flag), out),
+            RespValue::Null | RespValue::NullArray if is_resp3 => write_line('_', "", out),
+            RespValue::Null => write_line('$', -1, out),
+            RespValue::NullArray => write_line('*', -1, out),
+            RespValue::Pairs(values) if is_resp3 => {
+                write_line('*', values.len() / 2, out);
+                for pair in values.chunks_exact(2) {
+                    write_line('*', 2, out);
+                    pair.iter().for_each(|value| value.write(is_resp3, out));
+                }
+            }
+            RespValue::Array(values)
+            | RespValue::Set(values)
+            | RespValue::Map(values)
+            | RespValue::Pairs(values)
+            | RespValue::Push(values) => {
+                match self {
+                    RespValue::Map(_) if is_resp3 => write_line('%', values.len() / 2, out),
+                    RespValue::Set(_) if is_resp3 => write_line('~', values.len(), out),
+                    RespValue::Push(_) if is_resp3 => write_line('>', values.len(), out),
+                    _ => write_line('*', values.len(), out),
+                }
+                values.iter().for_each(|value| value.write(is_resp3, out));
+            }
+        }
+    }
+}
+
+/// Formats a number with the fewest digits that parse back to it. Very large and very small numbers
+/// use an exponent, as `%g` does in C.
+pub fn format_double(number: f64) -> String {
+    if number.is_nan() {
+        return "nan".to_owned();
+    }
+    if number == 0.0 || number.is_infinite() || (1e-4..1e17).contains(&number.abs()) {
+        return number.to_string();
+    }
+    let text = format!("{number:e}");
+    let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
+    format!("{digits}e{:+03}", exponent.parse::<i32>().unwrap_or_default())
+}
+
+fn write_bulk(bytes: &[u8], out: &mut Vec<u8>) {
+    write_line('$', bytes.len(), out);
+    out.extend_from_slice(bytes);
+    out.extend_from_slice(b"\r\n");
+}
+
+/// Appends one RESP line: the type `marker`, `text` and CRLF.
+fn write_line(marker: char, text: impl Display, out: &mut Vec<u8>) {
+    let _infallible = write!(out, "{marker}{text}\r\n");
+}

@@ -1,0 +1,266 @@
+//! The `redis` library, through which a script runs commands.
+
+use mlua::{Error, Lua, MultiValue, Result, Table, Value};
+
+use coterie_core::access::Permission;
+use coterie_core::procedure::transaction::TransactionError;
+
+use crate::arguments::to_key;
+use crate::batch::CommandArguments;
+use crate::command::{
+    Argument, CommandError, CommandResult, Context, Effect, KeySpec, Publication,
+};
+use crate::reply::RespValue;
+use crate::script::budget;
+use crate::script::convert::{ReplyToLua, tagged};
+use crate::script::native::{Call, ScriptError, as_number, define, format_number};
+use crate::script::source::sha1_hex;
+
+/// The maximum size of a message in the server log.
+const MAX_LOG_BYTES: usize = 1024;
+
+/// Commands that run scripts or concern the client's connection.
+const FORBIDDEN_COMMANDS: &str = "auth client config discard eval eval_ro evalsha evalsha_ro exec \
+    hello multi psubscribe punsubscribe quit reset script select subscribe unsubscribe unwatch watch";
+
+const CONSTANTS: [(&str, i32); 10] = [
+    ("LOG_DEBUG", 0),
+    ("LOG_VERBOSE", 1),
+    ("LOG_NOTICE", 2),
+    ("LOG_WARNING", 3),
+    ("REPL_NONE", 0),
+    ("REPL_AOF", 1),
+    ("REPL_SLAVE", 2),
+    ("REPL_REPLICA", 2),
+    ("REPL_ALL", 3),
+    ("REDIS_VERSION_NUM", 0x07_02_00),
+];
+
+/// Stored in the Lua state while the script has selected RESP3 with `redis.setresp`.
+pub(super) struct Resp3Selected;
+
+/// Returns whether the running script has selected RESP3.
+pub(super) fn is_resp3(lua: &Lua) -> bool {
+    lua.app_data_ref::<Resp3Selected>().is_some()
+}
+
+/// Creates the library, without the functions of [`Database`].
+pub(super) fn library(lua: &Lua) -> Result<Table> {
+    let library = lua.create_table_from(CONSTANTS)?;
+    library.raw_set("REDIS_VERSION", "7.2.0")?;
+    define(lua, &library, "error_reply", |call| reply_table(call, "err", with_error_prefix))?;
+    define(lua, &library, "status_reply", |call| reply_table(call, "ok", str::to_owned))?;
+    define(lua, &library, "sha1hex", digest)?;
+    define(lua, &library, "log", log)?;
+    define(lua, &library, "setresp", select_protocol)?;
+    define(lua, &library, "set_repl", check_replication_flags)?;
+    // The effects of a script are always replicated, and there is no debugger.
+    define(lua, &library, "replicate_commands", |_| Ok(true))?;
+    define(lua, &library, "breakpoint", |_| Ok(false))?;
+    define(lua, &library, "debug", |_| Ok(()))?;
+    Ok(library)
+}
+
+fn raise(message: &str) -> Error {
+    ScriptError::Reply(format!("ERR {message}")).into()
+}
+
+fn reply_table(call: &Call<'_>, tag: &str, normalize: fn(&str) -> String) -> Result<Value> {
+    match call.value(1) {
+        Value::String(text) if call.arguments.len() == 1 => {
+            tagged(call.lua, tag, normalize(&text.to_string_lossy()))
+        }
+        _ => tagged(call.lua, "err", "ERR wrong number or type of arguments"),
+    }
+}
+
+/// Adds the prefix `ERR` to an error that consists of a single word.
+fn with_error_prefix(text: &str) -> String {
+    let text = text.strip_prefix('-').unwrap_or(text).trim_end_matches(['\r', '\n']);
+    if text.contains(' ') { text.to_owned() } else { format!("ERR {text}") }
+}
+
+fn digest(call: &Call<'_>) -> Result<String> {
+    if call.arguments.len() != 1 {
+        return Err(raise("wrong number of arguments"));
+    }
+    let text = call.lua.coerce_string(call.value(1).clone())?;
+    Ok(text.map_or_else(|| sha1_hex(b""), |text| sha1_hex(&text.as_bytes())))
+}
+
+/// Logs at debug level, whatever level the script names, so that a client cannot flood the log.
+fn log(call: &Call<'_>) -> Result<()> {
+    if call.arguments.len() < 2 {
+        return Err(raise("redis.log() requires two arguments or more."));
+    }
+    let level =
+        call.integer(1).map_err(|_| raise("First argument must be a number (log level)."))?;
+    if !(0..=3).contains(&level) {
+        return Err(raise("Invalid debug level."));
+    }
+    let mut text = Vec::new();
+    for argument in call.arguments.iter().skip(1) {
+        if let Some(word) = call.lua.coerce_string(argument.clone())? {
+            text.extend(b" ".iter().chain(&word.as_bytes()).take(MAX_LOG_BYTES - text.len()));
+        }
+    }
+    tracing::debug!(level, text = %text.trim_ascii_start().escape_ascii(), "script called redis.log");
+    Ok(())
+}
+
+fn select_protocol(call: &Call<'_>) -> Result<()> {
+    if call.arguments.len() != 1 {
+        return Err(raise("redis.setresp() requires one argument."));
+    }
+    match call.integer(1) {
+        Ok(2) => call.lua.remove_app_data::<Resp3Selected>(),
+        Ok(3) => call.lua.set_app_data(Resp3Selected),
+        _ => return Err(raise("RESP version must be 2 or 3.")),
+    };
+    Ok(())
+}
+
+/// Implements `redis.set_repl`, which has no effect: replicas must not diverge from their leader.
+fn check_replication_flags(call: &Call<'_>) -> Result<()> {
+    if call.arguments.len() != 1 {
+        return Err(raise("redis.set_repl() requires one argument."));
+    }
+    match call.integer(1) {
+        Ok(0..=3) => Ok(()),
+        _ => Err(raise(
+            "Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.",
+        )),
+    }
+}
+
+/// A running script's access to the shard.
+pub(super) struct Database<'c, 'a, 'b> {
+    context: &'c mut Context<'a, 'b>,
+    is_read_only: bool,
+    /// The size of the undo log at which the script has used up its memory.
+    max_undo_bytes: usize,
+    /// The size of the messages that the script has published.
+    published_bytes: usize,
+}
+
+impl<'c, 'a, 'b> Database<'c, 'a, 'b> {
+    pub(super) fn new(
+        context: &'c mut Context<'a, 'b>,
+        is_read_only: bool,
+        max_memory_bytes: u64,
+    ) -> Self {
+        let max_memory_bytes = usize::try_from(max_memory_bytes).unwrap_or(usize::MAX);
+        let max_undo_bytes = context.transaction.undo_bytes().saturating_add(max_memory_bytes);
+        Database { context, is_read_only, max_undo_bytes, published_bytes: 0 }
+    }
+
+    /// Implements `redis.call`, which raises an error reply.
+    pub(super) fn call(&mut self, lua: &Lua, values: MultiValue) -> Result<Value> {
+        match self.execute(lua, values)? {
+            RespValue::Error(text) => Err(ScriptError::Reply(text).into()),
+            reply => ReplyToLua::new(lua, is_resp3(lua)).convert(&reply),
+        }
+    }
+
+    /// Implements `redis.pcall`, which returns an error reply.
+    pub(super) fn protected_call(&mut self, lua: &Lua, values: MultiValue) -> Result<Value> {
+        let reply = self.execute(lua, values)?;
+        ReplyToLua::new(lua, is_resp3(lua)).convert(&reply)
+    }
+
+    /// Implements `redis.acl_check_cmd`. For a command that writes, it checks the write permission
+    /// on all keys.
+    pub(super) fn is_permitted(&self, lua: &Lua, values: MultiValue) -> Result<bool> {
+        let invalid = |_| raise("Invalid command passed to redis.acl_check_cmd()");
+        let arguments = to_arguments(lua, values)?.map_err(invalid)?;
+        let command = (self.context.resolve)(&arguments).map_err(invalid)?;
+        let permission =
+            if command.effect == Effect::Read { Permission::Read } else { Permission::Write };
+        let environment = self.context.transaction.environment();
+        let mut positions = command.keys.positions(&arguments).into_iter();
+        Ok(positions
+            .all(|position| environment.is_allowed(permission, &to_key(&arguments[position]))))
+    }
+
+    fn execute(&mut self, lua: &Lua, values: MultiValue) -> Result<RespValue> {
+        budget::check(lua)?;
+        let result = to_arguments(lua, values)?.and_then(|arguments| self.run(&arguments));
+        // Overwritten values are kept for a rollback, outside the Lua heap.
+        if self.context.transaction.undo_bytes() > self.max_undo_bytes {
+            return Err(budget::abort_out_of_memory(lua));
+        }
+        match result {
+            // The script's author cannot have expected these errors, because Redis reports them
+            // before the script starts, or not at all. Continuing would leave half of its writes.
+            Err(error @ (CommandError::Transaction(_) | CommandError::ReplyTooLarge { .. })) => {
+                Err(budget::abort(lua, error))
+            }
+            result => Ok(result.unwrap_or_else(RespValue::from)),
+        }
+    }
+
+    fn run(&mut self, arguments: &[Argument]) -> CommandResult {
+        self.check_command(arguments).map_err(CommandError::invalid)?;
+        // Outside of scripts, the sender of the batch routes or rejects these commands.
+        if !self.context.transaction.environment().is_only_shard()
+            && matches!((self.context.resolve)(arguments)?.keys, KeySpec::Database)
+        {
+            return Err(TransactionError::SeveralShards.into());
+        }
+        let publication_count = self.context.publications.len();
+        let reply = self.context.run(arguments)?;
+        // A blocking command has returned the reply for a timeout, and must not wait.
+        self.context.blocked = None;
+        for Publication { channel, message } in &self.context.publications[publication_count..] {
+            self.published_bytes += size_of::<Publication>() + channel.len() + message.len();
+        }
+        self.context.check_reply_size(self.published_bytes)?;
+        Ok(reply)
+    }
+
+    /// Checks that the script may run a command, and otherwise returns the message of Redis.
+    fn check_command(&self, arguments: &[Argument]) -> std::result::Result<(), &'static str> {
+        const FORBIDDEN: &str = "This Redis command is not allowed from script";
+        let is_name = |name: &str| name.as_bytes().eq_ignore_ascii_case(&arguments[0]);
+        match (self.context.resolve)(arguments) {
+            Ok(command) if command.name.starts_with("eval") => Err(FORBIDDEN),
+            Ok(command) if self.is_read_only && command.effect != Effect::Read => {
+                Err("Write commands are not allowed from read-only scripts.")
+            }
+            Ok(_) => Ok(()),
+            Err(CommandError::WrongArity(_)) => {
+                Err("Wrong number of args calling Redis command from script")
+            }
+            Err(_) if FORBIDDEN_COMMANDS.split(' ').any(is_name) => Err(FORBIDDEN),
+            Err(_) => Err("Unknown Redis command called from script"),
+        }
+    }
+}
+
+/// Converts the arguments of `redis.call`. The inner error is the reply to invalid arguments.
+fn to_arguments(
+    lua: &Lua,
+    values: MultiValue,
+) -> Result<std::result::Result<CommandArguments, CommandError>> {
+    if values.is_empty() {
+        let problem = "Please specify at least one argument for this redis lib call";
+        return Ok(Err(CommandError::invalid(problem)));
+    }
+    // Each argument is copied, and the same large string may be passed thousands of times.
+    let mut free_bytes = budget::free_bytes(lua);
+    let mut arguments = CommandArguments::with_capacity(values.len());
+    for value in values {
+        if let Value::String(text) = value {
+            let text = text.as_bytes();
+            let remaining = free_bytes.checked_sub(text.len());
+            free_bytes = remaining.ok_or_else(|| budget::abort_out_of_memory(lua))?;
+            arguments.push(Argument::new(&text));
+        } else if let Some(number) = as_number(&value) {
+            arguments.push(Argument::new(format_number(number, 17).as_bytes()));
+        } else {
+            let problem = "Lua redis lib command arguments must be strings or integers";
+            return Ok(Err(CommandError::invalid(problem)));
+        }
+    }
+    Ok(Ok(arguments))
+}

@@ -1,0 +1,122 @@
+//! Lua scripts: `EVAL` and `EVAL_RO`.
+//!
+//! A script runs at the leader of a shard, inside the transaction of its call and with the caller's
+//! permissions. Only its writes are replicated. The node that the client is connected to keeps the
+//! script cache, and turns `EVALSHA` into `EVAL`. See decision 0081 in `docs/decisions`.
+//!
+//! A script can fail in two ways:
+//!
+//! * It raises an error, or does not catch the error of a command. As in Redis, the reply is that
+//!   error, and the earlier writes take effect.
+//! * It is *aborted*, because it exceeds a limit or accesses a key that it must not. It cannot catch
+//!   that, and none of its writes or messages take effect.
+//!
+//! `sandbox` sets up and pools the Lua states, and `budget` enforces the limits. `api` is the
+//! `redis` library, and `convert` translates replies. `json`, `msgpack`, `bit` and `structs` are the
+//! other libraries that Redis provides. `strings` and `pattern` replace parts of Lua's own library.
+
+mod api;
+mod bit;
+mod budget;
+mod convert;
+mod json;
+mod msgpack;
+mod native;
+mod pattern;
+mod sandbox;
+mod source;
+mod strings;
+mod structs;
+#[cfg(test)]
+mod tests;
+
+use std::time::{Duration, Instant};
+
+use coterie_core::procedure::transaction::TransactionError;
+
+use crate::arguments::parse_integer;
+use crate::command::{
+    Argument, Command, CommandError, CommandResult, Context, Effect, KeySpec, ScriptLimits,
+};
+use crate::script::api::Database;
+use crate::script::sandbox::{Allowance, Invocation};
+use crate::script::source::{DeclaredAccess, Source};
+pub use crate::script::source::{MAX_SCRIPT_BYTES, sha1_hex};
+
+/// A script gets its full time limit if it starts within this time of the start of its call. The
+/// scripts of one long transaction therefore share a limit.
+const MAX_START_DELAY_MS: u64 = 100;
+
+const KEYS: KeySpec = KeySpec::Counted { count_at: 2, has_destination: false };
+
+pub(crate) const COMMANDS: &[Command] = &[
+    Command::new("eval", -3, Effect::Write, KEYS, |context, arguments| {
+        evaluate(context, arguments, Effect::Write)
+    }),
+    Command::new("eval_ro", -3, Effect::Read, KEYS, |context, arguments| {
+        evaluate(context, arguments, Effect::Read)
+    }),
+];
+
+/// Compiles a script without running it, within the default [`ScriptLimits`].
+///
+/// # Errors
+/// Fails if the script is too large, or if its header or its code is invalid.
+pub fn check_syntax(source: &[u8]) -> Result<(), CommandError> {
+    let limits = ScriptLimits::default();
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "limits CPU time, which simulations do not model"
+    )]
+    let started = Instant::now();
+    let is_overdue = || started.elapsed() > Duration::from_millis(limits.max_time_ms);
+    sandbox::compile(Source::parse(source)?, &Allowance { limits, is_overdue: &is_overdue })
+}
+
+fn evaluate(
+    context: &mut Context<'_, '_>,
+    arguments: &[Argument],
+    effect: Effect,
+) -> CommandResult {
+    let limits = context.script_limits;
+    let limits =
+        limits.ok_or_else(|| CommandError::invalid("scripting is disabled on this node"))?;
+    let key_count = usize::try_from(parse_integer(&arguments[2])?)
+        .map_err(|_| CommandError::invalid("Number of keys can't be negative"))?;
+    let (keys, script_arguments) = arguments[3..].split_at_checked(key_count).ok_or_else(|| {
+        CommandError::invalid("Number of keys can't be greater than number of args")
+    })?;
+    let source = Source::parse(&arguments[1])?;
+    if effect == Effect::Read && source.access == DeclaredAccess::ReadWrite {
+        let problem = "Can not execute a script with write flag using *_ro command.";
+        return Err(CommandError::invalid(problem));
+    }
+
+    let environment = context.transaction.environment();
+    let started_ms = environment.elapsed_ms();
+    let deadline_ms = started_ms.min(MAX_START_DELAY_MS).saturating_add(limits.max_time_ms);
+    if started_ms > deadline_ms {
+        return Err(CommandError::ScriptTimeout { max_ms: limits.max_time_ms });
+    }
+    let is_overdue = || environment.elapsed_ms() > deadline_ms;
+    let invocation = Invocation {
+        source,
+        keys,
+        arguments: script_arguments,
+        seed: context.transaction.rng().next_u64(),
+        max_reply_bytes: environment.limits().max_reply_bytes,
+    };
+    let is_read_only = effect == Effect::Read || source.access == DeclaredAccess::ReadOnly;
+    let outer_deadline_ms = context.transaction.replace_deadline(deadline_ms);
+    let database = Database::new(context, is_read_only, limits.max_memory_bytes);
+    let allowance = Allowance { limits, is_overdue: &is_overdue };
+    let result = sandbox::run(&invocation, database, &allowance);
+    context.transaction.replace_deadline(outer_deadline_ms);
+    let timeout = CommandError::ScriptTimeout { max_ms: limits.max_time_ms };
+    match result {
+        Err(CommandError::Transaction(TransactionError::DeadlineExceeded)) => Err(timeout),
+        // The limit may have passed since the last periodic check.
+        Ok(_) if is_overdue() => Err(timeout),
+        result => result,
+    }
+}

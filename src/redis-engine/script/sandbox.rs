@@ -1,0 +1,297 @@
+//! A Lua state that runs untrusted scripts, and the pool of such states.
+//!
+//! Creating a state takes far longer than running a typical script, so states are reused across
+//! callers. Nothing that a script does may be visible to the next one. `sandbox.lua` makes the
+//! shared tables read-only, and a state is discarded unless it is found unmodified after a run.
+
+use std::cell::RefCell;
+
+use coterie_core::rng::SplitMix64;
+use mlua::chunk::ChunkMode;
+use mlua::{Function, Lua, LuaOptions, Result, StdLib, Table, Value};
+use parking_lot::Mutex;
+
+use crate::command::{Argument, CommandError, CommandResult, ScriptLimits};
+use crate::reply::RespValue;
+use crate::script::api::{self, Database, Resp3Selected};
+use crate::script::budget::{self, LARGE_HEAP_BYTES, Meter, VALUE_UNITS};
+use crate::script::convert::{LuaToReply, tagged};
+use crate::script::json::{self, JsonOptions};
+use crate::script::native::{self, Call, SCRIPT_CHUNK_NAME, ScriptError, define};
+use crate::script::source::Source;
+use crate::script::{bit, msgpack, strings, structs};
+
+/// The maximum number of states that are kept for reuse. Each holds at most `LARGE_HEAP_BYTES`.
+const MAX_IDLE_STATES: usize = 8;
+
+/// The size of one element of a Lua array.
+const ELEMENT_BYTES: f64 = 16.0;
+
+/// The message with which Lua reports a failed allocation.
+const OUT_OF_MEMORY: &str = "not enough memory";
+
+static IDLE_STATES: Mutex<Vec<Sandbox>> = Mutex::new(Vec::new());
+
+/// The limits of one use of a sandbox.
+pub(super) struct Allowance<'a> {
+    pub(super) limits: ScriptLimits,
+    /// Returns whether the time limit has passed.
+    pub(super) is_overdue: &'a dyn Fn() -> bool,
+}
+
+/// One run of a script.
+pub(super) struct Invocation<'a> {
+    pub(super) source: Source<'a>,
+    pub(super) keys: &'a [Argument],
+    pub(super) arguments: &'a [Argument],
+    /// The seed of `math.random`.
+    pub(super) seed: u64,
+    pub(super) max_reply_bytes: usize,
+}
+
+/// Compiles a script without running it.
+pub(super) fn compile(
+    source: Source<'_>,
+    allowance: &Allowance<'_>,
+) -> std::result::Result<(), CommandError> {
+    with_sandbox(allowance, |sandbox| sandbox.compile(source).map(drop))
+}
+
+/// Runs a script. An error that the script raises is returned as an error reply. `Err` means that
+/// the script was aborted, and that its writes must be discarded.
+pub(super) fn run(
+    invocation: &Invocation<'_>,
+    database: Database<'_, '_, '_>,
+    allowance: &Allowance<'_>,
+) -> CommandResult {
+    with_sandbox(allowance, |sandbox| sandbox.run(invocation, database))
+}
+
+/// Calls `work` with a state from the pool, and enforces the limits while it runs.
+fn with_sandbox<T>(
+    allowance: &Allowance<'_>,
+    work: impl FnOnce(&Sandbox) -> Result<T>,
+) -> std::result::Result<T, CommandError> {
+    let to_command_error = |error: mlua::Error| match budget::is_out_of_memory(&error) {
+        true => CommandError::ScriptOutOfMemory { max_bytes: allowance.limits.max_memory_bytes },
+        false => CommandError::invalid(describe(&error)),
+    };
+    let idle = IDLE_STATES.lock().pop();
+    let sandbox = idle.map_or_else(Sandbox::new, Ok).map_err(to_command_error)?;
+    let lua = &sandbox.lua;
+    let result = lua.scope(|scope| {
+        let is_overdue = scope.create_function(|_, ()| Ok((allowance.is_overdue)()))?;
+        budget::start(lua, allowance.limits, is_overdue)?;
+        work(&sandbox)
+    });
+    let usage = budget::finish(lua).map_err(to_command_error)?;
+    if let Some(reason) = usage.abort_reason {
+        return Err(reason);
+    }
+    let output = result.map_err(to_command_error)?;
+    if !usage.had_large_heap && sandbox.is_reusable() {
+        let mut idle = IDLE_STATES.lock();
+        if idle.len() < MAX_IDLE_STATES {
+            idle.push(sandbox);
+        }
+    }
+    Ok(output)
+}
+
+struct Sandbox {
+    lua: Lua,
+    /// The `redis` library itself, as opposed to its read-only proxy.
+    redis: Table,
+    compile: Function,
+    run: Function,
+    is_unmodified: Function,
+}
+
+impl Sandbox {
+    fn new() -> Result<Sandbox> {
+        let standard_libraries = StdLib::MATH | StdLib::STRING | StdLib::TABLE;
+        let lua = Lua::new_with(standard_libraries, LuaOptions::default())?;
+        let host = host_functions(&lua)?;
+        strings::install(&lua, &lua.globals().raw_get("string")?, &host)?;
+        install_random(&lua, &lua.globals().raw_get("math")?)?;
+        let redis = api::library(&lua)?;
+        let libraries = lua.create_table_from([
+            ("bit", bit::library(&lua)?),
+            ("cjson", json::library(&lua)?),
+            ("cmsgpack", msgpack::library(&lua)?),
+            ("redis", redis.clone()),
+            ("struct", structs::library(&lua)?),
+        ])?;
+        let setup = lua.load(include_str!("sandbox.lua")).set_name("=sandbox");
+        setup.set_mode(ChunkMode::Text).call::<()>((&host, libraries))?;
+        budget::install(&lua)?;
+        Ok(Sandbox {
+            compile: host.raw_get("compile")?,
+            run: host.raw_get("run")?,
+            is_unmodified: host.raw_get("is_unmodified")?,
+            redis,
+            lua,
+        })
+    }
+
+    fn compile(&self, source: Source<'_>) -> Result<Function> {
+        let code = self.lua.create_string(source.code())?;
+        let (script, problem): (Option<Function>, Value) =
+            self.compile.call((code, SCRIPT_CHUNK_NAME))?;
+        script.ok_or_else(|| {
+            let problem =
+                problem.as_string().map(|text| text.to_string_lossy()).unwrap_or_default();
+            ScriptError::Message(format!("Error compiling script (new function): {problem}")).into()
+        })
+    }
+
+    fn run(
+        &self,
+        invocation: &Invocation<'_>,
+        database: Database<'_, '_, '_>,
+    ) -> Result<RespValue> {
+        let lua = &self.lua;
+        lua.remove_app_data::<Resp3Selected>();
+        lua.remove_app_data::<JsonOptions>();
+        lua.set_app_data(SplitMix64(invocation.seed));
+        let script = self.compile(invocation.source)?;
+        let keys = self.string_array(invocation.keys)?;
+        let arguments = self.string_array(invocation.arguments)?;
+
+        // These functions borrow the transaction, so they exist only during this run.
+        let database = RefCell::new(database);
+        let (has_succeeded, result, line): (bool, Value, Option<usize>) = lua.scope(|scope| {
+            let call = |lua: &Lua, values| database.borrow_mut().call(lua, values);
+            let pcall = |lua: &Lua, values| database.borrow_mut().protected_call(lua, values);
+            let is_permitted = |lua: &Lua, values| database.borrow().is_permitted(lua, values);
+            self.redis.raw_set("call", scope.create_function(call)?)?;
+            self.redis.raw_set("pcall", scope.create_function(pcall)?)?;
+            self.redis.raw_set("acl_check_cmd", scope.create_function(is_permitted)?)?;
+            self.run.call((script, keys, arguments))
+        })?;
+
+        if has_succeeded {
+            let is_resp3 = api::is_resp3(lua);
+            return LuaToReply::new(lua, is_resp3, invocation.max_reply_bytes).convert(&result, 0);
+        }
+        let message = error_reply_text(lua, result)?;
+        let digest = invocation.source.sha1_hex();
+        let location = line.map(|line| format!(", on {SCRIPT_CHUNK_NAME}:{line}."));
+        Ok(RespValue::Error(format!("{message} script: {digest}{}", location.unwrap_or_default())))
+    }
+
+    fn string_array(&self, strings: &[Argument]) -> Result<Table> {
+        let mut meter = Meter::new(&self.lua);
+        let array = self.lua.create_table_with_capacity(strings.len(), 0)?;
+        for (index, string) in strings.iter().enumerate() {
+            meter.charge(VALUE_UNITS)?;
+            array.raw_seti(index + 1, self.lua.create_string(&string[..])?)?;
+        }
+        Ok(array)
+    }
+
+    fn is_reusable(&self) -> bool {
+        self.lua.used_memory() <= LARGE_HEAP_BYTES && self.is_unmodified.call(()).unwrap_or(false)
+    }
+}
+
+/// Returns the text of the reply to an error that a script has not caught.
+fn error_reply_text(lua: &Lua, error: Value) -> Result<String> {
+    Ok(match error {
+        Value::Table(table) => match table.raw_get("err")? {
+            Value::String(text) => text.to_string_lossy(),
+            _ => "ERR unknown error".to_owned(),
+        },
+        Value::Boolean(flag) => format!("ERR {flag}"),
+        other => match lua.coerce_string(other.clone())? {
+            Some(text) => format!("ERR {}", text.to_string_lossy()),
+            None => format!("ERR {}", native::type_name(&other)),
+        },
+    })
+}
+
+/// Creates the functions that `sandbox.lua` uses. Scripts cannot call them directly.
+fn host_functions(lua: &Lua) -> Result<Table> {
+    let host = lua.create_table()?;
+    define(lua, &host, "recover", recover)?;
+    define(lua, &host, "check_moves", check_moves)?;
+    define(lua, &host, "check_time", |call| budget::check(call.lua))?;
+    define(lua, &host, "current_line", |call| Ok(native::current_line(call.lua)))?;
+    define(lua, &host, "fail", |call| Err::<(), _>(call.error(call.string(1)?.display())))?;
+    define(lua, &host, "collect_garbage", |call| {
+        call.lua.gc_collect()?;
+        budget::check(call.lua)
+    })?;
+    Ok(host)
+}
+
+/// Converts a caught error to the value that the script sees, unless the script must not continue.
+fn recover(call: &Call<'_>) -> Result<Value> {
+    let lua = call.lua;
+    budget::check_not_aborted(lua)?;
+    match call.value(1) {
+        Value::String(text) if *text == OUT_OF_MEMORY => Err(budget::abort_out_of_memory(lua)),
+        Value::String(text) => {
+            // A position in `sandbox.lua` would mean nothing to the script's author.
+            let bytes = text.as_bytes();
+            let Some(rest) = bytes.strip_prefix(b"sandbox:") else {
+                return Ok(call.value(1).clone());
+            };
+            let message = rest.splitn(2, |&byte| byte == b' ').last().unwrap_or_default();
+            lua.create_string(message).map(Value::String)
+        }
+        Value::Error(error) if budget::is_out_of_memory(error) => {
+            Err(budget::abort_out_of_memory(lua))
+        }
+        Value::Error(error) => match error.downcast_ref() {
+            Some(ScriptError::Reply(text)) => tagged(lua, "err", text.as_str()),
+            _ => lua.create_string(describe(error)).map(Value::String),
+        },
+        other => Ok(other.clone()),
+    }
+}
+
+/// Returns the message of an error without the stack trace that `mlua` adds.
+fn describe(error: &mlua::Error) -> String {
+    let mut message = match error {
+        mlua::Error::CallbackError { cause, .. } => return describe(cause),
+        mlua::Error::RuntimeError(message) => message.clone(),
+        other => other.to_string(),
+    };
+    message.truncate(message.find("\nstack traceback:").unwrap_or(message.len()));
+    message
+}
+
+/// Implements `check_moves(length, position)`, which precedes a long loop in `table.insert` or
+/// `table.remove`. It rejects a loop over more elements than the heap can hold.
+fn check_moves(call: &Call<'_>) -> Result<()> {
+    let position = call.number(2)?;
+    let moved_bytes = (call.number(1)? - position) * ELEMENT_BYTES;
+    let is_in_range = position.abs() <= f64::from(i32::MAX);
+    if !is_in_range || moved_bytes > call.lua.used_memory() as f64 {
+        return Err(call.error("position out of bounds"));
+    }
+    budget::check(call.lua)
+}
+
+/// Replaces `math.random` and `math.randomseed`, whose generator is shared by the whole process.
+fn install_random(lua: &Lua, math: &Table) -> Result<()> {
+    define(lua, math, "randomseed", |call| {
+        call.lua.set_app_data(SplitMix64(call.integer(1)? as u64));
+        Ok(())
+    })?;
+    define(lua, math, "random", |call| {
+        let bits = call.lua.app_data_mut::<SplitMix64>().map_or(0, |mut rng| rng.next_u64());
+        let fraction = (bits >> 11) as f64 / (1_u64 << 53) as f64;
+        let (low, high) = match call.arguments.len() {
+            0 => return Ok(fraction),
+            1 => (1.0, call.integer(1)? as f64),
+            2 => (call.integer(1)? as f64, call.integer(2)? as f64),
+            _ => return Err(call.error("wrong number of arguments")),
+        };
+        if low > high {
+            return Err(call.bad_argument(call.arguments.len(), "interval is empty"));
+        }
+        Ok(low + (fraction * (high - low + 1.0)).floor())
+    })
+}

@@ -1,0 +1,154 @@
+//! Maps the node's errors to the prefixes that Redis clients know.
+
+use coterie_core::access::AccessError;
+use coterie_core::group::ValueError;
+use coterie_core::kv::RequestError;
+use coterie_core::kv::error::KeyspaceFeature;
+use coterie_core::quorum::Outcome;
+use coterie_redis_engine::command::CommandError;
+use coterie_redis_engine::reply::RespValue;
+
+/// The end of the error message for a write that may have been applied.
+pub(crate) const UNKNOWN_OUTCOME: &str =
+    "the outcome is unknown and the command may still take effect";
+
+/// Maps Coterie error codes to Redis error prefixes. Errors with any other code use the prefix
+/// `ERR`.
+const ERROR_PREFIXES: [(&str, &str); 9] = [
+    ("unauthenticated", "NOAUTH"),
+    ("permission_denied", "NOPERM"),
+    // The prefix `LOADING` makes cluster-aware Redis clients retry on another node.
+    ("not_serving", "LOADING"),
+    ("quorum_unavailable", "CLUSTERDOWN"),
+    ("no_leader", "CLUSTERDOWN"),
+    ("overloaded", "TRYAGAIN"),
+    ("rate_limited", "TRYAGAIN"),
+    ("transaction_conflict", "TRYAGAIN"),
+    ("disk_full", "OOM"),
+];
+
+/// Returns the reply for a failed request.
+pub(crate) fn error_reply(error: RequestError) -> RespValue {
+    let text = match error {
+        RequestError::WrongValue { problem: ValueError::NotAnInteger, .. } => {
+            CommandError::NotAnInteger.to_string()
+        }
+        RequestError::WrongValue { problem: ValueError::Overflow, .. }
+        | RequestError::OutOfRange => "ERR increment or decrement would overflow".to_owned(),
+        RequestError::WrongValue { .. } => CommandError::WrongType.to_string(),
+        RequestError::Denied(AccessError::MissingCredentials) => {
+            "NOAUTH Authentication required: send AUTH with a token".to_owned()
+        }
+        RequestError::SeveralSiblings { siblings } => format!(
+            "ERR key has {siblings} siblings, which the Redis protocol cannot return; read them \
+             through gRPC, HTTP or `coterie get`, or delete the key"
+        ),
+        RequestError::NotAvailable {
+            feature:
+                KeyspaceFeature::StrongOnly(_) | KeyspaceFeature::Increment | KeyspaceFeature::UpdateSet,
+            ..
+        } => format!("ERR {error}, or select a database that --redis-databases does not map"),
+        // The command may have taken effect, so use the generic `ERR` prefix. A prefix such as
+        // `TRYAGAIN` would make the client retry automatically.
+        _ if error.outcome() == Outcome::Unknown => format!("ERR {error}; {UNKNOWN_OUTCOME}"),
+        _ => format!("{} {error}", error_prefix(&error)),
+    };
+    RespValue::Error(text)
+}
+
+/// Returns the reply for a failed request that changes nothing. Such a request is safe to retry even
+/// if its outcome is unknown.
+pub(crate) fn read_error_reply(error: RequestError) -> RespValue {
+    match error.outcome() {
+        Outcome::Unknown => RespValue::error(format!("TRYAGAIN {error}")),
+        _ => error_reply(error),
+    }
+}
+
+/// Returns whether a request had no effect, and may succeed if this node sends it again.
+pub(crate) fn is_transient(error: &RequestError) -> bool {
+    error.outcome() != Outcome::Unknown && matches!(error_prefix(error), "CLUSTERDOWN" | "TRYAGAIN")
+}
+
+fn error_prefix(error: &RequestError) -> &'static str {
+    let entry = ERROR_PREFIXES.iter().find(|(code, _)| *code == error.code());
+    entry.map_or("ERR", |(_, prefix)| prefix)
+}
+
+/// Returns the error for an unknown subcommand.
+pub(crate) fn unknown_subcommand(command: &str, name: &str) -> RespValue {
+    RespValue::error(format!("ERR unknown subcommand '{name:.64}' of {command}"))
+}
+
+/// Combines the replies to the parts of a multi-key command, which were executed independently.
+/// Counts are added up.
+///
+/// The error of one part may state that nothing was written, so it is returned as it is only if that
+/// holds for the other parts too. `applied_keys` is the number of keys in the parts that succeeded.
+pub(crate) fn combine_parts(
+    replies: Vec<RespValue>,
+    applied_keys: usize,
+    total_keys: usize,
+) -> RespValue {
+    let errors = || replies.iter().filter_map(RespValue::error_text);
+    let unknown = errors().find(|text| text.ends_with(UNKNOWN_OUTCOME));
+    match unknown.or_else(|| errors().next()) {
+        Some(error) if applied_keys == 0 => RespValue::error(error),
+        Some(error) => RespValue::error(format!(
+            "ERR the command was applied to {applied_keys} of its {total_keys} keys; another key \
+             failed with: {error}"
+        )),
+        None => {
+            let add = |sum, reply| match (sum, reply) {
+                (RespValue::Integer(sum), RespValue::Integer(count)) => {
+                    RespValue::Integer(sum + count)
+                }
+                (first, _) => first,
+            };
+            replies.into_iter().reduce(add).unwrap_or_default()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::kv::ErrorKind;
+
+    use super::*;
+
+    const NO_EFFECT: &str = "CLUSTERDOWN no leader";
+
+    #[test]
+    fn error_replies_start_with_redis_error_codes() {
+        for (code, _) in ERROR_PREFIXES {
+            assert!(ErrorKind::ALL.iter().any(|kind| kind.code == code), "{code}");
+        }
+        let unknown = RequestError::Unfinished { reason: "interrupted".to_owned() };
+        let cases = [
+            (RequestError::not_serving("starting"), "LOADING "),
+            (RequestError::Denied(AccessError::MissingCredentials), "NOAUTH "),
+            (RequestError::OutOfRange, "ERR increment"),
+            (RequestError::invalid_field("key", "is empty"), "ERR key"),
+            (unknown, "ERR interrupted; the outcome is unknown"),
+        ];
+        for (error, start) in cases {
+            let reply = error_reply(error);
+            assert!(reply.error_text().is_some_and(|text| text.starts_with(start)), "{reply:?}");
+        }
+    }
+
+    #[test]
+    fn partly_applied_write_is_not_reported_as_having_no_effect() {
+        let replies = vec![RespValue::error(NO_EFFECT), RespValue::Integer(1)];
+        let expected = "ERR the command was applied to 1 of its 2 keys; another key failed with: \
+                        CLUSTERDOWN no leader";
+        assert_eq!(combine_parts(replies, 1, 2), RespValue::error(expected));
+    }
+
+    #[test]
+    fn unknown_outcome_takes_precedence_over_other_errors() {
+        let unknown = RespValue::error(format!("ERR timed out; {UNKNOWN_OUTCOME}"));
+        let replies = vec![RespValue::error(NO_EFFECT), unknown.clone()];
+        assert_eq!(combine_parts(replies, 0, 2), unknown);
+    }
+}

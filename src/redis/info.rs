@@ -1,0 +1,133 @@
+//! The `INFO` command. It describes this node, except for the numbers of keys.
+
+use std::fmt::Write;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use coterie_core::system::keyspace::Mode;
+use coterie_node::telemetry::process::resident_bytes;
+use coterie_redis_engine::arguments::to_upper;
+use coterie_redis_engine::command::Argument;
+use coterie_redis_engine::reply::RespValue;
+use futures_util::future::join_all;
+
+use crate::database::{Database, DatabaseClient, DatabaseName};
+use crate::scan;
+use crate::state::ServerState;
+
+/// The Redis version whose commands and replies are emulated.
+pub(crate) const REDIS_VERSION: &str = "7.2.0";
+
+/// How long `INFO` waits for the size of a database before it omits the database.
+const KEY_COUNT_TIMEOUT: Duration = Duration::from_millis(500);
+
+const SECTIONS: [&str; 8] =
+    ["Server", "Clients", "Memory", "Persistence", "Stats", "Replication", "Cluster", "Keyspace"];
+
+/// Executes the Redis `INFO` command.
+pub(crate) async fn run_info_command(
+    server: &ServerState,
+    client: DatabaseClient<'_>,
+    arguments: &[Argument],
+) -> RespValue {
+    let requested: Vec<String> = arguments[1..].iter().map(|name| to_upper(name)).collect();
+    let wants_all = requested.is_empty()
+        || requested.iter().any(|name| matches!(&**name, "ALL" | "DEFAULT" | "EVERYTHING"));
+    let mut sections = Vec::new();
+    for title in SECTIONS {
+        if !wants_all && !requested.contains(&title.to_ascii_uppercase()) {
+            continue;
+        }
+        let mut text = format!("# {title}\r\n");
+        for (name, value) in section_fields(server, title) {
+            let _infallible = write!(text, "{name}:{value}\r\n");
+        }
+        if title == "Keyspace" {
+            let mut lines = Vec::new();
+            for name in server.databases.all() {
+                lines.push(describe_database(client, name));
+            }
+            text.extend(join_all(lines).await.into_iter().flatten());
+        }
+        sections.push(text);
+    }
+    RespValue::bulk(sections.join("\r\n"))
+}
+
+fn section_fields(server: &ServerState, title: &str) -> Vec<(&'static str, String)> {
+    let node = &server.node;
+    match title {
+        "Server" => {
+            let uptime_seconds = node.local.env.now().since(server.started_at).as_secs();
+            vec![
+                ("redis_version", REDIS_VERSION.to_owned()),
+                // Some clients disable `SELECT` if the mode is `cluster`.
+                ("redis_mode", "standalone".to_owned()),
+                ("coterie_version", env!("CARGO_PKG_VERSION").to_owned()),
+                ("os", std::env::consts::OS.to_owned()),
+                ("arch_bits", usize::BITS.to_string()),
+                ("process_id", std::process::id().to_string()),
+                ("run_id", node.local.identity.node_id().to_string()),
+                ("tcp_port", node.config.listen.port().to_string()),
+                ("uptime_in_seconds", uptime_seconds.to_string()),
+                ("uptime_in_days", (uptime_seconds / 86_400).to_string()),
+            ]
+        }
+        "Clients" => {
+            let clients = server.clients.all();
+            let blocked = clients.iter().filter(|client| client.activity.lock().is_blocked);
+            vec![
+                ("connected_clients", clients.len().to_string()),
+                ("maxclients", node.clients.limit().to_string()),
+                ("blocked_clients", blocked.count().to_string()),
+            ]
+        }
+        "Memory" => {
+            let bytes = resident_bytes().unwrap_or(0);
+            vec![
+                ("used_memory", bytes.to_string()),
+                ("used_memory_human", format!("{:.2}M", bytes as f64 / f64::from(1 << 20))),
+                ("used_memory_rss", bytes.to_string()),
+                ("number_of_cached_scripts", server.scripts.len().to_string()),
+                ("maxmemory", "0".to_owned()),
+                ("maxmemory_policy", "noeviction".to_owned()),
+            ]
+        }
+        "Persistence" => vec![
+            ("loading", u8::from(!node.cluster().readiness().ready).to_string()),
+            ("aof_enabled", "1".to_owned()),
+        ],
+        "Stats" => {
+            let connections = server.connections_received.load(Ordering::Relaxed);
+            let commands = server.commands_processed.load(Ordering::Relaxed);
+            let subscriptions = server.pubsub.counts();
+            vec![
+                ("total_connections_received", connections.to_string()),
+                ("total_commands_processed", commands.to_string()),
+                ("evicted_keys", "0".to_owned()),
+                ("pubsub_channels", subscriptions.channels.to_string()),
+                ("pubsub_patterns", subscriptions.patterns.to_string()),
+                ("pubsubshard_channels", subscriptions.shard_channels.to_string()),
+            ]
+        }
+        "Replication" => vec![("role", "master".to_owned()), ("connected_slaves", "0".to_owned())],
+        // Cluster-aware clients require this value.
+        "Cluster" => vec![("cluster_enabled", "1".to_owned())],
+        _ => Vec::new(),
+    }
+}
+
+/// Returns the line of a database in the keyspace section, if it is a strong keyspace that has keys
+/// and that the caller may read. Keys with a TTL are not counted, but parsers require the fields.
+async fn describe_database(client: DatabaseClient<'_>, name: &DatabaseName) -> Option<String> {
+    // Consult the local state first, because opening an unknown keyspace queries the system group.
+    let state = client.node.cluster().system_state()?;
+    state.keyspace_named(&name.keyspace).filter(|keyspace| keyspace.mode == Mode::Strong)?;
+    let mut database = Database::open(client, name).await.ok()??;
+    database.authorize_all_keys(false).ok()?;
+    database.options.timeout = Some(KEY_COUNT_TIMEOUT);
+    let RespValue::Integer(keys @ 1..) = scan::count_keys(&database).await.ok()? else {
+        return None;
+    };
+    Some(format!("db{}:keys={keys},expires=0,avg_ttl=0\r\n", name.number?))
+}

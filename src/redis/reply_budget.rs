@@ -1,0 +1,64 @@
+//! Charges the replies of a connection to the node's memory budget until they are sent.
+
+use std::sync::Arc;
+
+use coterie_net::bodies::DroppedResponse;
+use coterie_net::budget::{ByteBudget, ByteReservation};
+use coterie_node::frontend::admission::{memory_budget_exhausted_error, response_dropped_error};
+use coterie_redis_engine::reply::RespValue;
+use parking_lot::Mutex;
+
+use crate::errors::error_reply;
+
+/// Maximum size of a command, of a transaction or of a connection's replies that is accepted even if
+/// the memory budget is exhausted. The connection limit bounds the total.
+pub(crate) const MAX_SMALL_BYTES: usize = 16 << 10;
+
+/// A reply up to this size is never replaced, because the error would be no smaller.
+const MAX_TINY_BYTES: usize = 128;
+
+/// A connection's reservation for the replies that it has received but not encoded and sent.
+pub(crate) struct ReplyBudget {
+    budget: Arc<ByteBudget>,
+    reservation: Mutex<ByteReservation>,
+}
+
+impl ReplyBudget {
+    pub(crate) fn new(budget: &Arc<ByteBudget>) -> ReplyBudget {
+        ReplyBudget { budget: Arc::clone(budget), reservation: budget.new_reservation().into() }
+    }
+
+    /// Reserves memory for `reply` and returns it, or returns an error if it does not fit.
+    ///
+    /// The replies to writes may use twice the budget, because the client cannot retry them.
+    pub(crate) fn admit(&self, reply: RespValue, is_read_only: bool) -> RespValue {
+        let bytes = reply.size_bytes();
+        if bytes <= MAX_TINY_BYTES || reply.error_text().is_some() {
+            return reply;
+        }
+        let max_bytes = self.budget.max_bytes;
+        let mut reservation = self.reservation.lock();
+        let is_small = reservation.bytes() + bytes <= MAX_SMALL_BYTES;
+        let fits_twice = self.budget.used_bytes() + bytes <= max_bytes.saturating_mul(2);
+        if is_small || (!is_read_only && fits_twice) {
+            reservation.force_grow(bytes);
+        } else if !reservation.try_grow(bytes) {
+            let dropped = DroppedResponse { bytes, max_bytes, is_read_only };
+            return error_reply(response_dropped_error(dropped));
+        }
+        reply
+    }
+
+    /// Fails if the budget is exhausted and a transaction of `bytes` bytes is not small.
+    pub(crate) fn check_transaction_size(&self, bytes: usize) -> Result<(), RespValue> {
+        if bytes > MAX_SMALL_BYTES && self.budget.used_bytes() > self.budget.max_bytes {
+            return Err(error_reply(memory_budget_exhausted_error(self.budget.max_bytes)));
+        }
+        Ok(())
+    }
+
+    /// Releases the reservation. The connection charges the encoded replies itself.
+    pub(crate) fn release(&mut self) {
+        self.reservation.get_mut().release_all();
+    }
+}

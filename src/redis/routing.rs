@@ -1,0 +1,127 @@
+//! Routes pipelined commands to the shards of their keys.
+//!
+//! Commands for the same shard take effect in order. Different shards run concurrently, unless
+//! `--redis-pipeline-order` is `strict`. A command that spans shards runs on its own, after all
+//! earlier commands and before all later ones.
+
+use std::collections::BTreeMap;
+
+use coterie_core::system::keyspace::Mode;
+use coterie_core::types::{Key, PartitionId};
+use coterie_node::config::PipelineOrder;
+use coterie_redis_engine::batch::Unit;
+use coterie_redis_engine::command::KeySpec;
+use coterie_redis_engine::reply::RespValue;
+use futures_util::future::join_all;
+
+use crate::database::Database;
+use crate::shard::{self, Attempt};
+use crate::table::{self, CROSS_SHARD_COMMANDS};
+use crate::{cross_shard, quorum};
+
+/// The units of a pipeline that go to one shard, with their positions in the pipeline.
+#[derive(Default)]
+struct ShardUnits {
+    units: Vec<Unit>,
+    positions: Vec<usize>,
+}
+
+/// Executes units, and returns one reply for each. Blocking commands do not wait.
+pub(crate) async fn execute(database: &Database<'_>, units: Vec<Unit>) -> Vec<RespValue> {
+    if database.layout.mode == Mode::Quorum {
+        return quorum::execute(database, &units).await;
+    }
+    if database.layout.shard_count() > 1 && units.len() > 1 {
+        return execute_on_shards(database, units).await;
+    }
+    let mut replies = Vec::with_capacity(units.len());
+    match units.first().map(|first| (first, find_shard(database, first))) {
+        Some((_, Some(shard))) => shard::execute(database, shard, &units, &mut replies).await,
+        Some((unit, None)) => replies.push(execute_across_shards(database, unit).await),
+        None => {}
+    }
+    replies
+}
+
+/// Executes a blocking command without waiting.
+pub(crate) async fn try_blocking(database: &Database<'_>, unit: Unit) -> Attempt {
+    if database.layout.mode == Mode::Quorum {
+        return Attempt::Finished(quorum::unsupported(database, "this command"));
+    }
+    match find_shard(database, &unit) {
+        Some(shard) => shard::try_blocking(database, shard, unit).await,
+        None => Attempt::Finished(cross_shard::cross_slot_error(database, "the command")),
+    }
+}
+
+async fn execute_on_shards(database: &Database<'_>, units: Vec<Unit>) -> Vec<RespValue> {
+    let is_strict = database.client.node.config.redis.pipeline_order == PipelineOrder::Strict;
+    let mut replies = vec![RespValue::Null; units.len()];
+    let mut stage: BTreeMap<PartitionId, ShardUnits> = BTreeMap::new();
+    for (position, unit) in units.into_iter().enumerate() {
+        let shard = find_shard(database, &unit);
+        if shard.is_none_or(|shard| is_strict && !stage.contains_key(&shard)) {
+            execute_stage(database, std::mem::take(&mut stage), &mut replies).await;
+        }
+        match shard {
+            Some(shard) => {
+                let group = stage.entry(shard).or_default();
+                group.units.push(unit);
+                group.positions.push(position);
+            }
+            None => replies[position] = execute_across_shards(database, &unit).await,
+        }
+    }
+    execute_stage(database, stage, &mut replies).await;
+    replies
+}
+
+/// Executes the units of different shards concurrently. The size of a pipeline bounds their number.
+async fn execute_stage(
+    database: &Database<'_>,
+    stage: BTreeMap<PartitionId, ShardUnits>,
+    replies: &mut [RespValue],
+) {
+    let calls = stage.into_iter().map(|(shard, group)| async move {
+        let mut replies = Vec::with_capacity(group.units.len());
+        shard::execute(database, shard, &group.units, &mut replies).await;
+        group.positions.into_iter().zip(replies)
+    });
+    for (position, reply) in join_all(calls).await.into_iter().flatten() {
+        replies[position] = reply;
+    }
+}
+
+async fn execute_across_shards(database: &Database<'_>, unit: &Unit) -> RespValue {
+    let Unit::Command(arguments) = unit else {
+        return cross_shard::cross_slot_error(database, "the transaction");
+    };
+    match table::find(&arguments[0]).filter(|command| CROSS_SHARD_COMMANDS.contains(&command.name))
+    {
+        Some(command) => Box::pin(cross_shard::execute(database, command, arguments)).await,
+        None => cross_shard::cross_slot_error(database, "the command"),
+    }
+}
+
+/// Returns the shard that holds all keys of a unit, or `None` if they are in several. A unit without
+/// keys, such as a script that declares none, goes to the first shard.
+fn find_shard(database: &Database<'_>, unit: &Unit) -> Option<PartitionId> {
+    let layout = database.layout;
+    let mut found = None;
+    if layout.shard_count() > 1 {
+        let mut is_in_same_shard = |key: &Key| {
+            let shard = layout.shard_of(key);
+            found = found.or(shard);
+            found == shard
+        };
+        unit.watched().iter().all(|watched| is_in_same_shard(&watched.key)).then_some(())?;
+        for arguments in unit.commands() {
+            let command = table::find(&arguments[0])?;
+            let mut keys = command.key_arguments(arguments);
+            let is_in_one_shard = !matches!(command.keys, KeySpec::Database)
+                && keys.all(|key| is_in_same_shard(&Key(key.clone())));
+            is_in_one_shard.then_some(())?;
+        }
+    }
+    Some(found.unwrap_or(PartitionId(0)))
+}

@@ -1,0 +1,309 @@
+//! The cache of Lua scripts, and the `SCRIPT` command.
+//!
+//! The leader of a shard has no script cache: the node that the client is connected to rewrites
+//! `EVALSHA` into `EVAL`. A client behind a load balancer may load a script on one node and run it
+//! on another, so each node broadcasts the scripts that it receives. The cache is not persistent.
+//! A node that lacks a script replies `NOSCRIPT`, and clients then send the source again.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use coterie_core::access::{Caller, Permission, RequiredAccess};
+use coterie_core::message::TopicMessage;
+use coterie_core::types::Key;
+use coterie_node::broadcast::Listener;
+use coterie_node::frontend::callers::log_denied_request;
+use coterie_node::service::Node;
+use coterie_redis_engine::arguments::to_upper;
+use coterie_redis_engine::batch::CommandArguments;
+use coterie_redis_engine::command::{Argument, CommandError};
+use coterie_redis_engine::reply::{OK, RespValue};
+use coterie_redis_engine::script::{MAX_SCRIPT_BYTES, check_syntax, sha1_hex};
+use parking_lot::Mutex;
+
+use crate::errors::{error_reply, unknown_subcommand};
+use crate::pubsub::SCRIPT_NAMESPACE;
+
+/// Maximum number of cached scripts.
+const MAX_SCRIPTS: usize = 10_000;
+
+/// Maximum total size of the cached scripts.
+const MAX_CACHE_BYTES: usize = 32 << 20;
+
+/// The length of a SHA-1 digest in hexadecimal digits.
+const DIGEST_LENGTH: usize = 40;
+
+/// The broadcast topics. The payload of the first two is the source of a script.
+const LOAD_TOPIC: &[u8] = b"load";
+const EVAL_TOPIC: &[u8] = b"eval";
+const FLUSH_TOPIC: &[u8] = b"flush";
+
+const SCRIPT_HELP: [&str; 4] = [
+    "SCRIPT EXISTS sha1 [sha1 ...]: check whether this node has cached each script",
+    "SCRIPT FLUSH [ASYNC|SYNC]: empty the script cache of every node",
+    "SCRIPT KILL: has no effect, because a script is aborted when it reaches its time limit",
+    "SCRIPT LOAD script: cache a script on every node, and return its SHA-1 digest",
+];
+
+/// The script cache of one node.
+pub(crate) struct ScriptCache {
+    node: Arc<Node>,
+    scripts: Arc<SharedScripts>,
+}
+
+impl ScriptCache {
+    pub(crate) fn new(node: Arc<Node>) -> ScriptCache {
+        let scripts = Arc::new(SharedScripts::default());
+        let listener: Weak<SharedScripts> = Arc::downgrade(&scripts);
+        node.broadcasts().add_listener(SCRIPT_NAMESPACE, listener);
+        ScriptCache { node, scripts }
+    }
+
+    /// Returns the number of cached scripts.
+    pub(crate) fn len(&self) -> usize {
+        self.scripts.0.lock().by_digest.len()
+    }
+
+    /// Prepares `EVAL`, `EVALSHA` or their read-only forms for the leader. Caches the script of an
+    /// `EVAL`, and rewrites an `EVALSHA` into an `EVAL`.
+    ///
+    /// # Errors
+    /// Returns the `NOSCRIPT` reply if the script of an `EVALSHA` is not cached.
+    pub(crate) async fn prepare(
+        &self,
+        caller: &Caller,
+        arguments: &mut CommandArguments,
+    ) -> Result<(), RespValue> {
+        let [name, script, ..] = &mut arguments[..] else { return Ok(()) };
+        let rewritten: &[u8] = if name.eq_ignore_ascii_case(b"evalsha") {
+            b"eval"
+        } else if name.eq_ignore_ascii_case(b"evalsha_ro") {
+            b"eval_ro"
+        } else {
+            self.remember(caller, script).await;
+            return Ok(());
+        };
+        let missing = || RespValue::error("NOSCRIPT No matching script. Please use EVAL.");
+        *script = self.find(script).ok_or_else(missing)?;
+        *name = Argument::new(rewritten);
+        Ok(())
+    }
+
+    /// Executes `SCRIPT`.
+    pub(crate) async fn run_script_command(
+        &self,
+        caller: &Caller,
+        arguments: &[Argument],
+    ) -> RespValue {
+        let [_, subcommand, rest @ ..] = arguments else {
+            return CommandError::WrongArity("script").into();
+        };
+        let is_mode = |mode: &Argument| matches!(to_upper(mode).as_str(), "ASYNC" | "SYNC");
+        let reply = match (to_upper(subcommand).as_str(), rest) {
+            ("LOAD", [source]) => self.load(caller, source).await,
+            ("LOAD", _) => Err(CommandError::WrongArity("script|load").into()),
+            ("EXISTS", []) => Err(CommandError::WrongArity("script|exists").into()),
+            ("EXISTS", digests) => {
+                let exists = |digest: &Argument| self.find(digest).is_some();
+                Ok(RespValue::Array(digests.iter().map(exists).map(RespValue::count).collect()))
+            }
+            ("FLUSH", modes) if modes.len() <= 1 && modes.iter().all(is_mode) => {
+                self.flush(caller).await
+            }
+            ("FLUSH", _) => Err(RespValue::error("ERR SCRIPT FLUSH accepts only SYNC or ASYNC")),
+            ("KILL", []) => Err(RespValue::error("NOTBUSY No scripts in execution right now.")),
+            ("KILL", _) => Err(CommandError::WrongArity("script|kill").into()),
+            ("HELP", []) => Ok(RespValue::Array(SCRIPT_HELP.map(RespValue::simple).into())),
+            (name, _) => Err(unknown_subcommand("SCRIPT", name)),
+        };
+        reply.unwrap_or_else(|error| error)
+    }
+
+    fn find(&self, digest: &[u8]) -> Option<Argument> {
+        let mut digest: Digest = digest.try_into().ok()?;
+        digest.make_ascii_lowercase();
+        self.scripts.0.lock().get(&digest)
+    }
+
+    /// Returns whether `caller` may add scripts to the cache, which can evict those of other users.
+    fn may_add_scripts(&self, caller: &Caller) -> bool {
+        let now_ms = self.node.local.env.wall_ms();
+        let state = self.node.cluster().system_state();
+        !self.node.access().requires_auth()
+            || state.is_some_and(|state| state.access().may_access_any_key(caller, now_ms))
+    }
+
+    /// Caches the script of an `EVAL` on all nodes, if it is new and valid.
+    async fn remember(&self, caller: &Caller, source: &[u8]) {
+        let is_new =
+            source.len() <= MAX_SCRIPT_BYTES && self.find(sha1_hex(source).as_bytes()).is_none();
+        if is_new && self.may_add_scripts(caller) && check_syntax(source).is_ok() {
+            // If the node is not serving, the `EVAL` itself reports that.
+            let _not_serving = self.broadcast(EVAL_TOPIC, source).await;
+        }
+    }
+
+    async fn load(&self, caller: &Caller, source: &[u8]) -> Result<RespValue, RespValue> {
+        if !self.may_add_scripts(caller) {
+            return Err(RespValue::error(
+                "NOPERM permission denied: SCRIPT LOAD requires the read or write permission on \
+                 at least one key",
+            ));
+        }
+        check_syntax(source)?;
+        // Broadcast a script even if it is cached here, because another node may have restarted.
+        self.broadcast(LOAD_TOPIC, source).await?;
+        Ok(RespValue::bulk(sha1_hex(source)))
+    }
+
+    async fn flush(&self, caller: &Caller) -> Result<RespValue, RespValue> {
+        // The cache is shared by all databases.
+        let required = RequiredAccess::Cluster(Permission::Write);
+        if let Err(denial) = self.node.access().authorize(Some(caller), required) {
+            log_denied_request(&self.node, "redis", caller, &denial);
+            return Err(error_reply(denial));
+        }
+        self.broadcast(FLUSH_TOPIC, b"").await.map(|()| OK)
+    }
+
+    /// Applies a change to the caches of all nodes, including this one.
+    async fn broadcast(&self, topic: &[u8], payload: &[u8]) -> Result<(), RespValue> {
+        let payload = Bytes::copy_from_slice(payload);
+        let messages = vec![TopicMessage { topic: Key::new(topic), payload }];
+        let published = self.node.broadcasts().publish(SCRIPT_NAMESPACE, messages).await;
+        published.map(drop).map_err(error_reply)
+    }
+}
+
+/// The scripts of a node, which the broadcast updates.
+#[derive(Default)]
+struct SharedScripts(Mutex<Scripts>);
+
+impl Listener for SharedScripts {
+    fn on_message(&self, message: &TopicMessage) {
+        let origin = match message.topic.as_bytes() {
+            LOAD_TOPIC => Origin::Loaded,
+            EVAL_TOPIC => Origin::Evaluated,
+            FLUSH_TOPIC => return *self.0.lock() = Scripts::default(),
+            _ => return,
+        };
+        if let Ok(digest) = sha1_hex(&message.payload).as_bytes().try_into() {
+            self.0.lock().insert(digest, Argument::new(&message.payload), origin);
+        }
+    }
+}
+
+/// A SHA-1 digest in lower-case hexadecimal digits.
+type Digest = [u8; DIGEST_LENGTH];
+
+/// How a script entered the cache, in the order of eviction. An application that builds a new
+/// script for every `EVAL` therefore does not evict the scripts that others have loaded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Origin {
+    Evaluated,
+    Loaded,
+}
+
+/// A script's position in the order of eviction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    origin: Origin,
+    last_use: u64,
+}
+
+struct Script {
+    source: Argument,
+    rank: Rank,
+}
+
+/// A bounded set of scripts, which evicts the least recently used script of the lowest origin.
+#[derive(Default)]
+struct Scripts {
+    by_digest: BTreeMap<Digest, Script>,
+    by_rank: BTreeMap<Rank, Digest>,
+    bytes: usize,
+    /// The number of insertions and lookups so far.
+    uses: u64,
+}
+
+impl Scripts {
+    fn get(&mut self, digest: &Digest) -> Option<Argument> {
+        self.record_use(digest, Origin::Evaluated)
+    }
+
+    /// Marks a script as used, raises its origin to at least `origin`, and returns its source.
+    fn record_use(&mut self, digest: &Digest, origin: Origin) -> Option<Argument> {
+        let script = self.by_digest.get_mut(digest)?;
+        self.by_rank.remove(&script.rank);
+        self.uses += 1;
+        script.rank = Rank { origin: origin.max(script.rank.origin), last_use: self.uses };
+        self.by_rank.insert(script.rank, *digest);
+        Some(script.source.clone())
+    }
+
+    /// Adds a script. A cached script is never replaced, not even by one with a colliding digest.
+    fn insert(&mut self, digest: Digest, source: Argument, origin: Origin) {
+        if self.record_use(&digest, origin).is_some() {
+            return;
+        }
+        while (self.by_digest.len() >= MAX_SCRIPTS || self.bytes + source.len() > MAX_CACHE_BYTES)
+            && let Some((_, evicted)) = self.by_rank.pop_first()
+        {
+            self.bytes -= self.by_digest.remove(&evicted).map_or(0, |script| script.source.len());
+        }
+        self.uses += 1;
+        self.bytes += source.len();
+        let rank = Rank { origin, last_use: self.uses };
+        self.by_rank.insert(rank, digest);
+        self.by_digest.insert(digest, Script { source, rank });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn digest(number: usize) -> Digest {
+        format!("{number:040x}").as_bytes().try_into().unwrap()
+    }
+
+    #[test]
+    fn evaluated_scripts_do_not_evict_loaded_or_recently_used_ones() {
+        let mut scripts = Scripts::default();
+        scripts.insert(digest(0), Argument::new(b"loaded"), Origin::Loaded);
+        scripts.insert(digest(1), Argument::new(b"in use"), Origin::Evaluated);
+        for number in 2..2 * MAX_SCRIPTS {
+            scripts.insert(digest(number), Argument::new(b"generated"), Origin::Evaluated);
+            assert!(scripts.get(&digest(1)).is_some());
+        }
+        assert_eq!(scripts.by_digest.len(), MAX_SCRIPTS);
+        assert_eq!(scripts.get(&digest(0)), Some(Argument::new(b"loaded")));
+        assert_eq!(scripts.get(&digest(2)), None);
+    }
+
+    #[test]
+    fn cache_stays_within_its_size_limit() {
+        let mut scripts = Scripts::default();
+        let source = Argument::new(&vec![b' '; MAX_SCRIPT_BYTES]);
+        for number in 0..100 {
+            scripts.insert(digest(number), source.clone(), Origin::Loaded);
+        }
+        assert_eq!(scripts.bytes, MAX_CACHE_BYTES);
+        assert_eq!(scripts.by_rank.len(), MAX_CACHE_BYTES / MAX_SCRIPT_BYTES);
+        assert!(scripts.get(&digest(99)).is_some());
+    }
+
+    #[test]
+    fn broadcasts_add_and_remove_scripts() {
+        let shared = SharedScripts::default();
+        let send = |topic| {
+            shared.on_message(&TopicMessage { topic: Key::new(topic), payload: "return 1".into() })
+        };
+        let digest = *b"e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
+        send(LOAD_TOPIC);
+        assert_eq!(shared.0.lock().get(&digest), Some(Argument::new(b"return 1")));
+        send(FLUSH_TOPIC);
+        assert_eq!(shared.0.lock().get(&digest), None);
+    }
+}

@@ -1,0 +1,205 @@
+//! Sends commands to the leader of one shard, and waits on behalf of blocking commands.
+
+use std::time::Duration;
+
+use coterie_core::kv::RequestError;
+use coterie_core::procedure::ProcedureId;
+use coterie_core::procedure::call::CallMode;
+use coterie_core::types::{Key, Moment, PartitionId};
+use coterie_node::service::procedures::ProcedureCall;
+use coterie_redis_engine::batch::{Batch, BatchReply, Unit};
+use coterie_redis_engine::command::{Effect, ScriptLimits};
+use coterie_redis_engine::reply::RespValue;
+
+use crate::database::Database;
+use crate::errors::{error_reply, is_transient, read_error_reply};
+use crate::table::{self, Handler};
+
+/// The size at which a batch takes no further units. The first unit may be larger.
+const MAX_BATCH_BYTES: usize = 1 << 20;
+
+/// Maximum size of a unit. It is checked before encoding, because each `EVALSHA` of a transaction
+/// expands to its whole script.
+const MAX_UNIT_BYTES: usize = 64 << 20;
+
+/// How long the leader holds one call of a blocking command. A blocked client notices a shutdown or
+/// a drain between two calls, because cancelling a call could lose the element that it pops.
+const MAX_WAIT_PER_CALL: Duration = Duration::from_secs(2);
+
+/// The minimum timeout for the call of a blocking command. It outlasts an election, so that a new
+/// leader can report whether the call popped an element.
+const MIN_BLOCKING_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The time that each argument of a batch adds to its timeout.
+const TIMEOUT_PER_ARGUMENT: Duration = Duration::from_micros(200);
+
+/// How long a blocking command waits before it retries a call that failed without effect.
+const BLOCKING_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// A blocking command that has found nothing to do so far.
+pub(crate) struct BlockedCommand {
+    unit: Unit,
+    shard: PartitionId,
+    /// When the command times out, if it has a timeout.
+    deadline: Option<Moment>,
+}
+
+/// The result of one attempt to execute a blocking command.
+pub(crate) enum Attempt {
+    Finished(RespValue),
+    Blocked(Box<BlockedCommand>),
+}
+
+/// Executes units in order on one shard, and appends one reply for each to `replies`.
+pub(crate) async fn execute(
+    database: &Database<'_>,
+    shard: PartitionId,
+    mut units: &[Unit],
+    replies: &mut Vec<RespValue>,
+) {
+    while !units.is_empty() {
+        let mut bytes = 0;
+        let fitting = units.iter().take_while(|unit| {
+            bytes += unit.size_bytes();
+            bytes <= MAX_BATCH_BYTES
+        });
+        let batch = &units[..fitting.count().max(1)];
+        let count_before = replies.len();
+        match call(database, shard, batch, Duration::ZERO).await {
+            Ok(reply) => replies.extend(reply.replies),
+            Err(error) => replies.extend(batch.iter().map(|unit| match is_read_only(unit) {
+                true => read_error_reply(error.clone()),
+                false => error_reply(error.clone()),
+            })),
+        }
+        // The leader may have stopped early. Continue with the first unit that has no reply.
+        units = &units[replies.len() - count_before..];
+    }
+}
+
+/// Executes one unit on a shard.
+pub(crate) async fn execute_one(
+    database: &Database<'_>,
+    shard: PartitionId,
+    unit: Unit,
+) -> RespValue {
+    let mut replies = Vec::with_capacity(1);
+    execute(database, shard, &[unit], &mut replies).await;
+    replies.pop().unwrap_or_default()
+}
+
+/// Executes a blocking command without waiting.
+pub(crate) async fn try_blocking(
+    database: &Database<'_>,
+    shard: PartitionId,
+    unit: Unit,
+) -> Attempt {
+    let started = database.client.node.local.env.now();
+    match call(database, shard, std::slice::from_ref(&unit), Duration::ZERO).await {
+        Ok(BatchReply { blocked: Some(blocked), .. }) => {
+            let deadline = blocked.timeout_ms.map(|ms| started + Duration::from_millis(ms));
+            Attempt::Blocked(Box::new(BlockedCommand { unit, shard, deadline }))
+        }
+        Ok(mut reply) => Attempt::Finished(reply.replies.swap_remove(0)),
+        Err(error) => Attempt::Finished(error_reply(error)),
+    }
+}
+
+/// Lets the leader hold a blocked command for a while. Returns the reply if the command has finished
+/// or timed out, and `None` if this function must be called again.
+pub(crate) async fn wait(database: &Database<'_>, command: &BlockedCommand) -> Option<RespValue> {
+    let env = &database.client.node.local.env;
+    let remaining = || command.deadline.map_or(Duration::MAX, |deadline| deadline.since(env.now()));
+    let max_wait = remaining().min(MAX_WAIT_PER_CALL);
+    match call(database, command.shard, std::slice::from_ref(&command.unit), max_wait).await {
+        Ok(reply) if reply.blocked.is_some() && !remaining().is_zero() => None,
+        Ok(mut reply) => Some(reply.replies.swap_remove(0)),
+        Err(error) if is_transient(&error) && !remaining().is_zero() => {
+            env.sleep_until(env.now() + BLOCKING_RETRY_DELAY.min(remaining())).await;
+            None
+        }
+        Err(error) => Some(error_reply(error)),
+    }
+}
+
+/// Sends one batch to the leader, and then publishes its messages. The result has a reply for at
+/// least the first unit.
+async fn call(
+    database: &Database<'_>,
+    shard: PartitionId,
+    units: &[Unit],
+    max_wait: Duration,
+) -> Result<BatchReply, RequestError> {
+    let client = database.client;
+    let bytes = units[0].size_bytes();
+    if bytes > MAX_UNIT_BYTES {
+        let limit = "the size limit of a transaction and its scripts";
+        return Err(RequestError::TooLarge { limit, max: MAX_UNIT_BYTES, got: bytes });
+    }
+    let call = build_call(database, shard, units, max_wait);
+    let output = client.node.procedures().call(call).await?;
+    let reply = BatchReply::decode(output);
+    let mut reply = reply
+        .filter(|reply| (1..=units.len()).contains(&reply.replies.len()))
+        .ok_or_else(|| RequestError::Unfinished {
+            reason: "the leader's reply cannot be decoded".to_owned(),
+        })?;
+    for (reply, unit) in reply.replies.iter_mut().zip(units) {
+        *reply = client.replies.admit(std::mem::take(reply), is_read_only(unit));
+    }
+    let publications = std::mem::take(&mut reply.publications);
+    if !publications.is_empty() {
+        Box::pin(client.pubsub.publish(client.caller, publications, false)).await;
+    }
+    Ok(reply)
+}
+
+fn build_call(
+    database: &Database<'_>,
+    shard: PartitionId,
+    units: &[Unit],
+    max_wait: Duration,
+) -> ProcedureCall {
+    let node = database.client.node;
+    let settings = &node.config.redis;
+    let script_limits = settings.scripts.then_some(ScriptLimits {
+        max_time_ms: settings.script_timeout.as_millis() as u64,
+        max_memory_bytes: settings.script_memory_bytes,
+    });
+    let mut call = ProcedureCall {
+        procedure: ProcedureId::REDIS,
+        shard,
+        input: Batch::encode_units(units, script_limits),
+        mode: CallMode::ReadOnly,
+        keys: Vec::with_capacity(units.len()),
+        operations: 0,
+        max_wait,
+        options: database.options.clone(),
+    };
+    let mut timeout = node.requests().request_timeout();
+    let mut argument_count = 0;
+    let mut script_time = Duration::ZERO;
+    for arguments in units.iter().flat_map(Unit::commands) {
+        let Some(command) = table::find(&arguments[0]) else { continue };
+        call.mode = call.mode.max(command.mode);
+        call.operations += 1;
+        call.keys.extend(command.key_arguments(arguments).map(|key| Key(key.clone())));
+        argument_count += arguments.len() as u32;
+        if command.handler == Handler::Script {
+            script_time = settings.script_timeout;
+        }
+        if command.effect == Effect::Blocking {
+            timeout = timeout.max(MIN_BLOCKING_TIMEOUT);
+        }
+    }
+    // A Redis client cannot choose a timeout, so a batch that is known to be slow gets more time.
+    call.options
+        .timeout
+        .get_or_insert(timeout + script_time + TIMEOUT_PER_ARGUMENT * argument_count);
+    call
+}
+
+fn is_read_only(unit: &Unit) -> bool {
+    let mut commands = unit.commands().iter().filter_map(|arguments| table::find(&arguments[0]));
+    commands.all(|command| command.effect == Effect::Read)
+}

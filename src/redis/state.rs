@@ -1,0 +1,42 @@
+//! The state that all Redis connections of a node share.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use coterie_core::types::Moment;
+use coterie_node::service::Node;
+
+use crate::clients::ClientRegistry;
+use crate::cursors::CursorCache;
+use crate::database::Databases;
+use crate::pubsub::PubSub;
+use crate::scripts::ScriptCache;
+
+/// The state that all Redis connections of a node share.
+pub(crate) struct ServerState {
+    pub(crate) node: Arc<Node>,
+    pub(crate) databases: Databases,
+    pub(crate) pubsub: PubSub,
+    pub(crate) scripts: ScriptCache,
+    pub(crate) clients: ClientRegistry,
+    pub(crate) cursors: CursorCache,
+    pub(crate) started_at: Moment,
+    pub(crate) connections_received: AtomicU64,
+    pub(crate) commands_processed: AtomicU64,
+}
+
+impl ServerState {
+    pub(crate) fn new(node: Arc<Node>) -> ServerState {
+        ServerState {
+            databases: Databases::new(&node.config.redis),
+            pubsub: PubSub::new(Arc::clone(&node)),
+            scripts: ScriptCache::new(Arc::clone(&node)),
+            clients: ClientRegistry::default(),
+            cursors: CursorCache::default(),
+            started_at: node.local.env.now(),
+            connections_received: AtomicU64::new(0),
+            commands_processed: AtomicU64::new(0),
+            node,
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! Blocking pops through any node, and across disconnects, leader changes and shutdowns.
+
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+};
+
+use super::{RespConnection, encode_command};
+
+fn connect(node: &NodeProcess) -> RespConnection {
+    RespConnection::open(node.spec.client_address)
+}
+
+fn wait_for_blocked_clients(node: &NodeProcess, count: usize) {
+    let mut client = connect(node);
+    wait_until("the clients are blocked", WAIT_TIMEOUT, || match client.pipeline("INFO clients") {
+        info if info.contains(&format!("blocked_clients:{count}")) => Ok(()),
+        info => Err(info),
+    });
+}
+
+/// Sends a command, and waits until it is the only one that is blocked on the node.
+fn block(node: &NodeProcess, command: &str) -> RespConnection {
+    let mut client = connect(node);
+    client.send(&encode_command(command));
+    wait_for_blocked_clients(node, 1);
+    client
+}
+
+fn leader_of_database(cluster: &Cluster) -> usize {
+    let (_, owners, _) = run_coterie_cli(&cluster.nodes[0], &["ring", "jobs", "-k", "redis-0"]);
+    let line = owners.lines().find(|line| line.split_whitespace().any(|word| word == "leader"));
+    let is_leader = |node: &NodeProcess| line.is_some_and(|line| line.contains(&node.spec.name));
+    cluster.nodes.iter().position(is_leader).unwrap_or_else(|| panic!("no leader in {owners}"))
+}
+
+#[test]
+fn blocking_pops_work_through_any_node_and_survive_a_leader_change() {
+    let mut cluster = Cluster::start_with(3, &["--partitions=8", "--request-timeout=20s"]);
+    assert_eq!(connect(&cluster.nodes[0]).pipeline("BLPOP jobs 0.05; PING"), "nil; PONG");
+    let leader = leader_of_database(&cluster);
+    let consumer_node = (leader + 1) % 3;
+    let mut producer = connect(&cluster.nodes[(leader + 2) % 3]);
+
+    // Earlier replies are sent before the command blocks, and later commands wait for it.
+    let mut consumer = connect(&cluster.nodes[consumer_node]);
+    consumer.send(
+        &["INCR n", "BLMOVE jobs active LEFT RIGHT 0", "INCR n"].map(encode_command).concat(),
+    );
+    assert_eq!(consumer.read_reply(), ":1");
+    assert_eq!(producer.pipeline("GET n; RPUSH jobs first"), "1; 1");
+    assert_eq!([consumer.read_reply(), consumer.read_reply()], ["first", ":2"]);
+
+    // A client that has disconnected pops nothing. The read that follows goes through the same node,
+    // so it reaches the leader after the cancellation.
+    drop(block(&cluster.nodes[consumer_node], "BRPOP abandoned 0"));
+    wait_for_blocked_clients(&cluster.nodes[consumer_node], 0);
+    assert_eq!(consumer.pipeline("LLEN abandoned"), "0");
+    assert_eq!(producer.pipeline("RPUSH abandoned job"), "1");
+    assert_eq!(consumer.pipeline("BLPOP nothing 0.1; LLEN abandoned"), "nil; 1");
+
+    let mut consumer = block(&cluster.nodes[consumer_node], "BZPOPMIN scheduled 0");
+    cluster.nodes[leader].kill();
+    assert_eq!(producer.pipeline("ZADD scheduled 5 job"), "1");
+    assert_eq!(consumer.read_reply().summary(), "[scheduled job 5]");
+}
+
+#[test]
+fn blocked_client_gets_an_error_when_its_node_shuts_down() {
+    let mut cluster = Cluster::start_with(1, &["--partitions=8"]);
+    let mut consumer = block(&cluster.nodes[0], "BLPOP jobs 0");
+    assert!(cluster.nodes[0].terminate().success());
+    assert_eq!(consumer.read_reply().summary(), "LOADING");
+}

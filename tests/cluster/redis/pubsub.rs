@@ -1,0 +1,305 @@
+//! Tests of pub/sub and of the script cache, which both use the broadcast between nodes.
+
+use std::net::SocketAddr;
+
+use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_until};
+use serde_json::Value;
+use tokio::net::TcpListener;
+use tokio::runtime::Runtime;
+
+use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
+use crate::redis::{RespConnection, RespReply, encode_command};
+use crate::tls::connect_tls;
+
+/// Formats a reply on one line, such as `*[message news hello]`.
+fn render(reply: &RespReply) -> String {
+    match reply {
+        RespReply::Line(text) | RespReply::Bulk(text) => text.clone(),
+        RespReply::Aggregate(prefix, items) => {
+            format!("{prefix}[{}]", items.iter().map(render).collect::<Vec<_>>().join(" "))
+        }
+    }
+}
+
+fn connect(node: &NodeProcess) -> RespConnection {
+    RespConnection::open(node.spec.client_address)
+}
+
+/// Sends a command, and checks its next replies or pushes.
+#[track_caller]
+fn expect(connection: &mut RespConnection, command: &str, expected: &[&str]) {
+    connection.send(&encode_command(command));
+    expect_frames(connection, expected);
+}
+
+#[track_caller]
+fn expect_frames(connection: &mut RespConnection, expected: &[&str]) {
+    let frames: Vec<String> = expected.iter().map(|_| render(&connection.read_reply())).collect();
+    assert_eq!(frames, expected);
+}
+
+#[track_caller]
+fn expect_error(reply: &RespReply, prefix: &str) {
+    assert!(render(reply).starts_with(prefix), "expected {prefix}, got {reply:?}");
+}
+
+/// Repeats a command until it has the expected reply. A count omits the nodes that are slow to
+/// reply, which can be any node on a busy machine.
+fn wait_for_reply(connection: &mut RespConnection, command: &str, expected: &str) {
+    wait_until(&format!("{command} returns {expected}"), WAIT_TIMEOUT, || {
+        let reply = render(&connection.call(command));
+        if reply == expected { Ok(()) } else { Err(reply) }
+    });
+}
+
+#[test]
+fn messages_and_scripts_reach_every_node() {
+    let cluster = Cluster::start_with(3, &["--partitions=8"]);
+    wait_for_reply(&mut connect(&cluster.nodes[0]), "SET ready 1", "+OK");
+    check_subscribed_mode(&cluster);
+    check_patterns_and_shard_channels(&cluster);
+    check_new_subscription_misses_nothing(&cluster);
+    check_publisher_order(&cluster);
+    check_messages_follow_their_writes(&cluster);
+    check_script_cache(&cluster);
+    check_stalled_node_does_not_block_publishers(&cluster);
+}
+
+fn check_subscribed_mode(cluster: &Cluster) {
+    let mut subscriber = connect(&cluster.nodes[0]);
+    expect(&mut subscriber, "UNSUBSCRIBE", &["*[unsubscribe $-1 :0]"]);
+    expect(&mut subscriber, "SUBSCRIBE a b", &["*[subscribe a :1]", "*[subscribe b :2]"]);
+    expect(&mut subscriber, "PING", &["*[pong ]"]);
+    expect_error(&subscriber.call("GET ready"), "-ERR");
+    expect(&mut subscriber, "UNSUBSCRIBE", &["*[unsubscribe a :1]", "*[unsubscribe b :0]"]);
+    expect(&mut subscriber, "GET ready", &["1"]);
+    expect(&mut subscriber, "SUBSCRIBE a", &["*[subscribe a :1]"]);
+    expect(&mut subscriber, "RESET", &["+RESET"]);
+    expect(&mut subscriber, "PUBLISH a nobody", &[":0"]);
+
+    // A RESP3 client can send any command while it is subscribed.
+    subscriber.call("HELLO 3");
+    expect(&mut subscriber, "SUBSCRIBE a", &[">[subscribe a :1]"]);
+    expect(&mut subscriber, "PING", &["+PONG"]);
+    expect(&mut subscriber, "PUBLISH a itself", &[":1", ">[message a itself]"]);
+    expect(&mut subscriber, "RESET", &["+RESET"]);
+}
+
+fn check_patterns_and_shard_channels(cluster: &Cluster) {
+    let mut first = connect(&cluster.nodes[0]);
+    let mut second = connect(&cluster.nodes[1]);
+    let mut publisher = connect(&cluster.nodes[2]);
+    expect(&mut first, "SUBSCRIBE news:1", &["*[subscribe news:1 :1]"]);
+    expect(&mut first, "PSUBSCRIBE news:[0-9]", &["*[psubscribe news:[0-9] :2]"]);
+    expect(&mut second, "PSUBSCRIBE news:[0-9]", &["*[psubscribe news:[0-9] :1]"]);
+    expect(&mut second, "SSUBSCRIBE news:1", &["*[ssubscribe news:1 :1]"]);
+    // Channels do not belong to a database.
+    expect(&mut publisher, "SELECT 5", &["+OK"]);
+    for command in ["PUBLISH news:x no", "PUBLISH news:1 hi", "SPUBLISH news:1 shard"] {
+        publisher.call(command);
+    }
+    expect_frames(&mut first, &["*[message news:1 hi]", "*[pmessage news:[0-9] news:1 hi]"]);
+    expect_frames(&mut second, &["*[pmessage news:[0-9] news:1 hi]", "*[smessage news:1 shard]"]);
+    wait_for_reply(&mut publisher, "PUBLISH news:1 counted", ":3");
+    wait_for_reply(&mut publisher, "PUBSUB CHANNELS n*1", "*[news:1]");
+    wait_for_reply(&mut publisher, "PUBSUB NUMSUB news:1 none", "*[news:1 :1 none :0]");
+    wait_for_reply(&mut publisher, "PUBSUB NUMPAT", ":1");
+    wait_for_reply(&mut publisher, "PUBSUB SHARDNUMSUB news:1", "*[news:1 :1]");
+    drop([first, second]);
+    wait_for_reply(&mut publisher, "PUBLISH news:1 closed", ":0");
+}
+
+fn check_new_subscription_misses_nothing(cluster: &Cluster) {
+    let mut subscriber = connect(&cluster.nodes[1]);
+    let mut publisher = connect(&cluster.nodes[2]);
+    for task in 0..50 {
+        subscriber.call(format!("SUBSCRIBE task-{task}"));
+        publisher.call(format!("PUBLISH task-{task} done"));
+        expect_frames(&mut subscriber, &[&format!("*[message task-{task} done]")]);
+    }
+}
+
+fn check_publisher_order(cluster: &Cluster) {
+    let mut subscriber = connect(&cluster.nodes[1]);
+    let mut publisher = connect(&cluster.nodes[2]);
+    subscriber.call("SUBSCRIBE ordered");
+    let commands = (0..500).flat_map(|number| encode_command(format!("PUBLISH ordered {number}")));
+    publisher.send(&commands.collect::<Vec<u8>>());
+    for number in 0..500 {
+        expect_frames(&mut subscriber, &[&format!("*[message ordered {number}]")]);
+    }
+}
+
+/// A subscriber that reads the key named in a message finds the write that preceded the message.
+fn check_messages_follow_their_writes(cluster: &Cluster) {
+    let mut subscriber = connect(&cluster.nodes[1]);
+    let mut reader = connect(&cluster.nodes[1]);
+    subscriber.call("SUBSCRIBE written");
+    let script = "EVAL redis.call('set',KEYS[1],1);redis.call('publish','written',KEYS[1]) 1 k3";
+    let pipelines: [(&str, &[&str]); 3] = [
+        ("k1", &["SET k1 1", "PUBLISH written k1"]),
+        (
+            "k2",
+            &[
+                "MULTI",
+                "PUBLISH written no",
+                "DISCARD",
+                "MULTI",
+                "PUBLISH written k2",
+                "SET k2 1",
+                "EXEC",
+            ],
+        ),
+        ("k3", &[script]),
+    ];
+    for (key, commands) in pipelines {
+        let mut publisher = connect(&cluster.nodes[2]);
+        publisher.send(&commands.iter().flat_map(encode_command).collect::<Vec<u8>>());
+        expect_frames(&mut subscriber, &[&format!("*[message written {key}]")]);
+        expect(&mut reader, &format!("GET {key}"), &["1"]);
+    }
+}
+
+fn check_script_cache(cluster: &Cluster) {
+    let mut loader = connect(&cluster.nodes[0]);
+    let mut runner = connect(&cluster.nodes[1]);
+    expect_error(&loader.call("SCRIPT LOAD return("), "-ERR");
+    let digest = render(&loader.call("SCRIPT LOAD return(ARGV[1])"));
+    let run = format!("EVALSHA {digest} 0 hello");
+    wait_for_reply(&mut runner, &run, "hello");
+    expect(&mut runner, &format!("EVALSHA_RO {} 0 hi", digest.to_uppercase()), &["hi"]);
+    expect(&mut runner, &format!("SCRIPT EXISTS {digest} other"), &["*[:1 :0]"]);
+    expect(&mut runner, "MULTI", &["+OK"]);
+    expect(&mut runner, &run, &["+QUEUED"]);
+    expect(&mut runner, "EXEC", &["*[hello]"]);
+
+    expect(&mut loader, "SCRIPT FLUSH", &["+OK"]);
+    wait_for_reply(&mut runner, &format!("SCRIPT EXISTS {digest}"), "*[:0]");
+    expect_error(&runner.call(&run), "-NOSCRIPT");
+    expect(&mut loader, "EVAL return(ARGV[1]) 0 again", &["again"]);
+    wait_for_reply(&mut runner, &run, "hello");
+}
+
+fn check_stalled_node_does_not_block_publishers(cluster: &Cluster) {
+    let mut healthy = connect(&cluster.nodes[1]);
+    let mut stalled = connect(&cluster.nodes[2]);
+    let mut publisher = connect(&cluster.nodes[0]);
+    healthy.call("SUBSCRIBE alerts");
+    stalled.call("SUBSCRIBE alerts");
+    let timeouts = || {
+        let metrics = cluster.nodes[0].get("/metrics").text();
+        let name = "coterie_broadcast_reply_timeouts_total ";
+        let value = metrics.lines().find_map(|line| line.strip_prefix(name));
+        value.expect("the metric").parse::<u64>().expect("a count")
+    };
+    let before = timeouts();
+    cluster.nodes[2].pause();
+    for number in 0..50 {
+        publisher.call(format!("PUBLISH alerts {number}"));
+        expect_frames(&mut healthy, &[&format!("*[message alerts {number}]")]);
+    }
+    cluster.nodes[2].resume();
+    assert!(timeouts() - before < 10, "the publisher kept waiting for the stalled node");
+    wait_for_reply(&mut publisher, "PUBLISH alerts recovered", ":2");
+}
+
+#[test]
+fn subscriber_that_does_not_read_is_disconnected() {
+    let arguments = ["--replication-factor=1", "--partitions=8", "--max-pending-bytes=8MiB"];
+    let cluster = Cluster::start_with(1, &arguments);
+    let mut subscriber = connect(&cluster.nodes[0]);
+    let mut publisher = connect(&cluster.nodes[0]);
+    subscriber.call("SUBSCRIBE flood");
+    wait_for_reply(&mut publisher, &format!("PUBLISH flood {}", "x".repeat(1 << 20)), ":0");
+    let error = std::iter::repeat_with(|| subscriber.read_reply())
+        .find(|reply| matches!(reply, RespReply::Line(_)));
+    expect_error(&error.expect("the iterator is endless"), "-ERR messages were discarded");
+    assert_eq!(subscriber.read_reply(), "");
+}
+
+/// Accepts plaintext connections, and forwards them to `node` over TLS.
+fn start_tls_proxy(runtime: &Runtime, node: &NodeProcess) -> SocketAddr {
+    let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).expect("a free port");
+    let address = listener.local_addr().expect("a bound socket");
+    let target = node.spec.client_address;
+    let ca = node.spec.data_dir.join("keys/ca.pem").display().to_string();
+    runtime.spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let mut server = connect_tls(target, &ca, None).await;
+            tokio::spawn(
+                async move { tokio::io::copy_bidirectional(&mut client, &mut server).await },
+            );
+        }
+    });
+    address
+}
+
+#[test]
+fn channels_require_grants_on_database_zero() {
+    let mut cluster = Cluster::prepare(1, &["--partitions=8", "--replication-factor=1"]);
+    let log = cluster.root.path().join("audit");
+    cluster.nodes[0].spec.arguments.push(format!("--audit-log={}", log.display()));
+    let mut cluster = start_prepared_cluster_securely(cluster);
+    let node = &cluster.nodes[0];
+    let run = |command: &str| {
+        let arguments: Vec<&str> = command.split(' ').collect();
+        let (code, output, error) = run_with_node_certificate(node, node, &arguments);
+        assert_eq!(code, 0, "{command}: {error}");
+        output.trim().to_owned()
+    };
+    let runtime = Runtime::new().expect("a runtime");
+    let proxy = start_tls_proxy(&runtime, node);
+    let log_in = |user: &str| {
+        let mut connection = RespConnection::open(proxy);
+        assert_eq!(
+            connection.call(format!("AUTH {}", run(&format!("token create {user}")))),
+            "+OK"
+        );
+        connection
+    };
+    let mut admin = log_in("admin");
+    wait_for_reply(&mut admin, "SET ready 1", "+OK");
+    run("role create chat");
+    run("role grant chat read,write --keyspace redis-0 --prefix chat:");
+    run("user create app --role chat");
+    let mut spy = log_in("admin");
+    expect(&mut spy, "SUBSCRIBE secret", &["*[subscribe secret :1]"]);
+
+    let mut app = log_in("app");
+    for denied in [
+        "SUBSCRIBE chat:1 secret",
+        "PSUBSCRIBE chat*",
+        "PUBLISH secret x",
+        "PUBSUB NUMSUB secret",
+        "SCRIPT FLUSH",
+    ] {
+        expect_error(&app.call(denied), "-NOPERM");
+    }
+    expect(&mut app, "PUBSUB CHANNELS", &["*[]"]);
+    app.call("MULTI");
+    expect_error(&app.call("PUBLISH secret x"), "-NOPERM");
+    expect_error(&app.call("EXEC"), "-EXECABORT");
+    app.call("EVAL redis.call('publish','secret','x') 0");
+    expect(&mut admin, "PUBLISH secret first", &[":1"]);
+    expect_frames(&mut spy, &["*[message secret first]"]);
+
+    expect(&mut app, "PSUBSCRIBE chat:*", &["*[psubscribe chat:* :1]"]);
+    expect(&mut admin, "PUBLISH chat:1 allowed", &[":1"]);
+    expect_frames(&mut app, &["*[pmessage chat:* chat:1 allowed]"]);
+    run("role revoke chat read --keyspace redis-0 --prefix chat:");
+    admin.call("PUBLISH chat:1 revoked");
+    expect_error(&app.read_reply(), "-NOPERM");
+    assert_eq!(app.read_reply(), "");
+
+    assert!(cluster.nodes[0].terminate().success());
+    let log = std::fs::read_to_string(log).expect("an audit log");
+    let events = log.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
+    let denials: Vec<Value> =
+        events.filter(|event| event["outcome"] == "permission_denied").collect();
+    for (name, channel) in [("publish", "secret"), ("subscribe", "chat"), ("subscribe", "chat:")] {
+        let is_expected = |event: &Value| {
+            event["event"] == name && event["key"] == channel && event["user"] == "app"
+        };
+        assert!(denials.iter().any(is_expected), "{name} {channel} is missing in {log}");
+    }
+}

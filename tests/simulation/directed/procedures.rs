@@ -1,0 +1,433 @@
+//! Redis lists and counters, mixed with ordinary transactions, under the random faults of the other
+//! runs.
+//!
+//! [`model`] checks that the requests are linearizable. Once the faults have ended, every replica
+//! must also store the elements of exactly the live collections, and the right key count.
+
+mod model;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_core::collection::header::CollectionId;
+use coterie_core::group::command::{Action, SessionTag};
+use coterie_core::group::stored::StoredValue;
+use coterie_core::kv::RequestError;
+use coterie_core::planted::PlantedBug;
+use coterie_core::procedure::ProcedureId;
+use coterie_core::procedure::call::CallMode;
+use coterie_core::types::{ClientId, GroupId, Key, KeyspaceId, Row};
+use coterie_node::service::Node;
+use coterie_node::service::procedures::ProcedureCall;
+use coterie_redis_engine::batch::{Batch, BatchReply, Unit};
+use coterie_redis_engine::command::Argument;
+use coterie_redis_engine::reply::RespValue;
+use coterie_test_support::parallel::map_in_parallel;
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
+use futures_util::future::join_all;
+
+use self::model::{
+    ERROR, Event, FlatReply, LISTS, Overwrite, Request, Response, check_history, list_key,
+};
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::convergence::{read_applied_state, read_stored_rows_of_group};
+use crate::directed::corruption::strong_options;
+use crate::directed::moves::assert_detects_planted_bug;
+use crate::directed::retry;
+use crate::disk::UnsyncedDataSurvival;
+use crate::faults::{FAULT_KINDS_WITH_RAFT, inject_faults, plan_faults};
+use crate::requests::{NodeClient, Outcome, RequestOptions};
+use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
+use crate::strong::keyspaces::{KeyspaceSpec, create_keyspaces, group_of};
+use crate::strong::{KEYSPACE, wait_until_groups_healthy};
+
+const CLIENTS: u64 = 5;
+const PHASE: Duration = Duration::from_secs(12);
+/// How long the replicas may take to reclaim all garbage and to reap the resulting tombstones.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(120);
+
+const JOURNAL: &str = "{a}journal-0";
+const COUNTER: &str = "{a}counter";
+const EXPIRING_LIST: &str = "{a}expiring";
+/// The number of digits of an ID in the journal.
+const ID_DIGITS: usize = 5;
+
+/// A cluster with a keyspace of two shards. The workload's lists are all in one of them.
+struct Fixture {
+    cluster: Arc<Cluster>,
+    group: GroupId,
+    /// A key in the other shard.
+    remote_key: Key,
+    /// The start time of the sessions of all transactions.
+    started_ms: u64,
+}
+
+impl Fixture {
+    async fn new(rng: &SimRng) -> Fixture {
+        let mut spec = ClusterSpec { machines: 4, ..crate::directed::SPEC };
+        // Lagging replicas receive their collections in snapshots of several chunks.
+        spec.groups.max_log_entries = 30;
+        spec.groups.retained_log_entries = 5;
+        spec.groups.snapshot_chunk_bytes = 16 << 10;
+        let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, rng);
+        start_initial_nodes(&cluster).await;
+        let keyspace = KeyspaceSpec { name: KEYSPACE, shards: Some(2), factor: Some(3) };
+        create_keyspaces(&cluster, &[keyspace], &mut rng.fork("keyspace")).await;
+        let group = group_of(&cluster, &Key::from(JOURNAL));
+        let mut keys = (0..).map(|number| Key::from(format!("remote-{number}")));
+        let remote_key = keys.find(|key| group_of(&cluster, key) != group).expect("two shards");
+        let started_ms = cluster.machine(0).wall_ms();
+        Fixture { cluster, group, remote_key, started_ms }
+    }
+
+    /// Returns the machine that leads the shard of the lists.
+    async fn leader(&self) -> usize {
+        let node = self.cluster.session(0).expect("node is running").node;
+        let write = node.put(Key::from(COUNTER), "0".into(), request_options()).await;
+        let leader = write.expect("there are no faults").leader;
+        let found = self.cluster.node_ids().into_iter().find(|(_, id)| Some(*id) == leader);
+        found.expect("the receipt names the leader").0
+    }
+
+    /// Executes commands, whose arguments are separated by spaces, as one call.
+    async fn call(
+        &self,
+        node: &Node,
+        mode: CallMode,
+        max_wait: Duration,
+        commands: &[String],
+    ) -> Result<BatchReply, RequestError> {
+        let to_argument = |word: &str| Argument::new(word.as_bytes());
+        let to_unit =
+            |command: &String| Unit::Command(command.split(' ').map(to_argument).collect());
+        let batch = Batch { units: commands.iter().map(to_unit).collect(), script_limits: None };
+        let call = ProcedureCall {
+            procedure: ProcedureId::REDIS,
+            shard: self.group.shard,
+            input: batch.encode(),
+            mode,
+            keys: Vec::new(),
+            operations: commands.len() as u64,
+            max_wait,
+            options: request_options().into(),
+        };
+        let reply = node.procedures().call(call).await?;
+        Ok(BatchReply::decode(reply).expect("the procedure's reply is well-formed"))
+    }
+
+    /// Sends a request to the node on `machine`, which retries it as far as that is safe.
+    async fn send(&self, machine: usize, id: u64, request: Request) -> Event {
+        let started = self.cluster.scheduler.now();
+        let mut response = Response::NoEffect;
+        if let Some(mut session) = self.cluster.session(machine) {
+            let node = session.node.clone();
+            response = tokio::select! { biased;
+                () = session.wait_for_crash() => Response::Unknown,
+                result = self.execute(&node, id, request) => match result {
+                    Ok(response) => response,
+                    Err(error) if error.outcome() == Outcome::Unknown => Response::Unknown,
+                    Err(_) => Response::NoEffect,
+                },
+            };
+        }
+        Event { id, request, response, started, ended: self.cluster.scheduler.now() }
+    }
+
+    async fn execute(
+        &self,
+        node: &Node,
+        id: u64,
+        request: Request,
+    ) -> Result<Response, RequestError> {
+        let entry = format!("{id:0ID_DIGITS$}");
+        let mut mode = CallMode::Write;
+        let mut max_wait = Duration::ZERO;
+        let mut last_command = format!("APPEND {JOURNAL} {entry}");
+        let mut commands = Vec::new();
+        let command = match request {
+            Request::Read(list) => {
+                mode = CallMode::ReadOnly;
+                last_command = format!("STRLEN {JOURNAL}");
+                format!("LRANGE {} 0 -1", list_key(list))
+            }
+            Request::Push(list) => format!("RPUSH {} {id}", list_key(list)),
+            Request::Pop(list) => format!("LPOP {}", list_key(list)),
+            Request::BlockingPop(list) => {
+                max_wait = Duration::from_millis(500);
+                format!("BLPOP {} 0", list_key(list))
+            }
+            Request::Move { from, to } => {
+                format!("LMOVE {} {} LEFT RIGHT", list_key(from), list_key(to))
+            }
+            Request::Rename { from, to } => format!("RENAME {} {}", list_key(from), list_key(to)),
+            Request::Delete(list) => format!("DEL {}", list_key(list)),
+            Request::Increment => format!("INCR {COUNTER}"),
+            Request::PushExpiring(elements) => {
+                commands.push(format!("RPUSH {EXPIRING_LIST}{}", " x".repeat(elements as usize)));
+                format!("PEXPIRE {EXPIRING_LIST} 200")
+            }
+            Request::Transact { change, is_cross_shard } => {
+                let remote = is_cross_shard.then(|| (self.remote_key.clone(), Action::Add(1)));
+                let change = change.map(|(list, overwrite)| match overwrite {
+                    Overwrite::Put => (Key::from(list_key(list)), Action::Put(Bytes::new())),
+                    Overwrite::Delete => (Key::from(list_key(list)), Action::Delete),
+                });
+                let mut operations: Vec<_> = remote.into_iter().chain(change).collect();
+                operations.push((Key::from(COUNTER), Action::Add(1)));
+                operations.push((Key::from(JOURNAL), Action::Append(entry.into())));
+                // Without a session, a duplicated message would apply the transaction twice.
+                let session = Some(SessionTag {
+                    client: ClientId(id + 1),
+                    started_ms: self.started_ms,
+                    sequence: 1,
+                    acknowledged: 0,
+                    request: None,
+                });
+                let options = RequestOptions { session, ..request_options() };
+                let result = node.transact(operations, options).await;
+                return Ok(if result.is_ok() { Response::Committed } else { Response::Unknown });
+            }
+        };
+        commands.extend([command, last_command]);
+        let reply = self.call(node, mode, max_wait, &commands).await?;
+        Ok(match &reply.replies[..] {
+            [_] if reply.blocked.is_some() => Response::NoEffect,
+            [.., reply, RespValue::Integer(bytes)] => Response::Replied {
+                reply: flatten(reply),
+                journal_len: *bytes as usize / ID_DIGITS,
+            },
+            replies => panic!("unexpected replies to {commands:?}: {replies:?}"),
+        })
+    }
+
+    async fn run_client(&self, client: u64, mut rng: SimRng) -> Vec<Event> {
+        let scheduler = &self.cluster.scheduler;
+        let until = scheduler.now() + PHASE;
+        let mut events = Vec::new();
+        while scheduler.now() < until {
+            // Pauses end at common instants, so that calls of several clients share a turn.
+            const STEP_US: u64 = 100_000;
+            if rng.chance(700) {
+                scheduler.sleep(Duration::from_micros(STEP_US - scheduler.now().0 % STEP_US)).await;
+            }
+            let id = events.len() as u64 * CLIENTS + client;
+            let machine = rng.random_index(self.cluster.spec.machines);
+            events.push(self.send(machine, id, random_request(&mut rng)).await);
+        }
+        events
+    }
+
+    /// Reads all lists and then the journal, and checks the whole history.
+    async fn check_requests(&self, mut events: Vec<Event>) -> Result<(), String> {
+        for list in 0..LISTS {
+            let read = || async {
+                let event = self.send(0, u64::MAX, Request::Read(list)).await;
+                matches!(event.response, Response::Replied { .. }).then_some(event).ok_or(())
+            };
+            events.push(retry(&self.cluster, read).await.or(Err("a list is not readable"))?);
+        }
+        let node = self.cluster.session(0).ok_or("node 0 is not running")?.node;
+        let read = retry(&self.cluster, || node.get(Key::from(JOURNAL), request_options())).await;
+        let journal = read.map_err(|error| error.to_string())?.value.unwrap_or_default();
+        let parse = |digits| String::from_utf8_lossy(digits).parse().expect("an ID");
+        let journal: Vec<u64> = journal.chunks(ID_DIGITS).map(parse).collect();
+        check_history(&events, &journal)
+    }
+
+    /// Waits until every replica has cleaned up, and all have the same elements.
+    async fn check_replicas(&self) -> Result<(), String> {
+        let check = || {
+            let mut copies = Vec::new();
+            for node in self.cluster.running_nodes() {
+                copies.extend(read_checked_elements(&node, self.group)?);
+            }
+            copies.dedup();
+            if copies.len() == 1 { Ok(()) } else { Err("the replicas' elements differ".to_owned()) }
+        };
+        wait_until(&self.cluster, CLEANUP_TIMEOUT, || check().is_ok()).await;
+        check()
+    }
+}
+
+/// Returns options whose timeout allows a node to retry a request after a leader change.
+fn request_options() -> RequestOptions {
+    RequestOptions { timeout: Some(Duration::from_secs(6)), ..strong_options() }
+}
+
+fn random_request(rng: &mut SimRng) -> Request {
+    let list = rng.random_index(LISTS);
+    let to = rng.random_index(LISTS);
+    match rng.random_index(40) {
+        0..12 => Request::Push(list),
+        12..15 => Request::Pop(list),
+        15..17 => Request::BlockingPop(list),
+        17..20 => Request::Move { from: list, to },
+        20..22 => Request::Rename { from: list, to },
+        22 => Request::Delete(list),
+        23..25 => Request::Increment,
+        25 => Request::PushExpiring(rng.pick(&[1, 1, 5, 300])),
+        26..32 => {
+            let overwrite = rng.pick(&[Overwrite::Put, Overwrite::Delete, Overwrite::Delete]);
+            let change = rng.chance(300).then_some((list, overwrite));
+            Request::Transact { change, is_cross_shard: rng.chance(400) }
+        }
+        _ => Request::Read(list),
+    }
+}
+
+fn flatten(reply: &RespValue) -> FlatReply {
+    match reply {
+        RespValue::Simple(text) => vec![text.to_string()],
+        RespValue::Bulk(bytes) => vec![String::from_utf8_lossy(bytes).into_owned()],
+        RespValue::Integer(number) => vec![number.to_string()],
+        RespValue::Null | RespValue::NullArray => Vec::new(),
+        RespValue::Array(items) => items.iter().flat_map(flatten).collect(),
+        _ => vec![ERROR.to_owned()],
+    }
+}
+
+/// Returns the element rows of a node's replica, or `None` if it has no replica. Fails if the
+/// replica has garbage or element tombstones, lacks a collection, or has a wrong key count.
+fn read_checked_elements(node: &Node, group: GroupId) -> Result<Option<Vec<Row>>, String> {
+    let applied = read_applied_state(node, group)?;
+    let mut rows = read_stored_rows_of_group(node, group)?;
+    if rows.is_empty() {
+        return Ok(None);
+    }
+    let values = rows.iter().filter(|row| row.keyspace == group.keyspace);
+    let values = values.filter_map(|row| StoredValue::from_record(&row.record).ok());
+    let values: Vec<StoredValue> = values.filter(|stored| stored.value.is_some()).collect();
+    if applied.key_count() != values.len() as u64 {
+        return Err(format!("{} keys are counted as {}", values.len(), applied.key_count()));
+    }
+    rows.retain(|row| row.keyspace == KeyspaceId::ELEMENTS);
+    if applied.garbage_markers > 0 || rows.iter().any(|row| row.record.value.is_none()) {
+        return Err(format!("tombstones or {} garbage markers remain", applied.garbage_markers));
+    }
+    let live: BTreeSet<_> =
+        values.iter().filter_map(StoredValue::collection_id).map(Some).collect();
+    let stored: BTreeSet<_> =
+        rows.iter().map(|row| CollectionId::of_element_key(&row.key)).collect();
+    if live != stored {
+        return Err(format!("{} collections have elements, not {}", stored.len(), live.len()));
+    }
+    Ok(Some(rows))
+}
+
+fn run_seed(seed: u64, bug: Option<PlantedBug>) -> Result<(), String> {
+    PlantedBug::set(bug);
+    let result = run_in_virtual_time(async {
+        let rng = SimRng::new(seed);
+        let fixture = Fixture::new(&rng).await;
+        let cluster = &fixture.cluster;
+        let machines = cluster.spec.machines;
+        let plan = plan_faults(&mut rng.fork("faults"), machines, PHASE, FAULT_KINDS_WITH_RAFT);
+        let clients = (0..CLIENTS)
+            .map(|client| fixture.run_client(client, rng.fork(&format!("client {client}"))));
+        let faults = inject_faults(cluster.clone(), plan, cluster.scheduler.now());
+        let (events, ()) = tokio::join!(join_all(clients), faults);
+        let check = async {
+            let mut problems = wait_until_groups_healthy(cluster).await;
+            fixture.check_requests(events.concat()).await?;
+            fixture.check_replicas().await?;
+            problems.extend(cluster.steps.violations().iter().map(|it| format!("{it:?}")));
+            if problems.is_empty() { Ok(()) } else { Err(format!("{problems:?}")) }
+        };
+        let result = check.await;
+        cluster.shut_down();
+        result
+    });
+    PlantedBug::set(None);
+    result.map_err(|violation| format!("seed {seed}: {violation}"))
+}
+
+/// `COTERIE_SIM_BASE` and `COTERIE_SIM_PROCEDURE_SEEDS` select other seeds.
+#[test]
+fn calls_are_linearizable_and_garbage_is_reclaimed() {
+    let base = crate::number_from_env_var("COTERIE_SIM_BASE").unwrap_or(0);
+    let count = crate::number_from_env_var("COTERIE_SIM_PROCEDURE_SEEDS").unwrap_or(10);
+    let seeds: Vec<u64> = (base..base + count).collect();
+    let results = map_in_parallel(&seeds, |seed| run_seed(*seed, None));
+    let failures: Vec<String> = results.into_iter().filter_map(Result::err).collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+#[ignore = "slow; run by cargo xtask sim"]
+fn planted_procedure_bugs_are_caught() {
+    let max_seeds = crate::number_from_env_var("COTERIE_SIM_PROCEDURE_SEEDS").unwrap_or(150);
+    // The search for each bug starts at the seed that last caught it.
+    let bugs = [
+        (PlantedBug::TurnKeptAfterLogChanged, 0),
+        (PlantedBug::TurnIgnoresEarlierCalls, 0),
+        (PlantedBug::CallsIgnoreLocks, 0),
+        (PlantedBug::RemovedHeaderNotMarked, 0),
+        (PlantedBug::RenamedCollectionMarked, 0),
+        (PlantedBug::ElementsNotInSnapshot, 0),
+    ];
+    let mut missed = Vec::new();
+    for (bug, first) in bugs {
+        match (first..first + max_seeds).find_map(|seed| run_seed(seed, Some(bug)).err()) {
+            Some(violation) => println!("{bug:?} was caught by {violation}"),
+            None => missed.push(bug),
+        }
+    }
+    assert!(missed.is_empty(), "{missed:?} were not caught in {max_seeds} seeds");
+}
+
+#[test]
+fn push_wakes_a_blocked_pop() {
+    assert_detects_planted_bug(PlantedBug::WaiterNeverWoken, async || {
+        let fixture = Fixture::new(&SimRng::new(1)).await;
+        let push = async {
+            fixture.cluster.scheduler.sleep(Duration::from_millis(100)).await;
+            fixture.send(1, 1, Request::Push(0)).await
+        };
+        let (pop, push) = tokio::join!(fixture.send(0, 0, Request::BlockingPop(0)), push);
+        fixture.cluster.shut_down();
+        matches!(pop.response, Response::Replied { .. })
+            && pop.ended < push.ended + Duration::from_millis(100)
+    });
+}
+
+/// Cuts off the leader, and returns whether it then fails `request`.
+async fn isolated_leader_fails(request: Request) -> bool {
+    let fixture = Fixture::new(&SimRng::new(1)).await;
+    let cluster = &fixture.cluster;
+    let leader = fixture.leader().await;
+    cluster.network.set_partitioned(&BTreeSet::from([leader]), true);
+    let event = fixture.send(leader, 0, request).await;
+    cluster.shut_down();
+    !matches!(event.response, Response::Replied { .. })
+}
+
+#[test]
+fn isolated_leader_does_not_reply_to_calls() {
+    let write = async || isolated_leader_fails(Request::Push(0)).await;
+    assert_detects_planted_bug(PlantedBug::CallRepliedBeforeCommit, write);
+    let read = async || isolated_leader_fails(Request::Read(0)).await;
+    assert_detects_planted_bug(PlantedBug::CallReadUnconfirmed, read);
+}
+
+#[test]
+fn call_whose_reply_was_lost_gets_it_from_the_next_leader() {
+    assert_detects_planted_bug(PlantedBug::CallRetryExecutedAgain, async || {
+        let fixture = Fixture::new(&SimRng::new(1)).await;
+        let cluster = &fixture.cluster;
+        let leader = fixture.leader().await;
+        let coordinator = (leader + 1) % cluster.spec.machines;
+        // This call lets the coordinator learn who leads.
+        fixture.send(coordinator, 0, Request::Push(0)).await;
+        cluster.network.set_link_delay(leader, coordinator, Duration::from_secs(60));
+        let crash = async {
+            cluster.scheduler.sleep(Duration::from_millis(100)).await;
+            cluster.crash(leader, UnsyncedDataSurvival::Everything);
+        };
+        let (retried, ()) = tokio::join!(fixture.send(coordinator, 1, Request::Push(0)), crash);
+        cluster.shut_down();
+        matches!(retried.response, Response::Replied { journal_len: 2, .. })
+    });
+}
