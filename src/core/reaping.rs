@@ -37,7 +37,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::exchange::schedule::ReplicaPair;
 use crate::types::{
-    Epoch, Incarnation, MergeStrategy, NodeId, PartitionId, Record, Timestamp, Version,
+    Epoch, Incarnation, KeyspaceId, MergeStrategy, NodeId, PartitionId, Record, Timestamp, Version,
 };
 use crate::version::dvv::Siblings;
 
@@ -192,6 +192,10 @@ pub struct ReapState {
     /// An owner's sync report is ignored if its anti-entropy exchange started before this ring
     /// epoch. Applies to all partitions.
     pub(super) since: Epoch,
+    /// The ring epoch in which each quorum keyspace was created. Keyspaces that are older than the
+    /// first reap floor have no entry.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    creation_epochs: BTreeMap<KeyspaceId, Epoch>,
 }
 
 /// The state of tombstone reaping for one partition: the timestamp up to which tombstones may be
@@ -212,6 +216,26 @@ impl ReapState {
     pub fn floors(&self) -> impl Iterator<Item = (PartitionId, ReapFloor)> + '_ {
         let floors = self.partitions.iter().map(|(partition, entry)| (*partition, entry.floor));
         floors.filter(|(_, floor)| floor.at > Timestamp::default())
+    }
+
+    /// Returns whether `floor` was committed before `keyspace` was created.
+    ///
+    /// A new keyspace gets its owners without a transfer, even if they are down. Their reap fences
+    /// may therefore be below such a floor.
+    pub fn floor_predates_keyspace(&self, floor: ReapFloor, keyspace: KeyspaceId) -> bool {
+        self.creation_epochs.get(&keyspace).is_some_and(|created| floor.epoch <= *created)
+    }
+
+    /// Records that a quorum keyspace was created in ring epoch `epoch`.
+    pub(crate) fn add_keyspace(&mut self, keyspace: KeyspaceId, epoch: Epoch) {
+        if self.floors().next().is_some() {
+            self.creation_epochs.insert(keyspace, epoch);
+        }
+    }
+
+    /// Discards the creation epoch of a dropped keyspace.
+    pub(crate) fn remove_keyspace(&mut self, keyspace: KeyspaceId) {
+        self.creation_epochs.remove(&keyspace);
     }
 
     /// Records the timestamp up to which the owner `node` is in sync with the partition's other

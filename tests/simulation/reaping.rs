@@ -19,6 +19,7 @@ use crate::cluster::{Cluster, ClusterSpec, REAP_AFTER, RepairMode};
 use crate::convergence::read_local_record;
 use crate::directed::moves::{assert_detects_planted_bug, predict_keys_that_move_and_return};
 use crate::disk::UnsyncedDataSurvival;
+use crate::keyspaces::create_second_keyspace;
 use crate::planted::InfrastructureBug as NetworkPlanted;
 use crate::requests::{NodeClient, RequestOptions};
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
@@ -175,6 +176,34 @@ fn tombstone_purge_requires_all_owners() {
         assert!(fixture.wait_until_tombstone_purged(TIMEOUT).await, "the tombstone was not reaped");
         assert_eq!(fixture.read(2).await, (None, false));
         fixture.cluster.shut_down();
+    });
+}
+
+#[test]
+fn keyspace_created_while_a_node_is_down_is_not_mistaken_for_a_rollback() {
+    run_in_virtual_time(async {
+        let spec = ClusterSpec { machines: 4, ..REAPING_CLUSTER_SPEC };
+        let fixture = ReapingFixture::start(spec).await;
+        let cluster = &fixture.cluster;
+        let owners = cluster.primary_machines_of(&fixture.key);
+        let absent =
+            (0..4).find(|machine| !owners.contains(machine)).expect("one machine is not an owner");
+        // Raise the floor of the key's partition above the absent node's fence. Then create a
+        // keyspace in which every node owns that partition.
+        cluster.crash(absent, UnsyncedDataSurvival::Everything);
+        fixture.write(owners[0], None, Level::All).await;
+        assert!(fixture.wait_until_tombstone_purged(TIMEOUT).await, "the tombstone was not reaped");
+        let replication = Replication { factor: 4, read_quorum: 3, write_quorum: 3 };
+        create_second_keyspace(cluster, replication).await;
+
+        cluster.start_node(absent);
+        cluster.scheduler.sleep(REAP_AFTER * 4).await;
+        let status = cluster.session(absent).expect("the node is running").node.reports().status();
+        assert!(status.is_ready(), "{}", status.serving_reason());
+        // The next floor needs a report from the node, which must first pass the rollback check.
+        fixture.write(owners[0], None, Level::All).await;
+        assert!(fixture.wait_until_tombstone_purged(TIMEOUT).await, "reaping did not resume");
+        cluster.shut_down();
     });
 }
 

@@ -252,7 +252,7 @@ impl TombstoneGc {
     /// this node's reap fence (up to which it rejects writes). It runs at startup, once the node
     /// has caught up with the system group. If a floor is above the fence, the data directory was
     /// rolled back, and all rows are dropped. Otherwise `fence.allow_raising()` marks the data as
-    /// verified.
+    /// verified. A floor does not count for a keyspace that was created after it was committed.
     ///
     /// After the data is verified, later calls only raise the fence to the floors of newly received
     /// partitions.
@@ -264,7 +264,7 @@ impl TombstoneGc {
             // There is no sign of a rollback: no known reap floor is above this node's reap fence.
             // A node that is still catching up with the system group may yet learn of higher
             // floors, so wait until it has caught up before marking the data as verified.
-            if self.is_caught_up_with_system_group() {
+            if self.is_caught_up_with_system_group(topology) {
                 fence.allow_raising();
             }
             return;
@@ -274,7 +274,14 @@ impl TombstoneGc {
             // belongs to a partition that it received since then. Raise the fence to that floor. If
             // that fails, the next iteration retries.
             let _retried_on_failure = fence.durably_reject_writes_up_to(highest).await;
-        } else if self.is_caught_up_with_system_group() {
+        } else if self.is_caught_up_with_system_group(topology) {
+            if self.highest_agreed_floor(topology) <= fence.fence_timestamp() {
+                // The higher floors belong to partitions that this node gained through a new
+                // keyspace, so they do not indicate a rollback.
+                fence.allow_raising();
+                let _retried_on_failure = fence.durably_reject_writes_up_to(highest).await;
+                return;
+            }
             // The system group commits a reap floor only after every owner has raised its reap
             // fence that far. This node's fence is lower, so its data directory must have been
             // rolled back. The exception is a node that lost its data and is still copying it from
@@ -288,14 +295,30 @@ impl TombstoneGc {
         }
     }
 
+    /// Returns the highest reap floor to which this node must have raised its fence, either before
+    /// the floor was committed or when the partition was transferred to the node.
+    fn highest_agreed_floor(&self, topology: &Topology) -> Timestamp {
+        let reap_state = topology.state.reap_state();
+        let owned = topology.partitions_owned_by(self.gate.local_id);
+        let agreed = owned.filter_map(|((keyspace, partition), ..)| {
+            let floor = topology.reap_floor(partition);
+            (!reap_state.floor_predates_keyspace(floor, keyspace)).then_some(floor.at)
+        });
+        agreed.max().unwrap_or_default()
+    }
+
     /// Returns whether this node has seen everything that the system group committed before the
     /// node started.
     ///
     /// That is the case once the node's own member entry in the system state has the node's current
     /// incarnation and startup count. That entry can only have been committed after the node
-    /// started.
-    fn is_caught_up_with_system_group(&self) -> bool {
-        let Some(state) = self.groups.gateway.durable_system_state() else { return false };
+    /// started. `topology` must also be as new as that state, or it could lack the reap floors that
+    /// reveal a rollback.
+    fn is_caught_up_with_system_group(&self, topology: &Topology) -> bool {
+        let state = self.groups.gateway.durable_system_state();
+        let Some(state) = state.filter(|state| state.epoch() <= topology.epoch) else {
+            return false;
+        };
         let record = state.members().get(&self.gate.local_id);
         record.is_some_and(|record| {
             record.member.incarnation == self.gate.replica.identity.incarnation()

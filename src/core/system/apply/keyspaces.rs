@@ -70,6 +70,8 @@ impl SystemState {
         keyspace.regions = regions;
         if mode == Mode::Quorum {
             self.extend_layouts_for_new_keyspace(&keyspace)?;
+            let epoch = self.epoch;
+            self.reap_state_mut().add_keyspace(id, epoch);
         }
         self.keyspaces.insert(id, keyspace);
         if mode == Mode::Strong {
@@ -249,6 +251,7 @@ impl SystemState {
             keyspace.dropped = Some(SystemLogEntryRef { index, request_id });
         }
         self.groups.retain(|group, _| group.keyspace != id);
+        self.reap_state_mut().remove_keyspace(id);
         self.access.suspend_keyspace_grants(name, id);
         self.backups.finish_restore(id);
         self.backups.restored.remove(&id);

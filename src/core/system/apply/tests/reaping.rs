@@ -6,10 +6,13 @@ use std::collections::BTreeMap;
 use crate::reaping::{ReapFloor, SyncMark};
 use crate::system::SystemCommand;
 use crate::system::feed::FeedOptions;
-use crate::system::fixtures::{ClusterFixture, register_node_command, replication_options};
+use crate::system::fixtures::{
+    ClusterFixture, create_keyspace_command, register_node_command, replication_options,
+};
+use crate::system::keyspace::Mode;
 use crate::system::limits::LimitOptions;
 use crate::system::regions::RegionOptions;
-use crate::types::{Epoch, Incarnation, NodeId, PartitionId, Timestamp};
+use crate::types::{Epoch, Incarnation, KeyspaceId, NodeId, PartitionId, Timestamp};
 
 const PARTITION: PartitionId = PartitionId(3);
 
@@ -76,6 +79,27 @@ fn sync_reports_from_other_incarnations_and_non_members_are_ignored() {
         )]),
     };
     assert!(cluster.expect_rejected(unknown).contains("is not a member"));
+}
+
+#[test]
+fn reap_floor_predates_a_new_keyspace_until_it_rises() {
+    let raise_floor = |cluster: &mut ClusterFixture, at: u64| {
+        let epoch = cluster.state.epoch();
+        for node in 1..=3 {
+            apply_sync_report(cluster, node, at, epoch);
+        }
+        cluster.state.reap_state().partition_reap_floor(PARTITION)
+    };
+    let mut cluster = cluster_without_pending_moves(3);
+    let earlier = raise_floor(&mut cluster, 50);
+    let replication = replication_options(None, None, None);
+    cluster.apply(create_keyspace_command("k", Mode::Quorum, replication)).unwrap();
+    let later = raise_floor(&mut cluster, 60);
+    let keyspace = cluster.state.keyspace_named("k").unwrap().id;
+    let reap_state = cluster.state.reap_state();
+    assert!(reap_state.floor_predates_keyspace(earlier, keyspace));
+    assert!(!reap_state.floor_predates_keyspace(later, keyspace));
+    assert!(!reap_state.floor_predates_keyspace(earlier, KeyspaceId::DEFAULT));
 }
 
 #[test]
