@@ -32,9 +32,15 @@ use crate::cli::{build_current_thread_runtime, positive_duration};
 
 /// How long to wait at startup for every node to be ready and to report all other nodes as up.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// The multiple of `--latency` that is added to the startup timeout. Placing the partitions takes
-/// many sequential round trips between regions: about a minute in total at 40 ms.
+/// The multiple of `--latency` that is added to the startup timeout. It leaves enough time for a
+/// high latency, or for a cluster that is configured with more than [`PARTITIONS_WITH_LATENCY`].
 const STARTUP_LATENCY_FACTOR: u32 = 6000;
+/// The default number of partitions with `--latency`.
+///
+/// A new cluster is ready once its partitions have moved from the bootstrap node to their owners.
+/// Even an empty partition takes round trips between regions to move. This many partitions fit in
+/// one batch of moves, and do not reduce the default shard count of strong keyspaces.
+const PARTITIONS_WITH_LATENCY: u32 = 32;
 /// How often to check whether the node processes are ready or have exited, and to read their new
 /// log lines.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -180,8 +186,8 @@ fn admin_credentials(
 }
 
 /// Prepends `--worker-threads` and `--memory` flags that give each node an equal share of the
-/// machine's cores and memory, and `--expected-nodes`. A flag is omitted if the user has already
-/// configured that setting.
+/// machine's cores and memory, `--expected-nodes`, and `--partitions` if latency is simulated. A
+/// flag is omitted if the user has already configured that setting.
 fn prepend_default_flags(serve_args: &[String], nodes: u16, loaded: &LoadedConfig) -> Vec<String> {
     let threads = ("worker-threads", threads_per_node(usize::from(nodes)).to_string());
     let memory = ("memory", format_size(memory_per_node(u64::from(nodes))));
@@ -189,9 +195,12 @@ fn prepend_default_flags(serve_args: &[String], nodes: u16, loaded: &LoadedConfi
     // With `--join manual`, the nodes are not added to the ring until an operator adds them.
     let joining = if loaded.config.join == Trigger::Auto { nodes } else { 1 };
     let expected = ("expected-nodes", joining.to_string());
-    let shares = [threads, memory, expected].into_iter().filter(|(name, _)| !is_configured(name));
-    let shares = shares.map(|(name, share)| format!("--{name}={share}"));
-    shares.chain(serve_args.iter().cloned()).collect()
+    let has_latency = !loaded.config.simulated_region_latency.is_zero();
+    let partitions = has_latency.then(|| ("partitions", PARTITIONS_WITH_LATENCY.to_string()));
+    let defaults = [threads, memory, expected].into_iter().chain(partitions);
+    let defaults = defaults.filter(|(name, _)| !is_configured(name));
+    let flags = defaults.map(|(name, value)| format!("--{name}={value}"));
+    flags.chain(serve_args.iter().cloned()).collect()
 }
 
 /// Prints a progress message. With JSON output it goes to stderr, to keep stdout parseable.
@@ -470,6 +479,19 @@ mod tests {
         let all = ["--worker-threads=7", "--memory=1GiB", "--expected-nodes=2"];
         assert_eq!(resolve(&all), all);
         assert_eq!(threads_per_node(usize::MAX), 1);
+    }
+
+    #[test]
+    fn latency_reduces_the_partition_count_unless_configured() {
+        let is_reduced = |line: &[&str]| {
+            let line: Vec<String> = line.iter().map(|arg| arg.to_string()).collect();
+            let loaded = ServeArgs::parse_from(&line, &[]).load_config().expect("loads");
+            prepend_default_flags(&[], 9, &loaded).iter().any(|flag| flag == "--partitions=32")
+        };
+        let latency = "--simulated-region-latency=40ms";
+        assert!(is_reduced(&["serve", latency]));
+        assert!(!is_reduced(&["serve", latency, "--partitions=256"]));
+        assert!(!is_reduced(&["serve"]));
     }
 
     #[test]
