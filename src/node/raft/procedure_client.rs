@@ -36,6 +36,9 @@ const MAX_SESSION_IDLE_TIME: Duration = Duration::from_secs(300);
 /// The number of times that one call replaces a session that the shard rejects.
 const MAX_SESSION_RENEWALS: usize = 3;
 
+/// A call that ends this long after its deadline indicates that this node was stalled.
+const STALL_THRESHOLD: Duration = Duration::from_millis(100);
+
 /// The time that a node has to relay a cancellation.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -163,7 +166,8 @@ impl ProcedureClient {
     ) -> Result<CallReply, RequestError> {
         let env = &*self.client.env;
         let wait_until = started + call.max_wait;
-        let deadline = wait_until + call.timeout;
+        let mut deadline = wait_until + call.timeout;
+        let mut may_extend_deadline = call.has_session;
         let mut backoff = None;
         let mut renewals = 0;
         loop {
@@ -181,7 +185,19 @@ impl ProcedureClient {
                     time_left: deadline.since(now),
                 }))
             };
-            let result = self.client.send(call.group, &request, deadline, true).await?;
+            let result = match self.client.send(call.group, &request, deadline, true).await {
+                // This node was stalled while the call was in flight, and had no chance to retry it.
+                // The shard may have a reply that would otherwise be lost, such as a popped element.
+                Err(RequestError::OutcomeUnknown { .. })
+                    if may_extend_deadline && env.now() > deadline + STALL_THRESHOLD =>
+                {
+                    may_extend_deadline = false;
+                    deadline = env.now() + call.timeout;
+                    *is_in_doubt = true;
+                    continue;
+                }
+                result => result?,
+            };
             *is_in_doubt |= result.earlier_attempt_in_doubt && call.has_session;
             let GroupResponse::Called(response) = result.response else {
                 let group = self.client.gateway.group_name(call.group);
@@ -254,7 +270,7 @@ impl ProcedureClient {
         Session { tag, refreshed: now }
     }
 
-    /// Notifies a remote leader that nobody waits for a call. A local leader detects that itself.
+    /// Notifies a remote leader that a call was abandoned. A local leader detects that itself.
     /// If the message is lost, the call's wait ends within seconds.
     fn cancel(&self, group: GroupId, tag: SessionTag) {
         let leader = self.client.gateway.known_leader_of(group);

@@ -431,3 +431,30 @@ fn call_whose_reply_was_lost_gets_it_from_the_next_leader() {
         matches!(retried.response, Response::Replied { journal_len: 2, .. })
     });
 }
+
+#[test]
+fn node_that_stalls_beyond_the_deadline_recovers_the_reply() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::new(&SimRng::new(1)).await;
+        let cluster = &fixture.cluster;
+        let leader = fixture.leader().await;
+        let coordinator = (leader + 1) % cluster.spec.machines;
+        fixture.send(coordinator, 0, Request::Push(0)).await;
+        // The pop commits, but its reply is still in flight when the connection closes.
+        cluster.network.set_link_delay(leader, coordinator, Duration::from_secs(15));
+        let stall = async {
+            cluster.scheduler.sleep(Duration::from_millis(100)).await;
+            cluster.set_paused(coordinator, true);
+            cluster.network.set_link_delay(leader, coordinator, Duration::ZERO);
+            cluster.scheduler.sleep(Duration::from_secs(20)).await;
+            cluster.set_paused(coordinator, false);
+        };
+        let (pop, ()) = tokio::join!(fixture.send(coordinator, 1, Request::Pop(0)), stall);
+        cluster.shut_down();
+        let Response::Replied { reply, journal_len } = pop.response else {
+            panic!("the popped element was lost");
+        };
+        assert_eq!(reply, ["0"]);
+        assert_eq!(journal_len, 2);
+    });
+}
