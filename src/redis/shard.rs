@@ -26,9 +26,12 @@ const MAX_UNIT_BYTES: usize = 64 << 20;
 /// a drain between two calls, because cancelling a call could lose the element that it pops.
 const MAX_WAIT_PER_CALL: Duration = Duration::from_secs(2);
 
-/// The minimum timeout for the call of a blocking command. It outlasts an election, so that a new
-/// leader can report whether the call popped an element.
-const MIN_BLOCKING_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time that is added to the timeout of every call, so that it outlasts the loss of a leader.
+///
+/// A Redis client cannot safely retry a write, so its node must get the outcome from the next leader.
+/// The node retries once its connection to the previous leader closes. If that leader has lost power
+/// or is cut off, this takes four seconds.
+const FAILOVER_ALLOWANCE: Duration = Duration::from_secs(8);
 
 /// The time that each argument of a batch adds to its timeout.
 const TIMEOUT_PER_ARGUMENT: Duration = Duration::from_micros(200);
@@ -176,7 +179,7 @@ fn build_call(
         max_wait,
         options: database.options.clone(),
     };
-    let mut timeout = node.requests().request_timeout();
+    let timeout = node.requests().request_timeout() + FAILOVER_ALLOWANCE;
     let mut argument_count = 0;
     let mut script_time = Duration::ZERO;
     for arguments in units.iter().flat_map(Unit::commands) {
@@ -187,9 +190,6 @@ fn build_call(
         argument_count += arguments.len() as u32;
         if command.handler == Handler::Script {
             script_time = settings.script_timeout;
-        }
-        if command.effect == Effect::Blocking {
-            timeout = timeout.max(MIN_BLOCKING_TIMEOUT);
         }
     }
     // A Redis client cannot choose a timeout, so a batch that is known to be slow gets more time.

@@ -13,9 +13,7 @@ mod pubsub;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use coterie_test_support::harness::{
-    Cluster, HTTP_TIMEOUT, WAIT_TIMEOUT, run_coterie_cli, wait_until,
-};
+use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
@@ -63,7 +61,7 @@ impl RespConnection {
     pub(crate) fn open(address: SocketAddr) -> Self {
         let stream = TcpStream::connect(address).expect("a server");
         stream.set_nodelay(true).expect("an open socket");
-        stream.set_read_timeout(Some(HTTP_TIMEOUT)).expect("a nonzero timeout");
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a nonzero timeout");
         RespConnection(BufReader::new(stream))
     }
 

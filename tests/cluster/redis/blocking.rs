@@ -65,6 +65,24 @@ fn blocking_pops_work_through_any_node_and_survive_a_leader_change() {
 }
 
 #[test]
+fn commands_sent_to_a_hung_leader_succeed_with_the_default_timeout() {
+    let cluster = Cluster::start_with(3, &["--partitions=8", "--request-timeout=2s"]);
+    assert_eq!(connect(&cluster.nodes[0]).pipeline("INCR n"), "1");
+    let leader = leader_of_database(&cluster);
+    let mut consumer = block(&cluster.nodes[(leader + 1) % 3], "BRPOP jobs 0");
+    let mut producer = connect(&cluster.nodes[(leader + 2) % 3]);
+    assert_eq!(producer.pipeline("INCR n"), "2");
+
+    cluster.nodes[leader].pause();
+    assert_eq!(producer.pipeline("INCR n; LPUSH jobs first"), "3; 1");
+    assert_eq!(consumer.read_reply().summary(), "[jobs first]");
+
+    // The previous leader now receives the first attempts, which must have no effect.
+    cluster.nodes[leader].resume();
+    assert_eq!(producer.pipeline("INCR n; LLEN jobs"), "4; 0");
+}
+
+#[test]
 fn blocked_client_gets_an_error_when_its_node_shuts_down() {
     let mut cluster = Cluster::start_with(1, &["--partitions=8"]);
     let mut consumer = block(&cluster.nodes[0], "BLPOP jobs 0");
