@@ -8,6 +8,7 @@
 mod compare;
 mod counters;
 mod process;
+mod redis;
 mod size;
 mod transactions;
 
@@ -22,6 +23,8 @@ enum Benchmark {
     Compare(compare::Args),
     /// Count the work that the nodes do per operation.
     Counters(counters::Args),
+    /// Measure a Redis database: writes, a rate limiter and large collections.
+    Redis(redis::Args),
     /// Measure how one node scales with the amount of data, on each storage engine.
     Size(size::Args),
     /// Measure contended updates of one key, and the latency of a transaction on two shards.
@@ -35,6 +38,7 @@ async fn main() -> Result<()> {
         match benchmark {
             Benchmark::Compare(args) => compare::run(args).await,
             Benchmark::Counters(args) => counters::run(args).await,
+            Benchmark::Redis(args) => redis::run(args).await,
             Benchmark::Size(args) => size::run(args).await,
             Benchmark::Transactions(args) => transactions::run(args).await,
         }

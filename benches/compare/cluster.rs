@@ -30,7 +30,7 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(80);
 const MAX_IDLE_CPU: Duration = Duration::from_millis(20);
 
 /// A local cluster. Dropping it kills the servers and deletes their data.
-pub(super) struct Cluster {
+pub(crate) struct Cluster {
     servers: Vec<Server>,
     _directory: TempDir,
 }
@@ -45,15 +45,15 @@ struct Server {
 
 /// The resources that all servers of a cluster have used since they started.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Usage {
-    pub(super) cpu: Duration,
+pub(crate) struct Usage {
+    pub(crate) cpu: Duration,
     pub(super) disk_read_bytes: u64,
 }
 
 impl Cluster {
     /// Starts a cluster and waits until it is ready. If `memory_limit` is set, each server runs in
     /// a cgroup with that many bytes.
-    pub(super) async fn start(
+    pub(crate) async fn start(
         product: Product,
         binary: &Path,
         data_set: DataSet,
@@ -93,7 +93,7 @@ impl Cluster {
     }
 
     /// Returns the client addresses. The first is that of Valkey's primary.
-    pub(super) fn addresses(&self) -> Vec<SocketAddr> {
+    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         self.servers.iter().map(|server| server.address).collect()
     }
 
@@ -109,7 +109,7 @@ impl Cluster {
         Ok(())
     }
 
-    pub(super) fn usage(&self) -> Result<Usage> {
+    pub(crate) fn usage(&self) -> Result<Usage> {
         let mut usage = Usage::default();
         for server in &self.servers {
             usage.cpu += server.process.cpu_time()?;
@@ -120,7 +120,7 @@ impl Cluster {
 
     /// Waits until the servers have finished their background work, or for at most `timeout`.
     /// Returns their usage at that time.
-    pub(super) async fn settle(&self, timeout: Duration) -> Result<Usage> {
+    pub(crate) async fn settle(&self, timeout: Duration) -> Result<Usage> {
         let started = Instant::now();
         let mut before = self.usage()?;
         loop {

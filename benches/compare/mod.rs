@@ -10,7 +10,7 @@ mod chart;
 pub(crate) mod cluster;
 mod etcd;
 mod markdown;
-mod plan;
+pub(crate) mod plan;
 pub(crate) mod resp;
 mod results;
 mod setup;

@@ -17,7 +17,7 @@ const OPEN_LOOP_CALLERS: usize = 1024;
 /// A cluster of server processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Product {
+pub(crate) enum Product {
     Coterie,
     /// A previous version of Coterie.
     Baseline,
@@ -91,7 +91,7 @@ impl System {
 /// The data that the clusters hold. Each data set gets new clusters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum DataSet {
+pub(crate) enum DataSet {
     /// Fits in memory.
     Small,
     /// Does not fit in memory.

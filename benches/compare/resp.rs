@@ -78,12 +78,19 @@ struct ReplyReader {
 }
 
 impl ReplyReader {
-    /// Reads a simple or bulk string. Returns `false` if it is null.
+    /// Reads a reply. Returns `false` if it is null, and fails if it is or contains an error.
     async fn read(&mut self) -> Result<bool> {
         self.buffer.clear();
         self.stream.read_until(b'\n', &mut self.buffer).await?;
         match self.buffer.trim_ascii_end() {
-            [b'+', ..] => Ok(true),
+            [b'+' | b':', ..] => Ok(true),
+            [b'*', digits @ ..] => {
+                let length: usize = str::from_utf8(digits)?.parse()?;
+                for _ in 0..length {
+                    Box::pin(self.read()).await?;
+                }
+                Ok(true)
+            }
             b"$-1" => Ok(false),
             [b'$', digits @ ..] => {
                 let length: usize = str::from_utf8(digits)?.parse()?;

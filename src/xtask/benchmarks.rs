@@ -7,7 +7,7 @@ use crate::commands::{command, program};
 use crate::error::Result;
 
 /// The subcommands of `coterie-bench`.
-pub(crate) const BENCHMARKS: [&str; 4] = ["compare", "counters", "size", "transactions"];
+pub(crate) const BENCHMARKS: [&str; 5] = ["compare", "counters", "redis", "size", "transactions"];
 
 /// Builds the server as for a release, and runs a benchmark against it. `arguments` start with the
 /// name of the benchmark.
