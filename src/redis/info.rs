@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coterie_core::system::keyspace::Mode;
-use coterie_node::telemetry::process::resident_bytes;
+use coterie_node::telemetry::process::{cpu_seconds, peak_resident_bytes, resident_bytes};
 use coterie_redis_engine::arguments::to_upper;
 use coterie_redis_engine::command::Argument;
 use coterie_redis_engine::reply::RespValue;
@@ -21,8 +21,17 @@ pub(crate) const REDIS_VERSION: &str = "7.2.0";
 /// How long `INFO` waits for the size of a database before it omits the database.
 const KEY_COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
-const SECTIONS: [&str; 8] =
-    ["Server", "Clients", "Memory", "Persistence", "Stats", "Replication", "Cluster", "Keyspace"];
+const SECTIONS: [&str; 9] = [
+    "Server",
+    "Clients",
+    "Memory",
+    "Persistence",
+    "Stats",
+    "Replication",
+    "CPU",
+    "Cluster",
+    "Keyspace",
+];
 
 /// Executes the Redis `INFO` command.
 pub(crate) async fn run_info_command(
@@ -84,9 +93,13 @@ fn section_fields(server: &ServerState, title: &str) -> Vec<(&'static str, Strin
         }
         "Memory" => {
             let bytes = resident_bytes().unwrap_or(0);
+            let peak_bytes = peak_resident_bytes().unwrap_or(0);
+            let in_mebibytes = |bytes: u64| format!("{:.2}M", bytes as f64 / f64::from(1 << 20));
             vec![
                 ("used_memory", bytes.to_string()),
-                ("used_memory_human", format!("{:.2}M", bytes as f64 / f64::from(1 << 20))),
+                ("used_memory_human", in_mebibytes(bytes)),
+                ("used_memory_peak", peak_bytes.to_string()),
+                ("used_memory_peak_human", in_mebibytes(peak_bytes)),
                 ("used_memory_rss", bytes.to_string()),
                 ("number_of_cached_scripts", server.scripts.len().to_string()),
                 ("maxmemory", "0".to_owned()),
@@ -111,6 +124,13 @@ fn section_fields(server: &ServerState, title: &str) -> Vec<(&'static str, Strin
             ]
         }
         "Replication" => vec![("role", "master".to_owned()), ("connected_slaves", "0".to_owned())],
+        "CPU" => {
+            let seconds = cpu_seconds().unwrap_or_default();
+            vec![
+                ("used_cpu_sys", format!("{:.6}", seconds.system)),
+                ("used_cpu_user", format!("{:.6}", seconds.user)),
+            ]
+        }
         // Cluster-aware clients require this value.
         "Cluster" => vec![("cluster_enabled", "1".to_owned())],
         _ => Vec::new(),

@@ -21,16 +21,12 @@ impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let stat = read("/proc/self/stat");
-        // Fields are numbered as in proc(5). Skip past field 2, the command name, which may contain
-        // spaces.
-        let after_name = stat.rsplit(')').next().unwrap_or_default();
-        let field =
-            |number: usize| after_name.split_whitespace().nth(number - 3)?.parse::<f64>().ok();
+        let field = |number| parse_stat_field(&stat, number);
         let mut emit = |name, help, metric: &dyn EncodeMetric| {
             metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
         };
-        if let Some((user, system)) = field(14).zip(field(15)) {
-            let seconds = ConstCounter::new((user + system) / TICKS_PER_SECOND);
+        if let Some(CpuSeconds { user, system }) = cpu_seconds() {
+            let seconds = ConstCounter::new(user + system);
             emit("process_cpu_seconds", "Total user and system CPU time in seconds.", &seconds)?;
         }
         let booted = parse_number_after_label(&read("/proc/stat"), "btime");
@@ -53,11 +49,44 @@ impl Collector for ProcessCollector {
     }
 }
 
+/// The CPU time that this process has used, in seconds.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CpuSeconds {
+    /// The time in user mode.
+    pub user: f64,
+    /// The time in kernel mode.
+    pub system: f64,
+}
+
+/// Returns the CPU time that this process has used.
+pub fn cpu_seconds() -> Option<CpuSeconds> {
+    let stat = fs::read_to_string("/proc/self/stat").ok()?;
+    Some(CpuSeconds {
+        user: parse_stat_field(&stat, 14)? / TICKS_PER_SECOND,
+        system: parse_stat_field(&stat, 15)? / TICKS_PER_SECOND,
+    })
+}
+
 /// Returns the resident memory of this process in bytes.
 pub fn resident_bytes() -> Option<u64> {
-    let kibibytes =
-        parse_number_after_label(&fs::read_to_string("/proc/self/status").ok()?, "VmRSS:")?;
+    read_memory_status("VmRSS:")
+}
+
+/// Returns the peak resident memory of this process in bytes.
+pub fn peak_resident_bytes() -> Option<u64> {
+    read_memory_status("VmHWM:")
+}
+
+fn read_memory_status(label: &str) -> Option<u64> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let kibibytes = parse_number_after_label(&status, label)?;
     Some(kibibytes as u64 * 1024)
+}
+
+/// Parses a field of `/proc/PID/stat`. Fields are numbered as in proc(5), and `number` is at least 3.
+fn parse_stat_field(stat: &str, number: usize) -> Option<f64> {
+    // Skip past field 2, the command name, which may contain spaces.
+    stat.rsplit(')').next()?.split_whitespace().nth(number - 3)?.parse().ok()
 }
 
 fn parse_number_after_label(text: &str, label: &str) -> Option<f64> {

@@ -19,9 +19,10 @@ use crate::script::source::sha1_hex;
 /// The maximum size of a message in the server log.
 const MAX_LOG_BYTES: usize = 1024;
 
-/// Commands that run scripts or concern the client's connection.
-const FORBIDDEN_COMMANDS: &str = "auth client config discard eval eval_ro evalsha evalsha_ro exec \
-    hello multi psubscribe punsubscribe quit reset script select subscribe unsubscribe unwatch watch";
+/// Commands that run scripts or concern the client's connection or node.
+const FORBIDDEN_COMMANDS: &str = "auth client cluster command config discard eval eval_ro evalsha \
+    evalsha_ro exec flushall hello info multi psubscribe pubsub punsubscribe quit reset script \
+    select spublish ssubscribe subscribe sunsubscribe unsubscribe unwatch wait watch";
 
 const CONSTANTS: [(&str, i32); 10] = [
     ("LOG_DEBUG", 0),

@@ -34,6 +34,8 @@ fn check_creation_on_first_use(cluster: &Cluster) {
     assert_eq!(client.pipeline(probes), "0; [0 []]; []; nil; OK; ERR; ERR; ERR");
     assert!(client.pipeline("CLIENT INFO").contains(" db=9 "));
     assert!(!client.pipeline("INFO").contains("keys="));
+    assert!(client.pipeline("INFO cpu").contains("used_cpu_user:"));
+    assert!(client.pipeline("INFO memory").contains("used_memory_peak_human:"));
     thread::scope(|scope| {
         for node in cluster.nodes.iter().cycle().take(6) {
             scope.spawn(move || {
