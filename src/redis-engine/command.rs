@@ -28,7 +28,7 @@ pub enum Effect {
     Read,
     /// It may write.
     Write,
-    /// It may write, or [block](Context::block) until it can.
+    /// It may write, or block until it can.
     Blocking,
 }
 
