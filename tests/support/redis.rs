@@ -115,8 +115,8 @@ impl Connection {
     fn open(to: SocketAddr, keyspace: &str) -> io::Result<Connection> {
         let stream = TcpStream::connect(to)?;
         stream.set_nodelay(true)?;
-        // This read timeout is longer than the node's request timeout, so that the node reports its
-        // own timeout first.
+        // A node that is paused, or that waits for a leader, may not reply in time. The outcome of
+        // the commands in flight is then unknown.
         stream.set_read_timeout(Some(HTTP_TIMEOUT))?;
         let mut connection = Connection(BufReader::new(stream));
         connection.0.get_mut().write_all(encode_resp_array(&["SELECT", keyspace]).as_bytes())?;

@@ -154,11 +154,11 @@ impl Coordinator {
         // During a transfer, the partition has an old and a new set of owners. This read queries
         // one set, but a later read may query the other. A majority read must therefore also make
         // sure that its result is stored on a quorum of the other set. Otherwise a later majority
-        // read could return an older value than this one.
+        // read could return an older value than this one. At a local level, the read therefore fails
+        // like a write if the other set has no owner in this region.
         let is_majority = quorums.iter().all(|quorum| quorum.required >= quorum.majority());
         if let Some(other) = rule.placement.write_only_ring(partition)
             && is_majority
-            && rule.has_eligible_owner(other, partition)
         {
             self.append_missing_owners(&mut primaries, &topology.up, other.primaries(partition));
             quorums.extend(rule.quorums(other, partition, &primaries, OwnerRole::Secondary)?);

@@ -129,13 +129,6 @@ impl<'t> QuorumRule<'t> {
         Ok(quorums)
     }
 
-    /// Returns whether an owner of `partition` on `ring` counts toward the level.
-    pub(super) fn has_eligible_owner(&self, ring: &Ring, partition: PartitionId) -> bool {
-        self.confining_region().is_none_or(|region| {
-            ring.primaries(partition).iter().any(|owner| ring.region_of(*owner) == region)
-        })
-    }
-
     /// Describes the quorum among the owners of `partition` on `ring`, for the receipt.
     ///
     /// # Errors
