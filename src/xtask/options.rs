@@ -43,6 +43,7 @@ Environment:
   COTERIE_SIM_STRONG_SEEDS   Number of seeds for strong keyspaces [default: 200]
   COTERIE_SIM_RING_SEEDS     Number of seeds for ring changes [default: 100]
   COTERIE_SIM_REGIONS_SEEDS  Number of seeds for several regions [default: 40]
+  COTERIE_CHAOS_SKIP         Container tests to skip, separated by spaces
   COTERIE_SIM_NODES          Number of nodes in the step sim-scale [default: 300]
   COTERIE_RAFT_SEEDS         Number of seeds for the Raft core [default: 200]
   COTERIE_SIM_BASE           First simulation seed [default: derived from the commit]

@@ -173,7 +173,10 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("chaos", "containers", "Kill, pause and partition containers under load", || {
         command("docker version").run()?;
         run_script("install.sh compose")?;
-        let arguments = "--test containers -- --include-ignored --nocapture";
+        let mut arguments = "--test containers -- --include-ignored --nocapture".to_owned();
+        for filter in env_or("COTERIE_CHAOS_SKIP", "").split_whitespace() {
+            arguments += &format!(" --skip {filter}");
+        }
         if needs_root_and_helm().is_some() {
             return cargo_test(&format!("{arguments} --skip kubernetes")).run_tests();
         }
