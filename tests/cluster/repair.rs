@@ -20,7 +20,7 @@ fn sum_report_field(reports: &[Value], field: &str) -> u64 {
     reports.iter().map(|report| report[field].as_u64().unwrap_or_default()).sum()
 }
 
-/// Returns a three-node cluster in which one node has missed writes and a delete.
+/// Returns a three-node cluster in which one node has missed writes and a delete, and is still down.
 fn start_diverged_cluster(arguments: &[&str]) -> Cluster {
     let mut cluster = Cluster::start_with(3, arguments);
     cluster.nodes[0].put("/kv/gone", "v").expect_status(200);
@@ -30,15 +30,19 @@ fn start_diverged_cluster(arguments: &[&str]) -> Cluster {
         cluster.nodes[0].put(&format!("/kv/missed-{number}"), "value").expect_status(200);
     }
     cluster.nodes[0].delete("/kv/gone").expect_status(200);
-    cluster.nodes[STALE_NODE].start();
-    cluster.wait_until_formed();
     cluster
 }
 
 #[test]
 fn manual_repair_copies_missed_rows() {
     let no_anti_entropy = ["--anti-entropy-interval", "0s", "--max-hint-size-per-node", "0"];
-    let cluster = start_diverged_cluster(&no_anti_entropy);
+    let mut cluster = start_diverged_cluster(&no_anti_entropy);
+    // The coordinator records in memory which hints it has dropped, and would repair those rows as
+    // soon as the stale node is up. Restart it, so that only the manual repair copies rows.
+    cluster.nodes[0].kill();
+    cluster.nodes[0].start();
+    cluster.nodes[STALE_NODE].start();
+    cluster.wait_until_formed();
     let reports = run_repair(&cluster, &[]);
     assert_eq!((reports.len(), sum_report_field(&reports, "failed")), (3, 0), "{reports:?}");
     let copied =
@@ -65,7 +69,9 @@ fn lost_hints_trigger_anti_entropy() {
     // so that all hints are dropped. Any repair must then have been triggered by dropping those
     // hints.
     let rare_anti_entropy = ["--anti-entropy-interval", "3h", "--max-hint-size-per-node", "0"];
-    let cluster = start_diverged_cluster(&rare_anti_entropy);
+    let mut cluster = start_diverged_cluster(&rare_anti_entropy);
+    cluster.nodes[STALE_NODE].start();
+    cluster.wait_until_formed();
     wait_until("the missed rows are sent", WAIT_TIMEOUT, || {
         let sent: u64 = cluster
             .nodes
