@@ -1,7 +1,7 @@
 //! Blocking pops through any node, and across disconnects, leader changes and shutdowns.
 
 use coterie_test_support::harness::{
-    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
 };
 
 use super::{RespConnection, encode_command};
@@ -26,11 +26,15 @@ fn block(node: &NodeProcess, command: &str) -> RespConnection {
     client
 }
 
+/// Waits until the first node reports a leader for database 0, and returns the leader's index.
 fn leader_of_database(cluster: &Cluster) -> usize {
-    let (_, owners, _) = run_coterie_cli(&cluster.nodes[0], &["ring", "jobs", "-k", "redis-0"]);
-    let line = owners.lines().find(|line| line.split_whitespace().any(|word| word == "leader"));
-    let is_leader = |node: &NodeProcess| line.is_some_and(|line| line.contains(&node.spec.name));
-    cluster.nodes.iter().position(is_leader).unwrap_or_else(|| panic!("no leader in {owners}"))
+    wait_for("the database has a leader", WAIT_TIMEOUT, || {
+        let (_, owners, _) = run_coterie_cli(&cluster.nodes[0], &["ring", "jobs", "-k", "redis-0"]);
+        let line = owners.lines().find(|line| line.split_whitespace().any(|word| word == "leader"));
+        let is_leader =
+            |node: &NodeProcess| line.is_some_and(|line| line.contains(&node.spec.name));
+        cluster.nodes.iter().position(is_leader).ok_or_else(|| format!("no leader in {owners}"))
+    })
 }
 
 #[test]

@@ -45,7 +45,11 @@ fn check_creation_on_first_use(cluster: &Cluster) {
         }
     });
     assert_eq!(client.pipeline("SELECT 5; GET n; SELECT redis-5; GET n"), "OK; 6; OK; 6");
-    assert!(client.pipeline("INFO keyspace").contains("db5:keys=1,"));
+    // `INFO` omits a database whose leader is slow to count its keys.
+    wait_until("INFO lists the database", WAIT_TIMEOUT, || {
+        let info = client.pipeline("INFO keyspace");
+        if info.contains("db5:keys=1,") { Ok(()) } else { Err(info) }
+    });
     let (_, keyspaces, _) = run_coterie_cli(&cluster.nodes[0], &["keyspace", "list"]);
     assert_eq!(keyspaces.matches("redis-").count(), 1, "{keyspaces}");
     let transaction = "MULTI; RENAME n m; CLIENT SETNAME me; EVALSHA 00 0; GET m; EXEC";
