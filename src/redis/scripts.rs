@@ -90,6 +90,25 @@ impl ScriptCache {
         Ok(())
     }
 
+    /// Checks that `caller` may run a subcommand of `SCRIPT`.
+    pub(crate) fn authorize(&self, caller: &Caller, subcommand: &[u8]) -> Result<(), RespValue> {
+        if subcommand.eq_ignore_ascii_case(b"load") && !self.may_add_scripts(caller) {
+            return Err(RespValue::error(
+                "NOPERM permission denied: SCRIPT LOAD requires the read or write permission on \
+                 at least one key",
+            ));
+        }
+        if subcommand.eq_ignore_ascii_case(b"flush") {
+            // The cache is shared by all databases.
+            let required = RequiredAccess::Cluster(Permission::Write);
+            if let Err(denial) = self.node.access().authorize(Some(caller), required) {
+                log_denied_request(&self.node, "redis", caller, &denial);
+                return Err(error_reply(denial));
+            }
+        }
+        Ok(())
+    }
+
     /// Executes `SCRIPT`.
     pub(crate) async fn run_script_command(
         &self,
@@ -99,9 +118,12 @@ impl ScriptCache {
         let [_, subcommand, rest @ ..] = arguments else {
             return CommandError::WrongArity("script").into();
         };
+        if let Err(denial) = self.authorize(caller, subcommand) {
+            return denial;
+        }
         let is_mode = |mode: &Argument| matches!(to_upper(mode).as_str(), "ASYNC" | "SYNC");
         let reply = match (to_upper(subcommand).as_str(), rest) {
-            ("LOAD", [source]) => self.load(caller, source).await,
+            ("LOAD", [source]) => self.load(source).await,
             ("LOAD", _) => Err(CommandError::WrongArity("script|load").into()),
             ("EXISTS", []) => Err(CommandError::WrongArity("script|exists").into()),
             ("EXISTS", digests) => {
@@ -109,7 +131,7 @@ impl ScriptCache {
                 Ok(RespValue::Array(digests.iter().map(exists).map(RespValue::count).collect()))
             }
             ("FLUSH", modes) if modes.len() <= 1 && modes.iter().all(is_mode) => {
-                self.flush(caller).await
+                self.broadcast(FLUSH_TOPIC, b"").await.map(|()| OK)
             }
             ("FLUSH", _) => Err(RespValue::error("ERR SCRIPT FLUSH accepts only SYNC or ASYNC")),
             ("KILL", []) => Err(RespValue::error("NOTBUSY No scripts in execution right now.")),
@@ -144,27 +166,11 @@ impl ScriptCache {
         }
     }
 
-    async fn load(&self, caller: &Caller, source: &[u8]) -> Result<RespValue, RespValue> {
-        if !self.may_add_scripts(caller) {
-            return Err(RespValue::error(
-                "NOPERM permission denied: SCRIPT LOAD requires the read or write permission on \
-                 at least one key",
-            ));
-        }
+    async fn load(&self, source: &[u8]) -> Result<RespValue, RespValue> {
         check_syntax(source)?;
         // Broadcast a script even if it is cached here, because another node may have restarted.
         self.broadcast(LOAD_TOPIC, source).await?;
         Ok(RespValue::bulk(sha1_hex(source)))
-    }
-
-    async fn flush(&self, caller: &Caller) -> Result<RespValue, RespValue> {
-        // The cache is shared by all databases.
-        let required = RequiredAccess::Cluster(Permission::Write);
-        if let Err(denial) = self.node.access().authorize(Some(caller), required) {
-            log_denied_request(&self.node, "redis", caller, &denial);
-            return Err(error_reply(denial));
-        }
-        self.broadcast(FLUSH_TOPIC, b"").await.map(|()| OK)
     }
 
     /// Applies a change to the caches of all nodes, including this one.

@@ -360,6 +360,9 @@ impl<'a> Session<'a> {
                     TopicMessage { topic: to_key(&arguments[1]), payload: to_value(&arguments[2]) };
                 self.server.pubsub.check_publish(&self.caller, &message)?;
             }
+            Handler::Server(ServerCommand::Script) => {
+                self.server.scripts.authorize(&self.caller, &arguments[1])?;
+            }
             _ => {}
         }
         self.replies.check_transaction_size(self.transaction.bytes)

@@ -276,9 +276,11 @@ fn channels_require_grants_on_database_zero() {
         expect_error(&app.call(denied), "-NOPERM");
     }
     expect(&mut app, "PUBSUB CHANNELS", &["*[]"]);
-    app.call("MULTI");
-    expect_error(&app.call("PUBLISH secret x"), "-NOPERM");
-    expect_error(&app.call("EXEC"), "-EXECABORT");
+    for denied in ["PUBLISH secret x", "SCRIPT FLUSH"] {
+        app.call("MULTI");
+        expect_error(&app.call(denied), "-NOPERM");
+        expect_error(&app.call("EXEC"), "-EXECABORT");
+    }
     app.call("EVAL redis.call('publish','secret','x') 0");
     expect(&mut admin, "PUBLISH secret first", &[":1"]);
     expect_frames(&mut spy, &["*[message secret first]"]);
