@@ -3,7 +3,7 @@
 //! Raft cannot make progress until log entries, votes and snapshot chunks are durable. It does not
 //! wait for the row changes that result from applied entries. These changes therefore do not
 //! trigger a sync right away, because that sync would delay the next log entries. They are written
-//! together with the next log entries, or after one tick at the latest. A crash before then loses
+//! together with the next log entries, or after two ticks at the latest. A crash before then loses
 //! nothing, because the applied entries are durable and are applied again at startup.
 //!
 //! Invariant: the row changes of applied entries precede all other records in a batch. This order

@@ -53,6 +53,11 @@ use crate::replica::value_budget::ValueBudget;
 /// be written to the WAL.
 const MAX_UNWRITTEN_BYTES: usize = 8 << 20;
 
+/// The number of ticks after a batch for which applied changes wait to share the sync of the next
+/// entries. A tick can start immediately after a batch, so with a delay of one tick, a busy group
+/// would have an extra sync in every tick.
+const APPLIED_CHANGES_DELAY_TICKS: u64 = 2;
+
 /// If a group has been unable to apply entries for this long because of backpressure, it rejects
 /// new proposals until it catches up.
 const MAX_THROTTLE_TIME: Duration = Duration::from_millis(500);
@@ -549,7 +554,7 @@ impl GroupHost {
     /// a batch is in flight.
     pub(crate) fn deadline_for_writing_applied_changes(&self) -> Option<u64> {
         let is_waiting = self.in_flight.is_none() && !self.next_batch.applied_changes.is_empty();
-        is_waiting.then_some(self.last_batch_tick + 1)
+        is_waiting.then_some(self.last_batch_tick + APPLIED_CHANGES_DELAY_TICKS)
     }
 
     pub(crate) fn step_down_all_leaders(&mut self) {

@@ -162,7 +162,7 @@ fn applied_changes_are_written_with_next_entries_or_after_a_tick() {
     assert!(node.host.take_wal_batch().is_none(), "applied changes alone do not trigger a write");
     let deadline =
         node.host.deadline_for_writing_applied_changes().expect("applied changes have a deadline");
-    assert_eq!(deadline, node.host.now + 1);
+    assert_eq!(deadline, node.host.now + 2);
     node.host.tick(deadline);
     assert!(node.host.take_wal_batch().expect("the deadline has passed").writers.is_empty());
     assert_eq!(
@@ -211,7 +211,7 @@ fn replacement_replica_waits_for_unwritten_rows_of_previous_replica() {
     node.host.add_group(previous.into_replacement_state(ReplicaId(2)));
     assert!(!node.host.has_written_all_rows(one));
 
-    node.host.tick(node.host.now + 1);
+    node.host.tick(node.host.now + APPLIED_CHANGES_DELAY_TICKS);
     assert!(node.host.take_wal_batch().is_some());
     assert!(!node.host.has_written_all_rows(one), "the batch is still in flight");
     node.host.on_wal_batch_written();
