@@ -83,7 +83,8 @@ pub fn substring(value: &Bytes, first: i64, last: i64) -> Bytes {
     if (first < 0 && last < 0 && first > last) || start >= end {
         return Bytes::new();
     }
-    value.slice(start as usize..end as usize)
+    // A slice would keep the whole value in memory, but only its length counts against limits.
+    Bytes::copy_from_slice(&value[start as usize..end as usize])
 }
 
 /// The number of decimal places that `INCRBYFLOAT` keeps, the same as in Redis.

@@ -191,6 +191,20 @@ impl CommandError {
     pub fn invalid(message: impl std::fmt::Display) -> CommandError {
         CommandError::Other(format!("ERR {message}"))
     }
+
+    /// Returns whether the error aborts the enclosing transaction or script.
+    ///
+    /// An application cannot have planned for these errors, because Redis reports them before the
+    /// first command runs, or not at all. Continuing would apply only some of its commands.
+    pub(crate) fn is_fatal(&self) -> bool {
+        matches!(
+            self,
+            CommandError::Transaction(_)
+                | CommandError::ReplyTooLarge { .. }
+                | CommandError::ScriptTimeout { .. }
+                | CommandError::ScriptOutOfMemory { .. }
+        )
+    }
 }
 
 impl From<CollectionError> for CommandError {
@@ -245,6 +259,13 @@ pub struct Publication {
     pub message: Bytes,
 }
 
+impl Publication {
+    /// Returns the memory that the message occupies.
+    pub(crate) fn size_bytes(&self) -> usize {
+        size_of::<Publication>() + self.channel.len() + self.message.len()
+    }
+}
+
 /// Looks up a command and checks its arity.
 pub(crate) type Resolver = fn(&[Argument]) -> Result<&'static Command, CommandError>;
 
@@ -280,6 +301,11 @@ impl Context<'_, '_> {
             self.publications.truncate(publication_count);
         }
         result
+    }
+
+    /// Returns the size of the publications after the first `count`. They are part of the reply.
+    pub(crate) fn published_bytes_since(&self, count: usize) -> usize {
+        self.publications[count..].iter().map(Publication::size_bytes).sum()
     }
 
     /// Records that a blocking command has nothing to pop. The handler then returns the reply for a

@@ -61,9 +61,7 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
         let blocked = context.blocked.take().filter(|_| result.is_ok() && may_block(unit));
         let is_out_of_space = result.as_ref().is_err_and(exceeds_write_limit);
         let reply = result.unwrap_or_else(RespValue::from);
-        let published = context.publications[publication_count..].iter();
-        reply_bytes += reply.size_bytes();
-        reply_bytes += published.map(|sent| sent.channel.len() + sent.message.len()).sum::<usize>();
+        reply_bytes += reply.size_bytes() + context.published_bytes_since(publication_count);
 
         // A unit that blocks, or that does not fit beside the earlier ones, is undone. The sender
         // submits it again as the first unit of the next batch.
@@ -96,7 +94,8 @@ fn may_block(unit: &Unit) -> bool {
 }
 
 fn exceeds_write_limit(error: &CommandError) -> bool {
-    matches!(error, CommandError::Transaction(TransactionError::WritesTooLarge { .. }))
+    use TransactionError::{UndoLogTooLarge, WritesTooLarge};
+    matches!(error, CommandError::Transaction(WritesTooLarge { .. } | UndoLogTooLarge { .. }))
 }
 
 /// Executes a unit. If it fails, it has no effect.
@@ -130,15 +129,13 @@ fn execute_transaction(
     let mut replies = Vec::with_capacity(commands.len());
     let mut reply_bytes = 0;
     for arguments in commands {
+        context.transaction.check_deadline()?;
+        let publication_count = context.publications.len();
         let reply = match context.run(arguments) {
-            Err(
-                error @ (CommandError::Transaction(_)
-                | CommandError::ScriptTimeout { .. }
-                | CommandError::ScriptOutOfMemory { .. }),
-            ) => return Err(error),
+            Err(error) if error.is_fatal() => return Err(error),
             result => result.unwrap_or_else(RespValue::from),
         };
-        reply_bytes += reply.size_bytes();
+        reply_bytes += reply.size_bytes() + context.published_bytes_since(publication_count);
         context.check_reply_size(reply_bytes)?;
         replies.push(reply);
     }

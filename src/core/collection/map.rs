@@ -89,7 +89,11 @@ impl MapEntry {
     fn decode(mut row: Bytes) -> Result<MapEntry, CollectionError> {
         match (row.try_get_u64_le(), row.try_get_u32_le()) {
             (Ok(sequence), Ok(member_bytes)) if member_bytes as usize <= row.len() => {
-                Ok(MapEntry { member: row.split_to(member_bytes as usize), value: row, sequence })
+                let mut member = row.split_to(member_bytes as usize);
+                // A slice keeps the whole row in memory, but only its length counts against limits.
+                let smaller = if member.len() < row.len() { &mut member } else { &mut row };
+                *smaller = Bytes::copy_from_slice(smaller);
+                Ok(MapEntry { member, value: row, sequence })
             }
             _ => Err(CollectionError::Corrupt("malformed map entry")),
         }

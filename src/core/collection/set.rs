@@ -95,6 +95,16 @@ impl Set {
         }
     }
 
+    /// Charges the members that this value holds in memory to `budget`. A caller that keeps many
+    /// sets open must do so for each.
+    ///
+    /// # Errors
+    /// Fails if the budget is exceeded.
+    pub fn charge_loaded_members(&self, budget: &mut ReadBudget) -> Result<(), CollectionError> {
+        let Set::Inline { members, .. } = self else { return Ok(()) };
+        members.iter().try_for_each(|member| budget.charge(member.len()))
+    }
+
     /// Returns whether the set contains `member`.
     ///
     /// # Errors
@@ -105,7 +115,10 @@ impl Set {
         member: &[u8],
     ) -> Result<bool, CollectionError> {
         match self {
-            Set::Inline { members, .. } => Ok(members.contains(member)),
+            Set::Inline { members, .. } => {
+                transaction.charge_work(member.len())?;
+                Ok(members.contains(member))
+            }
             Set::Map(map) => Ok(map.get(transaction, member)?.is_some()),
         }
     }

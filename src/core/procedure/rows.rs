@@ -8,6 +8,9 @@ use crate::group::stored::ValueKind;
 use crate::listing::{Direction, KeyRange};
 use crate::types::{Expiry, Key, KeyspaceId, ROW_OVERHEAD_BYTES, Revision};
 
+/// The number of rows at which the pages of a scan stop growing. Any row may have the maximum size.
+const MAX_GROWN_PAGE_ROWS: usize = 64;
+
 /// One of the two key ranges of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Table {
@@ -238,7 +241,7 @@ impl ShardRows for PendingRows<'_> {
             found.extend(merged.take(limit - found.len()));
             let Some(last_key) = last_key else { break };
             unread = unread.after(&last_key, direction);
-            page_rows = page_rows.saturating_mul(2);
+            page_rows = page_rows.saturating_mul(2).min(MAX_GROWN_PAGE_ROWS).max(limit);
         }
         Ok(found)
     }

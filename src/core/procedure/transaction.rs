@@ -19,6 +19,10 @@ const DEADLINE_CHECK_ROWS: usize = 1024;
 /// Processing this many bytes counts as much work as reading one row.
 const BYTES_PER_ROW: usize = 256;
 
+/// The maximum size of the undo log. The limit on writes does not bound it, because that limit
+/// counts only the last version of each row.
+const MAX_UNDO_BYTES: usize = 128 << 20;
+
 /// The size limits of one call, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CallLimits {
@@ -111,6 +115,15 @@ pub enum TransactionError {
     /// The writes of the call no longer fit into one log entry.
     #[error("the request writes more than {max_bytes} bytes; split it into smaller requests")]
     WritesTooLarge {
+        /// The limit.
+        max_bytes: usize,
+    },
+    /// The call has overwritten more of its own writes than can be kept for a rollback.
+    #[error(
+        "the request overwrites more than {max_bytes} bytes of its own writes; split it into \
+         smaller requests"
+    )]
+    UndoLogTooLarge {
         /// The limit.
         max_bytes: usize,
     },
@@ -217,10 +230,21 @@ impl<'a> ShardTransaction<'a> {
     pub fn charge_work(&self, bytes: usize) -> Result<(), TransactionError> {
         let rows = self.unchecked_rows.get() + 1 + bytes / BYTES_PER_ROW;
         let is_check_due = rows >= DEADLINE_CHECK_ROWS;
-        if is_check_due && self.environment.elapsed_ms() > self.deadline_ms {
-            return Err(TransactionError::DeadlineExceeded);
+        if is_check_due {
+            self.check_deadline()?;
         }
         self.unchecked_rows.set(if is_check_due { 0 } else { rows });
+        Ok(())
+    }
+
+    /// Checks the deadline, regardless of how much work has been counted.
+    ///
+    /// # Errors
+    /// Fails if the deadline has passed.
+    pub fn check_deadline(&self) -> Result<(), TransactionError> {
+        if self.environment.elapsed_ms() > self.deadline_ms {
+            return Err(TransactionError::DeadlineExceeded);
+        }
         Ok(())
     }
 
@@ -304,11 +328,10 @@ impl<'a> ShardTransaction<'a> {
     ) -> Result<Vec<(Key, Value)>, TransactionError> {
         let mut found = Vec::new();
         let mut unread = keys.clone();
-        let mut page_rows = limit;
         while found.len() < limit {
-            let page = self.view().scan(Table::Keys, &unread, Direction::Forward, page_rows);
+            let page = self.view().scan(Table::Keys, &unread, Direction::Forward, limit);
             let page = self.abort_if_failed(page)?;
-            let is_last_page = page.len() < page_rows;
+            let is_last_page = page.len() < limit;
             if let Some((last_key, _)) = page.last() {
                 unread = unread.after(last_key, Direction::Forward);
             }
@@ -325,7 +348,6 @@ impl<'a> ShardTransaction<'a> {
             if is_last_page {
                 break;
             }
-            page_rows = page_rows.saturating_mul(2);
         }
         Ok(found)
     }
@@ -535,6 +557,10 @@ impl<'a> ShardTransaction<'a> {
         if self.writes.cost_bytes() > max_bytes {
             self.rollback(before);
             return Err(TransactionError::WritesTooLarge { max_bytes });
+        }
+        if self.undo_bytes > MAX_UNDO_BYTES {
+            self.rollback(before);
+            return Err(TransactionError::UndoLogTooLarge { max_bytes: MAX_UNDO_BYTES });
         }
         Ok(())
     }

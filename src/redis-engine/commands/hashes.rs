@@ -84,12 +84,11 @@ fn hgetall(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResu
 }
 
 fn hkeys(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    // The field is copied, because a slice would keep its whole row in memory.
-    read_all(context, &arguments[1], |entry| Bytes::copy_from_slice(&entry.member))
+    read_all(context, &arguments[1], |entry| entry.member.clone())
 }
 
 fn hvals(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    read_all(context, &arguments[1], |entry| Bytes::copy_from_slice(&entry.value))
+    read_all(context, &arguments[1], |entry| entry.value.clone())
 }
 
 /// Returns one part of every entry, in insertion order. The other part does not count against the

@@ -46,7 +46,14 @@ fn load(context: &Context<'_, '_>, key: &Argument) -> Result<Set, CommandError> 
 }
 
 fn load_all(context: &Context<'_, '_>, keys: &[Argument]) -> Result<Vec<Set>, CommandError> {
-    keys.iter().map(|key| load(context, key)).collect()
+    let mut budget = ReadBudget::new(context.transaction);
+    let mut sets = Vec::with_capacity(keys.len());
+    for key in keys {
+        let set = load(context, key)?;
+        set.charge_loaded_members(&mut budget)?;
+        sets.push(set);
+    }
+    Ok(sets)
 }
 
 fn to_bulks(members: Vec<Bytes>) -> Vec<RespValue> {
@@ -433,6 +440,20 @@ mod tests {
         assert_eq!(kind(&mut database), ValueKind::Collection);
         database.check("SMEMBERS s", "[a, b, c]");
         database.check("TTL s", "100");
+    }
+
+    #[test]
+    fn inline_operands_count_against_the_read_limit() {
+        let mut database = TestDatabase::default();
+        database.shard.limits.max_reply_bytes = 1000;
+        let key = Key::new(b"s");
+        let value = Value { kind: ValueKind::InlineSet, ..Value::string(r#"["a","b"]"#) };
+        database.shard.transact(|transaction| transaction.put(&key, value)).unwrap().unwrap();
+        database.check("SINTERCARD 2 s s", "2");
+        for command in ["SINTERCARD", "ZINTERCARD"] {
+            let line = format!("{command} 100{}", " s".repeat(100));
+            database.check(&line, "!ERR the reply exceeds");
+        }
     }
 
     #[test]

@@ -228,6 +228,7 @@ fn look_up(
     pattern: &[u8],
     element: &Bytes,
 ) -> Result<Option<Bytes>, CollectionError> {
+    transaction.charge_work(pattern.len() + element.len())?;
     if pattern == b"#" {
         return Ok(Some(element.clone()));
     }

@@ -586,8 +586,7 @@ fn bzmpop(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResul
 
 /// The value of an input key of a union, intersection or difference.
 enum Operand {
-    Absent,
-    /// A plain set, whose members have the score 1.
+    /// A plain set, whose members have the score 1. A missing key is an empty set.
     Plain(Set),
     Sorted(SortedSet),
 }
@@ -596,7 +595,7 @@ type OperandEntries<'t> = Box<dyn Iterator<Item = Result<ScoredMember, Collectio
 
 impl Operand {
     fn load(transaction: &ShardTransaction<'_>, key: &Key) -> Result<Operand, CollectionError> {
-        let Some(value) = transaction.get(key)? else { return Ok(Operand::Absent) };
+        let Some(value) = transaction.get(key)? else { return Ok(Operand::Plain(Set::default())) };
         match Set::from_value(&value) {
             Err(CollectionError::WrongType) => {
                 SortedSet::from_header(CollectionHeader::from_value(&value)?).map(Operand::Sorted)
@@ -607,7 +606,6 @@ impl Operand {
 
     fn len(&self) -> u64 {
         match self {
-            Operand::Absent => 0,
             Operand::Plain(set) => set.len(),
             Operand::Sorted(set) => set.len(),
         }
@@ -619,7 +617,6 @@ impl Operand {
         member: &[u8],
     ) -> Result<Option<f64>, CollectionError> {
         match self {
-            Operand::Absent => Ok(None),
             Operand::Plain(set) => Ok(set.contains(transaction, member)?.then_some(1.0)),
             Operand::Sorted(set) => set.score(transaction, member),
         }
@@ -627,7 +624,6 @@ impl Operand {
 
     fn entries<'t>(&'t self, transaction: &'t ShardTransaction<'_>) -> OperandEntries<'t> {
         match self {
-            Operand::Absent => Box::new(std::iter::empty()),
             Operand::Plain(set) => Box::new(
                 set.iter(transaction)
                     .map(|member| Ok(ScoredMember { member: member?, score: 1.0 })),
@@ -721,8 +717,13 @@ impl Combination {
         let (keys, options) =
             arguments[count_at + 1..].split_at_checked(key_count).ok_or(CommandError::Syntax)?;
         let mut inputs = Vec::with_capacity(keys.len());
+        let mut budget = ReadBudget::new(transaction);
         for key in keys {
-            inputs.push(Input { operand: Operand::load(transaction, &to_key(key))?, weight: 1.0 });
+            let operand = Operand::load(transaction, &to_key(key))?;
+            if let Operand::Plain(set) = &operand {
+                set.charge_loaded_members(&mut budget)?;
+            }
+            inputs.push(Input { operand, weight: 1.0 });
         }
         let mut combination = Combination {
             operator,

@@ -118,3 +118,52 @@ fn command_that_runs_for_too_long_has_no_effect() {
     assert!(rendered(&reply)[0].starts_with("!ERR the request ran for too long"));
     database.check("EXISTS k", "0");
 }
+
+#[test]
+fn transaction_does_not_delete_what_it_could_not_return() {
+    let mut database = TestDatabase::default();
+    database.shard.limits.max_reply_bytes = 1000;
+    database.check(&format!("RPUSH queue{}", " job".repeat(500)), "500");
+    let drain = transaction(Vec::new(), &["LRANGE queue 0 -1", "DEL queue"]);
+    let replies = rendered(&database.execute(vec![drain]));
+    assert!(replies[0].starts_with("!ERR the reply exceeds"), "{replies:?}");
+    database.check("LLEN queue", "500");
+}
+
+#[test]
+fn transaction_cannot_retain_unlimited_versions_of_a_value() {
+    let mut database = TestDatabase::default();
+    let rewrites = transaction(Vec::new(), &["SETRANGE k 1048575 x"; 200]);
+    let replies = rendered(&database.execute(vec![rewrites]));
+    assert!(replies[0].starts_with("!ERR the request overwrites more than"), "{replies:?}");
+    database.check("EXISTS k", "0");
+}
+
+#[test]
+fn deadline_applies_to_commands_that_do_not_count_their_work() {
+    // The clock of the test shard advances by 1 ms whenever it is read.
+    let counts = vec!["DBSIZE"; 2 * super::MAX_UNIT_TIME_MS as usize];
+    let reply = TestDatabase::default().execute(vec![transaction(Vec::new(), &counts)]);
+    assert!(rendered(&reply)[0].starts_with("!ERR the request ran for too long"));
+}
+
+#[test]
+fn scan_past_expired_keys_does_not_read_ever_larger_pages() {
+    let mut database = TestDatabase::default();
+    for number in 0..8200 {
+        database.check(&format!("SET expired:{number} v PX 1"), "OK");
+        database.check(&format!("SET live:{number} v"), "OK");
+    }
+    database.shard.time_ms += 10;
+    assert!(database.count_rows_read("RANDOMKEY") < 9000);
+}
+
+#[test]
+fn scripts_of_a_transaction_share_the_limit_on_published_bytes() {
+    let mut database = TestDatabase::default();
+    database.shard.limits.max_reply_bytes = 1000;
+    let script = "EVAL redis.call('publish','news',('x'):rep(600)) 0";
+    let reply = database.execute(vec![transaction(Vec::new(), &[script; 2])]);
+    assert!(rendered(&reply)[0].starts_with("!ERR the reply exceeds"));
+    assert_eq!(reply.publications, []);
+}

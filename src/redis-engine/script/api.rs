@@ -7,9 +7,7 @@ use coterie_core::procedure::transaction::TransactionError;
 
 use crate::arguments::to_key;
 use crate::batch::CommandArguments;
-use crate::command::{
-    Argument, CommandError, CommandResult, Context, Effect, KeySpec, Publication,
-};
+use crate::command::{Argument, CommandError, CommandResult, Context, Effect, KeySpec};
 use crate::reply::RespValue;
 use crate::script::budget;
 use crate::script::convert::{ReplyToLua, tagged};
@@ -191,11 +189,7 @@ impl<'c, 'a, 'b> Database<'c, 'a, 'b> {
             return Err(budget::abort_out_of_memory(lua));
         }
         match result {
-            // The script's author cannot have expected these errors, because Redis reports them
-            // before the script starts, or not at all. Continuing would leave half of its writes.
-            Err(error @ (CommandError::Transaction(_) | CommandError::ReplyTooLarge { .. })) => {
-                Err(budget::abort(lua, error))
-            }
+            Err(error) if error.is_fatal() => Err(budget::abort(lua, error)),
             result => Ok(result.unwrap_or_else(RespValue::from)),
         }
     }
@@ -212,9 +206,7 @@ impl<'c, 'a, 'b> Database<'c, 'a, 'b> {
         let reply = self.context.run(arguments)?;
         // A blocking command has returned the reply for a timeout, and must not wait.
         self.context.blocked = None;
-        for Publication { channel, message } in &self.context.publications[publication_count..] {
-            self.published_bytes += size_of::<Publication>() + channel.len() + message.len();
-        }
+        self.published_bytes += self.context.published_bytes_since(publication_count);
         self.context.check_reply_size(self.published_bytes)?;
         Ok(reply)
     }

@@ -4,6 +4,11 @@
 
 use mlua::{Error, IntoLuaMulti, Lua, LuaString, MultiValue, Result, Table, Value};
 
+use crate::script::budget;
+
+/// Converting a longer string to a number checks the time limit first.
+const MAX_UNCHECKED_NUMBER_BYTES: usize = 1024;
+
 /// The chunk name of scripts. Lua shows it without the `@`.
 pub(super) const SCRIPT_CHUNK_NAME: &str = "@user_script";
 
@@ -83,6 +88,11 @@ impl Call<'_> {
     }
 
     pub(super) fn number(&self, position: usize) -> Result<f64> {
+        if let Value::String(text) = self.value(position)
+            && text.as_bytes().len() > MAX_UNCHECKED_NUMBER_BYTES
+        {
+            budget::check(self.lua)?;
+        }
         let number = self.lua.coerce_number(self.value(position).clone())?;
         number.ok_or_else(|| self.wrong_type(position, "number"))
     }

@@ -231,6 +231,26 @@ function string.gsub(subject, pattern, replacement, max_count)
 end
 
 ---------------------------------------------------------------------------------------------------
+-- Numbers. These C functions can convert thousands of long strings to numbers in one call.
+
+local MAX_UNCHECKED_CONVERSIONS = 8
+local char, format, max, min = string.char, string.format, math.max, math.min
+
+-- Returns its arguments. If there are many, it first converts them in Lua, where the hook runs. The
+-- conversions in C then take no longer than the time limit.
+local function check_conversions(...)
+  if select("#", ...) > MAX_UNCHECKED_CONVERSIONS then
+    for _, argument in next, { ... } do tonumber(argument) end
+  end
+  return ...
+end
+
+function string.char(...) return char(check_conversions(...)) end
+function string.format(...) return format(check_conversions(...)) end
+function math.max(...) return max(check_conversions(...)) end
+function math.min(...) return min(check_conversions(...)) end
+
+---------------------------------------------------------------------------------------------------
 -- Read-only tables. Scripts see each shared table only through an empty proxy.
 
 local contents = {}

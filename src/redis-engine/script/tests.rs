@@ -632,6 +632,41 @@ fn time_limit_interrupts_a_command() {
 }
 
 #[test]
+fn time_limit_interrupts_work_that_reads_no_rows() {
+    let mut database = TestDatabase::default();
+    let members: Vec<_> = (0..1000).map(|number| number.to_string()).collect();
+    database.check(&format!("sadd s {}", members.join(" ")), "1000");
+    database.script_limits.max_time_ms = 20;
+    let missing = ", 'missing'".repeat(200);
+    check_all(
+        &mut database,
+        &[
+            ("return #redis.call('sort', 's', 'get', ('a'):rep(2e4))", TIMEOUT),
+            (&format!("return #redis.call('sdiff', 's'{missing})"), TIMEOUT),
+            (&format!("return #redis.call('zdiff', 201, 's'{missing})"), TIMEOUT),
+        ],
+    );
+}
+
+#[test]
+fn time_limit_interrupts_conversions_of_long_strings_to_numbers() {
+    let mut database = TestDatabase::default();
+    database.script_limits.max_time_ms = 50;
+    let setup = "local s, t = ('0'):rep(2 ^ 20), {} for i = 1, 1200 do t[i] = s end";
+    for (call, expected) in [
+        ("select('#', unpack(t))", "1200"),
+        ("math.max(1, 2, 3, 4, 5, 6, 7, 8, '9')", "9"),
+        ("math.max(unpack(t))", TIMEOUT),
+        ("math.min(unpack(t))", TIMEOUT),
+        ("string.char(unpack(t))", TIMEOUT),
+        ("('%d'):rep(#t):format(unpack(t))", TIMEOUT),
+        ("bit.bor(unpack(t))", TIMEOUT),
+    ] {
+        check_all(&mut database, &[(&format!("{setup} return {call}"), expected)]);
+    }
+}
+
+#[test]
 fn commands_on_all_keys_fail_in_a_sharded_keyspace() {
     let mut database = TestDatabase::default();
     database.shard.is_only_shard = false;
