@@ -26,7 +26,7 @@ use crate::errors::error_reply;
 use crate::info::{self, REDIS_VERSION};
 use crate::parser::memory_usage;
 use crate::pubsub::{Subscriber, SubscriptionCounts};
-use crate::reply_budget::ReplyBudget;
+use crate::reply_budget::{MAX_SMALL_BYTES, ReplyBudget};
 use crate::shard::{self, Attempt, BlockedCommand};
 use crate::state::ServerState;
 use crate::table::{self, CommandSpec, DatabaseCommand, Handler, ServerCommand, SessionCommand};
@@ -492,7 +492,15 @@ impl<'a> Session<'a> {
                 server_info::wait_command_reply(node, &self.database.keyspace)
             }
         };
-        Ok(self.replies.admit(reply, true))
+        // Most of these commands never wait, so a long transaction would occupy the worker thread.
+        let was_expensive = reply.size_bytes() > MAX_SMALL_BYTES;
+        let reply = self.replies.admit(reply, true);
+        if was_expensive {
+            tokio::task::yield_now().await;
+        } else {
+            tokio::task::coop::consume_budget().await;
+        }
+        Ok(reply)
     }
 
     async fn run_session_command(

@@ -10,11 +10,14 @@ use std::sync::LazyLock;
 use coterie_core::procedure::call::CallMode;
 use coterie_redis_engine::arguments::{to_upper, to_value};
 use coterie_redis_engine::command::{Argument, CommandError, Effect, KeySpec};
-use coterie_redis_engine::glob::glob_match;
+use coterie_redis_engine::glob::{check_pattern, glob_match};
 use coterie_redis_engine::reply::RespValue;
 use coterie_redis_engine::table::FAMILIES;
 
 use crate::errors::unknown_subcommand;
+
+/// Maximum number of names in `COMMAND INFO` or `COMMAND DOCS`.
+const MAX_DESCRIBED_COMMANDS: usize = 1000;
 
 /// How a command is executed outside of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -343,6 +346,13 @@ pub(crate) fn run_command_command(arguments: &[Argument]) -> Result<RespValue, R
         RespValue::Array(names.map(RespValue::bulk).collect())
     };
     Ok(match (&*subcommand, arguments.get(2..).unwrap_or_default()) {
+        ("INFO" | "DOCS", names) if names.len() > MAX_DESCRIBED_COMMANDS => {
+            return Err(RespValue::error(format!(
+                "ERR COMMAND {subcommand} got {} names, but accepts at most \
+                 {MAX_DESCRIBED_COMMANDS}; request fewer at a time",
+                names.len()
+            )));
+        }
         ("INFO", []) => RespValue::Array(COMMANDS.iter().map(CommandSpec::info_entry).collect()),
         ("INFO", names) => {
             let entry = |name: &Argument| find(name).map(CommandSpec::info_entry);
@@ -351,6 +361,7 @@ pub(crate) fn run_command_command(arguments: &[Argument]) -> Result<RespValue, R
         ("COUNT", []) => RespValue::count(COMMANDS.len()),
         ("LIST", []) => list(&|_| true),
         ("LIST", [option, filter, value]) if to_upper(option) == "FILTERBY" => {
+            check_pattern(value)?;
             let pattern = value.to_ascii_lowercase();
             match &*to_upper(filter) {
                 "PATTERN" => list(&|name| glob_match(&pattern, name.as_bytes())),
@@ -437,5 +448,14 @@ mod tests {
             assert_eq!(getkeys(text), Ok(RespValue::Array(keys)), "{text}");
         }
         assert!(getkeys("ping").is_err());
+    }
+
+    #[test]
+    fn command_rejects_too_many_names_and_long_patterns() {
+        let names = " get".repeat(MAX_DESCRIBED_COMMANDS + 1);
+        let filter = format!("LIST FILTERBY PATTERN *[{}", "0".repeat(1000));
+        for arguments in [format!("INFO{names}"), format!("DOCS{names}"), filter] {
+            assert!(run_command_command(&split_command(&format!("COMMAND {arguments}"))).is_err());
+        }
     }
 }
