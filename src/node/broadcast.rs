@@ -32,6 +32,10 @@ const MAX_PATTERNS: usize = 10_000;
 /// [`MAX_TOPIC_BYTES`], it bounds the time needed to match one message.
 const MAX_PATTERN_SEARCH_BYTES: usize = 16 << 10;
 
+/// If matching a message against the patterns can take more steps than this, delivery lets other
+/// tasks run before the next message.
+const MAX_STEPS_WITHOUT_YIELD: usize = 8 << 10;
+
 /// Maximum size of the messages that wait for one subscriber. An empty mailbox accepts any message.
 const MAX_MAILBOX_BYTES: usize = 32 << 20;
 
@@ -170,7 +174,7 @@ impl SubscriptionRegistry {
     }
 
     /// Executes an operation of this node or a peer.
-    pub(crate) fn execute(
+    pub(crate) async fn execute(
         &self,
         namespace: Namespace,
         operation: &BroadcastOperation,
@@ -180,10 +184,13 @@ impl SubscriptionRegistry {
         let mut result = BroadcastResult::default();
         match operation {
             BroadcastOperation::Publish(messages) => {
-                result.counts.extend(messages.iter().map(|message| {
+                for message in messages {
                     self.notify_listeners(namespace, message);
-                    self.deliver(namespace, message)
-                }));
+                    result.counts.push(self.deliver(namespace, message));
+                    if self.max_matching_steps(patterns, message) > MAX_STEPS_WITHOUT_YIELD {
+                        tokio::task::yield_now().await;
+                    }
+                }
             }
             BroadcastOperation::CountSubscribers(names) => {
                 let scopes = self.scopes.read();
@@ -194,6 +201,12 @@ impl SubscriptionRegistry {
             BroadcastOperation::ListPatterns => result.names = self.list(patterns, &Key::new(b"")),
         }
         result
+    }
+
+    /// Estimates the worst-case number of comparisons needed to match a message against `patterns`.
+    fn max_matching_steps(&self, patterns: Scope, message: &TopicMessage) -> usize {
+        let search_bytes = self.pattern_search_bytes.load(Ordering::Relaxed);
+        (message.topic.0.len() + 1) * (self.name_count(patterns) + search_bytes)
     }
 
     fn list(&self, scope: Scope, prefix: &Key) -> Vec<Key> {
@@ -229,8 +242,8 @@ impl SubscriptionRegistry {
             first.is_some_and(|mailbox| (mailbox.matcher)(&pattern.0, &message.topic.0))
         });
         let matching = matching.map(|(pattern, mailboxes)| (Some(pattern), mailboxes));
-        // A peer's payload is a slice of its frame. Copy it, so that a waiting message does not
-        // keep the whole frame in memory.
+        // The payload may be a slice of a script's reply. Copy it, so that a waiting message does
+        // not keep the whole reply in memory.
         let mut copy: Option<TopicMessage> = None;
         let mut count = 0;
         for (pattern, mailboxes) in direct.chain(matching) {
@@ -448,9 +461,13 @@ mod tests {
         subscriber
     }
 
+    fn execute(registry: &SubscriptionRegistry, operation: &BroadcastOperation) -> BroadcastResult {
+        registry.execute(NAMESPACE, operation).now_or_never().expect("a cheap operation")
+    }
+
     fn publish(registry: &SubscriptionRegistry, topic: &str, payload: impl Into<Bytes>) -> u64 {
         let message = TopicMessage { topic: key(topic), payload: payload.into() };
-        registry.execute(NAMESPACE, &BroadcastOperation::Publish(vec![message])).counts[0]
+        execute(registry, &BroadcastOperation::Publish(vec![message])).counts[0]
     }
 
     #[test]
@@ -476,6 +493,17 @@ mod tests {
     }
 
     #[test]
+    fn delivery_yields_after_a_message_that_is_expensive_to_match() {
+        let registry = new_registry(1 << 20);
+        let name = format!("*{}", "a".repeat(250));
+        let subscriber = subscribe(&registry, PATTERNS, &name);
+        let message = TopicMessage { topic: key(&name), payload: Bytes::new() };
+        let operation = BroadcastOperation::Publish(vec![message; 10]);
+        assert!(registry.execute(NAMESPACE, &operation).now_or_never().is_none());
+        assert_eq!(subscriber.take(usize::MAX).unwrap().len(), 1);
+    }
+
+    #[test]
     fn slow_subscriber_is_evicted_without_affecting_others() {
         let registry = new_registry(1 << 20);
         let slow = subscribe(&registry, TOPICS, "t");
@@ -495,9 +523,9 @@ mod tests {
         let registry = new_registry(1 << 20);
         let subscribers = ["a1", "a1", "a2", "b"].map(|name| subscribe(&registry, TOPICS, name));
         let count = BroadcastOperation::CountSubscribers(vec![key("a1"), key("c")]);
-        assert_eq!(registry.execute(NAMESPACE, &count).counts, [2, 0]);
+        assert_eq!(execute(&registry, &count).counts, [2, 0]);
         let list = BroadcastOperation::ListTopics(key("a"));
-        assert_eq!(registry.execute(NAMESPACE, &list).names, [key("a1"), key("a2")]);
+        assert_eq!(execute(&registry, &list).names, [key("a1"), key("a2")]);
         publish(&registry, "b", "unread");
 
         drop(subscribers);

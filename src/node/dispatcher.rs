@@ -1,5 +1,6 @@
 //! Routes peer messages and WAL commit results to the components that handle them.
 
+pub(crate) mod broadcasts;
 mod forwarding;
 pub(crate) mod non_members;
 
@@ -18,6 +19,7 @@ use coterie_net::transport::{Inbox, SendError, Transport};
 
 use crate::backups::BackupWorker;
 use crate::broadcast::SubscriptionRegistry;
+use crate::dispatcher::broadcasts::BroadcastQueue;
 use crate::dispatcher::non_members::{
     MemberFilter, NonMemberAcceptPolicy, accept_policy_for_message, is_from_system_leader,
 };
@@ -86,6 +88,7 @@ pub struct ClusterComponents {
     pub(crate) transfers: Arc<TransferReceiver>,
     pub(crate) backups: Arc<BackupWorker>,
     pub(crate) subscriptions: Arc<SubscriptionRegistry>,
+    pub(crate) broadcasts: BroadcastQueue,
     pub(crate) groups: GroupHandles,
 }
 
@@ -127,6 +130,20 @@ impl Dispatcher {
                     }
                 }
             }
+        }
+    }
+
+    /// Executes the broadcasts that peers have sent, and replies to them.
+    pub(crate) async fn execute_broadcasts(self: Arc<Self>) {
+        let Some(attached) = self.attached.get() else { return };
+        loop {
+            let queued = attached.broadcasts.pop().await;
+            let broadcast = &queued.broadcast;
+            let result =
+                attached.subscriptions.execute(broadcast.namespace, &broadcast.operation).await;
+            let reply = BroadcastReply { request: broadcast.request, result };
+            attached.send_reply(queued.from, Message::BroadcastReply(reply));
+            tokio::task::coop::consume_budget().await;
         }
     }
 
@@ -338,9 +355,9 @@ impl ClusterComponents {
                 );
             }
             Message::Broadcast(broadcast) => {
-                let result = self.subscriptions.execute(broadcast.namespace, &broadcast.operation);
-                let reply = BroadcastReply { request: broadcast.request, result };
-                self.send_reply(from, Message::BroadcastReply(reply));
+                if !self.broadcasts.try_push(from, *broadcast) {
+                    self.ownership.replica.metrics.broadcasts_dropped.inc();
+                }
             }
             Message::BackupTask(task) => self.on_backup_task(from, task),
             // Trace contexts were already passed to the tracer in `Dispatcher::on_messages`, if

@@ -136,6 +136,7 @@ metrics! {
     broadcast_subscribers_evicted: Counter, "Subscribers disconnected for reading too slowly";
     broadcast_send_failures: Counter,
         "Broadcasts not sent to a member, because it was disconnected or its send queue was full";
+    broadcasts_dropped: Counter, "Broadcasts from other members that this node was too busy to deliver";
     broadcast_reply_timeouts: Counter, "Broadcasts that a member did not acknowledge in time";
     transactions_committed: Counter, "Transactions across shards that this node coordinated and committed";
     transactions_recovered: Counter, "Prepared transactions that this node finished for their coordinator";

@@ -20,6 +20,7 @@ use crate::context::identity::StartMode;
 use crate::context::pacing::PacedRateLimiter;
 use crate::context::start_error::StartError;
 use crate::dispatcher::ClusterComponents;
+use crate::dispatcher::broadcasts::BroadcastQueue;
 use crate::dispatcher::non_members::MemberFilter;
 use crate::hints::HintedHandoff;
 use crate::launch::activities::spawn_background_tasks;
@@ -179,6 +180,7 @@ fn build_cluster_components(
         }),
         backups: Arc::new(backups),
         subscriptions: Arc::clone(&node.broadcasts().registry),
+        broadcasts: BroadcastQueue::new(node.config.limits.effective_max_pending_bytes() / 2),
         verifier: Arc::new(verifier),
         anti_entropy,
         transport,

@@ -293,7 +293,7 @@ impl BroadcastService {
                 None
             });
         }
-        let mut results = vec![self.registry.execute(namespace, &operation)];
+        let mut results = vec![self.registry.execute(namespace, &operation).await];
         results.extend(join_all(waits).await.into_iter().flatten());
         results
     }
