@@ -264,8 +264,8 @@ fn planted_list_bugs_are_caught() {
 #[test]
 #[ignore = "slow; run by cargo xtask sim"]
 fn planted_watch_bugs_are_caught() {
-    for (bug, expected, first_seed) in planted::WATCH_BUGS {
-        assert_bug_is_caught_from_seed(first_seed, bug, expected, |seed| RunConfig {
+    for (bug, expected) in planted::WATCH_BUGS {
+        assert_bug_is_caught(bug, expected, |seed| RunConfig {
             node_bug: Some(bug),
             ..strong_keyspace_run_config(seed)
         });

@@ -268,11 +268,10 @@ pub(crate) const CLOCK_SKEW_BUGS: [(NodePlanted, &[&str]); 2] = [
 pub(crate) const LISTING_BUGS: [(NodePlanted, &[&str]); 1] =
     [(NodePlanted::ListedBeyondComplete, &[invariants::lists_are_complete::NAME])];
 
-/// Bugs to plant in watches, each with the invariants that should detect it and the seed at which
-/// the search for it starts.
-pub(crate) const WATCH_BUGS: [(NodePlanted, &[&str], u64); 2] = [
-    (NodePlanted::WatchGapIgnored, &[invariants::watches_match_applied_entries::NAME], 89),
-    (NodePlanted::FeedOmitsDeletes, &[invariants::watches_match_applied_entries::NAME], 185),
+/// Bugs to plant in watches, each with the invariants that should detect it.
+pub(crate) const WATCH_BUGS: [(NodePlanted, &[&str]); 2] = [
+    (NodePlanted::WatchGapIgnored, &[invariants::watches_match_applied_entries::NAME]),
+    (NodePlanted::FeedOmitsDeletes, &[invariants::watches_match_applied_entries::NAME]),
 ];
 
 /// Bugs to plant in the expiry and transactions of strong keyspaces, each with the invariants that

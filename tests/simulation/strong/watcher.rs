@@ -25,6 +25,9 @@ pub(crate) type AppliedEntries = BTreeMap<(GroupId, LogIndex), AppliedEntry>;
 /// Interval at which the watch's progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// A time in which the workload makes more changes than a small history in memory can hold.
+const LONG_DISCONNECT: Duration = Duration::from_secs(30);
+
 /// How long the watch may take to catch up once the Raft groups are healthy.
 ///
 /// The timeout is long because a watch with no new changes reports its progress only after ten
@@ -151,10 +154,16 @@ impl Watcher {
                 return self.log_watch_event(machine, format_args!("failed to start: {error}"));
             }
         };
-        if self.token.is_none() {
+        let is_new_segment = self.token.replace(watch.resume_token()).is_none();
+        if is_new_segment {
             self.log.start_segment(&watch);
+            // Sometimes disconnect at once and miss much of the workload. The watch must then resume
+            // from the change feed, or report that it is lost.
+            if self.rng.chance(300) {
+                drop((watch, node, session));
+                return self.cluster.scheduler.sleep(LONG_DISCONNECT).await;
+            }
         }
-        self.token = Some(watch.resume_token());
         let timer = Duration::from_millis(self.rng.between(500, 30_000));
         let timer = self.cluster.scheduler.sleep(timer);
         tokio::pin!(timer);
