@@ -90,7 +90,7 @@ pub(crate) fn describe_unavailable_keyspaces(names: &[String], total: usize) -> 
         names => format!("keyspaces {} have unavailable keys", join_names(names)),
     };
     if names.len() < total {
-        text.push_str("; the other keyspaces are fully available");
+        text.push_str("; the others are available at their default levels");
     }
     let remedy = "A partition counts as unavailable if it lacks a quorum in any keyspace. Restore \
                   the missing replicas, or run `coterie raft recover` if a shard has permanently \

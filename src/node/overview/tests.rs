@@ -188,7 +188,7 @@ fn outage_is_listed_after_its_cause_and_before_lesser_findings() {
     report_mut(&mut overview.nodes[1]).clock_error_ms = 30_000;
     assert_eq!(
         aggregate_overview(overview.clone()).findings[0].text,
-        "keyspace orders has unavailable keys; the other keyspaces are fully available"
+        "keyspace orders has unavailable keys; the others are available at their default levels"
     );
     kill_node(&mut overview.nodes, 2);
     let findings = aggregate_overview(overview).findings;
