@@ -9,6 +9,7 @@ mod compare;
 mod counters;
 mod process;
 mod redis;
+mod regions;
 mod size;
 mod transactions;
 
@@ -25,6 +26,8 @@ enum Benchmark {
     Counters(counters::Args),
     /// Measure a Redis database: writes, a rate limiter and large collections.
     Redis(redis::Args),
+    /// Measure the latency of local quorums and strong writes with distant regions.
+    Regions(regions::Args),
     /// Measure how one node scales with the amount of data, on each storage engine.
     Size(size::Args),
     /// Measure contended updates of one key, and the latency of a transaction on two shards.
@@ -39,6 +42,7 @@ async fn main() -> Result<()> {
             Benchmark::Compare(args) => compare::run(args).await,
             Benchmark::Counters(args) => counters::run(args).await,
             Benchmark::Redis(args) => redis::run(args).await,
+            Benchmark::Regions(args) => regions::run(args).await,
             Benchmark::Size(args) => size::run(args).await,
             Benchmark::Transactions(args) => transactions::run(args).await,
         }

@@ -152,6 +152,7 @@ async fn measure_latencies(
     Ok(latencies)
 }
 
-fn percentile_ms(sorted: &[Duration], percent: usize) -> f64 {
+/// Returns a percentile of a sorted list of latencies, which must not be empty.
+pub(crate) fn percentile_ms(sorted: &[Duration], percent: usize) -> f64 {
     sorted[sorted.len() * percent / 100].as_secs_f64() * 1000.0
 }

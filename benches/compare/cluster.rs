@@ -222,19 +222,25 @@ impl Layout {
     }
 }
 
-/// Waits until all nodes are ready, and creates the strong keyspace.
-pub(crate) async fn prepare_coterie(nodes: &[SocketAddr]) -> Result<()> {
+/// Waits until all nodes are ready, and each of them reports the others as up.
+pub(crate) async fn wait_for_coterie(nodes: &[SocketAddr]) -> Result<()> {
     for node in nodes {
         wait_until("the nodes form a cluster", async || {
             let mut admin = connect_admin(*node).await?;
             let status = admin.status(v1::StatusRequest {}).await?.into_inner();
             let up = status.members.iter().filter(|member| member.state == "up").count();
-            ensure!(up == NODES, "{up} nodes are up");
+            ensure!(up == nodes.len(), "{up} nodes are up");
             ensure!(status.serving.is_some_and(|serving| serving.ready), "a node is not ready");
             Ok(())
         })
         .await?;
     }
+    Ok(())
+}
+
+/// Waits until all nodes are ready, and creates the strong keyspace.
+pub(crate) async fn prepare_coterie(nodes: &[SocketAddr]) -> Result<()> {
+    wait_for_coterie(nodes).await?;
     let request = v1::CreateKeyspaceRequest {
         name: "strong".to_owned(),
         mode: "strong".to_owned(),

@@ -7,7 +7,8 @@ use crate::commands::{command, program};
 use crate::error::Result;
 
 /// The subcommands of `coterie-bench`.
-pub(crate) const BENCHMARKS: [&str; 5] = ["compare", "counters", "redis", "size", "transactions"];
+pub(crate) const BENCHMARKS: [&str; 6] =
+    ["compare", "counters", "redis", "regions", "size", "transactions"];
 
 /// Builds the server as for a release, and runs a benchmark against it. `arguments` start with the
 /// name of the benchmark.
