@@ -5,7 +5,7 @@
 //! could make the node assign the same version to two writes. The file is always replaced
 //! atomically.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 
 use coterie_core::access::DenyEntry;
@@ -61,6 +61,10 @@ pub struct NodeIdentity {
     /// This node's local deny list: the users, tokens and nodes whose requests it rejects,
     /// regardless of their cluster-wide permissions.
     pub denied: BTreeSet<DenyEntry>,
+    /// The nodes in other regions that have missed writes for which this node has no hint, each with
+    /// the time of its oldest missed write in Unix milliseconds.
+    #[serde(default)]
+    pub lagging_replicas: BTreeMap<NodeId, u64>,
 }
 
 /// An error while reading or writing `identity.json`.
@@ -196,6 +200,7 @@ mod tests {
                 DenyEntry::Node(NodeId(0xbad)),
             ]
             .into(),
+            lagging_replicas: [(NodeId(u64::MAX - 3), 1_700_000_000_000)].into(),
         }
     }
 

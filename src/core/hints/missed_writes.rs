@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use crate::exchange::schedule::ReplicaPair;
+use crate::types::NodeId;
 
 /// The maximum number of listed pairs. Further pairs are compared on the regular schedule.
 pub const MAX_LISTED_PAIRS: usize = 64 << 10;
@@ -67,6 +68,16 @@ impl MissedWrites {
     /// Removes a pair that this node no longer needs to repair.
     pub fn remove(&mut self, pair: ReplicaPair) {
         self.pairs.remove(&pair);
+    }
+
+    /// Returns the time of the oldest write that each peer has missed, in Unix milliseconds.
+    pub fn oldest_by_peer(&self) -> BTreeMap<NodeId, u64> {
+        let mut oldest = BTreeMap::new();
+        for MissedWrite { pair, since_ms } in self.iter() {
+            let oldest_ms = oldest.entry(pair.peer).or_insert(since_ms);
+            *oldest_ms = since_ms.min(*oldest_ms);
+        }
+        oldest
     }
 
     /// Returns the oldest missed write of each pair.

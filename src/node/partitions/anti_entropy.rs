@@ -163,6 +163,7 @@ impl AntiEntropy {
 
     /// Runs each exchange when it becomes due according to the schedule.
     pub(crate) async fn run(self: Arc<Self>) {
+        self.restore_missed_writes();
         let mut last_topology = None;
         let mut check_missed_writes_at = self.gate.env.now();
         loop {
@@ -175,6 +176,7 @@ impl AntiEntropy {
             if self.gate.env.now() >= check_missed_writes_at {
                 check_missed_writes_at = self.gate.env.now() + POLL_INTERVAL;
                 self.schedule_missed_writes();
+                self.persist_missed_writes().await;
             }
             let due = match self.gate.replica.has_all_data() {
                 true => {

@@ -162,6 +162,7 @@ fn load_or_create_identity(
         rebuilding: false,
         encrypted: files.cipher().is_some(),
         certified: false,
+        lagging_replicas: Default::default(),
         denied: Default::default(),
     });
     if let Some(certificate_id) =

@@ -3,14 +3,20 @@
 //! A coordinator that is not an owner of the partition has no rows to compare. If the replica is in
 //! another region, the coordinator delegates the repair to an owner, which from then on also counts
 //! the missed writes in its replication lag. Otherwise the regular schedule repairs them.
+//!
+//! An outage of a region can outlast the processes in the other regions. A node therefore also
+//! persists which remote replicas have missed writes, although not in which partitions. After a
+//! restart, it assumes that all of their partitions are affected.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use coterie_core::exchange::schedule::ReplicaPair;
 use coterie_core::hints::missed_writes::MissedWrite;
 use coterie_core::message::{Message, TrafficClass};
 use coterie_core::types::NodeId;
 
+use crate::context::env::run_blocking;
 use crate::partitions::anti_entropy::AntiEntropy;
 use crate::topology::{Topology, WriteRings};
 
@@ -35,6 +41,36 @@ impl AntiEntropy {
             if u32::from(write.pair.partition.0) < partitions {
                 listed.record(write);
             }
+        }
+    }
+
+    /// Lists all partitions of the remote replicas that had missed writes before this node started.
+    pub(super) fn restore_missed_writes(&self) {
+        let topology = self.gate.topology.load();
+        let lagging_replicas = self.gate.replica.identity.get().lagging_replicas;
+        let mut listed = self.handoff.missed_writes.lock();
+        for (peer, since_ms) in lagging_replicas {
+            for ((keyspace, partition), ..) in topology.partitions_owned_by(peer) {
+                let pair = ReplicaPair { keyspace, partition, peer };
+                listed.record(MissedWrite { pair, since_ms });
+            }
+        }
+    }
+
+    /// Persists which remote replicas have missed writes, if that has changed. After a failure, the
+    /// next call tries again.
+    pub(super) async fn persist_missed_writes(&self) {
+        let topology = self.gate.topology.load();
+        let local_region = topology.region_of(self.gate.local_id);
+        let mut lagging_replicas = self.handoff.missed_writes.lock().oldest_by_peer();
+        lagging_replicas.retain(|peer, _| topology.region_of(*peer) != local_region);
+        let identity = Arc::clone(&self.gate.replica.identity);
+        if identity.has_lagging_replicas(&lagging_replicas) {
+            return;
+        }
+        let store = move || identity.update(|stored| stored.lagging_replicas = lagging_replicas);
+        if let Err(error) = run_blocking(&*self.gate.env, store).await {
+            tracing::debug!(%error, "cannot persist the replicas that have missed writes");
         }
     }
 
