@@ -337,7 +337,7 @@ fn clap_arg_for_setting(setting: &'static Setting) -> Arg {
         .hide_env_values(true)
         .help(help);
     if setting.is_switch() {
-        return arg.num_args(0..=1).require_equals(true).default_missing_value("true");
+        return arg.num_args(0..=1).default_missing_value("true");
     }
     if setting.is_list() { arg.action(ArgAction::Append) } else { arg }
 }
@@ -429,6 +429,8 @@ mod tests {
 
     #[test]
     fn boolean_flag_can_be_disabled() {
-        assert!(!load_config_from_args("--sloppy=false").expect("loads").config.sloppy);
+        for line in ["--redis-scripts=false", "--redis-scripts false"] {
+            assert!(!load_config_from_args(line).expect("loads").config.redis.scripts, "{line}");
+        }
     }
 }
