@@ -267,6 +267,7 @@ async fn run_job_to_completion(
     verb: &str,
     out: OutputFormat,
 ) -> Result<()> {
+    let restores_rows = request.action == "restore" && !request.users;
     // Add all live members to the client's list of endpoints, so that the client can fail over to
     // them.
     let members =
@@ -289,7 +290,15 @@ async fn run_job_to_completion(
         }
     };
     bar.finish_and_clear();
-    print_job_result(&progress.map_err(admin_error_to_failure)?, verb, out)
+    let progress = progress.map_err(admin_error_to_failure)?;
+    if restores_rows && progress.rows == 0 {
+        output::print_diagnostic(format_args!(
+            "warning: backup {} has no rows for these keyspaces; to restore an earlier backup, pass \
+             --name",
+            progress.name
+        ));
+    }
+    print_job_result(&progress, verb, out)
 }
 
 fn admin_error_to_failure(error: ClientError) -> Failure {

@@ -218,6 +218,25 @@ fn corrupt_backups_and_partial_restores_are_reported() {
 }
 
 #[test]
+fn restore_without_rows_prints_a_warning() {
+    let cluster = Cluster::start_with(1, &["--partitions=4"]);
+    let node = &cluster.nodes[0];
+    let destination = cluster.root.path().join("backups");
+    fs::create_dir(&destination).expect("a directory");
+    let path = destination.display().to_string();
+    for (name, has_rows) in [("empty", false), ("filled", true)] {
+        if has_rows {
+            run_expecting_success(node, "put k v");
+        }
+        run_expecting_success(node, &format!("backup create {path} --name {name} -k default"));
+        let (code, _, errors) =
+            run_coterie_cli(node, &["restore", &path, "--name", name, "--into", name]);
+        assert_eq!(code, 0, "{errors}");
+        assert_eq!(errors.contains("has no rows"), !has_rows, "{errors}");
+    }
+}
+
+#[test]
 fn resumed_backup_omits_dropped_keyspace() {
     let cluster = Cluster::start_with(1, &["--partitions=4"]);
     let node = &cluster.nodes[0];

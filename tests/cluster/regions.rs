@@ -34,6 +34,7 @@ fn regions_are_available_through_every_interface() {
     check_invalid_keyspace_settings(eu);
     check_altering_keyspaces(eu);
     check_rust_client(&mut cluster);
+    check_backup_while_a_region_is_down(&cluster);
 }
 
 /// Runs a command that must succeed, and returns its output.
@@ -203,4 +204,16 @@ fn check_rust_client(cluster: &mut Cluster) {
     assert_contains(&error.to_string(), "only nodes in region \"us\" were tried");
     assert_eq!(read_region(&pinned, Some(Level::Quorum)), "");
     assert_eq!(read_region(&failing_over, None), "eu");
+}
+
+fn check_backup_while_a_region_is_down(cluster: &Cluster) {
+    let destination = cluster.root.path().join("backups");
+    std::fs::create_dir(&destination).expect("a directory");
+    let path = destination.display().to_string();
+    let eu = &cluster.nodes[0];
+    wait_until("the backup names the region that is down", WAIT_TIMEOUT, || {
+        let (code, _, errors) = run_coterie_cli(eu, &["backup", "create", &path, "-k", "carts"]);
+        assert_ne!(code, 0, "the backup may lack the writes of the region");
+        if errors.contains("too few are up in us") { Ok(()) } else { Err(errors) }
+    });
 }

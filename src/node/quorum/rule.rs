@@ -224,7 +224,7 @@ pub(crate) fn level_for_backups(placement: &Placement, access: AccessKind) -> Op
 
 /// Returns the regions in which too few of `owners` are reachable for `level`. Returns none if the
 /// level does not count replicas by region, or if the cluster has no regions.
-pub(super) fn regions_below_level<'t>(
+pub(crate) fn regions_below_level<'t>(
     level: Level,
     owners: &[PrimaryReplica],
     region_of: impl Fn(NodeId) -> &'t str,

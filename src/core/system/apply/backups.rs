@@ -74,7 +74,7 @@ impl SystemState {
              add such a node, or create the keyspace with other settings and restore with \
              --overwrite"
         );
-        ensure(false, "name", &target.name, reason)
+        ensure(false, "keyspace", &target.name, reason)
     }
 
     /// Returns the keyspace to restore into, and creates it if needed.

@@ -32,7 +32,7 @@ use crate::backup::{Backup, BackupProgress};
 use crate::backups::parts::RestoredRows;
 use crate::backups::{BackupFileJob, BackupJob, MAX_CONCURRENT_PARTS};
 use crate::dispatcher::ClusterComponents;
-use crate::quorum::rule::{QuorumRule, level_for_backups};
+use crate::quorum::rule::{QuorumRule, level_for_backups, regions_below_level};
 use crate::service::backups::error::{BackupError, TaskError};
 use crate::service::cluster;
 use crate::topology::AccessKind;
@@ -169,7 +169,8 @@ impl BackupCoordinator<'_> {
         let members = self.reachable_members();
         for BackupKeyspace { keyspace, .. } in keyspaces {
             let Some(placement) = topology.placement(keyspace.id) else { continue };
-            let size = level_for_backups(placement, AccessKind::Read).map(QuorumSize::Level);
+            let level = level_for_backups(placement, AccessKind::Read);
+            let size = level.map(QuorumSize::Level);
             let local_id = self.attached.ownership.local_id;
             let rule = QuorumRule::new(&topology, placement, AccessKind::Read, size, local_id);
             for partition in partition_ids(topology.ring.partition_count()) {
@@ -183,6 +184,14 @@ impl BackupCoordinator<'_> {
                 let quorums = rule.quorums(ring, partition, &owners, OwnerRole::Authoritative);
                 if let Some(quorum) = quorums.iter().flatten().find(|quorum| !quorum.is_met_by(up))
                 {
+                    let region_of = |node| topology.region_of(node);
+                    let regions = level.map(|level| regions_below_level(level, &owners, region_of));
+                    if let Some(regions) = regions.filter(|regions| !regions.is_empty()) {
+                        return Err(BackupError::RegionsUnavailable {
+                            keyspace: keyspace.name.clone(),
+                            regions: regions.join(", "),
+                        });
+                    }
                     return Err(BackupError::NoReadQuorum {
                         keyspace: keyspace.name.clone(),
                         partition,

@@ -34,6 +34,12 @@ pub(super) enum BackupError {
         .partition.0
     )]
     NoReadQuorum { keyspace: String, partition: PartitionId, up: usize, required: usize },
+    #[error(
+        "cannot back up keyspace {keyspace:?}: it uses local levels, so a backup needs a majority of \
+         its replicas in every region, and too few are up in {regions}; wait until they return, or \
+         back up the other keyspaces with -k"
+    )]
+    RegionsUnavailable { keyspace: String, regions: String },
     #[error("cannot complete the backup: some partitions of keyspace {0:?} were not written")]
     PartitionsNotWritten(String),
     #[error("{destination} already contains a backup named {name:?}; choose another name")]
