@@ -153,6 +153,12 @@ pub enum CommandError {
         /// The limit.
         max_bytes: usize,
     },
+    /// The strings that `SORT` would have to compare exceed their size limit.
+    #[error("ERR the strings to sort by exceed {max_bytes} bytes; use a sorted set instead")]
+    SortWeightsTooLarge {
+        /// The limit.
+        max_bytes: usize,
+    },
     /// A script ran for too long.
     #[error(
         "ERR script exceeded its time limit of {max_ms} ms and had no effect; see --redis-script-timeout"
@@ -201,6 +207,7 @@ impl CommandError {
             self,
             CommandError::Transaction(_)
                 | CommandError::ReplyTooLarge { .. }
+                | CommandError::SortWeightsTooLarge { .. }
                 | CommandError::ScriptTimeout { .. }
                 | CommandError::ScriptOutOfMemory { .. }
         )

@@ -202,7 +202,10 @@ fn sort_elements(
             None => Some(element.clone()),
         };
         let weight = if options.compares_bytes {
-            budget.charge(text.as_ref().map_or(0, Bytes::len))?;
+            budget.charge(text.as_ref().map_or(0, Bytes::len)).map_err(|_| {
+                let max_bytes = transaction.environment().limits().max_reply_bytes;
+                CommandError::SortWeightsTooLarge { max_bytes }
+            })?;
             Weight::Text(text)
         } else {
             let number = parse_lenient_double(&text.unwrap_or_default()).ok_or_else(|| {
@@ -291,6 +294,14 @@ mod tests {
         database.shard.denied.insert((Permission::Read, Key::from("weight:9")));
         database.check("SORT list GET weight:*", "!NOPERM");
         database.check("SORT list BY weight:*", "!NOPERM");
+    }
+
+    #[test]
+    fn large_weights_are_not_reported_as_a_large_reply() {
+        let mut database = database();
+        database.check("SETRANGE weight:2 999 x", "1000");
+        database.shard.limits.max_reply_bytes = 500;
+        database.check("SORT list BY weight:* ALPHA LIMIT 0 1", "!ERR the strings to sort by");
     }
 
     #[test]
