@@ -81,7 +81,8 @@ pub struct WatchedKey {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct BatchReply {
     /// The replies to the first units, at least one. The leader stops early if the batch exceeds a
-    /// limit or reaches a command that blocks. The remaining units have not been executed.
+    /// limit, reaches a command that blocks, or must let a blocked client go first. The remaining
+    /// units have not been executed.
     pub replies: Vec<RespValue>,
     /// Set if the first unit is a blocking command that found nothing to do. The only reply is then
     /// the one for a timeout.

@@ -1,10 +1,14 @@
 //! Executes a batch of commands at the leader of a shard.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use coterie_core::procedure::rows::Modified;
 use coterie_core::procedure::transaction::{ShardTransaction, TransactionError};
 use coterie_core::procedure::{Procedure, ProcedureOutput};
+use coterie_core::types::Key;
 
+use crate::arguments::to_key;
 use crate::batch::{Batch, BatchReply, CommandArguments, Unit, WatchedKey};
 use crate::command::{CommandError, CommandResult, Context, Effect};
 use crate::reply::RespValue;
@@ -20,6 +24,9 @@ const MAX_BATCH_TIME_MS: u64 = 50;
 /// A command or transaction fails once its batch has run for this long, or for the time limit of
 /// scripts if that is longer. All other commands for the shard wait in the meantime.
 const MAX_UNIT_TIME_MS: u64 = 30_000;
+
+/// The writes that only add elements, and therefore take nothing away from a blocked client.
+const ADDS_ELEMENTS: [&str; 6] = ["lpush", "lpushx", "rpush", "rpushx", "zadd", "zincrby"];
 
 /// The procedure that executes Redis commands. Its input is a [`Batch`], and its output a
 /// [`BatchReply`].
@@ -54,7 +61,13 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
     };
     let mut replies = Vec::with_capacity(batch.units.len());
     let mut reply_bytes = 0;
+    // The keys that blocked clients wait for, and that the units so far have written.
+    let mut ready_keys = BTreeSet::new();
     for unit in &batch.units {
+        // Redis serves blocked clients after every command. Ending the batch lets them go first.
+        if !ready_keys.is_empty() && may_remove_elements(unit, &ready_keys) {
+            break;
+        }
         let savepoint = context.transaction.savepoint();
         let publication_count = context.publications.len();
         let result = execute_unit(&mut context, unit);
@@ -83,6 +96,10 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
         {
             break;
         }
+        if has_more {
+            let written = context.transaction.keys_written_since(savepoint);
+            ready_keys.extend(written.filter(|key| environment.is_awaited(key)).cloned());
+        }
     }
     BatchReply { replies, blocked: None, publications: context.publications }
 }
@@ -91,6 +108,18 @@ fn execute_batch(batch: &Batch, transaction: &mut ShardTransaction<'_>) -> Batch
 fn may_block(unit: &Unit) -> bool {
     let Unit::Command(arguments) = unit else { return false };
     table::resolve(arguments).is_ok_and(|command| command.effect == Effect::Blocking)
+}
+
+/// Returns whether a unit names one of `keys` in a write that may remove elements.
+fn may_remove_elements(unit: &Unit, keys: &BTreeSet<Key>) -> bool {
+    unit.commands().iter().any(|arguments| {
+        let Ok(command) = table::resolve(arguments) else { return false };
+        let positions = command.keys.positions(arguments);
+        let mut named = positions.iter().filter_map(|at| arguments.get(*at));
+        command.effect != Effect::Read
+            && !ADDS_ELEMENTS.contains(&command.name)
+            && named.any(|key| keys.contains(&to_key(key)))
+    })
 }
 
 fn exceeds_write_limit(error: &CommandError) -> bool {

@@ -25,6 +25,8 @@ pub struct MemoryShard {
     pub denied: BTreeSet<(Permission, Key)>,
     /// The keys that prepared transactions have locked.
     pub locked: BTreeSet<Key>,
+    /// The keys that parked calls wait for.
+    pub awaited: BTreeSet<Key>,
     /// Whether the keyspace has no other shards.
     pub is_only_shard: bool,
     /// The number of rows that reads have visited, including tombstones.
@@ -49,6 +51,7 @@ impl Default for MemoryShard {
             },
             denied: BTreeSet::new(),
             locked: BTreeSet::new(),
+            awaited: BTreeSet::new(),
             is_only_shard: true,
             rows_read: Cell::new(0),
             elapsed_ms: Cell::new(0),
@@ -156,6 +159,10 @@ impl CallEnvironment for MemoryShard {
 
     fn is_locked(&self, key: &Key, _is_write: bool) -> bool {
         self.locked.contains(key)
+    }
+
+    fn is_awaited(&self, key: &Key) -> bool {
+        self.awaited.contains(key)
     }
 
     fn elapsed_ms(&self) -> u64 {

@@ -23,7 +23,7 @@ mod tests;
 pub mod tombstone_runs;
 pub mod transaction;
 pub mod turn;
-mod waits;
+pub mod waits;
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -25,7 +25,7 @@ use crate::message::ForwardRejection;
 use crate::plant;
 use crate::procedure::call::{Call, CallResponse};
 use crate::procedure::turn::{CallOutcome, TurnCall, TurnOutput};
-use crate::procedure::waits::{WaitList, Waiter};
+use crate::procedure::waits::{AwaitedKeys, WaitList, Waiter};
 use crate::raft::entry::LogPosition;
 use crate::types::{ClientId, Key, ROW_OVERHEAD_BYTES};
 
@@ -351,6 +351,11 @@ impl<R, P> CallScheduler<R, P> {
         let running = running.map(|call| call.scheduled.pending.requester);
         let others = self.results.into_iter().map(|(requester, _)| requester);
         (running.chain(others).collect(), self.held)
+    }
+
+    /// Returns the keys that parked calls wait for.
+    pub fn awaited_keys(&self) -> AwaitedKeys {
+        self.parked.awaited_keys()
     }
 
     /// Returns the number of parked calls.

@@ -62,6 +62,9 @@ pub trait CallEnvironment {
     /// reading `key`, or with writing it if `is_write` is true.
     fn is_locked(&self, key: &Key, is_write: bool) -> bool;
 
+    /// Returns whether a parked call waits for `key` to be written.
+    fn is_awaited(&self, key: &Key) -> bool;
+
     /// Returns the number of milliseconds for which the call has been running.
     fn elapsed_ms(&self) -> u64;
 }
@@ -455,6 +458,12 @@ impl<'a> ShardTransaction<'a> {
     /// Returns the current position in the writes.
     pub fn savepoint(&self) -> Savepoint {
         Savepoint(self.undo_log.len())
+    }
+
+    /// Returns the keys that were written or deleted since `savepoint`, once for each write.
+    pub fn keys_written_since(&self, savepoint: Savepoint) -> impl Iterator<Item = &Key> {
+        let records = self.undo_log.iter().skip(savepoint.0);
+        records.filter(|record| record.table == Table::Keys).map(|record| &record.key)
     }
 
     /// Discards all writes since `savepoint`.

@@ -20,6 +20,7 @@ use crate::procedure::rows::{PendingRows, ShardRows, Table, WriteSet};
 use crate::procedure::transaction::{
     AbortReason, CallEffects, CallEnvironment, CallLimits, ShardTransaction,
 };
+use crate::procedure::waits::AwaitedKeys;
 use crate::procedure::{ProcedureOutput, ProcedureRegistry};
 use crate::ring::Partitioning;
 use crate::rng::SplitMix64;
@@ -75,6 +76,8 @@ pub struct TurnContext {
     pub shard: PartitionId,
     /// The keys that prepared transactions lock, and whether each lock also blocks reads.
     pub locks: BTreeMap<Key, bool>,
+    /// The keys that calls outside of this turn wait for.
+    pub awaited_keys: AwaitedKeys,
     /// The time.
     pub time: TurnTime,
     /// The limits of each call.
@@ -312,6 +315,10 @@ impl CallEnvironment for Environment<'_> {
     fn is_locked(&self, key: &Key, is_write: bool) -> bool {
         plant!(CallsIgnoreLocks, return false);
         self.context.locks.get(key).is_some_and(|blocks_reads| is_write || *blocks_reads)
+    }
+
+    fn is_awaited(&self, key: &Key) -> bool {
+        self.context.awaited_keys.contains(key)
     }
 
     fn elapsed_ms(&self) -> u64 {

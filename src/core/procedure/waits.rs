@@ -5,6 +5,7 @@
 //! that leaves without consuming anything does not strand the others.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use crate::plant;
 use crate::types::Key;
@@ -23,11 +24,23 @@ pub(super) struct Waiter<T> {
     pub(super) deadline: u64,
 }
 
+/// A snapshot of the keys that parked calls wait for. Creating one copies no keys.
+#[derive(Clone, Debug, Default)]
+pub struct AwaitedKeys(Arc<BTreeMap<Key, BTreeSet<u64>>>);
+
+impl AwaitedKeys {
+    /// Returns whether a call waits for `key`.
+    pub fn contains(&self, key: &Key) -> bool {
+        self.0.contains_key(key)
+    }
+}
+
 /// The parked calls of one shard. Each has a ticket, and lower tickets have waited longer.
 #[derive(Debug)]
 pub(super) struct WaitList<T> {
     waiters: BTreeMap<u64, Waiter<T>>,
-    by_key: BTreeMap<Key, BTreeSet<u64>>,
+    /// Shared with the running turn, and copied if it changes during that turn.
+    by_key: Arc<BTreeMap<Key, BTreeSet<u64>>>,
     by_deadline: BTreeSet<(u64, u64)>,
     /// The keys that were written since a call last blocked on them.
     ready: BTreeSet<Key>,
@@ -37,7 +50,7 @@ impl<T> Default for WaitList<T> {
     fn default() -> Self {
         WaitList {
             waiters: BTreeMap::new(),
-            by_key: BTreeMap::new(),
+            by_key: Arc::default(),
             by_deadline: BTreeSet::new(),
             ready: BTreeSet::new(),
         }
@@ -49,9 +62,13 @@ impl<T> WaitList<T> {
         self.waiters.len()
     }
 
+    pub(super) fn awaited_keys(&self) -> AwaitedKeys {
+        AwaitedKeys(Arc::clone(&self.by_key))
+    }
+
     pub(super) fn insert(&mut self, ticket: u64, waiter: Waiter<T>) {
         for key in &waiter.keys {
-            self.by_key.entry(key.clone()).or_default().insert(ticket);
+            Arc::make_mut(&mut self.by_key).entry(key.clone()).or_default().insert(ticket);
         }
         self.by_deadline.insert((waiter.deadline, ticket));
         self.waiters.insert(ticket, waiter);
@@ -60,11 +77,12 @@ impl<T> WaitList<T> {
     pub(super) fn remove(&mut self, ticket: u64) -> Option<Waiter<T>> {
         let waiter = self.waiters.remove(&ticket)?;
         self.by_deadline.remove(&(waiter.deadline, ticket));
+        let by_key = Arc::make_mut(&mut self.by_key);
         for key in &waiter.keys {
-            if let Some(tickets) = self.by_key.get_mut(key) {
+            if let Some(tickets) = by_key.get_mut(key) {
                 tickets.remove(&ticket);
                 if tickets.is_empty() {
-                    self.by_key.remove(key);
+                    by_key.remove(key);
                 }
             }
         }

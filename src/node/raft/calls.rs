@@ -149,6 +149,7 @@ impl GroupReplica {
                 partitioning,
                 shard: self.id.shard,
                 locks: machine.transactions().lock_snapshot(time.time_ms()),
+                awaited_keys: calls.scheduler.awaited_keys(),
                 time,
                 limits: deps.turns.limits,
                 seed: deps.local.env.random(),

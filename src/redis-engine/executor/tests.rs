@@ -46,6 +46,22 @@ fn command_blocks_only_as_the_first_unit() {
 }
 
 #[test]
+fn batch_ends_before_it_removes_an_element_that_a_client_waits_for() {
+    let executed_count = |is_awaited: bool, units: Vec<Unit>| {
+        let mut database = TestDatabase::default();
+        database.shard.awaited.extend(is_awaited.then(|| Key::from("jobs")));
+        database.execute(units).replies.len()
+    };
+    for removal in ["DEL other jobs", "LPOP jobs", "LTRIM jobs -1 -1", "RENAME jobs other"] {
+        let lines = ["RPUSH jobs a", "RPUSH jobs b", "LLEN jobs", "DEL other", removal];
+        assert_eq!(executed_count(true, commands(&lines)), 4, "{removal}");
+        assert_eq!(executed_count(false, commands(&lines)), 5, "{removal}");
+    }
+    let capped_push = transaction(Vec::new(), &["RPUSH jobs a", "LTRIM jobs -1 -1"]);
+    assert_eq!(executed_count(true, vec![capped_push; 2]), 1);
+}
+
+#[test]
 fn unit_that_does_not_fit_is_undone_and_ends_the_batch() {
     let mut database = TestDatabase::default();
     database.check("SETRANGE large 300000 x", "300001");

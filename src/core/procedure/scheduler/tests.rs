@@ -89,6 +89,7 @@ impl Leader {
             partitioning: Partitioning::new(1).unwrap(),
             shard: PartitionId(0),
             locks: BTreeMap::new(),
+            awaited_keys: Default::default(),
             time: TurnTime { applied_ms: 100, confirmed_ms: Some(100), ttl_start_ms: 100 },
             limits: shard.limits,
             seed: 1,
