@@ -30,7 +30,7 @@ use crate::errors::error_reply;
 use crate::parser::{CommandParser, ProtocolError, memory_usage};
 use crate::reply_budget::MAX_SMALL_BYTES;
 use crate::session::Session;
-use crate::shard::BlockedCommand;
+use crate::shard::{BlockedCommand, PopOutcomeUnknown};
 use crate::state::ServerState;
 
 /// Maximum number of pipelined commands that are executed as one batch.
@@ -186,7 +186,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
                 self.session.report_activity(false);
                 self.send(self.session.encode(&[reply])).await?;
             }
-            if self.session.has_quit() {
+            if self.session.must_close() {
                 return Err(None);
             }
         }
@@ -209,7 +209,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
                         true => return Err(None),
                         false => is_shutting_down = true,
                     },
-                    reply = &mut call => break reply,
+                    result = &mut call => match result {
+                        Ok(reply) => break reply,
+                        Err(PopOutcomeUnknown) => return Err(None),
+                    },
                 }
             };
             match reply {

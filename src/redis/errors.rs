@@ -17,10 +17,11 @@ pub(crate) const UNKNOWN_OUTCOME: &str =
 const ERROR_PREFIXES: [(&str, &str); 9] = [
     ("unauthenticated", "NOAUTH"),
     ("permission_denied", "NOPERM"),
-    // The prefix `LOADING` makes cluster-aware Redis clients retry on another node.
+    // `LOADING` is the only prefix that clients of a standalone server treat as a temporary outage.
+    // A Celery worker, for example, exits on `CLUSTERDOWN`.
     ("not_serving", "LOADING"),
-    ("quorum_unavailable", "CLUSTERDOWN"),
-    ("no_leader", "CLUSTERDOWN"),
+    ("quorum_unavailable", "LOADING"),
+    ("no_leader", "LOADING"),
     ("overloaded", "TRYAGAIN"),
     ("rate_limited", "TRYAGAIN"),
     ("transaction_conflict", "TRYAGAIN"),
@@ -67,7 +68,9 @@ pub(crate) fn read_error_reply(error: RequestError) -> RespValue {
 
 /// Returns whether a request had no effect, and may succeed if this node sends it again.
 pub(crate) fn is_transient(error: &RequestError) -> bool {
-    error.outcome() != Outcome::Unknown && matches!(error_prefix(error), "CLUSTERDOWN" | "TRYAGAIN")
+    error.outcome() != Outcome::Unknown
+        && !matches!(error, RequestError::NotServing { .. })
+        && matches!(error_prefix(error), "LOADING" | "TRYAGAIN")
 }
 
 fn error_prefix(error: &RequestError) -> &'static str {
@@ -116,7 +119,17 @@ mod tests {
 
     use super::*;
 
-    const NO_EFFECT: &str = "CLUSTERDOWN no leader";
+    const NO_EFFECT: &str = "LOADING no leader";
+
+    fn no_leader() -> RequestError {
+        RequestError::NoLeader { group: "redis-0/0".to_owned(), reason: "an election".to_owned() }
+    }
+
+    #[test]
+    fn missing_leader_is_transient_but_a_stopping_node_is_not() {
+        assert!(is_transient(&no_leader()));
+        assert!(!is_transient(&RequestError::not_serving("the node is shutting down")));
+    }
 
     #[test]
     fn error_replies_start_with_redis_error_codes() {
@@ -126,6 +139,7 @@ mod tests {
         let unknown = RequestError::Unfinished { reason: "interrupted".to_owned() };
         let cases = [
             (RequestError::not_serving("starting"), "LOADING "),
+            (no_leader(), "LOADING "),
             (RequestError::Denied(AccessError::MissingCredentials), "NOAUTH "),
             (RequestError::OutOfRange, "ERR increment"),
             (RequestError::invalid_field("key", "is empty"), "ERR key"),
@@ -141,7 +155,7 @@ mod tests {
     fn partly_applied_write_is_not_reported_as_having_no_effect() {
         let replies = vec![RespValue::error(NO_EFFECT), RespValue::Integer(1)];
         let expected = "ERR the command was applied to 1 of its 2 keys; another key failed with: \
-                        CLUSTERDOWN no leader";
+                        LOADING no leader";
         assert_eq!(combine_parts(replies, 1, 2), RespValue::error(expected));
     }
 

@@ -15,7 +15,7 @@ use coterie_redis_engine::reply::RespValue;
 use futures_util::future::join_all;
 
 use crate::database::Database;
-use crate::shard::{self, Attempt};
+use crate::shard::{self, Attempt, PopOutcomeUnknown};
 use crate::table::{self, CROSS_SHARD_COMMANDS};
 use crate::{cross_shard, quorum};
 
@@ -44,13 +44,16 @@ pub(crate) async fn execute(database: &Database<'_>, units: Vec<Unit>) -> Vec<Re
 }
 
 /// Executes a blocking command without waiting.
-pub(crate) async fn try_blocking(database: &Database<'_>, unit: Unit) -> Attempt {
+pub(crate) async fn try_blocking(
+    database: &Database<'_>,
+    unit: Unit,
+) -> Result<Attempt, PopOutcomeUnknown> {
     if database.layout.mode == Mode::Quorum {
-        return Attempt::Finished(quorum::unsupported(database, "this command"));
+        return Ok(Attempt::Finished(quorum::unsupported(database, "this command")));
     }
     match find_shard(database, &unit) {
         Some(shard) => shard::try_blocking(database, shard, unit).await,
-        None => Attempt::Finished(cross_shard::cross_slot_error(database, "the command")),
+        None => Ok(Attempt::Finished(cross_shard::cross_slot_error(database, "the command"))),
     }
 }
 

@@ -27,7 +27,7 @@ use crate::info::{self, REDIS_VERSION};
 use crate::parser::memory_usage;
 use crate::pubsub::{Subscriber, SubscriptionCounts};
 use crate::reply_budget::{MAX_SMALL_BYTES, ReplyBudget};
-use crate::shard::{self, Attempt, BlockedCommand};
+use crate::shard::{self, Attempt, BlockedCommand, PopOutcomeUnknown};
 use crate::state::ServerState;
 use crate::table::{self, CommandSpec, DatabaseCommand, Handler, ServerCommand, SessionCommand};
 use crate::transaction::Transaction;
@@ -50,7 +50,7 @@ pub(crate) struct Session<'a> {
     denial: Option<RequestError>,
     replies: ReplyBudget,
     last_command: &'static str,
-    has_quit: bool,
+    must_close: bool,
 }
 
 /// Commands that have been accepted but not executed, and their place among the replies.
@@ -92,7 +92,7 @@ enum Step {
     Blocked(Box<BlockedCommand>),
     /// The command is a `PUBLISH`, which is sent together with those that directly follow it.
     Publish(Publication),
-    /// The command has added itself or its replies to the pipeline.
+    /// The command has added itself or its replies to the pipeline, or gets no reply.
     Done,
 }
 
@@ -128,7 +128,7 @@ impl<'a> Session<'a> {
             subscriber: server.pubsub.subscriber(),
             denial: None,
             replies: ReplyBudget::new(&server.node.clients.pending),
-            has_quit: false,
+            must_close: false,
         };
         session.denial = session.check_may_send_commands().err();
         session
@@ -158,9 +158,9 @@ impl<'a> Session<'a> {
         has_subscriptions(self.subscriber.counts())
     }
 
-    /// Returns whether the client has sent `QUIT`.
-    pub(crate) fn has_quit(&self) -> bool {
-        self.has_quit
+    /// Returns whether the connection must be closed once the pending replies are sent.
+    pub(crate) fn must_close(&self) -> bool {
+        self.must_close
     }
 
     /// Encodes values in the client's protocol version.
@@ -196,7 +196,7 @@ impl<'a> Session<'a> {
         };
     }
 
-    /// Executes commands until there are no more, one blocks, or the client quits.
+    /// Executes commands until there are no more, one blocks, or the connection must be closed.
     pub(crate) async fn execute(
         &mut self,
         commands: &mut std::vec::IntoIter<CommandArguments>,
@@ -206,7 +206,7 @@ impl<'a> Session<'a> {
         let mut pipeline = Pipeline::default();
         let mut blocked = None;
         while blocked.is_none()
-            && !self.has_quit
+            && !self.must_close
             && let Some(arguments) = commands.next()
         {
             match self.dispatch(arguments, &mut pipeline).await {
@@ -248,16 +248,19 @@ impl<'a> Session<'a> {
     }
 
     /// Waits a while for a blocked command. Returns its reply, or `None` if it is still blocked.
-    pub(crate) async fn wait(&self, command: &BlockedCommand) -> Option<RespValue> {
+    pub(crate) async fn wait(
+        &self,
+        command: &BlockedCommand,
+    ) -> Result<Option<RespValue>, PopOutcomeUnknown> {
         if let Err(error) = self.check_may_send_commands() {
-            return Some(error_reply(error));
+            return Ok(Some(error_reply(error)));
         }
         match Database::open(self.database_client(), &self.database).await {
             Ok(Some(database)) => shard::wait(&database, command).await,
             Ok(None) => {
-                Some(RespValue::error("UNBLOCKED the keyspace of the database was dropped"))
+                Ok(Some(RespValue::error("UNBLOCKED the keyspace of the database was dropped")))
             }
-            Err(error) => Some(error),
+            Err(error) => Ok(Some(error)),
         }
     }
 
@@ -400,11 +403,16 @@ impl<'a> Session<'a> {
         }
     }
 
-    async fn try_blocking(&self, arguments: CommandArguments) -> Result<Step, RespValue> {
+    async fn try_blocking(&mut self, arguments: CommandArguments) -> Result<Step, RespValue> {
         let database = self.open_database().await?;
-        Ok(match routing::try_blocking(&database, Unit::Command(arguments)).await {
-            Attempt::Finished(reply) => Step::Reply(reply),
-            Attempt::Blocked(command) => Step::Blocked(command),
+        let attempt = routing::try_blocking(&database, Unit::Command(arguments)).await;
+        Ok(match attempt {
+            Ok(Attempt::Finished(reply)) => Step::Reply(reply),
+            Ok(Attempt::Blocked(command)) => Step::Blocked(command),
+            Err(PopOutcomeUnknown) => {
+                self.must_close = true;
+                Step::Done
+            }
         })
     }
 
@@ -448,7 +456,11 @@ impl<'a> Session<'a> {
                 let message = message.first().map(to_value).unwrap_or_default();
                 RespValue::Array(vec![RespValue::bulk("pong"), RespValue::Bulk(message)])
             }
-            (ServerCommand::Ping, []) => RespValue::simple("PONG"),
+            // `PING` is the usual health check, so it must fail until the node has joined.
+            (ServerCommand::Ping, []) => {
+                node.cluster().require_cluster_components().map_err(error_reply)?;
+                RespValue::simple("PONG")
+            }
             (ServerCommand::Ping | ServerCommand::Echo, [text]) => RespValue::Bulk(to_value(text)),
             (ServerCommand::Ping | ServerCommand::Echo, _) => {
                 CommandError::WrongArity("ping").into()
@@ -472,6 +484,8 @@ impl<'a> Session<'a> {
             (ServerCommand::Pubsub, _) => {
                 server.pubsub.run_pubsub_command(&self.caller, arguments).await
             }
+            // Cluster clients send these to avoid redirects. Every node serves every key anyway.
+            (ServerCommand::RoutingMode, _) => OK,
             (ServerCommand::Script, _) => {
                 server.scripts.run_script_command(&self.caller, arguments).await
             }
@@ -532,7 +546,7 @@ impl<'a> Session<'a> {
             // `MULTI` succeeds even in a quorum keyspace. If it failed, the pipelined commands after
             // it would be executed one by one.
             SessionCommand::Multi => self.transaction.queue = Some(Vec::new()),
-            SessionCommand::Quit => self.has_quit = true,
+            SessionCommand::Quit => self.must_close = true,
             SessionCommand::Reset => {
                 self.reset();
                 return Ok(Step::Reply(RespValue::simple("RESET")));

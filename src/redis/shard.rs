@@ -5,6 +5,7 @@ use std::time::Duration;
 use coterie_core::kv::RequestError;
 use coterie_core::procedure::ProcedureId;
 use coterie_core::procedure::call::CallMode;
+use coterie_core::quorum::Outcome;
 use coterie_core::types::{Key, Moment, PartitionId};
 use coterie_node::service::procedures::ProcedureCall;
 use coterie_redis_engine::batch::{Batch, BatchReply, Unit};
@@ -53,6 +54,12 @@ pub(crate) enum Attempt {
     Blocked(Box<BlockedCommand>),
 }
 
+/// A blocking command may have popped an element, but the shard's reply is not available.
+///
+/// The connection is then closed without a reply. Workers reconnect and continue after that, whereas
+/// many of them exit on an error reply.
+pub(crate) struct PopOutcomeUnknown;
+
 /// Executes units in order on one shard, and appends one reply for each to `replies`.
 pub(crate) async fn execute(
     database: &Database<'_>,
@@ -96,33 +103,47 @@ pub(crate) async fn try_blocking(
     database: &Database<'_>,
     shard: PartitionId,
     unit: Unit,
-) -> Attempt {
+) -> Result<Attempt, PopOutcomeUnknown> {
     let started = database.client.node.local.env.now();
     match call(database, shard, std::slice::from_ref(&unit), Duration::ZERO).await {
         Ok(BatchReply { blocked: Some(blocked), .. }) => {
             let deadline = blocked.timeout_ms.map(|ms| started + Duration::from_millis(ms));
-            Attempt::Blocked(Box::new(BlockedCommand { unit, shard, deadline }))
+            Ok(Attempt::Blocked(Box::new(BlockedCommand { unit, shard, deadline })))
         }
-        Ok(mut reply) => Attempt::Finished(reply.replies.swap_remove(0)),
-        Err(error) => Attempt::Finished(error_reply(error)),
+        Ok(mut reply) => Ok(Attempt::Finished(reply.replies.swap_remove(0))),
+        Err(error) => pop_error_reply(error).map(Attempt::Finished),
     }
 }
 
 /// Lets the leader hold a blocked command for a while. Returns the reply if the command has finished
 /// or timed out, and `None` if this function must be called again.
-pub(crate) async fn wait(database: &Database<'_>, command: &BlockedCommand) -> Option<RespValue> {
+pub(crate) async fn wait(
+    database: &Database<'_>,
+    command: &BlockedCommand,
+) -> Result<Option<RespValue>, PopOutcomeUnknown> {
     let env = &database.client.node.local.env;
     let remaining = || command.deadline.map_or(Duration::MAX, |deadline| deadline.since(env.now()));
     let max_wait = remaining().min(MAX_WAIT_PER_CALL);
     match call(database, command.shard, std::slice::from_ref(&command.unit), max_wait).await {
-        Ok(reply) if reply.blocked.is_some() && !remaining().is_zero() => None,
-        Ok(mut reply) => Some(reply.replies.swap_remove(0)),
+        Ok(reply) if reply.blocked.is_some() && !remaining().is_zero() => Ok(None),
+        Ok(mut reply) => Ok(Some(reply.replies.swap_remove(0))),
         Err(error) if is_transient(&error) && !remaining().is_zero() => {
             env.sleep_until(env.now() + BLOCKING_RETRY_DELAY.min(remaining())).await;
-            None
+            Ok(None)
         }
-        Err(error) => Some(error_reply(error)),
+        Err(error) => pop_error_reply(error).map(Some),
     }
+}
+
+/// Returns the reply for a blocking command that has failed without effect.
+fn pop_error_reply(error: RequestError) -> Result<RespValue, PopOutcomeUnknown> {
+    if error.outcome() == Outcome::Unknown {
+        tracing::warn!(%error,
+            "closing a Redis connection whose blocking pop has an unknown outcome; if it popped an \
+             element, no client receives that element");
+        return Err(PopOutcomeUnknown);
+    }
+    Ok(error_reply(error))
 }
 
 /// Sends one batch to the leader, and then publishes its messages. The result has a reply for at

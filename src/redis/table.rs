@@ -43,8 +43,8 @@ pub(crate) enum DatabaseCommand {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[rustfmt::skip]
 pub(crate) enum ServerCommand {
-    Client, Cluster, Command, Config, Echo, Info, Ping, Publish, Pubsub, Script, Spublish, Time,
-    Unwatch, Wait,
+    Client, Cluster, Command, Config, Echo, Info, Ping, Publish, Pubsub, RoutingMode, Script,
+    Spublish, Time, Unwatch, Wait,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,12 +96,15 @@ const LOCAL_COMMANDS: &[(&str, &str, i32, Handler)] = &[
     ("Pub/sub", "subscribe", -2, Handler::Session(SessionCommand::Subscription)),
     ("Pub/sub", "sunsubscribe", -1, Handler::Session(SessionCommand::Subscription)),
     ("Pub/sub", "unsubscribe", -1, Handler::Session(SessionCommand::Subscription)),
+    ("Connection", "asking", 1, Handler::Server(ServerCommand::RoutingMode)),
     ("Connection", "auth", -2, Handler::Session(SessionCommand::Auth)),
     ("Connection", "client", -2, Handler::Server(ServerCommand::Client)),
     ("Connection", "echo", 2, Handler::Server(ServerCommand::Echo)),
     ("Connection", "hello", -1, Handler::Session(SessionCommand::Hello)),
     ("Connection", "ping", -1, Handler::Server(ServerCommand::Ping)),
     ("Connection", "quit", -1, Handler::Session(SessionCommand::Quit)),
+    ("Connection", "readonly", 1, Handler::Server(ServerCommand::RoutingMode)),
+    ("Connection", "readwrite", 1, Handler::Server(ServerCommand::RoutingMode)),
     ("Connection", "reset", 1, Handler::Session(SessionCommand::Reset)),
     ("Connection", "select", 2, Handler::Session(SessionCommand::Select)),
     ("Server", "cluster", -2, Handler::Server(ServerCommand::Cluster)),

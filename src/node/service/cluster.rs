@@ -64,7 +64,9 @@ impl ClusterService {
             local: Arc::clone(local),
             tls: Arc::clone(tls),
             dispatcher: Arc::clone(dispatcher),
-            not_joined_reason: Mutex::new("node has not joined a cluster yet".to_owned()),
+            not_joined_reason: Mutex::new(
+                "node is starting, and has not connected to a cluster yet".to_owned(),
+            ),
         }
     }
 

@@ -62,6 +62,17 @@ fn blocking_pops_work_through_any_node_and_survive_a_leader_change() {
     assert_eq!(producer.pipeline("RPUSH abandoned job"), "1");
     assert_eq!(consumer.pipeline("BLPOP nothing 0.1; LLEN abandoned"), "nil; 1");
 
+    // A waiting client is served between the commands of a pipeline. The leader may not have the
+    // wait yet, or may be renewing it, so this can take more than one attempt.
+    let mut waiter = block(&cluster.nodes[consumer_node], "BLPOP urgent 0");
+    wait_until("the waiting client is served first", WAIT_TIMEOUT, || {
+        match producer.pipeline("RPUSH urgent job; DEL urgent") {
+            replies if replies == "1; 0" => Ok(()),
+            replies => Err(replies),
+        }
+    });
+    assert_eq!(waiter.read_reply().summary(), "[urgent job]");
+
     let mut consumer = block(&cluster.nodes[consumer_node], "BZPOPMIN scheduled 0");
     cluster.nodes[leader].kill();
     assert_eq!(producer.pipeline("ZADD scheduled 5 job"), "1");
@@ -84,6 +95,24 @@ fn commands_sent_to_a_hung_leader_succeed_with_the_default_timeout() {
     // The previous leader now receives the first attempts, which must have no effect.
     cluster.nodes[leader].resume();
     assert_eq!(producer.pipeline("INCR n; LLEN jobs"), "4; 0");
+}
+
+#[test]
+fn loss_of_the_majority_looks_like_a_server_restart_to_a_worker() {
+    let mut cluster = Cluster::start_with(3, &["--partitions=8", "--request-timeout=1s"]);
+    assert_eq!(connect(&cluster.nodes[0]).pipeline("INCR n"), "1");
+    let survivor = (leader_of_database(&cluster) + 1) % 3;
+    let mut worker = block(&cluster.nodes[survivor], "BRPOP jobs 8");
+
+    // The paused leader has a call from the worker, and may have popped an element for it. If the
+    // survivor has become the leader in the meantime, it knows that the call had no effect.
+    let others = [(survivor + 1) % 3, (survivor + 2) % 3];
+    others.iter().for_each(|index| cluster.nodes[*index].pause());
+    let reply = worker.read_reply().summary();
+    assert!(reply == "closed" || reply == "LOADING", "{reply}");
+
+    others.iter().for_each(|index| cluster.nodes[*index].kill());
+    assert_eq!(connect(&cluster.nodes[survivor]).pipeline("INCR n"), "LOADING");
 }
 
 #[test]

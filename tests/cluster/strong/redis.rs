@@ -68,7 +68,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespClient<S> {
 }
 
 /// Test cases for a strong keyspace. Each is a pipeline of commands and the expected replies.
-const STRONG_CASES: [(&str, &str); 15] = [
+const STRONG_CASES: [(&str, &str); 16] = [
     ("SET a 1; INCR a; INCRBY a 5; GET a; APPEND a 0; STRLEN a", "OK; 2; 7; 7; 2; 2"),
     ("SET a x NX; SET a y XX GET; GET a; GETSET a z; GETDEL a; GET a", "nil; 70; y; y; z; nil"),
     ("SADD s b a; SADD s a c; SCARD s; SISMEMBER s c; GET s; TYPE s", "2; 1; 3; 1; WRONGTYPE; set"),
@@ -86,6 +86,7 @@ const STRONG_CASES: [(&str, &str); 15] = [
     ("MULTI; SET a 1; EXEC a; EXEC; GET a; EXEC a", "OK; QUEUED; EXECABORT; ERR; nil; EXECABORT"),
     ("MULTI; DISCARD a; WATCH; SET a 1; EXEC; GET a", "OK; ERR; ERR; QUEUED; EXECABORT; nil"),
     ("MULTI; MSET a 1 b 2 c 3 d 4; EXEC; MGET a b c d", "OK; QUEUED; CROSSSLOT; [nil nil nil nil]"),
+    ("READONLY; ASKING; READWRITE", "OK; OK; OK"),
     ("MULTI; UNWATCH; PING; EXEC", "OK; QUEUED; QUEUED; [OK PONG]"),
     ("MSETNX {t}1 a {t}2 b; MSETNX {t}2 c {t}3 d", "1; 0"),
     ("MGET {t}1 {t}2 {t}3; DEL {t}1 {t}2 {t}3 {t}4; EXISTS {t}1", "[a b nil]; 2; 0"),

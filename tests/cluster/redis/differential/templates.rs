@@ -15,6 +15,9 @@
 
 /// The commands that are not compared, and why.
 pub(super) const EXCLUDED: &[(&str, &str)] = &[
+    ("asking", "the Redis server is not in cluster mode"),
+    ("readonly", "the Redis server is not in cluster mode"),
+    ("readwrite", "the Redis server is not in cluster mode"),
     ("cluster", "the reply describes the server"),
     ("command", "the servers support different commands"),
     ("config", "the servers have different settings"),
