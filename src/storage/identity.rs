@@ -241,7 +241,8 @@ mod tests {
         let file: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
         let keys = file["identity"].as_object().unwrap().keys().map(String::as_str);
         let expected = "node_id incarnation generation cluster is_bootstrap_node members \
-                        clock_floor reap_fence outdated rebuilding encrypted certified denied";
+                        clock_floor reap_fence outdated rebuilding encrypted certified denied \
+                        lagging_replicas";
         assert_eq!(keys.collect::<BTreeSet<_>>(), expected.split(' ').collect::<BTreeSet<_>>());
     }
 
