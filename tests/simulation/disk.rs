@@ -149,6 +149,12 @@ impl SimDisk {
     pub(crate) fn set_faults(&self, change: impl FnOnce(&mut DiskFaults)) {
         change(&mut self.contents.lock().faults);
     }
+
+    /// Returns whether the disk is full, or its next sync will fail.
+    pub(crate) fn fails_writes(&self) -> bool {
+        let faults = self.contents.lock().faults;
+        faults.full || faults.next_sync_fails
+    }
 }
 
 impl DiskContents {

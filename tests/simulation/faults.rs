@@ -334,6 +334,7 @@ impl Fault {
             }
             Fault::FullDisk { machine } => {
                 cluster.disk(*machine).set_faults(|faults| faults.full = false);
+                cluster.start_deferred_nodes();
             }
             Fault::DropRaftMessages { machine } => {
                 cluster.network.set_raft_blocked(*machine, false)

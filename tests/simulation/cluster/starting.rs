@@ -44,8 +44,14 @@ impl Cluster {
             self.log(format_args!("{machine} failed to start: {error}"));
             self.failed_starts.lock().push(format!("n{machine}: {error}"));
         }
+        self.start_deferred_nodes();
+    }
+
+    /// Starts the joining nodes that have waited for a seed. A node keeps waiting while its disk has
+    /// a fault, because it could not create its files.
+    pub(crate) fn start_deferred_nodes(&self) {
         for (waiting, host) in self.hosts.iter().enumerate() {
-            if *host.lacks_seed.lock() {
+            if *host.lacks_seed.lock() && !host.disk.fails_writes() {
                 self.start_node(waiting);
             }
         }
