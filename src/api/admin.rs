@@ -155,6 +155,7 @@ grpc_service! { Admin for AdminService as (node, origin):
         };
         let command =
             SystemCommand::CreateKeyspace { name, mode, merge, replication, limits, shards, regions, feed };
+        let command = command.forced_if(request.force);
         let applied = |reply: &_, state: &_| keyspace_from_reply(reply, state).map(ToProto::to_proto);
         let keyspace = Some(node.cluster().propose_and_wait_until_applied(command, origin.timeout, applied).await?);
         v1::KeyspaceResponse { keyspace }
@@ -180,6 +181,7 @@ grpc_service! { Admin for AdminService as (node, origin):
         }
         check_keyspace_admin(node, &request.name, &origin)?;
         let command = SystemCommand::AlterKeyspace { name: request.name, replication, limits, regions: regions.clone(), feed };
+        let command = command.forced_if(request.force);
         let is_altered = |keyspace: &&Keyspace| {
             replication_matches_request(keyspace.replication, replication)
                 && regions.apply_to(&keyspace.regions, replication) == keyspace.regions

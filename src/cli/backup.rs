@@ -118,6 +118,9 @@ pub(crate) struct RestoreArgs {
     /// recover the older values.
     #[arg(long)]
     overwrite: bool,
+    /// Create keyspaces even if they have more replicas than there are nodes.
+    #[arg(long, conflicts_with_all = ["users", "abort"])]
+    force: bool,
     /// Restore users and roles (without tokens) instead of keyspaces. Existing users and roles are
     /// not changed.
     #[arg(long, conflicts_with_all = ["keyspace", "into", "overwrite"])]
@@ -234,6 +237,7 @@ pub(crate) async fn restore(
         keyspaces: args.scope.keyspaces,
         into: args.into.unwrap_or_default(),
         overwrite: args.overwrite,
+        force: args.force,
         users: args.users,
         shards: args.shards,
         ..backup_request_for_action("restore")

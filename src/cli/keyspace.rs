@@ -103,6 +103,9 @@ pub(crate) struct KeyspaceSettingArgs {
     #[arg(long, value_name = "REGION=COUNT,...", conflicts_with = "n")]
     #[arg(value_parser = parse_region_replicas)]
     replicas: Option<RegionReplicas>,
+    /// Accept more replicas than there are nodes. Keys lack the extra copies until nodes are added.
+    #[arg(long)]
+    force: bool,
     /// Keep the leaders of a strong keyspace in this region while it is available. An empty name
     /// removes the preference.
     #[arg(long, value_name = "REGION")]
@@ -174,6 +177,7 @@ pub(crate) async fn run(
                 feed_retention_ms: settings.feed_retention_ms(),
                 feed_max_bytes: settings.feed_max_size,
                 replicas: settings.replicas_by_region(),
+                force: settings.force,
                 leader_region: settings.leader_region.clone(),
                 read_level: settings.read_level.map(|level| level.to_string()),
                 write_level: settings.write_level.map(|level| level.to_string()),
@@ -208,6 +212,7 @@ pub(crate) async fn run(
                 feed_retention_ms: settings.feed_retention_ms(),
                 feed_max_bytes: settings.feed_max_size,
                 replicas: settings.replicas_by_region(),
+                force: settings.force,
                 leader_region: settings.leader_region.clone(),
                 read_level: settings.read_level.map(|level| level.to_string()),
                 write_level: settings.write_level.map(|level| level.to_string()),

@@ -54,6 +54,9 @@ pub(crate) enum MembershipCommand {
         /// The node names or IDs.
         #[arg(required = true)]
         nodes: Vec<String>,
+        /// Proceed even if a keyspace is left with fewer nodes than replicas, or a member is down.
+        #[arg(long)]
+        force: bool,
         /// Wait until the members have left.
         #[arg(long)]
         wait: bool,
@@ -65,7 +68,8 @@ pub(crate) enum MembershipCommand {
         old: String,
         /// The new member.
         new: String,
-        /// Replace a member that is down even if acknowledged writes may be lost.
+        /// Replace the member even if acknowledged writes may be lost, or its region is left with
+        /// fewer nodes than replicas.
         #[arg(long)]
         force: bool,
         /// Wait until all partition transfers complete.
@@ -76,7 +80,8 @@ pub(crate) enum MembershipCommand {
     Remove {
         /// The node name or ID.
         node: String,
-        /// Remove the member even if it is up or acknowledged writes may be lost.
+        /// Remove the member even if it is up, acknowledged writes may be lost, or a keyspace is
+        /// left with fewer nodes than replicas.
         #[arg(long)]
         force: bool,
         /// Wait until all partition transfers complete.
@@ -130,8 +135,8 @@ pub(crate) async fn run(
             return wait_for_transfers(cluster, WaitConditions { nodes, epoch: 0 }, out).await;
         }
         MembershipCommand::Join { nodes, wait } => (v1::RingChange { join: nodes, ..empty }, wait),
-        MembershipCommand::Leave { nodes, wait } => {
-            (v1::RingChange { leave: nodes, ..empty }, wait)
+        MembershipCommand::Leave { nodes, force, wait } => {
+            (v1::RingChange { leave: nodes, force, ..empty }, wait)
         }
         MembershipCommand::Replace { old, new, force, wait } => {
             let members = cluster.fetch_status().await?.members;
@@ -203,6 +208,9 @@ fn format_ring_change_plan(plan: &v1::RingPlan) -> String {
     }
     for risk in &plan.at_risk {
         text += &format!("\nAT RISK  {risk}");
+    }
+    for shortage in &plan.shortages {
+        text += &format!("\nTOO FEW NODES  {shortage}");
     }
     text
 }

@@ -168,6 +168,8 @@ pub enum PlantedBug {
     RoutedByWrongShardCount,
     /// Bug: shards keep their replicas when the replication factor of their keyspace changes.
     FactorChangeIgnored,
+    /// Bug: a command that is not forced may leave a keyspace with fewer nodes than replicas.
+    ReplicaShortageAccepted,
     /// Bug: a node keeps its replicas of a keyspace that was dropped.
     DroppedGroupKept,
     /// Bug: a follower truncates its log at the first entry it receives, even if it already has

@@ -54,7 +54,7 @@ fn new_cluster_serves_no_keys_until_it_has_its_expected_nodes() {
     }
     // A cluster that has formed does not wait again when it shrinks.
     cluster.wait_until_formed();
-    let left = run_coterie_cli(&cluster.nodes[0], &["cluster", "leave", "n3", "--wait"]);
+    let left = run_coterie_cli(&cluster.nodes[0], &["cluster", "leave", "n3", "--force", "--wait"]);
     assert_eq!(left.0, 0, "{left:?}");
     wait_for("a write is acknowledged", WAIT_TIMEOUT, || try_write(&cluster.nodes[0], "/kv/k"));
 }

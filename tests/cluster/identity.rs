@@ -108,7 +108,7 @@ fn wiped_node_rejoins_after_old_member_is_removed() {
         let command = format!("coterie cluster remove {id}");
         wait_until_not_serving(&cluster.nodes[lost], &[&command, &cluster.nodes[lost].spec.name]);
         cluster.wait_for_member_state(helper, lost, "down");
-        let remove = ["cluster", "remove", id];
+        let remove = ["cluster", "remove", id, "--force"];
         wait_until("the lost member is removed", WAIT_TIMEOUT, || {
             match run_coterie_cli(&cluster.nodes[helper], &remove) {
                 (0, ..) => Ok(()),

@@ -58,7 +58,12 @@ fn only_down_member_can_be_removed() {
         code != 0 && stderr.contains("is down and cannot transfer its data"),
         "{code} {stderr}"
     );
-    let remove = ["cluster", "remove", "n3", "--wait"];
+    wait_until("only the missing copies prevent the removal", WAIT_TIMEOUT, || {
+        let (code, _, stderr) = run_coterie_cli(&cluster.nodes[0], &["cluster", "remove", "n3"]);
+        assert_ne!(code, 0);
+        if stderr.contains("only 2 of its 3 replicas") { Ok(()) } else { Err(stderr) }
+    });
+    let remove = ["cluster", "remove", "n3", "--force", "--wait"];
     wait_until("n3 is removed", WAIT_TIMEOUT, || {
         match run_coterie_cli(&cluster.nodes[0], &remove) {
             (0, ..) => Ok(()),

@@ -48,7 +48,7 @@ fn pods_survive_new_addresses_and_a_lost_volume() {
     assert_eq!(pods.run_probe(0, "livenessProbe"), "200");
     assert_eq!(pods.run_probe(0, "readinessProbe"), "503");
     wait_for("the lost member is removed", TIMEOUT, || {
-        pods.exec_coterie(1, "cluster remove coterie-0")
+        pods.exec_coterie(1, "cluster remove coterie-0 --force")
     });
     write_and_verify(&pods, &mut written, "replaced");
     assert!(!pods.read_pod_log(0).contains("bootstrapping a new cluster"));

@@ -380,13 +380,15 @@ async fn try_commit_node_removal(
 ) -> bool {
     const MAX_ATTEMPTS: usize = 300;
     let _pending = cluster.pending_change_guard();
+    let mut accepts_shortage = false;
     for attempt in 0..MAX_ATTEMPTS {
         let coordinator = attempt % cluster.spec.machines;
         if coordinator != machine
             && let Some(mut session) = cluster.session(coordinator)
         {
             let node = session.node.clone();
-            let request = change(vec![format!("n{machine}")]);
+            let mut request = change(vec![format!("n{machine}")]);
+            request.force |= accepts_shortage;
             let result = tokio::select! {
                 biased;
                 () = session.wait_for_crash() => continue,
@@ -396,6 +398,8 @@ async fn try_commit_node_removal(
             if result.is_ok() || cluster.is_removed(machine) {
                 return true;
             }
+            // Going below N is part of the scenario, but the other safety checks must pass.
+            accepts_shortage = result.is_err_and(|it| it.to_string().contains("too few nodes"));
         }
         cluster.scheduler.sleep(Duration::from_millis(500)).await;
     }

@@ -151,7 +151,7 @@ async fn create_quorum_keyspace(
         feed: FeedOptions::default(),
     };
     let node = cluster.running_nodes().into_iter().next().expect("a settled cluster has nodes");
-    let created = node.cluster().propose(command).await;
+    let created = node.cluster().propose(command.forced_if(true)).await;
     assert!(created.is_ok(), "cannot create a keyspace in a healthy cluster: {created:?}");
 }
 
@@ -196,7 +196,7 @@ async fn alter_keyspace(
             let result = tokio::select! {
                 biased;
                 () = session.wait_for_crash() => continue,
-                result = node.cluster().propose(alter.clone()) => result,
+                result = node.cluster().propose(alter.clone().forced_if(true)) => result,
             };
             cluster.log(format_args!("{alter:?}: {result:?}"));
             if result.is_ok() {

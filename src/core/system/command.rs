@@ -146,6 +146,28 @@ pub enum SystemCommand {
     Access(AccessCommand),
     /// Changes a backup schedule, or starts or completes a restore.
     Backup(BackupCommand),
+    /// Applies a command even if it leaves a keyspace with fewer nodes than replicas.
+    Forced(Box<SystemCommand>),
+}
+
+impl SystemCommand {
+    /// Returns this command, [forced](SystemCommand::Forced) if `force` is true.
+    pub fn forced_if(self, force: bool) -> SystemCommand {
+        if force { SystemCommand::Forced(Box::new(self)) } else { self }
+    }
+
+    /// Returns whether the command must be forced to cause a shortage of nodes. A registration
+    /// need not, because it also records that a node has lost its data, which is already a fact.
+    pub(super) fn needs_force_for_shortage(&self) -> bool {
+        matches!(
+            self,
+            SystemCommand::ChangeRing { .. }
+                | SystemCommand::Remove { .. }
+                | SystemCommand::CreateKeyspace { .. }
+                | SystemCommand::AlterKeyspace { .. }
+                | SystemCommand::Backup(BackupCommand::Restore { .. })
+        )
+    }
 }
 
 /// The reply to a command, or the reason it was rejected.

@@ -205,7 +205,8 @@ impl ClusterFixture {
         self.apply_with_request_id(self.index.0 + 1, command)
     }
 
-    /// Applies a command as the next entry. Reuse a `request_id` to simulate a retry.
+    /// Applies a command as the next entry. Reuse a `request_id` to simulate a retry. The command
+    /// is forced, so that a small cluster can have any keyspace.
     ///
     /// # Errors
     /// Returns the rejection if the command is rejected. The index still advances, but the state is
@@ -216,7 +217,7 @@ impl ClusterFixture {
         command: SystemCommand,
     ) -> Result<SystemReply, SystemRejection> {
         self.index = self.index.next();
-        let request = SystemRequest { request_id, command };
+        let request = SystemRequest { request_id, command: command.forced_if(true) };
         let (state, reply) = self.state.apply(self.index, &request)?;
         self.state = state;
         Ok(reply)

@@ -54,6 +54,7 @@ pub mod rejection;
 pub mod replication;
 pub mod ring_change_plan;
 pub mod settings;
+pub mod shortage;
 pub mod state;
 pub mod transfers;
 pub mod upgrade;

@@ -238,7 +238,8 @@ proptest! {
             let outcome = cluster.apply_with_request_id(request_id, command.clone());
             // Apply the same entry on a second replica, which is restored from a snapshot first.
             other = SystemState::decode(&other.encode()).unwrap();
-            let text = SystemRequest { request_id, command }.encode();
+            let is_create = matches!(command, SystemCommand::CreateKeyspace { .. });
+            let text = SystemRequest { request_id, command: command.forced_if(true) }.encode();
             let decoded = SystemRequest::decode(&text).unwrap();
             let replica_outcome = other.apply(cluster.index, &decoded).map(|(state, reply)| {
                 other = state;
@@ -251,7 +252,6 @@ proptest! {
                 prop_assert_eq!(&before, &cluster.state, "a rejection must not change the state");
             }
             // A new keyspace may extend the lists of a layout, which moves no partition.
-            let is_create = matches!(decoded.command, SystemCommand::CreateKeyspace { .. });
             let moved = !is_create && before.partition_map() != cluster.state.partition_map();
             let removed = before.removed_nodes() != cluster.state.removed_nodes();
             let previous = before.reap_state();

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::system::shortage::ReplicaShortage;
 use crate::types::{Epoch, GroupId, KeyspaceId, NodeId};
 
 /// The reason why a committed system command was rejected. A rejected command does not change the
@@ -73,6 +74,18 @@ pub enum SystemRejection {
         keyspace: String,
         /// The keyspace's replicas per region, such as `eu=3`.
         replicas: String,
+    },
+    /// The change was not forced, and would leave a keyspace with fewer nodes than replicas.
+    #[error(
+        "too few nodes: {shortage}{more}; add nodes first, choose fewer replicas, or use --force to \
+         accept the missing copies",
+        more = if *.others > 0 { format!(" (and {} more)", .others) } else { String::new() }
+    )]
+    TooFewNodes {
+        /// The first of the shortages that the change would cause.
+        shortage: ReplicaShortage,
+        /// The number of further shortages.
+        others: usize,
     },
     /// The node still stores, or is about to receive, data that the cluster needs.
     #[error("node {node} cannot finish leaving the cluster yet: {reason}")]

@@ -10,6 +10,7 @@ use crate::system::owner_quorums::OwnerThreshold;
 use crate::system::partition_map::{RingsByFactor, partition_ids};
 use crate::system::placement::GroupPlacement;
 use crate::system::rejection::SystemRejection;
+use crate::system::shortage::ReplicaShortage;
 use crate::system::state::SystemState;
 use crate::types::{LogIndex, NodeId};
 
@@ -22,6 +23,8 @@ pub struct RingChangePlan {
     pub groups: usize,
     /// The keyspaces that may lose acknowledged writes.
     pub at_risk: Vec<DataLossRisk>,
+    /// The keyspaces that would have fewer nodes than replicas, so that the change must be forced.
+    pub shortages: Vec<ReplicaShortage>,
 }
 
 /// The possible data loss in one keyspace.
@@ -43,7 +46,7 @@ pub struct DataLossRisk {
 /// can transfer their data.
 ///
 /// # Errors
-/// Returns the [`SystemRejection`] of the first command that would be rejected.
+/// Returns the [`SystemRejection`] of the first command that would be rejected even if forced.
 pub fn plan_ring_change(
     state: &SystemState,
     commands: &[SystemCommand],
@@ -51,7 +54,7 @@ pub fn plan_ring_change(
 ) -> Result<RingChangePlan, SystemRejection> {
     let mut next = state.clone();
     for command in commands {
-        let request = SystemRequest { request_id: 0, command: command.clone() };
+        let request = SystemRequest { request_id: 0, command: command.clone().forced_if(true) };
         (next, _) = next.apply(LogIndex(0), &request)?;
     }
     let rings = state.build_rings();
@@ -74,7 +77,8 @@ pub fn plan_ring_change(
         Mode::Strong => strong_keyspace_risk(state, keyspace, &remaining),
     };
     let at_risk = state.keyspaces().filter_map(risk).collect();
-    Ok(RingChangePlan { moves, groups, at_risk })
+    let shortages = next.shortages_added_since(state);
+    Ok(RingChangePlan { moves, groups, at_risk, shortages })
 }
 
 /// Returns the possible data loss in a quorum keyspace if only the nodes in `remaining` can

@@ -10,6 +10,7 @@ use coterie_core::system::partition_map::MovePhase;
 use coterie_core::system::ring_change_plan::{
     DataLossRisk, RingChangePlan, partitions_gained_and_lost_per_node, plan_ring_change,
 };
+use coterie_core::system::shortage::reject_shortages;
 use coterie_core::system::state::{RingState, SystemState};
 use coterie_core::system::transfers::moves_in_progress;
 use coterie_core::system::{SystemCommand, SystemReply};
@@ -34,7 +35,8 @@ pub struct RingChange {
     pub replace: Vec<(String, String)>,
     /// Members that are permanently lost, and are removed without transferring their data.
     pub remove: Vec<String>,
-    /// Whether to remove members even if they are up, and even if acknowledged writes may be lost.
+    /// Whether to remove members even if they are up, even if acknowledged writes may be lost, and
+    /// even if a keyspace is left with fewer nodes than replicas.
     pub force: bool,
     /// The ring epoch that the change was planned against. If set, the change is rejected unless
     /// the ring is still at this epoch.
@@ -85,17 +87,22 @@ impl RingService {
     ///
     /// # Errors
     /// Same as [`Self::plan_ring_change`]. Without `force`, also fails if a member to remove is up
-    /// or may hold the only copy of acknowledged writes.
+    /// or may hold the only copy of acknowledged writes, or if too few nodes would remain.
     pub async fn change_ring(&self, change: &RingChange) -> Result<Epoch, RequestError> {
         let attached = self.cluster.require_cluster_components()?;
         let state = system_state(attached)?;
         let (commands, planned) = plan_commands_and_moves(attached, &state, change)?;
         if !change.force {
             check_ring_change_is_safe(attached, &commands, &planned)?;
+            // The system group checks each command for this too, but a change must not be applied
+            // in part. This check is last, so that its advice to use `force` hides no greater risk.
+            reject_shortages(&planned.shortages)
+                .map_err(|error| RequestError::Rejected { reason: error.to_string() })?;
         }
         let mut epoch = state.epoch();
         let started = self.local.env.now();
         for (committed, command) in commands.into_iter().enumerate() {
+            let command = command.forced_if(change.force);
             epoch = match attached.groups.system.propose(command, SYSTEM_PROPOSAL_TIMEOUT).await {
                 Ok(SystemReply::RingChanged { epoch } | SystemReply::Removed { epoch }) => epoch,
                 Ok(_) => epoch,
@@ -327,6 +334,7 @@ fn to_ring_plan(
             .map(share)
             .collect(),
         at_risk: planned.at_risk.iter().map(describe_data_loss_risk).collect(),
+        shortages: planned.shortages.iter().map(ToString::to_string).collect(),
         moves: (planned.moves.into_iter())
             .map(|planned_move| to_partition_move(planned_move, "planned", Vec::new()))
             .collect(),

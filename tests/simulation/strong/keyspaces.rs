@@ -127,7 +127,7 @@ pub(crate) async fn create_keyspaces(cluster: &Cluster, specs: &[KeyspaceSpec], 
     let machine = rng.random_index(cluster.running_nodes().len());
     let node = cluster.running_nodes()[machine].clone();
     for spec in specs {
-        let created = node.cluster().propose(spec.create_command()).await;
+        let created = node.cluster().propose(spec.create_command().forced_if(true)).await;
         assert!(created.is_ok(), "failed to create {spec:?}: {created:?}");
         let is_known = || keyspace_is_on_all_nodes(cluster, spec.name);
         assert!(wait_until(cluster, CREATE_TIMEOUT, is_known).await, "{spec:?} did not spread");
@@ -201,7 +201,7 @@ async fn propose(cluster: &Cluster, machine: usize, command: SystemCommand) -> b
     let result = tokio::select! {
         biased;
         () = session.wait_for_crash() => return false,
-        result = node.cluster().propose(command) => result,
+        result = node.cluster().propose(command.forced_if(true)) => result,
     };
     cluster.log(format_args!("{machine} {description}: {result:?}"));
     result.is_ok()

@@ -18,6 +18,7 @@ use crate::system::command::{ApplyResult, SystemCommand, SystemReply, SystemRequ
 use crate::system::member_validation::validate_member_metadata;
 use crate::system::placement::allocate_replica_id;
 use crate::system::rejection::SystemRejection;
+use crate::system::shortage::reject_shortages;
 use crate::system::state::{RingState, SystemMember, SystemState};
 use crate::types::{Epoch, LogIndex, NodeId};
 
@@ -36,16 +37,20 @@ impl SystemState {
         request: &SystemRequest,
     ) -> Result<(SystemState, SystemReply), SystemRejection> {
         let mut changed = self.clone();
-        let reply = changed.apply_in_place(index, request)?;
+        let reply = changed.apply_in_place(index, request.request_id, &request.command)?;
+        // Checking the result here, in log order, means that concurrent commands cannot each rely
+        // on the same spare node.
+        if request.command.needs_force_for_shortage() {
+            reject_shortages(&changed.shortages_added_since(self))?;
+        }
         changed.finish_forming_if_complete();
         Ok((changed, reply))
     }
 
     /// Applies a request in place. After an error the state may be partially modified and must be
     /// discarded.
-    fn apply_in_place(&mut self, index: LogIndex, request: &SystemRequest) -> ApplyResult {
-        let id = request.request_id;
-        match &request.command {
+    fn apply_in_place(&mut self, index: LogIndex, id: u64, command: &SystemCommand) -> ApplyResult {
+        match command {
             SystemCommand::RegisterMember { node, member, auto_join } => {
                 self.register_member(index, *node, member, *auto_join)
             }
@@ -113,6 +118,7 @@ impl SystemState {
                 Ok(SystemReply::AccessChanged { revision })
             }
             SystemCommand::Backup(command) => self.apply_backup_command(index, id, command),
+            SystemCommand::Forced(command) => self.apply_in_place(index, id, command),
         }
     }
 

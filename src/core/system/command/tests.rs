@@ -57,6 +57,7 @@ fn sample_of_every_command() -> Vec<SystemCommand> {
             feed: FeedOptions::default(),
         },
         drop_keyspace_command("orders"),
+        drop_keyspace_command("orders").forced_if(true),
         SystemCommand::ReportConverged { groups: BTreeMap::from([(GroupId::for_test(7), 12)]) },
         SystemCommand::PlaceGroups {
             moves: vec![GroupMove {

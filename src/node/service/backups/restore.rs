@@ -89,7 +89,7 @@ impl BackupRestorer {
         // Create the keyspaces and mark them as being restored, with a random ID for this restore.
         // A later restore into the same keyspaces replaces the ID, which cancels this restore.
         let run = self.local.env.random();
-        let restore = BackupCommand::Restore { backup, keyspaces, run };
+        let restore = SystemCommand::Backup(BackupCommand::Restore { backup, keyspaces, run });
         let marked = |_: &SystemReply, state: &SystemState| -> Option<Vec<KeyspaceId>> {
             let id = |name: &String| Some(state.keyspace_named(name)?.id);
             let is_marked = |id: &KeyspaceId| state.backups().is_current_restore_attempt(*id, run);
@@ -97,7 +97,7 @@ impl BackupRestorer {
         };
         let into = self
             .cluster
-            .propose_and_wait_until_applied(SystemCommand::Backup(restore), None, marked)
+            .propose_and_wait_until_applied(restore.forced_if(request.force), None, marked)
             .await?;
         let listed = names.join(", ");
         add_note(&mut coordinator.progress.lock(), &format!("restored keyspaces: {listed}"));

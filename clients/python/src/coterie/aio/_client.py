@@ -118,6 +118,7 @@ class Client:
         shards: int | None = None,
         feed_retention: float | None = None,
         exist_ok: bool = False,
+        force: bool = False,
     ) -> Keyspace:
         """Creates a keyspace, and returns a handle with the default options.
 
@@ -127,6 +128,7 @@ class Client:
 
         `feed_retention` enables the change feed of a strong keyspace, and keeps changes for that
         many seconds. With `exist_ok`, an existing keyspace with the same mode is used as it is.
+        `force` allows more replicas than the cluster or a region has nodes.
         """
         request = keyspace_pb2.CreateKeyspaceRequest(
             name=name,
@@ -139,6 +141,7 @@ class Client:
             write_level=write_level,
             shards=shards,
             feed_retention_ms=to_milliseconds(feed_retention),
+            force=force,
         )
         deadline = Deadline(self._options.timeout)
         idempotency = Idempotency.IDEMPOTENT if exist_ok else Idempotency.NON_IDEMPOTENT
