@@ -11,27 +11,6 @@ groups:
         annotations:
           summary: "Prometheus cannot scrape {{ $labels.instance }}."
           runbook_url: docs/how-to/runbooks.md#a-node-is-down
-      - alert: CoterieMemberDown
-        expr: max by (job) (coterie_members - coterie_members_up) > 0
-        for: 5m
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $value }} cluster members are reported down."
-          runbook_url: docs/how-to/runbooks.md#a-node-is-down
-      - alert: CoterieQuorumLost
-        expr: coterie_partitions_without_quorum > 0 or coterie_shards_without_quorum > 0
-        for: 1m
-        labels: { severity: critical }
-        annotations:
-          summary: "{{ $labels.instance }} cannot reach a quorum for {{ $value }} partitions or shards."
-          runbook_url: docs/how-to/runbooks.md#partitions-have-no-quorum
-      - alert: CoterieGroupsWithoutLeader
-        expr: coterie_groups_leaderless > 0
-        for: 1m
-        labels: { severity: critical }
-        annotations:
-          summary: "{{ $value }} Raft groups on {{ $labels.instance }} have no leader."
-          runbook_url: docs/how-to/runbooks.md#partitions-have-no-quorum
       - alert: CoterieHighErrorRate
         expr: |
           sum by (job, keyspace) (rate(coterie_requests_total{
@@ -57,37 +36,6 @@ groups:
         annotations:
           summary: "The p99 latency of keyspace {{ $labels.keyspace }} is {{ $value | humanizeDuration }}."
           runbook_url: docs/how-to/runbooks.md#requests-fail-or-are-slow
-      - alert: CoteriePeerDisconnected
-        expr: |
-          coterie_peer_connected == 0
-          and on (job, instance) coterie_members_up == coterie_members
-        for: 2m
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $labels.instance }} has no connection to {{ $labels.peer_name }}, which is up."
-          runbook_url: docs/how-to/runbooks.md#two-nodes-cannot-connect
-      - alert: CoterieNodeSlow
-        expr: max by (job, peer_name) (coterie_peer_slow) == 1
-        for: 5m
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $labels.peer_name }} responds much more slowly than other replicas."
-          runbook_url: docs/how-to/runbooks.md#a-node-is-slow
-      - alert: CoterieDiskSlow
-        expr: |
-          rate(coterie_wal_sync_seconds_sum[5m]) / rate(coterie_wal_sync_seconds_count[5m]) > 0.05
-        for: 5m
-        labels: { severity: warning }
-        annotations:
-          summary: "The mean WAL sync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}."
-          runbook_url: docs/how-to/runbooks.md#a-disk-is-slow
-      - alert: CoterieDiskStalled
-        expr: coterie_disk_stalled == 1
-        for: 1m
-        labels: { severity: critical }
-        annotations:
-          summary: "WAL commits on {{ $labels.instance }} hang or are persistently slow."
-          runbook_url: docs/how-to/runbooks.md#a-disk-is-stalled
       - alert: CoterieDiskFillingUp
         expr: predict_linear(coterie_disk_free_bytes[1h], 6 * 3600) < 0
         for: 30m
@@ -95,19 +43,6 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is predicted to fill up within six hours."
           runbook_url: docs/how-to/runbooks.md#a-disk-is-full
-      - alert: CoterieDiskFull
-        expr: coterie_disk_full == 1
-        for: 1m
-        labels: { severity: critical }
-        annotations:
-          summary: "{{ $labels.instance }} is rejecting writes because its disk is full."
-          runbook_url: docs/how-to/runbooks.md#a-disk-is-full
-      - alert: CoterieStorageFailed
-        expr: coterie_storage_failed == 1
-        labels: { severity: critical }
-        annotations:
-          summary: "The WAL or the storage engine of {{ $labels.instance }} has failed."
-          runbook_url: docs/how-to/runbooks.md#the-wal-or-the-storage-engine-has-failed
       - alert: CoterieRowsCorrupt
         expr: increase(coterie_corrupt_rows_total[1h]) > 0
         labels: { severity: warning }
@@ -120,20 +55,6 @@ groups:
         annotations:
           summary: "A replica of a strong keyspace on {{ $labels.instance }} failed verification."
           runbook_url: docs/how-to/runbooks.md#a-replica-of-a-strong-keyspace-is-corrupt
-      - alert: CoterieReplicaCorrupt
-        expr: coterie_groups_corrupt > 0
-        for: 15m
-        labels: { severity: critical }
-        annotations:
-          summary: "{{ $value }} corrupt replicas on {{ $labels.instance }} are not repaired."
-          runbook_url: docs/how-to/runbooks.md#a-replica-of-a-strong-keyspace-is-corrupt
-      - alert: CoterieClockSkew
-        expr: coterie_clock_error_seconds > 0
-        for: 2m
-        labels: { severity: warning }
-        annotations:
-          summary: "The clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}."
-          runbook_url: docs/how-to/runbooks.md#a-clock-is-skewed
       - alert: CoterieHintsLost
         expr: |
           increase(coterie_hints_rejected_total[15m]) + increase(coterie_hints_expired_total[15m]) > 0
@@ -162,12 +83,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is at {{ $value | humanizePercentage }} of its client connection limit."
           runbook_url: docs/how-to/runbooks.md#clients-reach-connection-or-buffer-limits
-      - alert: CoterieBackupFailing
-        expr: increase(coterie_backup_failures_total[1h]) > 0
-        labels: { severity: warning }
-        annotations:
-          summary: "A scheduled backup has failed on {{ $labels.instance }}."
-          runbook_url: docs/how-to/runbooks.md#scheduled-backups-fail-or-are-overdue
       - alert: CoterieBackupOverdue
         expr: min by (job, destination) (coterie_backup_age_seconds) > 2 * 86400
         for: 5m
@@ -175,3 +90,227 @@ groups:
         annotations:
           summary: "The last scheduled backup to {{ $labels.destination }} is more than two days old."
           runbook_url: docs/how-to/runbooks.md#scheduled-backups-fail-or-are-overdue
+
+  # One rule for each condition that `coterie status` reports, or for several related ones.
+  - name: coterie-conditions
+    rules:
+      - record: coterie:wal_sync_seconds:mean5m
+        expr: rate(coterie_wal_sync_seconds_sum[5m]) / rate(coterie_wal_sync_seconds_count[5m])
+      - alert: CoterieQuorumLost
+        expr: coterie_condition{condition="no_quorum"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach a quorum for some partitions or shards."
+          runbook_url: docs/how-to/runbooks.md#partitions-have-no-quorum
+      - alert: CoterieGroupsWithoutLeader
+        expr: coterie_condition{condition="no_leader"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Shards with a replica on {{ $labels.instance }} have no leader."
+          runbook_url: docs/how-to/runbooks.md#partitions-have-no-quorum
+      - alert: CoterieSystemGroupWithoutLeader
+        expr: coterie_condition{condition="no_system_leader"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} knows no leader of the system group."
+          runbook_url: docs/how-to/runbooks.md#the-system-group-has-no-majority
+      - alert: CoterieUnderReplicated
+        expr: max by (job) (coterie_condition{condition="under_replicated"}) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A keyspace has fewer nodes than replicas, so its keys lack copies."
+          runbook_url: docs/how-to/runbooks.md#a-keyspace-is-under-replicated
+      - alert: CoteriePlacementAtRisk
+        expr: max by (job, condition) (coterie_condition{condition=~"zones|leader_region_empty"}) == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The nodes are not spread over zones and regions as the keyspaces need ({{ $labels.condition }})."
+          runbook_url: docs/how-to/runbooks.md#the-nodes-are-badly-placed
+      - alert: CoterieMemberDown
+        expr: max by (job, member) (coterie_condition{condition=~"down|silent"}) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.member }} is down or does not respond."
+          runbook_url: docs/how-to/runbooks.md#a-node-is-down
+      - alert: CoterieRegionDown
+        expr: max by (job) (coterie_condition{condition="region_down"}) == 1
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "A region is down, or cut off from another one."
+          runbook_url: docs/how-to/runbooks.md#a-node-is-down
+      - alert: CoteriePeerDisconnected
+        expr: max by (job, instance) (coterie_condition{condition=~"link_cut|connection_rejected"}) == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot connect to a node that is up."
+          runbook_url: docs/how-to/runbooks.md#two-nodes-cannot-connect
+      - alert: CoterieNodeSlow
+        expr: max by (job, member) (coterie_condition{condition="slow"}) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.member }} responds much more slowly than other replicas."
+          runbook_url: docs/how-to/runbooks.md#a-node-is-slow
+      - alert: CoterieNodeNotServing
+        expr: coterie_condition{condition="not_serving"} == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is running but does not serve requests."
+          runbook_url: docs/how-to/runbooks.md#a-node-has-stopped-serving
+      - alert: CoterieClockSkew
+        expr: coterie_condition{condition="clock"} == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The clock of {{ $labels.instance }} differs from its peers' clocks."
+          runbook_url: docs/how-to/runbooks.md#a-clock-is-skewed
+      - alert: CoterieGroupTimeAhead
+        expr: max by (job) (coterie_condition{condition="time_ahead"}) == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The time of a Raft group is in the future, so its TTLs and locks expire late."
+          runbook_url: docs/how-to/runbooks.md#the-time-of-a-raft-group-is-in-the-future
+      - alert: CoterieMemoryAboveLimit
+        expr: coterie_condition{condition="memory"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} uses more memory than its limit."
+          runbook_url: docs/how-to/runbooks.md#a-node-exceeds-its-memory-limit
+      - alert: CoterieStorageFailed
+        expr: coterie_condition{condition="failed"} == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "The WAL or the storage engine of {{ $labels.instance }} has failed."
+          runbook_url: docs/how-to/runbooks.md#the-wal-or-the-storage-engine-has-failed
+      - alert: CoterieDiskFull
+        expr: coterie_condition{condition="disk_full"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} is rejecting writes because its disk is full."
+          runbook_url: docs/how-to/runbooks.md#a-disk-is-full
+      - alert: CoterieCompactionBlocked
+        expr: coterie_condition{condition="compaction_blocked"} == 1
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "A compaction on {{ $labels.instance }} waits for free disk space."
+          runbook_url: docs/how-to/runbooks.md#a-disk-is-full
+      - alert: CoterieDiskStalled
+        expr: coterie_condition{condition="disk_stalled"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "WAL commits on {{ $labels.instance }} hang or are persistently slow."
+          runbook_url: docs/how-to/runbooks.md#a-disk-is-stalled
+      # A node cannot compare its disk with those of the others, so the rule does.
+      - alert: CoterieDiskSlow
+        expr: |
+          max by (job, instance) (coterie_condition{condition="disk_slow"}) == 1
+          or max by (job, instance) (coterie:wal_sync_seconds:mean5m) > 0.05
+          or (max by (job, instance) (coterie:wal_sync_seconds:mean5m) >= 0.02)
+            >= on (job) group_left () 8 * min by (job) (coterie:wal_sync_seconds:mean5m > 0)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "WAL syncs on {{ $labels.instance }} are slow."
+          runbook_url: docs/how-to/runbooks.md#a-disk-is-slow
+      - alert: CoterieDataLost
+        expr: coterie_condition{condition="data_lost"} == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} found at startup that it had lost data."
+          runbook_url: docs/how-to/runbooks.md#the-storage-engine-was-quarantined
+      - alert: CoterieHintsCorrupt
+        expr: coterie_condition{condition="hints_corrupt"} == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has lost hints in a corrupt file. Run a repair."
+          runbook_url: docs/how-to/runbooks.md#hints-were-dropped
+      - alert: CoterieReplicaCorrupt
+        expr: coterie_condition{condition="replica_corrupt"} == 1
+        for: 15m
+        labels: { severity: critical }
+        annotations:
+          summary: "A corrupt replica on {{ $labels.instance }} is not repaired."
+          runbook_url: docs/how-to/runbooks.md#a-replica-of-a-strong-keyspace-is-corrupt
+      - alert: CoterieReplicaStopped
+        expr: coterie_condition{condition="replica_stopped"} == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "A replica of a Raft group on {{ $labels.instance }} has stopped."
+          runbook_url: docs/how-to/runbooks.md#a-raft-replica-has-stopped
+      - alert: CoterieBackupFailing
+        expr: max by (job) (coterie_condition{condition="backup_failed"}) == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "The last attempt at a scheduled backup has failed."
+          runbook_url: docs/how-to/runbooks.md#scheduled-backups-fail-or-are-overdue
+      - alert: CoterieRestoreIncomplete
+        expr: max by (job) (coterie_condition{condition="restore_incomplete"}) == 1
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "A keyspace has been partially restored for an hour, and serves no clients."
+          runbook_url: docs/how-to/runbooks.md#a-restore-is-incomplete
+      # No single node observes condition="versions", so the rule compares the nodes.
+      - alert: CoterieVersionsDiffer
+        expr: count by (job) (count by (job, version) (coterie_build_info)) > 1
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "The members have been running {{ $value }} different versions for an hour."
+          runbook_url: docs/how-to/runbooks.md#members-run-different-versions
+      - alert: CoterieMisconfigured
+        expr: max by (job, instance, condition) (coterie_condition{condition=~"settings_mismatch|registration_rejected|foreign_seed"}) == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The settings of {{ $labels.instance }} conflict with the cluster ({{ $labels.condition }})."
+          runbook_url: docs/how-to/runbooks.md#a-node-is-misconfigured
+      - alert: CoterieCertificateExpiring
+        expr: coterie_condition{condition="certificate_expiring"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} expires within 14 days, or has expired."
+          runbook_url: docs/how-to/runbooks.md#a-certificate-needs-attention
+      - alert: CoterieCertificateReloadFailed
+        expr: coterie_condition{condition="certificate_reload_failed"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot load its changed certificate files."
+          runbook_url: docs/how-to/runbooks.md#a-certificate-needs-attention
+      - alert: CoterieCaRotation
+        expr: max by (job) (coterie_condition{condition="ca_rotation"}) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The CA is being rotated, and clients need the new CA certificate."
+          runbook_url: docs/how-to/runbooks.md#a-certificate-needs-attention
+      - alert: CoterieSecurityWarning
+        expr: max by (job, instance, condition) (coterie_condition{condition=~"plaintext|auth_disabled|deny_list|stale_permissions|protocol_violation|key_rotation_failed|audit_log_failed"}) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} reports a security warning ({{ $labels.condition }})."
+          runbook_url: docs/how-to/runbooks.md#a-node-reports-a-security-warning
+      - alert: CoterieRecommendation
+        expr: max by (job, condition, member) (coterie_condition{condition=~"two_regions|sled_exceeds_cache|sled_garbage"}) == 1
+        for: 1h
+        labels: { severity: info }
+        annotations:
+          summary: "coterie status has a recommendation ({{ $labels.condition }})."
+          runbook_url: docs/how-to/runbooks.md#the-status-has-a-recommendation

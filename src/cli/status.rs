@@ -401,10 +401,8 @@ fn format_degraded_partitions(degraded: &DegradedPartitions, total_partitions: u
 
 /// Formats the node table, colored by node health, followed by the task and keyspace tables.
 fn format_status_tables(overview: &Overview, nodes: &str, keyspaces: &str) -> String {
-    let has_finding = |node: &Member| {
-        let mut faults = overview.findings.iter().filter(|finding| finding.kind != "warning");
-        faults.any(|finding| finding.nodes.contains(&node.name))
-    };
+    let has_finding =
+        |node: &Member| overview.findings.iter().any(|finding| finding.nodes.contains(&node.name));
     let has_failed = |node: &Member| node.report.as_ref().is_some_and(|report| report.failed);
     let mut text = String::from("\n");
     for (row, line) in nodes.lines().enumerate() {

@@ -53,6 +53,7 @@ use crate::launch::removal_check::{RecentCallers, RemovalCheck};
 use crate::replica::local::NodeResources;
 use crate::service::Node;
 use crate::service::backups::schedules;
+use crate::telemetry::Condition;
 
 /// Timeout of a request to one seed.
 const SEED_TIMEOUT: Duration = Duration::from_secs(1);
@@ -101,7 +102,9 @@ pub async fn launch_node(mut config: Config) -> Result<Arc<Node>, StartError> {
         let _handler = signal(SignalKind::hangup())
             .map_err(|error| StartError::new("cannot install the SIGHUP handler", &error))?;
     }
-    warning.into_iter().for_each(|warning| node.local.health.add_operator_notice(warning));
+    if let Some(warning) = warning {
+        node.local.health.add_operator_notice(Condition::Plaintext, warning);
+    }
     let recent_callers = Arc::<RecentCallers>::default();
     let introducer =
         NodeIntroducer { node: Arc::downgrade(&node), recent_callers: Arc::clone(&recent_callers) };
@@ -322,7 +325,7 @@ fn find_conflicting_member(node: &Node, members: &MemberSet) -> Option<String> {
     Some(format!(
         "data directory is empty, but the cluster already has member {} ({id}) {matched_by}; restore \
          that member's data directory, or, if it is lost, run `coterie cluster remove {id}` on \
-         another node; {next_step}",
+         another node, with --force if it reports too few nodes; {next_step}",
         member.name
     ))
 }

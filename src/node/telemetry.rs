@@ -4,6 +4,7 @@
 //! Names follow the Prometheus conventions: monotonic values are counters, and the units are
 //! seconds, bytes and ratios.
 
+mod conditions;
 mod histogram;
 pub mod process;
 mod requests;
@@ -23,6 +24,7 @@ use prometheus_client::{encoding::EncodeMetric, metrics::MetricType};
 
 use coterie_core::types::PartitionId;
 
+pub use self::conditions::Condition;
 pub(crate) use self::histogram::{Histogram, LATENCY_BUCKETS_S};
 use self::process::ProcessCollector;
 pub(crate) use self::requests::RequestTotals;
@@ -78,6 +80,8 @@ macro_rules! metrics {
 metrics! {
     build_info: Family<[(&'static str, String); 2], IntGauge>,
         "Always 1, labeled with the binary version and the newest supported protocol version";
+    condition: Family<[(&'static str, String); 2], IntGauge>,
+        "1 while this node observes a condition that status reports, by condition and affected member";
     requests_in_flight: IntGauge, "Client requests currently being processed";
     requests_awaiting_replicas: IntGauge, "Requests that have returned but still wait for replicas";
     replica_waits_abandoned: Counter, "Requests that stopped waiting for late replicas early";
@@ -102,6 +106,8 @@ metrics! {
     keyspace_bytes: Family<Label<String>, IntGauge>, "Approximate bytes of live keys and values";
     keyspace_tombstones: Family<Label<String>, IntGauge>,
         "Approximate number of tombstones and expired values on this node";
+    keyspace_missing_replicas: Family<Label<String>, IntGauge>,
+        "Copies that each key lacks because the ring or a region has fewer nodes than replicas";
     transfer_rows: Counter, "Rows received in partition transfers";
     transfer_bytes: Counter, "Bytes received in partition transfers";
     partitions_dropped: Counter, "Partitions deleted locally after moving to other nodes";
@@ -175,9 +181,6 @@ metrics! {
     engine_compaction_shortfall_bytes: IntGauge, "Disk bytes lacking for a pending compaction";
     corrupt_rows: Counter, "Stored rows that failed checksum verification";
     disk_free_bytes: IntGauge, "Free bytes on the file system of the data directory";
-    disk_full: IntGauge, "1 if this node is rejecting writes because its disk is full";
-    disk_stalled: IntGauge, "1 if WAL commits on this node hang or are persistently slow";
-    storage_failed: IntGauge, "1 if the WAL or the storage engine has failed and needs a restart";
     writes_rejected: Counter, "Replica writes rejected by this node";
     write_version_fetches: Counter,
         "Writes that first fetched the key's newest version, because a replica was unavailable or \

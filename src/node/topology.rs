@@ -256,11 +256,6 @@ impl Placement {
     pub(crate) fn is_under_replicated_on(&self, ring: &Ring) -> bool {
         ring.replicas_per_partition() < self.replication_for_ring(ring).factor
     }
-
-    /// Returns whether partitions have fewer than N replicas even when all moves are complete.
-    pub(crate) fn is_under_replicated(&self) -> bool {
-        self.is_under_replicated_on(&self.ring)
-    }
 }
 
 /// A snapshot of the cluster's members and data placement. A request uses one snapshot, so that its

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use coterie_core::types::PartitionId;
-use coterie_node::telemetry::Metrics;
+use coterie_node::telemetry::{Condition, Metrics};
 use coterie_test_support::harness::{
     Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
@@ -80,11 +80,58 @@ fn every_alert_has_runbook_and_dashboard_panel() {
         let link = alert.split_once("runbook_url: docs/how-to/runbooks.md#").map(|(_, rest)| rest);
         let section = link.and_then(|rest| rest.lines().next()).unwrap_or_default();
         assert!(sections.contains(section), "no section {section:?} for {alert}");
+        let name = alert.lines().next().unwrap_or_default();
+        assert!(RUNBOOKS.contains(&format!("`{name}`")), "no runbook mentions {name}");
         assert!(
             metric_names_in(alert).is_subset(&metric_names_in(&queries)),
             "no panel for {alert}"
         );
     }
+}
+
+#[test]
+fn every_condition_has_an_alert_rule() {
+    let selectors = ALERTS.split("condition=").skip(1);
+    let names = selectors.filter_map(|rest| rest.split('"').nth(1)).flat_map(|it| it.split('|'));
+    let expected = BTreeSet::from(Condition::ALL.map(Condition::name));
+    assert_eq!(names.collect::<BTreeSet<_>>(), expected);
+}
+
+/// Returns the conditions that are 1 on a node, each with the affected member.
+fn exported_conditions(node: &NodeProcess) -> BTreeSet<(String, String)> {
+    let text = node.get("/metrics").text();
+    let series =
+        text.lines().filter(|it| it.starts_with("coterie_condition{") && it.ends_with('1'));
+    let labels = series.map(|line| Vec::from_iter(line.split('"').map(str::to_owned)));
+    labels.map(|parts| (parts[1].clone(), parts[3].clone())).collect()
+}
+
+#[test]
+fn going_below_n_needs_force_and_is_exported_like_other_conditions() {
+    let mut cluster = Cluster::start_with(3, &["--partitions=2"]);
+    let run = |line: &str| run_coterie_cli(&cluster.nodes[0], &Vec::from_iter(line.split(' ')));
+    for line in ["cluster leave n3", "keyspace create wide -n 5", "keyspace alter default -n 4"] {
+        let (code, _, error) = run(line);
+        assert!(code != 0 && error.contains("too few nodes"), "{line}: {code} {error}");
+    }
+    let plan = run("cluster plan --leave n3").1;
+    assert!(plan.contains("keyspace default would have only 2 of its 3 replicas"), "{plan}");
+    assert_eq!(run("keyspace create wide -n 5 --force").0, 0);
+    wait_until("the status shows the missing copies", WAIT_TIMEOUT, || {
+        let status = run("status").1;
+        if status.contains("keyspace wide has only 3 of its 5") { Ok(()) } else { Err(status) }
+    });
+    let metrics = cluster.nodes[0].get("/metrics").text();
+    assert!(metrics.contains(r#"coterie_keyspace_missing_replicas{keyspace="wide"} 2"#));
+    assert!(metrics.contains(r#"coterie_condition{condition="certificate_expiring",member=""} 0"#));
+
+    cluster.nodes[2].kill();
+    let expected = [("down", "n3"), ("under_replicated", "n1")];
+    let expected = BTreeSet::from(expected.map(|(kind, member)| (kind.into(), member.into())));
+    wait_until("both conditions are exported", WAIT_TIMEOUT, || {
+        let exported = exported_conditions(&cluster.nodes[0]);
+        if exported.is_superset(&expected) { Ok(()) } else { Err(exported) }
+    });
 }
 
 #[test]

@@ -58,7 +58,9 @@ fn node_with_hung_sync_gives_up_leadership_and_is_not_ready() {
     let reason = stalled.get("/readyz").expect_status(503).text();
     assert!(reason.contains("disk is stalled"), "{reason}");
     stalled.get("/healthz").expect_status(200);
-    assert!(stalled.get("/metrics").text().contains("coterie_disk_stalled 1"));
+    let name = &stalled.spec.name;
+    let series = format!(r#"coterie_condition{{condition="disk_stalled",member="{name}"}} 1"#);
+    assert!(stalled.get("/metrics").text().contains(&series));
     let grpc = stalled.grpc_clients();
     let mut health = HealthClient::new(grpc.channel.clone());
     let response = grpc.block_on(health.check(HealthCheckRequest::default()));

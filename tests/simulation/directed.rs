@@ -248,7 +248,7 @@ fn slow_replica_is_reported_and_does_not_delay_writes() {
             let status = node.reports().status();
             let members = status.members.iter().filter(|member| member.slow);
             let slow: Vec<_> = members.map(|member| member.node_id.clone()).collect();
-            let warned = status.warnings.iter().any(|warning| warning.contains(" is slow ("));
+            let warned = status.warnings.iter().any(|warning| warning.text.contains(" is slow ("));
             (slow, warned)
         };
         write(20).await;

@@ -61,7 +61,8 @@ pub(super) fn format_node_status(status: &v1::NodeReport) -> String {
         );
     }
     add("Background work", format_activities_table(&status.activities));
-    add("Warnings", status.warnings.join("\n"));
+    let warnings: Vec<&str> = status.warnings.iter().map(|warning| warning.text.as_str()).collect();
+    add("Warnings", warnings.join("\n"));
     text
 }
 
@@ -200,7 +201,10 @@ mod tests {
                 share_percent: 61,
                 ..Default::default()
             }],
-            warnings: vec!["the disk is full".into()],
+            warnings: vec![v1::Warning {
+                kind: "disk_full".into(),
+                text: "the disk is full".into(),
+            }],
             ..v1::NodeReport::default()
         });
         let expected = [

@@ -15,7 +15,7 @@ fn overview_with_outage() -> Overview {
     let mut overview = healthy_cluster_overview(5);
     for node in &mut overview.nodes {
         let report = report_mut(node);
-        report.warnings = vec!["word ".repeat(40)];
+        report.warnings = vec![v1::Warning { kind: "memory".to_owned(), text: "word ".repeat(40) }];
         report.serving = Some(v1::Serving { ready: true, reason: "free text".to_owned() });
     }
     for index in [3, 4] {

@@ -13,7 +13,10 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 use coterie_core::message::ReplicaRejection;
 use coterie_core::types::NodeId;
+use coterie_proto::v1::Warning;
 use parking_lot::Mutex;
+
+use crate::telemetry::Condition;
 
 /// Maximum number of distinct peers whose protocol violations produce a warning in the node's
 /// status.
@@ -40,7 +43,7 @@ pub(crate) struct NodeHealth {
     disk_stalled: AtomicBool,
     failure: Mutex<Option<String>>,
     disabled_reason: OnceLock<String>,
-    notices: Mutex<Vec<String>>,
+    notices: Mutex<Vec<Warning>>,
     /// Why the system group rejects this node's registration, if it does.
     registration_rejection: Mutex<Option<String>>,
     /// The peers that violated the protocol, and the total number of violations.
@@ -145,9 +148,9 @@ impl NodeHealth {
 
     /// Logs a warning for the operator, for example that a data directory was quarantined, and
     /// keeps the warning for status output.
-    pub(crate) fn add_operator_notice(&self, text: String) {
+    pub(crate) fn add_operator_notice(&self, condition: Condition, text: String) {
         tracing::warn!(notice = %text);
-        self.notices.lock().push(text);
+        self.notices.lock().push(condition.warning(text));
     }
 
     /// Records why the system group rejected this node's registration. Returns whether the reason
@@ -179,10 +182,13 @@ impl NodeHealth {
         let is_new = violations.0.len() < MAX_REPORTED_PEERS && violations.0.insert(peer);
         drop(violations);
         if is_new {
-            self.add_operator_notice(format!(
-                "rejected {message_description} from node {peer} because it violates the \
+            self.add_operator_notice(
+                Condition::ProtocolViolation,
+                format!(
+                    "rejected {message_description} from node {peer} because it violates the \
                  protocol; check that node for a modified binary or faulty memory"
-            ));
+                ),
+            );
         }
     }
 
@@ -190,19 +196,21 @@ impl NodeHealth {
         self.violations.lock().1
     }
 
-    pub(crate) fn operator_notices(&self) -> Vec<String> {
+    pub(crate) fn operator_notices(&self) -> Vec<Warning> {
         self.notices.lock().clone()
     }
 
     /// Returns warnings for a node failure and for a full or stalled disk.
-    pub(crate) fn fault_warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::from_iter(self.failure_cause());
+    pub(crate) fn fault_warnings(&self) -> Vec<Warning> {
+        let failure = self.failure_cause().map(|cause| Condition::Failed.warning(cause));
+        let mut warnings = Vec::from_iter(failure);
         if self.check_disk_space(DiskSpace::ReserveOnly) == Err(ReplicaRejection::DiskFull) {
-            warnings.push(RESERVE_EXHAUSTED.to_owned());
+            warnings.push(Condition::DiskFull.warning(RESERVE_EXHAUSTED));
         } else if self.is_disk_full() {
-            warnings.push(DISK_FULL.to_owned());
+            warnings.push(Condition::DiskFull.warning(DISK_FULL));
         }
-        warnings.extend(self.is_disk_stalled().then(|| DISK_STALLED.to_owned()));
+        warnings
+            .extend(self.is_disk_stalled().then(|| Condition::DiskStalled.warning(DISK_STALLED)));
         warnings
     }
 }

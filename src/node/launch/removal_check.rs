@@ -37,6 +37,7 @@ use parking_lot::Mutex;
 use crate::context::tasks::StopSignal;
 use crate::dispatcher::ClusterComponents;
 use crate::service::Node;
+use crate::telemetry::Condition;
 use crate::topology::members::REMOVED_FROM_CLUSTER_MESSAGE;
 
 /// How often the check runs.
@@ -106,7 +107,7 @@ impl RemovalCheck {
     pub(crate) async fn run(self, node: Weak<Node>, mut stop: StopSignal) {
         let search = async {
             if let Some(foreign) = self.foreign_seed_warning().await {
-                node.upgrade()?.local.health.add_operator_notice(foreign);
+                node.upgrade()?.local.health.add_operator_notice(Condition::ForeignSeed, foreign);
             }
             let mut round = 0;
             loop {

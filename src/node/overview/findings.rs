@@ -7,10 +7,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coterie_proto::v1::{Finding, Member, Overview};
+use coterie_proto::v1::{Finding, Member, Overview, Warning};
 
 use crate::config::units::{human_latency, human_millis, human_size};
 use crate::overview::{is_connected, peer_entry, reports};
+use crate::telemetry::Condition;
 
 /// A disk is slow if its mean fsync latency reaches this many microseconds. For comparison, a
 /// healthy spinning disk takes 5 to 20 ms.
@@ -23,9 +24,6 @@ const OUTLIER_SYNC_FACTOR: u64 = 8;
 
 /// Maximum number of node names to list in one message. Longer lists are abbreviated.
 const MAX_NAMES: usize = 4;
-
-/// The kind of the finding that reports unavailable partitions or shards.
-const NO_QUORUM: &str = "no_quorum";
 
 /// Returns the problems (findings) that the members' reports reveal, with root causes before their
 /// symptoms.
@@ -59,7 +57,8 @@ pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
     findings.extend(collect_warnings(nodes));
     // During an outage, the first finding must be a fault that can cause it, or else the outage
     // itself. The outage is at most second, so that it is shown without `--verbose`.
-    if let Some(outage) = overview.findings.iter().find(|finding| finding.kind == NO_QUORUM) {
+    let is_outage = |finding: &&Finding| finding.kind == Condition::NoQuorum.name();
+    if let Some(outage) = overview.findings.iter().find(is_outage) {
         findings.sort_by_key(|finding| !can_cause_outage(finding));
         let position = usize::from(findings.first().is_some_and(can_cause_outage));
         findings.insert(position, outage.clone());
@@ -68,7 +67,11 @@ pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
     // finding, so that every outage has at least one finding.
     if findings.is_empty() && !overview.is_fully_available() {
         let text = "some partitions or shards have no quorum".to_owned();
-        findings.push(new_finding(NO_QUORUM, Vec::new(), text, "Run `coterie status --verbose`."));
+        findings.push(Condition::NoQuorum.finding(
+            Vec::new(),
+            text,
+            "Run `coterie status --verbose`.",
+        ));
     }
     findings
 }
@@ -76,8 +79,16 @@ pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
 /// Returns whether `finding` reports a fault that keeps replicas from counting toward quorums.
 fn can_cause_outage(finding: &Finding) -> bool {
     matches!(
-        finding.kind.as_str(),
-        "failed" | "region_down" | "down" | "silent" | "link_cut" | "disk_full" | "disk_stalled"
+        Condition::named(&finding.kind),
+        Some(
+            Condition::Failed
+                | Condition::RegionDown
+                | Condition::Down
+                | Condition::Silent
+                | Condition::LinkCut
+                | Condition::DiskFull
+                | Condition::DiskStalled
+        )
     )
 }
 
@@ -95,16 +106,12 @@ pub(crate) fn describe_unavailable_keyspaces(names: &[String], total: usize) -> 
     let remedy = "A partition counts as unavailable if it lacks a quorum in any keyspace. Restore \
                   the missing replicas, or run `coterie raft recover` if a shard has permanently \
                   lost its majority.";
-    Some(new_finding(NO_QUORUM, Vec::new(), text, remedy))
-}
-
-fn new_finding(kind: &str, nodes: Vec<String>, text: String, remedy: &str) -> Finding {
-    Finding { kind: kind.to_owned(), nodes, text, remedy: remedy.to_owned() }
+    Some(Condition::NoQuorum.finding(Vec::new(), text, remedy))
 }
 
 /// Creates a finding about a single node.
-fn new_node_finding(node: &Member, kind: &str, text: String, remedy: &str) -> Finding {
-    new_finding(kind, vec![node.name.clone()], text, remedy)
+fn new_node_finding(node: &Member, kind: Condition, text: String, remedy: &str) -> Finding {
+    kind.finding(vec![node.name.clone()], text, remedy)
 }
 
 /// Joins names as `a`, `a and b`, or `a, b and c`. A long list ends with "and N more".
@@ -125,7 +132,7 @@ pub fn join_names(names: &[String]) -> String {
 fn check_storage_failed(node: &Member) -> Option<Finding> {
     let report = node.report.as_ref().filter(|report| report.failed)?;
     let text = format!("{} has stopped accepting writes: {}", node.name, report.serving_reason());
-    Some(new_node_finding(node, "failed", text, "Check its disk, then restart it."))
+    Some(new_node_finding(node, Condition::Failed, text, "Check its disk, then restart it."))
 }
 
 /// Returns the regions in which every member is down.
@@ -148,7 +155,7 @@ fn describe_down_region(overview: &Overview, region: &str) -> Finding {
     let remedy = "Check the network between the regions, and run `coterie --node ADDRESS status` \
                   against a node in that region. Remove its nodes only if they are permanently \
                   lost, because they may have writes that no other region has.";
-    new_finding("region_down", names, text, remedy)
+    Condition::RegionDown.finding(names, text, remedy)
 }
 
 /// Reports the members that are down, except for those in `down_regions`.
@@ -178,14 +185,14 @@ fn find_down_nodes(overview: &Overview, down_regions: &BTreeSet<&str>) -> Option
              that is listed as down. {remedy}"
         );
     }
-    Some(new_finding("down", names, text, &remedy))
+    Some(Condition::Down.finding(names, text, &remedy))
 }
 
 /// Reports a node that is connected but did not send its status report (state `silent`).
 fn check_node_unresponsive(node: &Member) -> Option<Finding> {
     let text = format!("{} is connected but not responding", node.name);
     let remedy = "The process may be hung, the host overloaded, or the network link newly broken.";
-    (node.state == "silent").then(|| new_node_finding(node, "silent", text, remedy))
+    (node.state == "silent").then(|| new_node_finding(node, Condition::Silent, text, remedy))
 }
 
 /// Finds pairs of running members that cannot reach each other. If several broken links involve the
@@ -216,7 +223,7 @@ fn find_broken_links(nodes: &[Member]) -> Vec<Finding> {
         };
         names.insert(0, name.clone());
         let remedy = "Check the network and the firewall rules for their peer ports.";
-        findings.push(new_finding("link_cut", names, text, remedy));
+        findings.push(Condition::LinkCut.finding(names, text, remedy));
     }
     findings
 }
@@ -229,14 +236,17 @@ fn check_disk_full(node: &Member) -> Option<Finding> {
     let text = format!("the disk of {name} is full: {free} free, {reserve} reserved");
     let remedy = "The node rejects writes. Free up disk space, delete keys or keyspaces, add a \
                   node, or lower `disk-reserve`.";
-    Some(new_node_finding(node, "disk_full", text, remedy))
+    Some(new_node_finding(node, Condition::DiskFull, text, remedy))
 }
 
 fn check_disk_stalled(node: &Member) -> Option<Finding> {
     let text = format!("the disk of {} is stalled: syncs hang or are persistently slow", node.name);
     let remedy = "Check whether the disk is failing, detached or throttled. Other nodes lead the \
                   node's Raft groups if they can.";
-    node.report.as_ref()?.disk_stalled.then(|| new_node_finding(node, "disk_stalled", text, remedy))
+    node.report
+        .as_ref()?
+        .disk_stalled
+        .then(|| new_node_finding(node, Condition::DiskStalled, text, remedy))
 }
 
 fn check_disk_slow(node: &Member, all: &[Member]) -> Option<Finding> {
@@ -250,7 +260,7 @@ fn check_disk_slow(node: &Member, all: &[Member]) -> Option<Finding> {
     }
     let remedy = "Check whether the disk is shared with other workloads, throttled or failing.";
     let is_slow = sync_us >= SLOW_SYNC_US || (is_outlier && sync_us >= OUTLIER_SYNC_US);
-    is_slow.then(|| new_node_finding(node, "disk_slow", text, remedy))
+    is_slow.then(|| new_node_finding(node, Condition::DiskSlow, text, remedy))
 }
 
 fn check_clock_skew(node: &Member) -> Option<Finding> {
@@ -259,7 +269,7 @@ fn check_clock_skew(node: &Member) -> Option<Finding> {
     let error = human_millis(error_ms.unsigned_abs());
     let text = format!("the clock of {} is {error} {side} its peers", node.name);
     let remedy = "Correct the clock and keep it synchronized with NTP.";
-    (error_ms != 0).then(|| new_node_finding(node, "clock", text, remedy))
+    (error_ms != 0).then(|| new_node_finding(node, Condition::Clock, text, remedy))
 }
 
 fn check_node_not_serving(node: &Member) -> Option<Finding> {
@@ -272,7 +282,7 @@ fn check_node_not_serving(node: &Member) -> Option<Finding> {
         }
         _ => (format!("{name} is not serving: {}", report.serving_reason()), String::new()),
     };
-    Some(new_node_finding(node, "not_serving", text, &remedy))
+    Some(new_node_finding(node, Condition::NotServing, text, &remedy))
 }
 
 /// Reports `node` if other members list it as responding much more slowly than their other peers.
@@ -286,7 +296,7 @@ fn check_slow_node(node: &Member, all: &[Member]) -> Option<Finding> {
         join_names(&reporters)
     );
     let remedy = "Check its CPU and network. Meanwhile, requests use other replicas if possible.";
-    (!reporters.is_empty()).then(|| new_node_finding(node, "slow", text, remedy))
+    (!reporters.is_empty()).then(|| new_node_finding(node, Condition::Slow, text, remedy))
 }
 
 fn find_version_mismatch(nodes: &[Member]) -> Option<Finding> {
@@ -300,7 +310,7 @@ fn find_version_mismatch(nodes: &[Member]) -> Option<Finding> {
     let text = format!("members run different versions: {}", groups.collect::<Vec<_>>().join("; "));
     let differ = by_version.len() > 1;
     let names = by_version.into_values().flatten().collect();
-    differ.then(|| new_finding("versions", names, text, "Complete the rolling upgrade."))
+    differ.then(|| Condition::Versions.finding(names, text, "Complete the rolling upgrade."))
 }
 
 /// Reports the zones whose loss would cause an outage, if the replica placement is the cause.
@@ -323,28 +333,34 @@ fn find_critical_zones(overview: &Overview) -> Option<Finding> {
         true => "Spread the nodes over at least three zones.",
         false => "Spread the nodes of each region over at least three zones.",
     };
-    Some(new_finding("zones", Vec::new(), text, remedy))
+    Some(Condition::Zones.finding(Vec::new(), text, remedy))
 }
 
 /// Collects the warnings that members report about themselves. Identical warnings are merged.
 fn collect_warnings(nodes: &[Member]) -> Vec<Finding> {
-    let mut merged: Vec<(String, Vec<String>)> = Vec::new();
+    let mut merged: Vec<Finding> = Vec::new();
     for node in nodes {
         let Some(report) = &node.report else { continue };
-        for text in report.warnings.iter().map(|warning| replace_ids_with_names(warning, nodes)) {
-            match merged.iter_mut().find(|(existing, _)| *existing == text) {
-                Some((_, names)) => names.push(node.name.clone()),
-                None => merged.push((text, vec![node.name.clone()])),
+        for Warning { kind, text } in &report.warnings {
+            let text = replace_ids_with_names(text, nodes);
+            let name = node.name.clone();
+            match merged.iter_mut().find(|existing| existing.text == text) {
+                Some(existing) => existing.nodes.push(name),
+                // The kind is kept as text, because a newer member may know more conditions.
+                None => merged.push(Finding {
+                    kind: kind.clone(),
+                    nodes: vec![name],
+                    text,
+                    remedy: String::new(),
+                }),
             }
         }
     }
     let reporters = reports(nodes).count();
-    let findings = merged.into_iter().map(|(text, names)| {
-        let is_cluster_wide = names.len() == reporters;
-        let text = if is_cluster_wide { text } else { format!("{}: {text}", join_names(&names)) };
-        new_finding("warning", names, text, "")
-    });
-    findings.collect()
+    for finding in merged.iter_mut().filter(|finding| finding.nodes.len() != reporters) {
+        finding.text = format!("{}: {}", join_names(&finding.nodes), finding.text);
+    }
+    merged
 }
 
 /// Replaces node IDs in `text` with node names.

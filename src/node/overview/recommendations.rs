@@ -9,6 +9,7 @@ use coterie_proto::v1::{EngineReport, Finding, Member, Overview};
 use coterie_storage::EngineKind;
 
 use crate::config::units::human_size;
+use crate::telemetry::Condition;
 
 /// sled is too slow once its rows exceed this multiple of its cache, because most reads and writes
 /// then load a page from disk.
@@ -28,8 +29,7 @@ pub(super) fn recommend(overview: &Overview) -> Vec<Finding> {
     let for_node = |node: &Member| {
         let engine = node.report.as_ref()?.engine.as_ref()?;
         let (kind, text) = find_reason_to_leave_sled(&node.name, engine)?;
-        let nodes = vec![node.name.clone()];
-        Some(Finding { kind: kind.to_owned(), nodes, text, remedy: MIGRATION_REMEDY.to_owned() })
+        Some(kind.finding(vec![node.name.clone()], text, MIGRATION_REMEDY))
     };
     let for_nodes = overview.nodes.iter().filter_map(for_node);
     recommend_third_region(&overview.nodes).into_iter().chain(for_nodes).collect()
@@ -41,16 +41,12 @@ fn recommend_third_region(nodes: &[Member]) -> Option<Finding> {
     let regions: BTreeSet<&str> = nodes.iter().map(|node| node.region.as_str()).collect();
     let text = "the cluster has two regions, so one of them has a majority of the system group's \
                 voters; while that region is down, members and keyspaces cannot be changed";
-    (regions.len() == 2).then(|| Finding {
-        kind: "two_regions".to_owned(),
-        nodes: Vec::new(),
-        text: text.to_owned(),
-        remedy: "Add a node in a third region.".to_owned(),
-    })
+    let remedy = "Add a node in a third region.";
+    (regions.len() == 2).then(|| Condition::TwoRegions.finding(Vec::new(), text.to_owned(), remedy))
 }
 
 /// Returns the kind and the text of a recommendation to migrate the node named `node`.
-fn find_reason_to_leave_sled(node: &str, engine: &EngineReport) -> Option<(&'static str, String)> {
+fn find_reason_to_leave_sled(node: &str, engine: &EngineReport) -> Option<(Condition, String)> {
     let stored_bytes = engine.stored_bytes.filter(|_| engine.name == EngineKind::Sled.name())?;
     let stored = human_size(stored_bytes);
     let max_stored_bytes = engine.cache_bytes.saturating_mul(MAX_DATA_TO_CACHE_RATIO);
@@ -60,7 +56,7 @@ fn find_reason_to_leave_sled(node: &str, engine: &EngineReport) -> Option<(&'sta
             "{node} stores {stored} in sled, far more than its cache of {cache}; the LSM engine is \
              faster at this size"
         );
-        return Some(("sled_exceeds_cache", text));
+        return Some((Condition::SledExceedsCache, text));
     }
     let normal_file_bytes = stored_bytes.saturating_mul(MAX_FILES_TO_DATA_RATIO);
     if engine.file_bytes.saturating_sub(normal_file_bytes) > MIN_SIGNIFICANT_BYTES {
@@ -69,7 +65,7 @@ fn find_reason_to_leave_sled(node: &str, engine: &EngineReport) -> Option<(&'sta
             "the sled files of {node} take {files} for {stored} of rows and never shrink; the LSM \
              engine returns unused space"
         );
-        return Some(("sled_garbage", text));
+        return Some((Condition::SledGarbage, text));
     }
     None
 }

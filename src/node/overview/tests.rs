@@ -7,7 +7,7 @@ use super::load::{CounterSample, LoadHistory};
 use super::tasks::{TaskSample, TaskTracker};
 use super::testing::{aggregate_overview, healthy_cluster_overview, kill_node, report_mut};
 use super::*;
-use crate::telemetry::{LATENCY_BUCKETS_S, RequestTotals};
+use crate::telemetry::{Condition, LATENCY_BUCKETS_S, RequestTotals};
 
 /// Removes the report of a member, as if the member had not responded, and sets its `state`.
 fn remove_report(nodes: &mut [Member], index: usize, state: &str) {
@@ -85,14 +85,17 @@ const FAULTS: [(Fault, &str); 15] = [
         "members run different versions: 1.0.0 on n1 and n2; 1.1.0 on n3",
     ),
     (
-        |nodes| report_mut(&mut nodes[1]).warnings = vec!["node id3 is odd".to_owned()],
+        |nodes| {
+            report_mut(&mut nodes[1]).warnings =
+                vec![Condition::ProtocolViolation.warning("node id3 is odd")]
+        },
         "n2: node n3 is odd",
     ),
     (
         |nodes| {
-            nodes
-                .iter_mut()
-                .for_each(|node| report_mut(node).warnings = vec!["all is open".to_owned()])
+            nodes.iter_mut().for_each(|node| {
+                report_mut(node).warnings = vec![Condition::Plaintext.warning("all is open")]
+            })
         },
         "all is open",
     ),
@@ -184,7 +187,8 @@ fn outage_is_listed_after_its_cause_and_before_lesser_findings() {
     let mut overview = healthy_cluster_overview(3);
     overview.quorums.as_mut().expect("quorums").writable = 0;
     overview.findings.extend(describe_unavailable_keyspaces(&["orders".to_owned()], 2));
-    report_mut(&mut overview.nodes[0]).warnings = vec!["too few nodes".to_owned()];
+    report_mut(&mut overview.nodes[0]).warnings =
+        vec![Condition::UnderReplicated.warning("too few nodes")];
     report_mut(&mut overview.nodes[1]).clock_error_ms = 30_000;
     assert_eq!(
         aggregate_overview(overview.clone()).findings[0].text,
@@ -193,7 +197,7 @@ fn outage_is_listed_after_its_cause_and_before_lesser_findings() {
     kill_node(&mut overview.nodes, 2);
     let findings = aggregate_overview(overview).findings;
     let kinds = Vec::from_iter(findings.iter().map(|finding| &*finding.kind));
-    assert_eq!(kinds, ["down", "no_quorum", "clock", "warning"]);
+    assert_eq!(kinds, ["down", "no_quorum", "clock", "under_replicated"]);
 }
 
 #[test]

@@ -47,6 +47,7 @@ use crate::raft::turn_job::TurnRunner;
 use crate::replica::LocalNode;
 use crate::replica::committer::ReplyTo;
 use crate::replica::committer::batching::{GroupCommitPacer, TARGET_BATCH_WRITES};
+use crate::telemetry::Condition;
 use crate::topology::TopologyCell;
 
 /// Delay before retrying a batch that failed because the disk was full.
@@ -392,11 +393,14 @@ impl RaftDriver {
         for (group, reason) in effects.stopped.drain(..) {
             self.publish_leader(group);
             self.deps.local.metrics.groups_stopped.inc();
-            self.deps.local.health.add_operator_notice(format!(
-                "the replica of group {group} on this node has stopped: {reason}; other groups \
+            self.deps.local.health.add_operator_notice(
+                Condition::ReplicaStopped,
+                format!(
+                    "the replica of group {group} on this node has stopped: {reason}; other groups \
                  and the group's other replicas are unaffected; restart this node, and if the \
                  replica stops again, restart it with an empty data directory"
-            ));
+                ),
+            );
         }
         effects.messages.shrink_to(MAX_RETAINED_ITEMS);
         effects.responses.shrink_to(MAX_RETAINED_ITEMS);

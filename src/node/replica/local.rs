@@ -36,6 +36,7 @@ use crate::replica::admission::AdmissionControl;
 use crate::replica::committer::{Committer, DotGenerator};
 use crate::replica::group_rows::build_replica_removal_records;
 use crate::replica::value_budget::ValueBudget;
+use crate::telemetry::Condition;
 
 const HINT_SEGMENT_BYTES: u64 = 8 << 20;
 
@@ -80,7 +81,7 @@ impl LocalNode {
             identity.incarnation = Incarnation(env.random());
             identity.rebuilding = identity.cluster.is_some();
             identity.outdated = false;
-            health.add_operator_notice(lost);
+            health.add_operator_notice(Condition::DataLost, lost);
         }
         health.set_rebuilding(identity.rebuilding);
         // Start the clock above every timestamp that was replayed from the WAL or saved at a
@@ -350,10 +351,13 @@ fn open_hint_log(files: &Arc<dyn Files>, health: &NodeHealth) -> Result<Arc<Hint
     let (hint_log, recovery) = HintLog::open(Arc::clone(files), HINT_SEGMENT_BYTES)
         .map_err(|error| StartError::new("cannot open the hint log", &error))?;
     for segment in recovery.corrupt_segments {
-        health.add_operator_notice(format!(
-            "some hints (writes kept for unreachable nodes) are lost because hint segment \
+        health.add_operator_notice(
+            Condition::HintsCorrupt,
+            format!(
+                "some hints (writes kept for unreachable nodes) are lost because hint segment \
              {segment} is corrupt; run `coterie repair` to synchronize the replicas"
-        ));
+            ),
+        );
     }
     Ok(Arc::new(hint_log))
 }

@@ -126,7 +126,8 @@ fn quorum_levels_are_relative_to_the_keyspace_replica_count() {
         wide.quorum_size(AccessKind::Read, &wide.ring, Some(QuorumSize::Level(level))).unwrap()
     };
     assert_eq!([at(Level::One), at(Level::Quorum), at(Level::All)], [1, 3, 4]);
-    assert!(wide.is_under_replicated() && !topology.default_placement().is_under_replicated());
+    assert!(wide.is_under_replicated_on(&wide.ring));
+    assert!(!topology.default_placement().is_under_replicated_on(&topology.ring));
     let four = Some(QuorumSize::Count(4));
     assert!(wide.quorum_size(AccessKind::Write, &wide.ring, four).is_ok());
     let default = topology.default_placement();

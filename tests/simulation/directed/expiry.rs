@@ -199,7 +199,7 @@ fn future_group_time_is_reported_and_reset_without_lowering_versions() {
         let is_reported = || {
             let warnings = |node: Arc<Node>| node.reports().status().warnings;
             let mut all = cluster.running_nodes().into_iter().flat_map(warnings);
-            all.any(|warning| warning.contains("coterie raft reset-time"))
+            all.any(|warning| warning.text.contains("coterie raft reset-time"))
         };
         set_all_clocks(HOUR_MS).await;
         let future_token = acquire_lock(&cluster, 0, &key, TTL).await.expect("the lock is free");

@@ -255,7 +255,7 @@ async fn assert_only_slow_nodes_are_reported(cluster: &Cluster) {
     let remote_reads = |key| 2 - usize::from(cluster.primary_machines_of(&key).contains(&0));
     assert_eq!(reads.count(), keys().map(remote_reads).sum::<usize>(), "reads were hedged");
     for node in cluster.running_nodes() {
-        assert_eq!(node.reports().status().warnings, Vec::<String>::new());
+        assert_eq!(node.reports().status().warnings, []);
     }
 
     cluster.machine(1).set_max_disk_job_ms(Some(2_000));

@@ -101,7 +101,9 @@ async fn faulty_node_gives_up_leadership(set_fault: fn(&Machine, bool)) -> bool 
         }
         cluster.scheduler.sleep(Duration::from_millis(200)).await;
     }
-    assert!(node.reports().metrics_text().contains("coterie_disk_stalled 1"));
+    let name = node.reports().status().name;
+    let series = format!(r#"coterie_condition{{condition="disk_stalled",member="{name}"}} 1"#);
+    assert!(node.reports().metrics_text().contains(&series));
     assert!(healthy.cluster().readiness().ready);
 
     set_fault(cluster.machine(faulty), false);

@@ -194,7 +194,7 @@ impl Fixture {
     async fn warns_of_unrepairable_replica(&self, machines: &[usize]) -> bool {
         let warns = |machine: &usize| {
             let status = self.cluster.session(*machine).map(|it| it.node.reports().status());
-            status.is_some_and(|it| it.warnings.iter().any(|text| text.contains("--accept-loss")))
+            status.is_some_and(|it| it.warnings.iter().any(|it| it.text.contains("--accept-loss")))
         };
         wait_until(&self.cluster, STEP_TIMEOUT, || machines.iter().all(warns)).await
     }

@@ -22,8 +22,8 @@ export const requestRate = (load) => load.reads_per_second + load.writes_per_sec
 export function stateBadge(node, findings) {
   const ringState = ["", "active"].includes(node.ring_state) ? "" : `, ${node.ring_state}`;
   if (node.state !== "up") return badge("error", node.state + ringState);
-  const finding = findings.find(({ kind, nodes }) => kind !== "warning" && nodes.includes(node.name));
-  return finding ? badge("warning", `up${ringState} (${finding.kind.replace("_", " ")})`) : badge("ok", `up${ringState}`);
+  const finding = findings.find(({ nodes }) => nodes.includes(node.name));
+  return finding ? badge("warning", `up${ringState} (${finding.kind.replaceAll("_", " ")})`) : badge("ok", `up${ringState}`);
 }
 
 export function findingLines({ text, remedy }, label) {

@@ -10,7 +10,7 @@ use coterie_core::kv::RequestError;
 use coterie_core::system::backups::{BackupCommand, BackupSchedule};
 use coterie_core::system::{SystemCommand, SystemState};
 use coterie_core::types::GroupId;
-use coterie_proto::v1::Activity;
+use coterie_proto::v1::{Activity, Warning};
 
 use crate::backup::BackupRequest;
 use crate::backup::catalog::{backups_to_prune, scheduled_backup_name};
@@ -20,6 +20,7 @@ use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::backups::BackupService;
 use crate::service::cluster::ClusterService;
+use crate::telemetry::Condition;
 
 /// How often to check whether a backup is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -191,18 +192,19 @@ impl BackupScheduler {
     }
 
     /// Returns warnings about failed scheduled backups and incomplete restores.
-    pub(in crate::service) fn backup_warnings(&self) -> Vec<String> {
+    pub(in crate::service) fn backup_warnings(&self) -> Vec<Warning> {
         let Some(state) = self.cluster.system_state() else { return Vec::new() };
         let failed = |(destination, schedule): (&String, &BackupSchedule)| {
             let error = schedule.error.as_ref()?;
-            Some(format!("scheduled backup to {destination} failed: {error}"))
+            let text = format!("scheduled backup to {destination} failed: {error}");
+            Some(Condition::BackupFailed.warning(text))
         };
         let restoring = state.backups().restoring.iter().filter_map(|(id, backup)| {
             let name = &state.keyspace(*id)?.name;
-            Some(format!(
+            Some(Condition::RestoreIncomplete.warning(format!(
                 "keyspace {name} is only partially restored from {backup} and serves no clients; \
                  if `coterie restore` is not running, run the same command again to resume"
-            ))
+            )))
         });
         state.backups().schedules.iter().filter_map(failed).chain(restoring).collect()
     }

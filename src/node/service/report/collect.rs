@@ -1,5 +1,6 @@
 //! Collects the members' reports for the cluster overview.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -47,16 +48,49 @@ impl ReportScope {
 /// Returns an overview that contains the members, their reports and the partition availability.
 /// The reports have not been aggregated yet.
 pub(super) async fn collect_reports(service: &ReportService, scope: ReportScope) -> Overview {
+    let mut nodes = BTreeMap::new();
+    if let Ok(attached) = service.cluster.require_cluster_components() {
+        let members = members::describe_members(service, attached);
+        let ids: Vec<NodeId> = members.keys().copied().collect();
+        let fetch = |(id, member)| fetch_report(service, attached, id, member, scope);
+        nodes.extend(ids.into_iter().zip(join_all(members.into_iter().map(fetch)).await));
+    }
+    build_overview(service, nodes, scope)
+}
+
+/// Like [`collect_reports`], but contacts no other node. Only this node has a report, and the
+/// states of the other members follow from gossip and from this node's connections.
+pub(super) fn local_overview(service: &ReportService) -> Overview {
+    let attached = service.cluster.require_cluster_components().ok();
+    let nodes = attached.map(|attached| members::describe_members(service, attached));
+    let mut nodes = nodes.unwrap_or_default();
+    for node in nodes.values_mut() {
+        let is_alive = node.is_self || node.state == "up";
+        node.state = String::from(match (is_alive, node.connected) {
+            (true, true) => "up",
+            (true, false) => "unreachable",
+            (false, true) => "silent",
+            (false, false) => "down",
+        });
+        node.report = node.is_self.then(|| service.node_report(ReportScope::Summary));
+    }
+    build_overview(service, nodes, ReportScope::Summary)
+}
+
+/// Returns an overview of `nodes`, with the availability that follows from their states.
+fn build_overview(
+    service: &ReportService,
+    nodes: BTreeMap<NodeId, Member>,
+    scope: ReportScope,
+) -> Overview {
     let mut overview = Overview {
         cluster_id: service.cluster_id(),
         reported_by: service.config.name.clone(),
         ..Overview::default()
     };
     if let Ok(attached) = service.cluster.require_cluster_components() {
-        let members = members::describe_members(service, attached);
-        let ids: Vec<NodeId> = members.keys().copied().collect();
-        let fetch = |(id, member)| fetch_report(service, attached, id, member, scope);
-        overview.nodes = join_all(members.into_iter().map(fetch)).await;
+        let ids: Vec<NodeId> = nodes.keys().copied().collect();
+        overview.nodes = nodes.into_values().collect();
         // Compute quorum availability from the responses that were just received, so that it agrees
         // with the node states shown in the overview.
         let ids_where = |predicate: fn(&Member) -> bool| {

@@ -9,10 +9,12 @@ use coterie_core::types::NodeId;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::dispatcher::ClusterComponents;
+use crate::overview::aggregate_reports;
 use crate::service::report::ReportService;
+use crate::service::report::collect::local_overview;
 use crate::service::report::quorums::quorum_availability;
 use crate::service::report::replication_lag::replication_lag;
-use crate::telemetry::ByPeer;
+use crate::telemetry::{ByPeer, Condition};
 
 /// Refreshes all scrape-time metrics.
 pub(super) fn refresh_gauges(service: &ReportService) {
@@ -52,14 +54,42 @@ pub(super) fn refresh_gauges(service: &ReportService) {
     raise_counter_to(&metrics.audit_lines, lines);
     raise_counter_to(&metrics.audit_lines_lost, lost);
     metrics.clock_error_seconds.set(local.clock.skew_ms().unsigned_abs() as f64 / 1000.0);
-    metrics.disk_full.set(u64::from(local.health.is_disk_full()));
-    metrics.disk_stalled.set(u64::from(local.health.is_disk_stalled()));
-    metrics.storage_failed.set(u64::from(local.health.failure_cause().is_some()));
+    refresh_condition_gauge(service);
     let version = ("version", env!("CARGO_PKG_VERSION").to_owned());
     let build = [version, ("protocol", ProtocolVersion::NEWEST.to_string())];
     metrics.build_info.get_or_create(&build).set(1);
     if let Some(attached) = service.cluster.attached() {
         refresh_cluster_gauges(service, attached);
+    }
+}
+
+/// Exports what `coterie status` would report if it had only this node's report.
+///
+/// Every node runs the same diagnosis, so together the nodes export the conditions of the whole
+/// cluster, and a scrape does not depend on any other node. Comparisons between nodes, such as of
+/// their versions, are left to the alert rules.
+fn refresh_condition_gauge(service: &ReportService) {
+    let mut overview = local_overview(service);
+    aggregate_reports(&mut overview);
+    let gauge = &service.local.metrics.condition;
+    let set = |condition: &str, member: &str, value: u64| {
+        let labels = [("condition", condition.to_owned()), ("member", member.to_owned())];
+        gauge.get_or_create(&labels).set(value);
+    };
+    gauge.clear();
+    let findings = || overview.findings.iter().chain(&overview.recommendations);
+    for finding in findings() {
+        if finding.nodes.is_empty() {
+            set(&finding.kind, "", 1);
+        }
+        finding.nodes.iter().for_each(|member| set(&finding.kind, member, 1));
+    }
+    for condition in Condition::ALL {
+        // One node cannot tell that the versions agree, so it must not claim that they do.
+        let is_known = condition != Condition::Versions;
+        if is_known && findings().all(|finding| finding.kind != condition.name()) {
+            set(condition.name(), "", 0);
+        }
     }
 }
 
@@ -103,6 +133,15 @@ fn refresh_cluster_gauges(service: &ReportService, attached: &ClusterComponents)
     metrics.requests_awaiting_replicas.set(active.saturating_sub(waiting) as u64);
     metrics.members.set(topology.members.len() as u64);
     metrics.members_up.set(topology.up.len() as u64);
+    let missing_replicas = &metrics.keyspace_missing_replicas;
+    missing_replicas.clear();
+    for keyspace in topology.state.keyspaces() {
+        missing_replicas.get_or_create(&[("keyspace", keyspace.name.clone())]).set(0);
+    }
+    for shortage in topology.state.replica_shortages() {
+        let count = u64::from(shortage.missing_replicas());
+        missing_replicas.get_or_create(&[("keyspace", shortage.keyspace)]).inc_by(count);
+    }
     metrics.ring_epoch.set(topology.epoch.0);
     metrics.drained.set(u64::from(topology.drained.contains(&attached.ownership.local_id)));
     let quorums = quorum_availability(service, attached);

@@ -2,11 +2,12 @@
 
 use coterie_core::system::SystemState;
 use coterie_core::types::GroupId;
-use coterie_proto::v1::{Activity, RaftSummary};
+use coterie_proto::v1::{Activity, RaftSummary, Warning};
 
 use crate::dispatcher::ClusterComponents;
 use crate::raft::report::{GroupStats, LEADERLESS_WARNING_DELAY};
 use crate::service::report::ReportService;
+use crate::telemetry::Condition;
 
 /// Maximum number of Raft groups that the warning about leaderless groups lists by name. Any
 /// further groups appear only as a count.
@@ -73,7 +74,7 @@ pub(super) fn watch_activity_status(service: &ReportService) -> Activity {
 pub(super) fn leaderless_group_warnings(
     stats: &GroupStats,
     state: &SystemState,
-) -> impl Iterator<Item = String> {
+) -> impl Iterator<Item = Warning> {
     let (system, others): (Vec<GroupId>, Vec<GroupId>) =
         stats.leaderless_long.iter().partition(|group| **group == GroupId::SYSTEM);
     let seconds = LEADERLESS_WARNING_DELAY.as_secs();
@@ -93,7 +94,8 @@ pub(super) fn leaderless_group_warnings(
             format_group_names(&others, state)
         )
     });
-    system.into_iter().chain(others)
+    let system = system.map(|text| Condition::NoSystemLeader.warning(text));
+    system.into_iter().chain(others.map(|text| Condition::NoLeader.warning(text)))
 }
 
 /// Returns a warning if this node leads groups whose time is in the future.
@@ -129,7 +131,7 @@ mod tests {
         let state = state_after_commands(vec![create_keyspace_command("a", Mode::Strong, None)]);
         let leaderless = |groups: Vec<GroupId>| {
             let stats = GroupStats { leaderless_long: groups, ..GroupStats::default() };
-            leaderless_group_warnings(&stats, &state).collect::<Vec<_>>()
+            leaderless_group_warnings(&stats, &state).map(|it| it.text).collect::<Vec<_>>()
         };
         assert!(leaderless(Vec::new()).is_empty());
         let all = leaderless((0..10).map(GroupId::for_test).chain([GroupId::SYSTEM]).collect());

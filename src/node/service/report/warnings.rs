@@ -1,20 +1,24 @@
 //! Detects the conditions on this node that need an operator's attention.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coterie_core::membership::Member;
 use coterie_core::system::SystemState;
 use coterie_core::system::replication::Replication;
+use coterie_core::system::shortage::ReplicaShortage;
 use coterie_core::system::state::RingState;
 use coterie_core::types::NodeId;
 use coterie_net::peer::REMOVED_NODE_REASON;
-use coterie_proto::v1::Quorums;
+use coterie_proto::v1::{Activity, Quorums, Warning};
 
 use crate::config::units::human_size;
 use crate::dispatcher::ClusterComponents;
+use crate::overview::join_names;
 use crate::service::cluster::stale_permissions_warning;
 use crate::service::report::activities::memory_usage;
 use crate::service::report::{ReportService, groups};
+use crate::telemetry::Condition;
 
 /// Returns a warning if the replication flags that this node was started with differ from the
 /// default keyspace's actual settings.
@@ -39,13 +43,14 @@ pub(super) fn fault_warnings(
     service: &ReportService,
     attached: Option<&ClusterComponents>,
     quorums: Option<&Quorums>,
-) -> Vec<String> {
+) -> Vec<Warning> {
     let lost_quorums = quorums.filter(|quorums| !quorums.is_fully_available());
-    let mut warnings = Vec::from_iter(lost_quorums.map(Quorums::to_string));
+    let mut warnings = Vec::new();
+    warnings.extend(warn(Condition::NoQuorum, lost_quorums.map(Quorums::to_string)));
     warnings.extend(service.local.health.fault_warnings());
-    warnings.extend(service.local.clock.skew_warning());
+    warnings.extend(warn(Condition::Clock, service.local.clock.skew_warning()));
     if let Some(attached) = attached {
-        warnings.extend(slow_replica_warnings(service, attached));
+        warnings.extend(warn(Condition::Slow, slow_replica_warnings(service, attached)));
     }
     warnings
 }
@@ -54,96 +59,124 @@ pub(super) fn fault_warnings(
 pub(super) fn general_warnings(
     service: &ReportService,
     attached: Option<&ClusterComponents>,
-) -> Vec<String> {
+) -> Vec<Warning> {
     let mut warnings = service.local.health.operator_notices();
-    warnings.extend(replication_mismatch_warning(service));
-    warnings.extend(service.tls.expiry_warning());
-    warnings.extend(service.sources.enrollment.ca_rotation_warning());
-    warnings.extend(service.sources.access.auth_disabled_warning().map(str::to_owned));
-    warnings.extend(service.sources.access.deny_list_warning());
+    warnings.extend(warn(Condition::SettingsMismatch, replication_mismatch_warning(service)));
+    warnings.extend(security_warnings(service));
     warnings.extend(service.sources.backup_schedules.backup_warnings());
     warnings.extend(memory_usage(service).filter(|(used, max)| used > max).map(|(used, max)| {
-        format!(
+        Condition::Memory.warning(format!(
             "memory usage ({}) exceeds the --memory limit ({})",
             human_size(used),
             human_size(max)
-        )
+        ))
     }));
     let shortfall = service.local.store.engine_stats().compaction_shortfall_bytes;
     warnings.extend((shortfall > 0).then(|| {
         let shortfall = human_size(shortfall);
-        format!(
+        Condition::CompactionBlocked.warning(format!(
             "compaction needs {shortfall} more free disk space; the storage engine will fail \
              unless space is freed"
-        )
+        ))
     }));
     if let Some(attached) = attached {
-        let topology = attached.topology.load();
-        let placement = topology.default_placement();
-        if placement.is_under_replicated() {
-            warnings.push(format!(
-                "the ring has fewer nodes ({}) than the replication factor ({}); quorums use a \
-                 majority of these nodes until more are added",
-                topology.ring.members().len(),
-                placement.replication.factor
-            ));
-        }
-        warnings.extend(service.local.health.registration_warning());
-        warnings.extend(region_shortage_warnings(&topology.state));
-        warnings.extend(stale_permissions_warning(attached).map(str::to_owned));
-        warnings.extend(attached.verifier.warnings());
+        let state = &attached.topology.load().state;
+        warnings.extend(warn(Condition::UnderReplicated, shortage_warnings(state)));
+        let rejection = service.local.health.registration_warning();
+        warnings.extend(warn(Condition::RegistrationRejected, rejection));
+        warnings.extend(warn(Condition::LeaderRegionEmpty, leader_region_warnings(state)));
+        warnings.extend(warn(Condition::StalePermissions, stale_permissions_warning(attached)));
+        warnings.extend(warn(Condition::ReplicaCorrupt, attached.verifier.warnings()));
         let stats = attached.groups.gateway.stats();
-        warnings.extend(groups::leaderless_group_warnings(&stats, &topology.state));
-        warnings.extend(groups::time_ahead_warning(&stats, &topology.state));
+        warnings.extend(groups::leaderless_group_warnings(&stats, state));
+        warnings.extend(warn(Condition::TimeAhead, groups::time_ahead_warning(&stats, state)));
         let describe_rejection =
             |(peer, reason)| format!("cannot connect to node {peer}: {reason}");
         let mut rejections = attached.transport.connection_rejections();
         rejections.retain(|(_, reason)| !reason.ends_with(REMOVED_NODE_REASON));
-        warnings.extend(rejections.into_iter().map(describe_rejection));
-        warnings.extend(attached.transport.settings_mismatch_warnings());
+        let rejections = rejections.into_iter().map(describe_rejection);
+        warnings.extend(warn(Condition::ConnectionRejected, rejections));
+        let mismatches = attached.transport.settings_mismatch_warnings();
+        warnings.extend(warn(Condition::SettingsMismatch, mismatches));
         for warning in &mut warnings {
-            *warning = topology.state.replace_node_ids_with_names(warning);
+            warning.text = state.replace_node_ids_with_names(&warning.text);
         }
     }
     warnings
 }
 
-/// Returns a warning for each region that has too few nodes on the ring for a keyspace's replicas
-/// or leaders.
-fn region_shortage_warnings(state: &SystemState) -> Vec<String> {
-    let count_nodes = |region: &str| {
-        let on_ring = state.members().values().filter(|it| it.ring_state == RingState::Active);
-        on_ring.filter(|entry| entry.member.region == region).count()
+/// Returns a warning about `condition` for each of `texts`.
+fn warn(
+    condition: Condition,
+    texts: impl IntoIterator<Item = impl Into<String>>,
+) -> impl Iterator<Item = Warning> {
+    texts.into_iter().map(move |text| condition.warning(text))
+}
+
+/// Returns the warnings about certificates, keys, access control and the audit log.
+fn security_warnings(service: &ReportService) -> Vec<Warning> {
+    let sources = &service.sources;
+    let failure = |Activity { name, state, detail }: Activity| {
+        (state == "failed").then(|| format!("{name}: {detail}"))
     };
+    let (state, detail) = service.tls.status();
+    let reload_failure = failure(Activity::new("TLS", state, detail));
+    let rotation_failure = failure(service.local.encryption_activity_status());
+    let audit_failure = sources.audit.log().and_then(|audit| failure(audit.activity_status()));
     let mut warnings = Vec::new();
-    for keyspace in state.keyspaces() {
-        let name = &keyspace.name;
-        for (region, replicas) in keyspace.regions.replicas.iter() {
-            let nodes = count_nodes(region);
-            if nodes < replicas as usize {
-                warnings.push(format!(
-                    "region {region} has fewer nodes ({nodes}) than keyspace {name:?} has replicas \
-                     there ({replicas}); add nodes to the region, or run `coterie keyspace alter \
-                     {name} --replicas`"
-                ));
-            }
-        }
-        if let Some(region) = &keyspace.regions.leader_region
-            && count_nodes(region) == 0
-        {
-            warnings.push(format!(
-                "region {region}, the leader region of keyspace {name:?}, has no nodes; add nodes \
-                 to the region, or run `coterie keyspace alter {name} --leader-region`"
-            ));
-        }
+    warnings.extend(warn(Condition::CertificateExpiring, service.tls.expiry_warning()));
+    warnings.extend(warn(Condition::CertificateReloadFailed, reload_failure));
+    warnings.extend(warn(Condition::CaRotation, sources.enrollment.ca_rotation_warning()));
+    warnings.extend(warn(Condition::KeyRotationFailed, rotation_failure));
+    warnings.extend(warn(Condition::AuditLogFailed, audit_failure));
+    warnings.extend(warn(Condition::AuthDisabled, sources.access.auth_disabled_warning()));
+    warnings.extend(warn(Condition::DenyList, sources.access.deny_list_warning()));
+    warnings
+}
+
+/// Describes the keyspaces that have more replicas than nodes. Keyspaces with the same shortage
+/// share a warning.
+fn shortage_warnings(state: &SystemState) -> Vec<String> {
+    let mut keyspaces = BTreeMap::<_, Vec<String>>::new();
+    for ReplicaShortage { keyspace, region, replicas, nodes } in state.replica_shortages() {
+        keyspaces.entry((region, replicas, nodes)).or_default().push(keyspace);
+    }
+    let mut warnings = Vec::new();
+    for ((region, replicas, nodes), names) in keyspaces {
+        let subject = match names.as_slice() {
+            [name] => format!("keyspace {name} has only {nodes} of its"),
+            names => format!("keyspaces {} have only {nodes} of their", join_names(names)),
+        };
+        let scope = region.map_or_else(|| "the ring".to_owned(), |name| format!("region {name}"));
+        warnings.push(format!(
+            "{subject} {replicas} replicas, because {scope} has too few nodes; add nodes, or lower \
+             the replicas with `coterie keyspace alter`"
+        ));
     }
     warnings
+}
+
+/// Returns a warning for each keyspace whose leader region has no node on the ring.
+fn leader_region_warnings(state: &SystemState) -> Vec<String> {
+    let has_node = |region: &str| {
+        let mut members = state.members().values();
+        members.any(|it| it.ring_state == RingState::Active && it.member.region == region)
+    };
+    let warnings = state.keyspaces().filter_map(|keyspace| {
+        let name = &keyspace.name;
+        let region = keyspace.regions.leader_region.as_ref().filter(|region| !has_node(region))?;
+        Some(format!(
+            "region {region}, the leader region of keyspace {name:?}, has no nodes; add nodes to \
+             the region, or run `coterie keyspace alter {name} --leader-region`"
+        ))
+    });
+    warnings.collect()
 }
 
 /// Returns a warning for each member that responds much more slowly than the others.
 fn slow_replica_warnings(service: &ReportService, attached: &ClusterComponents) -> Vec<String> {
     let now = service.local.env.now();
-    let warn = |(id, member): (NodeId, &Member)| {
+    let describe = |(id, member): (NodeId, &Member)| {
         let pace = attached.coordinator.latencies.summary(id, now);
         let format_latency = |latency: Option<Duration>| match latency {
             Some(latency) => format!("{} ms", latency.as_millis()),
@@ -160,7 +193,7 @@ fn slow_replica_warnings(service: &ReportService, attached: &ClusterComponents) 
             )
         })
     };
-    attached.members.member_set().iter().filter_map(warn).collect()
+    attached.members.member_set().iter().filter_map(describe).collect()
 }
 
 #[cfg(test)]
@@ -180,7 +213,7 @@ mod tests {
             let replicas = Some(replicas.parse().unwrap());
             let regions = RegionOptions { replicas, ..RegionOptions::default() };
             cluster.apply(alter_regions_command("orders", regions)).unwrap();
-            assert_eq!(region_shortage_warnings(&cluster.state).len(), expected);
+            assert_eq!(shortage_warnings(&cluster.state).len(), expected);
         }
     }
 }

@@ -1,0 +1,129 @@
+//! The conditions that `coterie status` can report.
+//!
+//! A finding, a warning or a recommendation can only be created from a [`Condition`], and the gauge
+//! `coterie_condition` has a series for each of them. `tests/cluster/monitoring.rs` checks that
+//! each one also has an alert rule and a runbook.
+
+use coterie_core::names;
+use coterie_proto::v1::{Finding, Warning};
+
+/// Declares [`Condition`] from the variants and their names in the API and in the metric.
+macro_rules! conditions {
+    ($($(#[$doc:meta])+ $variant:ident = $name:literal,)+) => {
+        /// A kind of problem that needs an operator's attention.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Condition {
+            $($(#[$doc])+ $variant,)+
+        }
+
+        names!(Condition: $($variant = $name),+);
+    };
+}
+
+conditions! {
+    /// Some partitions or shards are unavailable.
+    NoQuorum = "no_quorum",
+    /// Shards have had no leader for some time.
+    NoLeader = "no_leader",
+    /// The system group has had no leader for some time.
+    NoSystemLeader = "no_system_leader",
+    /// A keyspace has more replicas than there are nodes to store them.
+    UnderReplicated = "under_replicated",
+    /// The leader region of a keyspace has no nodes.
+    LeaderRegionEmpty = "leader_region_empty",
+    /// The loss of one zone would make keys unavailable.
+    Zones = "zones",
+
+    /// A member is down.
+    Down = "down",
+    /// All members of a region are down.
+    RegionDown = "region_down",
+    /// A member is connected but does not respond.
+    Silent = "silent",
+    /// Two running members cannot reach each other.
+    LinkCut = "link_cut",
+    /// A peer rejects this node's connections, or this node rejects the peer's.
+    ConnectionRejected = "connection_rejected",
+    /// A member responds much more slowly than the others.
+    Slow = "slow",
+    /// A running member is not ready.
+    NotServing = "not_serving",
+    /// A member's wall clock differs from those of its peers.
+    Clock = "clock",
+    /// The time of a Raft group is in the future.
+    TimeAhead = "time_ahead",
+    /// A node uses more memory than its limit.
+    Memory = "memory",
+
+    /// The WAL or the storage engine has failed.
+    Failed = "failed",
+    /// A node rejects writes because its disk is full.
+    DiskFull = "disk_full",
+    /// A compaction waits for free disk space.
+    CompactionBlocked = "compaction_blocked",
+    /// WAL commits hang or are persistently slow.
+    DiskStalled = "disk_stalled",
+    /// WAL syncs are slow.
+    DiskSlow = "disk_slow",
+    /// A node found at startup that it had lost rows.
+    DataLost = "data_lost",
+    /// A node found at startup that a hint file was corrupt.
+    HintsCorrupt = "hints_corrupt",
+    /// A replica of a shard failed verification and is not repaired yet.
+    ReplicaCorrupt = "replica_corrupt",
+    /// A replica of a Raft group was stopped by an unrecoverable error.
+    ReplicaStopped = "replica_stopped",
+    /// The last attempt at a scheduled backup failed.
+    BackupFailed = "backup_failed",
+    /// A keyspace is only partially restored.
+    RestoreIncomplete = "restore_incomplete",
+
+    /// Members run different versions of the binary.
+    Versions = "versions",
+    /// A node's settings differ from those of its peers or of the cluster.
+    SettingsMismatch = "settings_mismatch",
+    /// The system group rejects a node's new region, zone or addresses.
+    RegistrationRejected = "registration_rejected",
+    /// One of a node's seeds belongs to another cluster.
+    ForeignSeed = "foreign_seed",
+
+    /// A node's certificate expires soon, or has expired.
+    CertificateExpiring = "certificate_expiring",
+    /// A node cannot load its changed certificate files.
+    CertificateReloadFailed = "certificate_reload_failed",
+    /// Clients must switch to a new CA certificate.
+    CaRotation = "ca_rotation",
+    /// A node cannot rotate the key that encrypts its data directory.
+    KeyRotationFailed = "key_rotation_failed",
+    /// A node cannot write its audit log.
+    AuditLogFailed = "audit_log_failed",
+    /// A node accepts plaintext connections from the network.
+    Plaintext = "plaintext",
+    /// A node runs with `--secure`, but authentication is disabled.
+    AuthDisabled = "auth_disabled",
+    /// A node's deny list is not empty.
+    DenyList = "deny_list",
+    /// A node may not know the current permissions.
+    StalePermissions = "stale_permissions",
+    /// A peer sent a message that a correctly working node never sends.
+    ProtocolViolation = "protocol_violation",
+
+    /// Recommendation: the cluster has exactly two regions.
+    TwoRegions = "two_regions",
+    /// Recommendation: a node stores far more in sled than fits in its cache.
+    SledExceedsCache = "sled_exceeds_cache",
+    /// Recommendation: a node's sled files are mostly unused space.
+    SledGarbage = "sled_garbage",
+}
+
+impl Condition {
+    /// Returns a warning that a node reports about itself. `text` includes the remedy.
+    pub fn warning(self, text: impl Into<String>) -> Warning {
+        Warning { kind: self.name().to_owned(), text: text.into() }
+    }
+
+    /// Returns a finding about the members that are named in `nodes`.
+    pub(crate) fn finding(self, nodes: Vec<String>, text: String, remedy: &str) -> Finding {
+        Finding { kind: self.name().to_owned(), nodes, text, remedy: remedy.to_owned() }
+    }
+}
