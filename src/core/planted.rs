@@ -115,6 +115,8 @@ pub enum PlantedBug {
     EachQuorumSkipsRemoteRegion,
     /// Bug: a write at a local level stores no hints for replicas in other regions.
     RemoteRegionNotHinted,
+    /// Bug: a node stores hints of a keyspace that is confined to other regions.
+    HintsStoredOutsideRegions,
     /// Bug: a node whose disk has stalled keeps leading its Raft groups.
     StalledLeaderKept,
     /// Bug: a node whose disk has stalled transfers leadership although too few healthy voters are

@@ -184,8 +184,22 @@ impl HintedHandoff {
         }
     }
 
-    /// Stores a hint for an unreachable primary. Returns false if the hint is rejected.
+    /// Returns whether the keyspace of `row` is confined to regions other than this node's.
+    fn is_confined_elsewhere(&self, row: &Row) -> bool {
+        plant!(HintsStoredOutsideRegions, return false);
+        let topology = self.gate.topology.load();
+        let region = topology.region_of(self.gate.local_id);
+        let partition = topology.ring.partition_of(&row.key);
+        topology.placement(row.keyspace).is_none_or(|it| !it.allows_data_in(region, partition))
+    }
+
+    /// Stores a hint for an unreachable primary. Returns false if the hint is rejected, or if the
+    /// row must not be stored in this node's region. An owner then repairs the primary instead.
     pub(crate) fn try_store_hint(&self, target: NodeId, row: Row) -> bool {
+        if self.is_confined_elsewhere(&row) {
+            self.record_missed_row(target, &row);
+            return false;
+        }
         if let Err(reason) = self.check_can_store_hint(target, &row) {
             tracing::debug!(%target, %reason, "hint rejected");
             self.gate.replica.metrics.hints_rejected.inc();

@@ -221,6 +221,12 @@ impl Placement {
         rings.any(|ring| ring.primaries(partition).contains(&node))
     }
 
+    /// Returns whether a node in `region` may have rows of `partition` on its disk.
+    pub(crate) fn allows_data_in(&self, region: &str, partition: PartitionId) -> bool {
+        let WriteRings { current, next } = self.rings_for_writes(partition);
+        std::iter::once(current).chain(next).any(|ring| ring.factor().includes_region(region))
+    }
+
     /// Returns the nodes that should receive a delayed write to `partition`, such as a hint. The
     /// list has no duplicates.
     ///

@@ -7,7 +7,8 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
 
 use coterie_storage::data_keys;
 use coterie_storage::encryption::{Cipher, RandomSource};
@@ -40,6 +41,9 @@ pub(crate) enum UnsyncedDataSurvival {
 #[derive(Default)]
 pub(crate) struct SimDisk {
     contents: Mutex<DiskContents>,
+    /// A text that is searched for in every write.
+    watched_text: OnceLock<&'static str>,
+    has_written_watched_text: AtomicBool,
 }
 
 /// The files and directory entries of a simulated disk, including changes that are not synced yet.
@@ -124,6 +128,24 @@ impl SimDisk {
         let contents = self.contents.lock();
         let mut files = contents.names.values().map(|file| &contents.files[file].bytes);
         files.any(|bytes| bytes.windows(text.len()).any(|window| window == text.as_bytes()))
+    }
+
+    /// Starts to search every write for `text`. A disk watches for only one text.
+    pub(crate) fn watch_for_text(&self, text: &'static str) {
+        self.watched_text.set(text).expect("the disk watches for no other text");
+    }
+
+    /// Returns whether the watched text was ever written, even if it has been deleted since.
+    pub(crate) fn has_written_watched_text(&self) -> bool {
+        self.has_written_watched_text.load(SeqCst)
+    }
+
+    fn search_for_watched_text(&self, bytes: &[u8]) {
+        let Some(text) = self.watched_text.get().map(|text| text.as_bytes()) else { return };
+        // `contains` is fast even in a test build, and rules out the zeros of a new WAL segment.
+        if bytes.contains(&text[0]) && bytes.windows(text.len()).any(|window| window == text) {
+            self.has_written_watched_text.store(true, SeqCst);
+        }
     }
 
     /// Simulates a crash. Invalidates open handles. `survival` determines how much unsynced data is
@@ -457,6 +479,7 @@ impl FileHandle for SimFileHandle {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.mount.disk.search_for_watched_text(bytes);
         self.with_file(|file, faults| {
             let extends = to_index(offset) + bytes.len() > file.bytes.len();
             if faults.full && extends {

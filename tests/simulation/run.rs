@@ -199,6 +199,7 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
         create_second_keyspace(&cluster, second).await;
     }
     regional.apply(&cluster).await;
+    invariants::confined_data_stays_in_its_regions::watch_disks(&cluster);
     let has_siblings = config.kind != RunKind::Strong
         && crdt_workload::is_workload_enabled::<SiblingOp>(duplicates_messages, &rng);
     if has_siblings {
@@ -260,6 +261,9 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     evidence.strong = strong;
     evidence.replicas_before_reads = unread;
     evidence.step_violations.extend(cluster.steps.violations());
+    evidence
+        .step_violations
+        .extend(invariants::confined_data_stays_in_its_regions::check(&cluster));
     evidence.hints_left = hints_left;
     evidence.operations = history.operations();
     evidence.lists = history.list_results();

@@ -125,7 +125,7 @@ pub enum SystemRejection {
     /// A shard is moving to the node, and all other nodes may still have its previous replicas.
     #[error(
         "shard {shard} is moving to node {node}, and no other node can take it over; add a node \
-         to the cluster first"
+         to the cluster first, in a region that the keyspace uses"
     )]
     NoNodeForShard {
         /// The node that the command tried to remove.

@@ -10,6 +10,7 @@ use crate::reaping::SyncMark;
 use crate::ring::RingMember;
 use crate::system::command::{ApplyResult, SystemReply};
 use crate::system::group_moves::GroupMove;
+use crate::system::keyspace::Keyspace;
 use crate::system::placement::{GroupPlacement, allocate_replica_id};
 use crate::system::planner::{PlanScope, plan_targets};
 use crate::system::rejection::SystemRejection;
@@ -18,7 +19,7 @@ use crate::types::{
     Epoch, GroupId, Incarnation, KeyspaceId, LogIndex, NodeId, PartitionId, ReplicaId,
 };
 
-/// How many replica IDs and ring epochs a forced recovery of the system group skips.
+/// How many replica IDs, ring epochs and revisions a forced recovery of the system group skips.
 ///
 /// The lost nodes may have committed log entries that the surviving node never received. Skipping
 /// ahead avoids reusing an ID or epoch that such an entry assigned.
@@ -96,7 +97,7 @@ impl SystemState {
     /// whose vote the group may need. The group moves there once it has converged.
     pub(super) fn reassign_replicas_of_removed_node(&mut self, index: LogIndex, node: NodeId) {
         let ring = self.active_layout();
-        for placement in self.groups.values_mut() {
+        for (group, placement) in &mut self.groups {
             let mut nodes = placement.nodes();
             if !nodes.remove(&node) {
                 continue;
@@ -108,7 +109,8 @@ impl SystemState {
                 }
             }
             if nodes.is_empty() {
-                nodes.extend(interim_node(placement, node, &ring));
+                let keyspace = &self.keyspaces[&group.keyspace];
+                nodes.extend(interim_node(keyspace, placement, node, &ring));
             }
             placement.move_to(&nodes, index, &mut self.next_replica);
         }
@@ -123,16 +125,17 @@ impl SystemState {
     pub(super) fn group_with_sole_replica_on(&self, node: NodeId) -> Option<GroupId> {
         let ring = self.active_layout();
         let is_other_member = |other: &NodeId| *other != node && self.members.contains_key(other);
-        let is_sole_holder = |placement: &GroupPlacement| {
+        let is_sole_holder = |(group, placement): &(&GroupId, &GroupPlacement)| {
+            let keyspace = &self.keyspaces[&group.keyspace];
             let has_other_source = placement.former_nodes.iter().any(is_other_member);
             if placement.former_nodes.contains(&node) && !has_other_source {
                 return true;
             }
             let can_move_elsewhere =
-                has_other_source && interim_node(placement, node, &ring).is_some();
+                has_other_source && interim_node(keyspace, placement, node, &ring).is_some();
             placement.replicas.values().all(|holder| *holder == node) && !can_move_elsewhere
         };
-        self.groups.iter().find(|(_, placement)| is_sole_holder(placement)).map(|(group, _)| *group)
+        self.groups.iter().find(is_sole_holder).map(|(group, _)| *group)
     }
 
     /// Starts a forced recovery of `groups` from the data on `node`. Each group comes with the
@@ -164,8 +167,8 @@ impl SystemState {
     /// Prepares a forced recovery of the system group by the member `local_id`. Returns the cluster
     /// metadata to restart the group with, and the member's new replica ID.
     ///
-    /// Replica IDs, keyspace numbers and the ring epoch skip ahead, because the lost nodes may have
-    /// assigned higher values without this node's knowledge.
+    /// Replica IDs, keyspace numbers, the ring epoch and the revision skip ahead, because the lost
+    /// nodes may have assigned higher values without this node's knowledge.
     pub fn state_for_forced_recovery(&self, local_id: NodeId) -> Option<(SystemState, ReplicaId)> {
         let mut state = self.clone();
         state.next_replica.0 += RECOVERY_ID_GAP;
@@ -226,9 +229,10 @@ impl SystemState {
     }
 }
 
-/// Returns a node that can hold a group in place of `removed` until the group has converged. Nodes
-/// in the regions of the group's target are preferred, because its keyspace may be confined to them.
+/// Returns a node that can hold a group in place of `removed` until the group has converged. It is
+/// in one of the regions of `keyspace`, and preferably in a region of the group's target.
 fn interim_node(
+    keyspace: &Keyspace,
     placement: &GroupPlacement,
     removed: NodeId,
     ring: &[RingMember],
@@ -237,6 +241,8 @@ fn interim_node(
     let targets = ring.iter().filter(|member| target.contains(&member.node));
     let regions: BTreeSet<&str> = targets.map(|member| member.region.as_str()).collect();
     let is_usable = |node: NodeId| node != removed && !placement.former_nodes.contains(&node);
-    let usable = ring.iter().filter(|member| is_usable(member.node));
+    let factor = keyspace.factor();
+    let allowed = ring.iter().filter(|member| factor.includes_region(&member.region));
+    let usable = allowed.filter(|member| is_usable(member.node));
     usable.min_by_key(|member| !regions.contains(member.region.as_str())).map(|member| member.node)
 }
