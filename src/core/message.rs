@@ -103,6 +103,11 @@ pub enum Message {
     AccessRevision(OpaqueMessage),
     /// The revision of the users, roles and tokens that a node enforces, as a big-endian `u64`.
     AccessRevisionReply(OpaqueMessage),
+    /// Requests the receiver's system state if it is newer than the sender's. The body is the
+    /// revision of the sender's state, as a big-endian `u64`.
+    SystemState(OpaqueMessage),
+    /// A node's encoded system state, or an empty body if it has no newer one.
+    SystemStateReply(OpaqueMessage),
     /// Publishes messages to the receiver's subscribers, or queries its subscriptions.
     Broadcast(Box<Broadcast>),
     /// The result of a broadcast operation on the sender.
@@ -136,6 +141,7 @@ impl Message {
             | Message::BroadcastReply(BroadcastReply { request, .. })
             | Message::BackupTaskReply(OpaqueMessage { request, .. })
             | Message::AccessRevisionReply(OpaqueMessage { request, .. })
+            | Message::SystemStateReply(OpaqueMessage { request, .. })
             | Message::ReportReply(OpaqueMessage { request, .. }) => Some(*request),
             _ => None,
         }

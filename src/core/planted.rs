@@ -117,6 +117,10 @@ pub enum PlantedBug {
     RemoteRegionNotHinted,
     /// Bug: a node stores hints of a keyspace that is confined to other regions.
     HintsStoredOutsideRegions,
+    /// Bug: a node receives the system state only from the leader of the system group.
+    NewerStateNotFetched,
+    /// Bug: after a restart, a node ignores the system state that it had fetched from a peer.
+    FetchedStateForgotten,
     /// Bug: a node whose disk has stalled keeps leading its Raft groups.
     StalledLeaderKept,
     /// Bug: a node whose disk has stalled transfers leadership although too few healthy voters are

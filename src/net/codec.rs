@@ -126,6 +126,8 @@ wire_enum! { Message {
     31 => (Message::MissedWrites(missed)) missed;
     32 => (Message::Broadcast(broadcast)) broadcast;
     33 => (Message::BroadcastReply(reply)) reply;
+    34 => (Message::SystemState(request)) request;
+    35 => (Message::SystemStateReply(reply)) reply;
 } }
 
 wire_structs! {

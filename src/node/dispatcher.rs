@@ -3,6 +3,7 @@
 pub(crate) mod broadcasts;
 mod forwarding;
 pub(crate) mod non_members;
+pub(crate) mod state_fetch;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -21,8 +22,9 @@ use crate::backups::BackupWorker;
 use crate::broadcast::SubscriptionRegistry;
 use crate::dispatcher::broadcasts::BroadcastQueue;
 use crate::dispatcher::non_members::{
-    MemberFilter, NonMemberAcceptPolicy, accept_policy_for_message, is_from_system_leader,
+    NonMemberAcceptPolicy, RejectionLog, accept_policy_for_message,
 };
+use crate::dispatcher::state_fetch::LeaderContact;
 use crate::hints::HintedHandoff;
 use crate::partitions::anti_entropy::{AntiEntropy, serving};
 use crate::partitions::copying::PartitionCopier;
@@ -47,10 +49,6 @@ use crate::topology::{AccessKind, Topology, TopologyCell};
 /// How often the node checks whether requests that are waiting for a newer topology have timed out.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often a node that has no contact with the leader of the system Raft group fetches the member
-/// list from other members.
-const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(2);
-
 /// How long to wait before trying again to send the reply to a backup task, if the send queue is
 /// full.
 const SEND_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -70,7 +68,8 @@ pub struct ClusterComponents {
     pub(crate) transport: Arc<dyn Transport>,
     pub topology: Arc<TopologyCell>,
     pub members: Arc<MembershipTracker>,
-    pub(crate) member_filter: MemberFilter,
+    pub(crate) non_member_rejections: RejectionLog,
+    pub(crate) leader_contact: LeaderContact,
     pub(crate) ownership: Arc<OwnershipCheckedReplica>,
     pub(crate) calls: Arc<PeerCalls>,
     /// Requests that are waiting for a newer topology.
@@ -146,25 +145,6 @@ impl Dispatcher {
             tokio::task::coop::consume_budget().await;
         }
     }
-
-    /// Periodically fetches the member list from known members, as long as this node has no contact
-    /// with the leader of the system Raft group.
-    ///
-    /// With authentication enabled, messages from unknown nodes are rejected. The current leader
-    /// may have joined the cluster while this node was down, and would then be unknown to it.
-    /// Without polling, this node would keep rejecting the leader's messages and never learn that
-    /// the leader is a member.
-    pub(crate) async fn poll_member_list(self: Arc<Self>) {
-        let Some(attached) = self.attached.get() else { return };
-        let env = &attached.ownership.replica.env;
-        loop {
-            env.sleep_until(env.now() + MEMBER_POLL_INTERVAL).await;
-            if attached.groups.gateway.requires_auth() && attached.has_lost_system_leader_contact()
-            {
-                attached.fetch_members().await;
-            }
-        }
-    }
 }
 
 impl Inbox for Dispatcher {
@@ -184,9 +164,7 @@ impl Inbox for Dispatcher {
                 attached.on_non_member_message(from, message, &arrival);
                 continue;
             }
-            if is_from_system_leader(&message) {
-                attached.member_filter.record_leader_contact(arrival.now);
-            }
+            attached.leader_contact.on_message(&message, arrival.now);
             let Message::Report(OpaqueMessage { request, body }) = message else {
                 attached.on_message(from, message, &arrival);
                 continue;
@@ -252,36 +230,12 @@ impl ClusterComponents {
         Arrival { topology: self.topology.load(), now: self.ownership.env.now() }
     }
 
-    /// Returns whether this node is out of contact with the leader of the system Raft group: it is
-    /// not the leader, and has not received a message from the leader recently. Its cluster
-    /// metadata may then be stale.
-    fn has_lost_system_leader_contact(&self) -> bool {
-        let now = self.ownership.replica.env.now();
-        if self.groups.gateway.stats().leads_system {
-            self.member_filter.record_leader_contact(now);
-        }
-        self.member_filter.is_leader_silent(now)
-    }
-
-    /// Fetches the cluster metadata from every connected member, to update the member list that is
-    /// used to accept or reject peer messages.
-    async fn fetch_members(&self) {
-        for (node, _) in self.members.other_members() {
-            if self.is_non_member(node) || !self.transport.is_connected(node) {
-                continue;
-            }
-            if let Some(state) = self.groups.system.read_state_from_node(node).await {
-                self.member_filter.store_fetched_state(state);
-            }
-        }
-    }
-
     /// Returns whether `node` must be treated as a non-member: it is not in the member list, or its
     /// TLS certificate does not have the public key registered for that member. Always false if
     /// authentication is disabled.
     fn is_non_member(&self, node: NodeId) -> bool {
         let Some(state) = self.groups.gateway.system_state_if_auth_enabled() else { return false };
-        !(self.member_filter.is_member(&state, node) && self.transport.has_registered_key(node))
+        !(state.members().contains_key(&node) && self.transport.has_registered_key(node))
     }
 
     /// Handles a message from a node that is not a cluster member. Only message types that
@@ -300,7 +254,7 @@ impl ClusterComponents {
         // members yet. Drop those messages without logging or counting a rejection.
         if !matches!(message, Message::ClockReading(_) | Message::Trace(..)) {
             self.ownership.replica.metrics.non_member_messages_rejected.inc();
-            self.member_filter.log_rejection(from, arrival.now);
+            self.non_member_rejections.log_rejection(from, arrival.now);
             self.send_rejection(from, &message, ReplicaRejection::NotServing);
         }
     }
@@ -354,6 +308,7 @@ impl ClusterComponents {
                     Message::AccessRevisionReply(OpaqueMessage { request, body }),
                 );
             }
+            Message::SystemState(request) => self.on_system_state_request(from, &request),
             Message::Broadcast(broadcast) => {
                 if !self.broadcasts.try_push(from, *broadcast) {
                     self.ownership.replica.metrics.broadcasts_dropped.inc();
@@ -373,6 +328,7 @@ impl ClusterComponents {
             | Message::BackupTaskReply(_)
             | Message::BroadcastReply(_)
             | Message::AccessRevisionReply(_)
+            | Message::SystemStateReply(_)
             | Message::ReportReply(_) => {}
             // Report requests were already handled in `Dispatcher::on_messages`.
             Message::Report(_) => {}

@@ -11,6 +11,7 @@ mod leader_regions;
 mod levels;
 mod links;
 pub(crate) mod moves;
+mod outdated_state;
 mod procedures;
 mod quiet;
 mod ranges;

@@ -430,6 +430,7 @@ impl NetworkState {
         let group = match &message {
             Message::Group(group_message) => Some(group_message.group),
             Message::Snapshot(chunk) => Some(chunk.group),
+            Message::SystemStateReply(reply) if !reply.body.is_empty() => Some(GroupId::SYSTEM),
             _ => None,
         };
         let is_blocked = |group: GroupId| {

@@ -82,6 +82,8 @@ pub struct SystemState {
     pub(super) members: Arc<BTreeMap<NodeId, SystemMember>>,
     pub(super) removed: BTreeSet<NodeId>,
     pub(super) epoch: Epoch,
+    #[serde(default)]
+    pub(super) revision: u64,
     pub(super) keyspaces: BTreeMap<KeyspaceId, Keyspace>,
     pub(super) next_keyspace: KeyspaceId,
     #[serde(with = "crate::system::placement_encoding")]
@@ -195,6 +197,7 @@ impl SystemState {
             members: Arc::default(),
             removed: BTreeSet::new(),
             epoch: Epoch(0),
+            revision: 0,
             keyspaces: BTreeMap::from([(id, default)]),
             next_keyspace: KeyspaceId(id.0 + 1),
             groups: BTreeMap::new(),
@@ -351,6 +354,12 @@ impl SystemState {
     /// Returns the ring epoch, which is the version of the ring.
     pub fn epoch(&self) -> Epoch {
         self.epoch
+    }
+
+    /// Returns the number of commands that have changed the state. Of two copies of a cluster's
+    /// state, the one with the higher revision is newer, also across a forced recovery.
+    pub fn revision(&self) -> u64 {
+        self.revision
     }
 
     /// Returns the live keyspaces.

@@ -215,8 +215,14 @@ fn scan_reply_strategy() -> impl Strategy<Value = Message> {
 }
 
 fn backup_or_report_message_strategy() -> impl Strategy<Value = Message> {
-    let kinds =
-        [Message::BackupTask, Message::BackupTaskReply, Message::Report, Message::ReportReply];
+    let kinds = [
+        Message::BackupTask,
+        Message::BackupTaskReply,
+        Message::Report,
+        Message::ReportReply,
+        Message::SystemState,
+        Message::SystemStateReply,
+    ];
     (any::<u64>(), 0..kinds.len(), bytes_strategy()).prop_map(move |(request, kind, body)| {
         kinds[kind](OpaqueMessage { request: RequestId(request), body })
     })

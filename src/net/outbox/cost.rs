@@ -76,6 +76,8 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
         | Message::BackupTaskReply(task)
         | Message::AccessRevision(task)
         | Message::AccessRevisionReply(task)
+        | Message::SystemState(task)
+        | Message::SystemStateReply(task)
         | Message::Report(task)
         | Message::ReportReply(task) => task.body.len(),
         Message::ClockReading(_)

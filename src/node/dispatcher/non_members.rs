@@ -9,21 +9,14 @@
 //!   "not serving" error, and the sender retries or tries another node.
 //! * After downtime, this node may not know that the current system group leader is a member, and
 //!   would reject the leader's messages. To recover from this, a node that receives nothing from a
-//!   leader fetches the member list from the members that it does know.
+//!   leader [fetches the system state](super::state_fetch) from the members that it does know.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use coterie_core::message::{Forward, GroupMessage, GroupRequest, Message};
-use coterie_core::raft::message::Body;
-use coterie_core::system::{SystemCommand, SystemRequest, SystemState};
+use coterie_core::message::{Forward, GroupRequest, Message};
+use coterie_core::system::{SystemCommand, SystemRequest};
 use coterie_core::types::{GroupId, Moment, NodeId};
-use parking_lot::{Mutex, RwLock};
-
-/// How long this node may go without a message from the system group leader before this node
-/// suspects that its own member list is outdated. The timeout is longer than a Raft election takes.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+use parking_lot::Mutex;
 
 /// Minimum interval between log messages about rejected non-members.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -60,78 +53,14 @@ fn is_self_registration(sender: NodeId, command: &[u8]) -> bool {
     matches!(command, Ok(SystemCommand::RegisterMember { node, .. }) if node == sender)
 }
 
-/// Returns whether `message` can only come from the system group leader.
-pub(super) fn is_from_system_leader(message: &Message) -> bool {
-    let Message::Group(GroupMessage { group: GroupId::SYSTEM, message }) = message else {
-        return false;
-    };
-    matches!(message.body, Body::Append(_) | Body::Heartbeat(_))
-}
-
-/// Decides whether a peer is a cluster member, using the local system state and any newer state
-/// fetched from another member.
-pub(crate) struct MemberFilter {
-    /// When this node last received a message from the system group leader, in microseconds on the
-    /// monotonic clock.
-    last_leader_contact: AtomicU64,
+/// Logs the rejections of non-members at a limited rate.
+#[derive(Default)]
+pub(crate) struct RejectionLog {
     /// When a rejected non-member was last logged.
     last_logged: Mutex<Option<Moment>>,
-    /// The system state fetched from a member while this node had no contact with the leader.
-    fetched: RwLock<Option<Arc<SystemState>>>,
 }
 
-impl MemberFilter {
-    /// Creates a member filter that treats `now` as the last contact with the system group leader.
-    /// A starting node therefore has `LEADER_TIMEOUT` to connect before it suspects that its member
-    /// list is outdated.
-    pub(crate) fn new(now: Moment) -> MemberFilter {
-        let last_leader_contact = AtomicU64::new(now.0);
-        MemberFilter {
-            last_leader_contact,
-            last_logged: Mutex::default(),
-            fetched: RwLock::default(),
-        }
-    }
-
-    /// Stores a system state that was fetched from another member, unless a newer fetched state is
-    /// already stored.
-    pub(super) fn store_fetched_state(&self, remote: SystemState) {
-        let mut fetched = self.fetched.write();
-        if fetched.as_ref().is_none_or(|known| remote.includes_access_changes_of(known)) {
-            *fetched = Some(Arc::new(remote));
-        }
-    }
-
-    /// Returns the newer of two system states: `local`, and the one last fetched from another
-    /// member. The state that includes more recent access control changes counts as newer.
-    pub(crate) fn newest_system_state(&self, local: &Arc<SystemState>) -> Arc<SystemState> {
-        let fetched = self.fetched.read().clone();
-        fetched
-            .filter(|remote| !local.includes_access_changes_of(remote))
-            .unwrap_or_else(|| Arc::clone(local))
-    }
-
-    /// Returns whether `node` is a cluster member. It must be listed in the `local` system state or
-    /// in the state fetched from another member, and neither state may mark it as removed.
-    pub(super) fn is_member(&self, local: &SystemState, node: NodeId) -> bool {
-        let fetched = self.fetched.read();
-        let remote = fetched.as_deref();
-        let is_removed = |state: &SystemState| state.removed_nodes().contains(&node);
-        let is_listed = |state: &SystemState| state.members().contains_key(&node);
-        !(is_removed(local) || remote.is_some_and(is_removed))
-            && (is_listed(local) || remote.is_some_and(is_listed))
-    }
-
-    pub(super) fn record_leader_contact(&self, now: Moment) {
-        self.last_leader_contact.store(now.0, Ordering::Relaxed);
-    }
-
-    /// Returns whether there has been no contact with the system group leader for
-    /// [`LEADER_TIMEOUT`].
-    pub(super) fn is_leader_silent(&self, now: Moment) -> bool {
-        now.since(Moment(self.last_leader_contact.load(Ordering::Relaxed))) > LEADER_TIMEOUT
-    }
-
+impl RejectionLog {
     /// Logs that a message from a non-member was rejected, at most once per [`LOG_INTERVAL`].
     pub(super) fn log_rejection(&self, sender: NodeId, now: Moment) {
         let mut last_logged = self.last_logged.lock();
@@ -152,8 +81,8 @@ mod tests {
     use coterie_core::access::AccessCommand;
     use coterie_core::consistency::Consistency;
     use coterie_core::membership::Member;
-    use coterie_core::message::{Read, ReadMode, RequestId, WriteAck, WriteReply};
-    use coterie_core::raft::message::{Append, Message as RaftMessage, Vote};
+    use coterie_core::message::{GroupMessage, Read, ReadMode, RequestId, WriteAck, WriteReply};
+    use coterie_core::raft::message::{Append, Body, Message as RaftMessage};
     use coterie_core::types::{Epoch, Incarnation, Key, KeyspaceId, ReplicaId, Term};
 
     use super::*;
@@ -234,27 +163,5 @@ mod tests {
         ] {
             assert_eq!(accept_policy_for_message(NON_MEMBER, &message), expected, "{message:?}");
         }
-    }
-
-    #[test]
-    fn system_leader_counts_as_silent_after_timeout_without_contact() {
-        let filter = MemberFilter::new(Moment(0));
-        let vote = Vote { last: Default::default(), pre_vote: true, transfer: false };
-        let (previous, commit) = Default::default();
-        let append = || Body::Append(Append { previous, entries: Vec::new(), commit, round: 1 });
-        for (group, body, expected) in [
-            (GroupId::SYSTEM, Body::Vote(vote), false),
-            (GroupId::SYSTEM, append(), true),
-            (GroupId::for_test(3), append(), false),
-        ] {
-            assert_eq!(is_from_system_leader(&group_message(group, body)), expected);
-        }
-        let deadline = Moment(0) + LEADER_TIMEOUT;
-        assert!(
-            !filter.is_leader_silent(deadline)
-                && filter.is_leader_silent(deadline + LEADER_TIMEOUT)
-        );
-        filter.record_leader_contact(deadline);
-        assert!(!filter.is_leader_silent(deadline + LEADER_TIMEOUT));
     }
 }

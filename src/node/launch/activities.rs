@@ -71,7 +71,7 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     tasks.spawn_until_stop(clock.run(Arc::clone(&attached.transport), live_peers, other_members));
     tasks.spawn_until_stop(Arc::clone(&node.local.admission.pacing).run());
     tasks.spawn_until_stop(Arc::clone(&node.dispatcher).run());
-    tasks.spawn_until_stop(Arc::clone(&node.dispatcher).poll_member_list());
+    tasks.spawn_until_stop(Arc::clone(&node.dispatcher).fetch_newer_system_states());
     tasks.spawn_until_stop(Arc::clone(&node.dispatcher).execute_broadcasts());
     let auto_join = node.config.join == Trigger::Auto;
     tasks.spawn_until_stop(keep_node_registered(Arc::clone(&node.dispatcher), auto_join));

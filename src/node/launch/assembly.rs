@@ -21,7 +21,8 @@ use crate::context::pacing::PacedRateLimiter;
 use crate::context::start_error::StartError;
 use crate::dispatcher::ClusterComponents;
 use crate::dispatcher::broadcasts::BroadcastQueue;
-use crate::dispatcher::non_members::MemberFilter;
+use crate::dispatcher::non_members::RejectionLog;
+use crate::dispatcher::state_fetch::LeaderContact;
 use crate::hints::HintedHandoff;
 use crate::launch::activities::spawn_background_tasks;
 use crate::partitions::anti_entropy::AntiEntropy;
@@ -165,7 +166,8 @@ fn build_cluster_components(
         is_joining: AtomicBool::new(start_mode == StartMode::Joining),
         has_reached_quorum: AtomicBool::new(false),
         permissions_current: AtomicBool::new(start_mode == StartMode::Bootstrapping),
-        member_filter: MemberFilter::new(local.env.now()),
+        non_member_rejections: RejectionLog::default(),
+        leader_contact: LeaderContact::default(),
         deferred: DeferredRequests::new(Arc::clone(&local.env), Arc::clone(&node.clients.pending)),
         lists: Arc::clone(&backups.lists),
         scans: ScanService::new(&ownership, &calls, copy_rate()),

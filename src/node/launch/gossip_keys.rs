@@ -48,8 +48,7 @@ pub(super) async fn run_gossip_key_sync(
     loop {
         let state = system_states.borrow_and_update().clone();
         if let Some(state) = &state {
-            let newest = attached.member_filter.newest_system_state(state);
-            let access = newest.access();
+            let access = state.access();
             sealer.update_keys(access.gossip_keys());
             transport.set_member_keys(MemberKeys {
                 keys: access.node_keys().clone(),

@@ -89,6 +89,9 @@ pub(crate) struct RaftDriver {
     /// The system state that the WAL batch in flight will make durable. It is taken from
     /// `pending_system` when the batch is submitted.
     pub(super) system_in_flight: Option<Arc<SystemState>>,
+    /// The revision of the last system state that was fetched from another member. The states of
+    /// the local replica are ignored until they are newer.
+    pub(super) fetched_revision: Option<u64>,
     /// Keyspaces whose drop record has been queued for the WAL.
     pub(super) dropping_keyspaces: BTreeSet<KeyspaceId>,
     /// The groups that have rows in the store but no running replica, or `None` until the store has
@@ -139,6 +142,7 @@ impl RaftDriver {
             watermark_schedulers: BTreeMap::new(),
             pending_system: None,
             system_in_flight: None,
+            fetched_revision: None,
             dropping_keyspaces: BTreeSet::new(),
             orphaned_groups: None,
             has_deferred_start: false,
@@ -291,6 +295,7 @@ impl RaftDriver {
             DriverEvent::StartSystemReplica(replica) => {
                 self.start_replica(GroupId::SYSTEM, replica, &BTreeMap::new())
             }
+            DriverEvent::SystemStateFetched(state) => self.adopt_fetched_state(state),
             DriverEvent::SystemStateChanged => {
                 self.idle_rounds.reset();
                 if let Some(state) = self.latest_system_state() {

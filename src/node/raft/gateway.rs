@@ -57,6 +57,8 @@ pub(crate) enum DriverEvent {
     /// A new system state is durable on this node. Not sent to the system group's own driver, which
     /// already has it.
     SystemStateChanged,
+    /// Another member has sent its system state, which may be newer than this node's.
+    SystemStateFetched(Arc<SystemState>),
     /// Forces recovery of the system group from this node, after the permanent loss of its
     /// majority.
     RecoverSystem,
@@ -112,6 +114,7 @@ impl DriverEvent {
             DriverEvent::StartSystemReplica(_)
             | DriverEvent::RecoverSystem
             | DriverEvent::SystemStateChanged
+            | DriverEvent::SystemStateFetched(_)
             | DriverEvent::Disconnected(_)
             | DriverEvent::NodeHeartbeat(..)
             | DriverEvent::Summarize(_)

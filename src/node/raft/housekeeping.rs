@@ -100,10 +100,17 @@ impl RaftDriver {
     /// that were routed by a new hash ring, crash, and restart with the old ring.
     pub(super) fn on_system_state_applied(&mut self) {
         let Some(state) = self.host.system_state() else { return };
-        if self.latest_system_state().is_some_and(|previous| Arc::ptr_eq(&previous, state)) {
+        let is_superseded = self.fetched_revision >= Some(state.revision());
+        if is_superseded
+            || self.latest_system_state().is_some_and(|previous| Arc::ptr_eq(&previous, state))
+        {
             return;
         }
-        let state = Arc::clone(state);
+        self.switch_to_system_state(Arc::clone(state));
+    }
+
+    /// Makes `state` the latest state. The next WAL batch must make it durable.
+    pub(super) fn switch_to_system_state(&mut self, state: Arc<SystemState>) {
         self.pending_system = Some(Arc::clone(&state));
         // Create the new keyspaces in the store now, before requests can see the system state that
         // lists them.

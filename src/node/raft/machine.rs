@@ -270,7 +270,7 @@ impl SystemStateMachine {
             let request = SystemRequest::decode(command);
             let applied = request.and_then(|request| state.apply(entry.index, &request));
             let outcome = applied.map(|(changed, reply)| {
-                next = (changed != **state).then(|| Arc::new(changed));
+                next = (changed.revision() != state.revision()).then(|| Arc::new(changed));
                 reply
             });
             reply = Some(encode_system_command_outcome(&outcome));

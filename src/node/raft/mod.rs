@@ -21,6 +21,7 @@ pub(crate) mod driver;
 mod feed;
 mod feed_read;
 pub(crate) mod fetch;
+mod fetched_state;
 pub(crate) mod gateway;
 pub(crate) mod group;
 pub(crate) mod host;

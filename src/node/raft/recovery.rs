@@ -49,10 +49,12 @@ impl RaftDriver {
         }
         if self.system_recovery_requested && self.apply_entire_log(GroupId::SYSTEM) {
             self.system_recovery_requested = false;
-            let next = self
-                .host
-                .system_state()
-                .and_then(|state| state.state_for_forced_recovery(local_id));
+            // A state that was fetched from another member may be newer than the replica's.
+            let newest = match self.host.system_state() {
+                Some(applied) if applied.revision() >= state.revision() => &**applied,
+                _ => state,
+            };
+            let next = newest.state_for_forced_recovery(local_id);
             if let Some((state, replica)) = next {
                 self.start_next_generation(GroupId::SYSTEM, replica, Some(state));
             }

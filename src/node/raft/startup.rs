@@ -21,6 +21,7 @@ use crate::context::tasks::NodeTasks;
 use crate::peers::calls::PeerCalls;
 use crate::raft::client::GroupClient;
 use crate::raft::driver::{RaftDriver, RaftDriverDependencies};
+use crate::raft::fetched_state::load_fetched_state;
 use crate::raft::gateway::{MAX_DRIVERS, RaftGateway, driver_index_of};
 use crate::raft::group::MAX_UNCOMMITTED_BYTES;
 use crate::raft::host::GroupHost;
@@ -56,7 +57,12 @@ pub(crate) fn start_groups(
     bootstrap_state: Option<Result<SystemState, SystemRejection>>,
 ) -> Result<(Vec<RaftDriver>, GroupHandles), StartError> {
     let hosts = open_group_hosts(local, local_id, config.groups, bootstrap_state)?;
-    let gateway = Arc::new(RaftGateway::new(hosts[0].system_state().cloned(), hosts.len()));
+    let applied = hosts[0].system_state().cloned();
+    let fetched = load_fetched_state(&local.store)
+        .map_err(|error| StartError::new("cannot read the cluster metadata", &error))?
+        .filter(|fetched| applied.as_ref().is_some_and(|it| it.revision() < fetched.revision()));
+    let fetched_revision = fetched.as_ref().map(SystemState::revision);
+    let gateway = Arc::new(RaftGateway::new(fetched.map(Arc::new).or(applied), hosts.len()));
     let client = Arc::new(GroupClient {
         local_id,
         env: Arc::clone(&local.env),
@@ -83,6 +89,7 @@ pub(crate) fn start_groups(
     let mut drivers: Vec<RaftDriver> = hosts
         .map(|(index, host)| RaftDriver::new(deps.clone(), Arc::clone(&gateway), index, host))
         .collect();
+    drivers[0].fetched_revision = fetched_revision;
     drivers[0].resume_system_group_recovery();
     if let Some(state) = gateway.durable_system_state() {
         for driver in &mut drivers {

@@ -10,10 +10,10 @@ use coterie_core::message::{GroupRequest, GroupResponse};
 use coterie_core::system::{
     SystemCommand, SystemRejection, SystemReply, SystemRequest, SystemState,
 };
-use coterie_core::types::{GroupId, KeyspaceId, NodeId};
+use coterie_core::types::{GroupId, KeyspaceId};
 use tokio::sync::{Mutex, Semaphore};
 
-use crate::raft::client::{GroupCallResult, GroupClient, GroupRoute};
+use crate::raft::client::{GroupCallResult, GroupClient};
 use crate::raft::machine::SystemStateMachine;
 
 /// Timeout for a proposal to the system group.
@@ -22,11 +22,6 @@ pub(crate) const SYSTEM_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for reading the system state. Without a timeout, a read would hang for as long as the
 /// system group has no majority.
 pub(crate) const SYSTEM_READ_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The maximum accepted staleness when reading another node's copy of the system state. The limit
-/// is high because such reads must work even when the system group has no leader, and without a
-/// leader every copy keeps getting staler.
-const MAX_PEER_STATE_AGE: Duration = Duration::from_secs(24 * 3600);
 
 /// Maximum number of callers that wait for a read of the system state.
 const MAX_WAITING_READERS: usize = 1024;
@@ -74,21 +69,6 @@ impl SystemClient {
             *last = SharedSystemStateRead { number, state };
         }
         last.state.clone()
-    }
-
-    /// Reads another node's copy of the system state, which may be stale. This works even if the
-    /// system group has no leader.
-    pub(crate) async fn read_state_from_node(&self, node: NodeId) -> Option<SystemState> {
-        let keyspace = KeyspaceId::GROUP;
-        let key = SystemStateMachine::system_state_key();
-        let consistency = Consistency::Stale { max_staleness: MAX_PEER_STATE_AGE };
-        let group_request = GroupRequest::Read { keyspace, key, consistency };
-        let route = GroupRoute { node, relay: false };
-        let deadline = self.client.env.now() + SYSTEM_READ_TIMEOUT;
-        let response =
-            self.client.send_once(route, GroupId::SYSTEM, group_request, deadline).await.ok()?;
-        let GroupResponse::Read { record, .. } = response else { return None };
-        SystemStateMachine::decode_system_state(record.as_ref()).ok()?
     }
 
     async fn read_linearizable(&self) -> Option<SystemState> {

@@ -281,6 +281,13 @@ impl MembershipTracker {
             .collect()
     }
 
+    /// Returns the newest ring epoch that a live node gossips.
+    pub(crate) fn highest_gossiped_epoch(&self) -> Epoch {
+        let inner = self.inner.lock();
+        let alive = inner.discovered.values().filter(|entry| entry.alive);
+        alive.map(|entry| entry.metadata.epoch).max().unwrap_or_default()
+    }
+
     /// Returns whether any live member may still have in-flight requests that were routed with a
     /// ring older than ring epoch `epoch`.
     pub(crate) fn has_requests_before_epoch(&self, epoch: Epoch) -> bool {

@@ -174,6 +174,7 @@ impl SystemState {
         state.next_replica.0 += RECOVERY_ID_GAP;
         state.next_keyspace.0 += RECOVERY_KEYSPACE_GAP;
         state.epoch.0 += RECOVERY_ID_GAP;
+        state.revision += RECOVERY_ID_GAP;
         // The shards may have applied feed settings that only the lost replicas knew.
         for keyspace in state.keyspaces.values_mut().filter(|keyspace| keyspace.shards.is_some()) {
             keyspace.feed.generation += RECOVERY_ID_GAP;

@@ -44,6 +44,9 @@ impl SystemState {
             reject_shortages(&changed.shortages_added_since(self))?;
         }
         changed.finish_forming_if_complete();
+        if changed != *self {
+            changed.revision += 1;
+        }
         Ok((changed, reply))
     }
 

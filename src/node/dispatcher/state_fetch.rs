@@ -1,0 +1,176 @@
+//! Fetches a newer system state from another member, and serves such requests.
+//!
+//! A node normally receives the system state from the leader of the system group. In a region that
+//! is cut off from the leader, a node that missed a change would stay behind its neighbors. They
+//! would reject its requests as routed with an outdated ring, and it would not know new keyspaces,
+//! permissions and members. With authentication, it would even reject the messages of a leader that
+//! joined while it was down.
+//!
+//! A node therefore polls the other members, one at a time, while it has no contact with a leader or
+//! while its ring stays behind one that a member gossips. Only a member with a newer state sends it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_core::message::{GroupMessage, Message, OpaqueMessage, TrafficClass};
+use coterie_core::plant;
+use coterie_core::raft::message::Body;
+use coterie_core::system::SystemState;
+use coterie_core::types::{Epoch, GroupId, Moment, NodeId};
+
+use crate::context::env::run_blocking;
+use crate::dispatcher::{ClusterComponents, Dispatcher};
+use crate::raft::gateway::DriverEvent;
+
+/// The interval between two requests of a node that may have an outdated state.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long this node may go without a message from the leader of the system group before it
+/// suspects that its state is outdated. The timeout is longer than a Raft election takes.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a node that has contact with a leader waits for it to deliver a ring that another
+/// member already has.
+const RING_DELIVERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The timeout for a member's reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Tracks whether this node receives messages from a leader of the system group.
+#[derive(Default)]
+pub(crate) struct LeaderContact {
+    /// When the last contact times out, in microseconds on the monotonic clock.
+    expires_at: AtomicU64,
+}
+
+impl LeaderContact {
+    /// Records a contact if `message` can only come from the leader of the system group.
+    pub(super) fn on_message(&self, message: &Message, now: Moment) {
+        if let Message::Group(GroupMessage { group: GroupId::SYSTEM, message }) = message
+            && matches!(message.body, Body::Append(_) | Body::Heartbeat(_))
+        {
+            self.expires_at.store((now + LEADER_TIMEOUT).0, Ordering::Relaxed);
+        }
+    }
+
+    fn is_recent(&self, now: Moment) -> bool {
+        now.0 < self.expires_at.load(Ordering::Relaxed)
+    }
+}
+
+/// A ring epoch that another member has reached before this node.
+#[derive(Clone, Copy)]
+struct MissingEpoch {
+    epoch: Epoch,
+    /// When this node first saw the epoch in gossip.
+    since: Moment,
+}
+
+impl Dispatcher {
+    /// Polls other members for a newer system state whenever this node's may be outdated.
+    pub(crate) async fn fetch_newer_system_states(self: Arc<Self>) {
+        plant!(NewerStateNotFetched, return);
+        let Some(attached) = self.attached.get() else { return };
+        let env = &attached.ownership.env;
+        let gateway = &attached.groups.gateway;
+        let mut missing: Option<MissingEpoch> = None;
+        let mut last_polled = attached.ownership.local_id;
+        loop {
+            env.sleep_until(env.now() + POLL_INTERVAL).await;
+            // A node without any state needs the leader anyway, to register and get a snapshot.
+            let Some(state) = gateway.durable_system_state() else { continue };
+            let now = env.now();
+            let newest = attached.members.highest_gossiped_epoch();
+            missing = missing.filter(|missing| missing.epoch > state.epoch());
+            if newest > state.epoch() {
+                missing.get_or_insert(MissingEpoch { epoch: newest, since: now });
+            }
+            let has_leader = attached.leader_contact.is_recent(now) || gateway.stats().leads_system;
+            if has_leader && missing.is_none_or(|it| now.since(it.since) < RING_DELIVERY_TIMEOUT) {
+                continue;
+            }
+            if let Some(peer) = attached.next_peer_to_poll(last_polled, state.epoch()) {
+                last_polled = peer;
+                attached.fetch_system_state(peer, state.revision()).await;
+            }
+        }
+    }
+}
+
+impl ClusterComponents {
+    /// Returns the connected member that follows `last` in order of node ID. If any of them gossip
+    /// a ring newer than `epoch`, the others are skipped.
+    fn next_peer_to_poll(&self, last: NodeId, epoch: Epoch) -> Option<NodeId> {
+        let reports = self.members.member_reports();
+        let others = self.members.other_members().into_iter().map(|(node, _)| node);
+        let usable = others.filter(|node| self.transport.is_connected(*node));
+        usable.filter(|node| !self.is_non_member(*node)).min_by_key(|node| {
+            let is_ahead = reports.get(node).is_some_and(|report| report.epoch > epoch);
+            (!is_ahead, *node <= last, *node)
+        })
+    }
+
+    /// Requests the state of `peer` if it is newer than `revision`, and passes it to the driver of
+    /// the system group.
+    async fn fetch_system_state(&self, peer: NodeId, revision: u64) {
+        let body = Bytes::copy_from_slice(&revision.to_be_bytes());
+        let request = |request| Message::SystemState(OpaqueMessage { request, body });
+        let Ok(call) = self.calls.send(peer, TrafficClass::Client, request) else { return };
+        let encoded = match self.calls.wait_for_reply(call, REPLY_TIMEOUT).await {
+            Ok(Message::SystemStateReply(reply)) if !reply.body.is_empty() => reply.body,
+            _ => return,
+        };
+        match run_blocking(&*self.ownership.env, move || SystemState::decode(&encoded)).await {
+            Ok(state) => {
+                self.groups.gateway.push_event(DriverEvent::SystemStateFetched(Arc::new(state)));
+            }
+            Err(error) => tracing::debug!(%peer, %error, "cannot use a member's system state"),
+        }
+    }
+
+    /// Responds with this node's system state if it is newer than that of `peer`.
+    pub(super) fn on_system_state_request(&self, peer: NodeId, message: &OpaqueMessage) {
+        let request = message.request;
+        let reply = move |body| Message::SystemStateReply(OpaqueMessage { request, body });
+        let known = message.body.first_chunk().map_or(u64::MAX, |bytes| u64::from_be_bytes(*bytes));
+        let state = self.groups.gateway.durable_system_state();
+        let Some(state) = state.filter(|state| state.revision() > known) else {
+            return self.send_reply(peer, reply(Bytes::new()));
+        };
+        let calls = Arc::clone(&self.calls);
+        let env = Arc::clone(&self.ownership.env);
+        // Each peer has at most one request in flight, which bounds the number of these tasks.
+        self.ownership.tasks.spawn_until_stop(async move {
+            let encoded = run_blocking(&*env, move || state.encode()).await;
+            calls.send_reply(peer, TrafficClass::Client, reply(encoded.into()));
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::raft::message::{Append, Message as RaftMessage, Vote};
+    use coterie_core::types::{ReplicaId, Term};
+
+    use super::*;
+
+    #[test]
+    fn only_messages_of_the_system_leader_count_as_contact_until_the_timeout() {
+        let vote = Body::Vote(Vote { last: Default::default(), pre_vote: true, transfer: false });
+        let (previous, commit) = Default::default();
+        let append = || Body::Append(Append { previous, entries: Vec::new(), commit, round: 1 });
+        for (group, body, expected) in [
+            (GroupId::SYSTEM, vote, false),
+            (GroupId::SYSTEM, append(), true),
+            (GroupId::for_test(3), append(), false),
+        ] {
+            let message = RaftMessage { from: ReplicaId(1), to: ReplicaId(2), term: Term(1), body };
+            let contact = LeaderContact::default();
+            contact.on_message(&Message::Group(GroupMessage { group, message }), Moment(0));
+            assert_eq!(contact.is_recent(Moment(0)), expected);
+            assert!(!contact.is_recent(Moment(0) + LEADER_TIMEOUT));
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! A node that missed changes of the system state, and returns in a region that is cut off from the
+//! system group's majority.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_core::planted::PlantedBug;
+use coterie_core::quorum::level::Level;
+use coterie_core::system::SystemState;
+use coterie_core::types::Key;
+
+use super::moves::assert_detects_planted_bug;
+use super::regions::{EU, SPEC, TIMEOUT, TWO_REGIONS, US, start_cluster};
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::disk::UnsyncedDataSurvival;
+use crate::geography::Geography;
+use crate::keyspaces::create_second_keyspace;
+use crate::requests::{NodeClient, RequestOptions};
+use crate::run::wait_until;
+
+/// The node in `us` that misses the changes.
+const ABSENT: usize = 5;
+
+/// The node that joins in `eu`.
+const JOINER: usize = 7;
+
+fn state_of(cluster: &Cluster, machine: usize) -> Arc<SystemState> {
+    let node = cluster.session(machine).expect("the node is running").node;
+    node.cluster().system_state().expect("the node is a member")
+}
+
+/// Returns whether the node gets a new ring and a new keyspace from its neighbors, serves writes,
+/// and keeps both when it restarts alone.
+async fn run_outdated_node_scenario() -> bool {
+    let regions = &["eu", "us", "eu", "us", "eu", "us", "ap", "eu"];
+    let geography = Geography { regions, ..TWO_REGIONS };
+    let spec = ClusterSpec { machines: 8, late_joiners: 1, geography, ..SPEC };
+    let cluster = &start_cluster(spec, "eu=3,us=3").await;
+    cluster.crash(ABSENT, UnsyncedDataSurvival::Everything);
+    let outdated = state_of(cluster, EU).epoch();
+    cluster.start_node(JOINER);
+    let has_moved = || {
+        let state = state_of(cluster, US);
+        let map = state.partition_map();
+        let mut partitions = coterie_core::ring::partition_ids(spec.partitions);
+        partitions.any(|partition| map.locate_partition(partition).write_fence > outdated)
+    };
+    assert!(wait_until(cluster, TIMEOUT, has_moved).await, "no partition started to move");
+    // A new keyspace does not change the ring epoch.
+    create_second_keyspace(cluster, spec.replication).await;
+    let has_keyspace = |machine| state_of(cluster, machine).keyspaces().count() == 2;
+    assert!(wait_until(cluster, TIMEOUT, || has_keyspace(US)).await);
+    cluster.scheduler.sleep(Duration::from_secs(10)).await;
+
+    // The neighbors restart too, so that none of them has had contact with a leader.
+    cluster.set_region_cut_off("us", true);
+    cluster.crash_region("us", UnsyncedDataSurvival::Everything);
+    cluster.start_region("us");
+    let mut passed = wait_until(cluster, Duration::from_secs(5), || has_keyspace(ABSENT)).await;
+    cluster.scheduler.sleep(Duration::from_secs(2)).await;
+    let node = cluster.session(ABSENT).expect("the node is running").node;
+    for number in 0..16 {
+        let options = RequestOptions { level: Some(Level::LocalQuorum), ..Default::default() };
+        let key = Key::from(format!("key {number}"));
+        passed &= node.put(key, Bytes::from_static(b"v"), options).await.is_ok();
+    }
+
+    let revision = state_of(cluster, ABSENT).revision();
+    cluster.crash_region("us", UnsyncedDataSurvival::Pages(0));
+    cluster.start_node(ABSENT);
+    cluster.scheduler.sleep(Duration::from_secs(1)).await;
+    passed &= state_of(cluster, ABSENT).revision() == revision;
+
+    cluster.start_region("us");
+    cluster.set_region_cut_off("us", false);
+    assert!(wait_until(cluster, TIMEOUT, || cluster.is_settled()).await, "no recovery");
+    cluster.shut_down();
+    passed
+}
+
+#[test]
+fn outdated_node_gets_the_system_state_from_its_neighbors() {
+    assert_detects_planted_bug(PlantedBug::NewerStateNotFetched, run_outdated_node_scenario);
+}
+
+#[test]
+fn fetched_system_state_survives_a_restart() {
+    assert_detects_planted_bug(PlantedBug::FetchedStateForgotten, run_outdated_node_scenario);
+}
