@@ -206,6 +206,11 @@ with_defaults! {
         /// The maximum size of the applied entries that one leader retains for a lagging follower,
         /// regardless of `max_log_entries`.
         pub max_catch_up_bytes: usize = 32 << 20,
+        /// The maximum total size of the compacted entries that are kept on disk for lagging
+        /// followers. Zero disables the log archive.
+        pub max_archive_bytes: u64 = 1 << 30,
+        /// How long compacted entries are kept on disk.
+        pub max_archive_age: Duration = Duration::from_secs(3 * 3600),
         /// The target size of a snapshot chunk, in bytes of rows.
         pub snapshot_chunk_bytes: usize = 256 << 10,
         /// The target maximum size of a WAL record that holds the rows written by a Raft group.

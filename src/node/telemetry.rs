@@ -125,6 +125,8 @@ metrics! {
     groups_recovered: Counter,
         "Raft groups force-recovered from this node's replica after losing their majority";
     group_requests_waiting: IntGauge, "Requests waiting for a Raft group on this node";
+    group_archive_entries_read: Counter,
+        "Raft log entries read from the archive on disk for replicas that were behind";
     group_snapshots_sent: Counter, "Raft snapshot transfers started";
     group_snapshots_installed: Counter, "Raft snapshots installed";
     group_scans: Counter, "Completed scans that verify a replica's rows against its digest";
@@ -168,6 +170,7 @@ metrics! {
     wal_queue_rows: IntGauge, "Records waiting for a WAL group commit";
     group_log_entries: IntGauge, "Raft log entries in the write-ahead log";
     group_log_bytes: IntGauge, "Size of the Raft log entries in the write-ahead log in bytes";
+    group_archive_bytes: IntGauge, "Size of the Raft log archive on disk in bytes";
     memtable_bytes: IntGauge, "Bytes of acknowledged rows not yet flushed to the storage engine";
     memory_limit_bytes: IntGauge, "Memory limit of the process in bytes (--memory)";
     engine_rows_flushed: Counter, "Rows flushed to the storage engine";

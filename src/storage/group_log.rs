@@ -26,7 +26,7 @@ mod replica_log;
 
 use std::collections::BTreeMap;
 
-use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogStart};
+use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogSlice, LogStart};
 use coterie_core::types::{GroupId, LogIndex, Lsn, ReplicaId};
 use parking_lot::Mutex;
 
@@ -78,6 +78,18 @@ pub struct GroupLogs {
     /// True until the WAL has been fully replayed. During replay, a group's records are skipped if
     /// they come before its base record. The base record starts a complete copy of the group's log.
     recovering: bool,
+    /// The entries that have been compacted and wait for the [`crate::log_archive`], in WAL order.
+    compacted: Vec<CompactedEntries>,
+    /// The total size of those entries.
+    compacted_bytes: usize,
+}
+
+/// Committed entries that have been removed from the log of a replica.
+#[derive(Debug)]
+pub(crate) struct CompactedEntries {
+    pub(crate) group: GroupId,
+    pub(crate) replica: ReplicaId,
+    pub(crate) slice: LogSlice,
 }
 
 /// The in-memory copy of one group's Raft log, as it is stored in the WAL.
@@ -97,7 +109,7 @@ impl GroupLogs {
     /// Creates an empty in-memory copy of the Raft logs, in recovery mode. The caller must then
     /// pass the WAL's records to [`GroupLogs::apply_record`], oldest first.
     pub fn new_for_recovery() -> Self {
-        GroupLogs { groups: BTreeMap::new(), recovering: true }
+        GroupLogs { groups: BTreeMap::new(), recovering: true, compacted: Vec::new(), compacted_bytes: 0 }
     }
 
     /// Ends recovery. From now on, every record must be consistent with the previous ones.
@@ -158,7 +170,15 @@ impl GroupLogs {
                 return Err(current.contradiction_error());
             }
             (_, Some(current), rewrite) => {
-                current.apply_change(change)?;
+                // The system group is not archived, because its snapshot is a single chunk. A group
+                // with one replica has no follower that could need the entries.
+                if let Some(slice) = current.apply_change(change)?
+                    && group != GroupId::SYSTEM
+                    && current.log.start.membership.nodes.len() > 1
+                {
+                    self.compacted_bytes += slice.entries.iter().map(Entry::size_bytes).sum::<usize>();
+                    self.compacted.push(CompactedEntries { group, replica, slice });
+                }
                 // The log has changed, so discard any unfinished copy of it, which is now out of
                 // date.
                 *rewrite = None;
@@ -207,6 +227,17 @@ impl GroupLogs {
             bytes += records[first..].iter().map(GroupRecord::encoded_len).sum::<usize>();
         }
         records
+    }
+
+    /// Returns the size of the entries that [`GroupLogs::take_compacted`] would return.
+    pub(crate) fn compacted_bytes(&self) -> usize {
+        self.compacted_bytes
+    }
+
+    /// Returns the entries that have been compacted since the last call.
+    pub(crate) fn take_compacted(&mut self) -> Vec<CompactedEntries> {
+        self.compacted_bytes = 0;
+        std::mem::take(&mut self.compacted)
     }
 
     /// Returns the total number of entries in all groups.

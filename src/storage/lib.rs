@@ -17,8 +17,9 @@
 //! * Rows: [`store`], [`memtable`] and [`record_codec`].
 //! * Engines: [`sled`](mod@crate::sled) is the default, and [`lsm`] is for data that is much larger
 //!   than memory. [`engine_dir`] detects the engine of a data directory and migrates between them.
-//! * Logs: [`wal`] also holds the Raft logs, which [`group_log`] mirrors in memory. [`hint_log`]
-//!   stores the writes for unavailable replicas.
+//! * Logs: [`wal`] also holds the Raft logs, which [`group_log`] mirrors in memory.
+//!   [`log_archive`] keeps their compacted entries, and [`hint_log`] stores the writes for
+//!   unavailable replicas.
 //! * The data directory: [`disk`] locks and accesses it, and [`identity`] ties it to a cluster
 //!   member.
 //! * Encryption at rest: [`encryption`], [`data_keys`] and [`key_file`].
@@ -37,6 +38,7 @@ pub mod group_log;
 pub mod hint_log;
 pub mod identity;
 pub mod key_file;
+pub mod log_archive;
 pub mod lsm;
 #[cfg(any(test, feature = "testing"))]
 pub mod memory;

@@ -66,6 +66,8 @@ pub(crate) const SPEC: ClusterSpec = ClusterSpec {
         retained_log_entries: 64,
         max_log_bytes: 64 << 20,
         max_catch_up_bytes: 0,
+        max_archive_bytes: 0,
+        max_archive_age: Duration::from_secs(3600),
         snapshot_chunk_bytes: 256 << 10,
         max_record_bytes: 1 << 20,
         lease_reads: false,

@@ -157,6 +157,8 @@ fn generate_strong_keyspace_scenario(rng: &SimRng) -> Scenario {
         retained_log_entries: rng.between(0, max_log_entries / 2),
         max_log_bytes: rng.fork("log budget").pick(&[64 << 10, 64 << 20, 64 << 20]),
         max_catch_up_bytes: rng.fork("log catch-up").pick(&[0, 0, 4 << 10]),
+        max_archive_bytes: rng.fork("archive size").pick(&[0, 16 << 10, 1 << 30, 1 << 30]),
+        max_archive_age: Duration::from_secs(rng.fork("archive age").pick(&[5, 3600, 3600])),
         snapshot_chunk_bytes: rng.pick(&[64, 500, 256 << 10]),
         max_record_bytes: rng.pick(&[100, 4000]),
         lease_reads: rng.fork("lease reads").chance(500),

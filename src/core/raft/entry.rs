@@ -60,6 +60,30 @@ pub struct LogPosition {
     pub term: Term,
 }
 
+/// Consecutive log entries, with the position that they follow.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogSlice {
+    /// The position of the entry before the first one.
+    pub previous: LogPosition,
+    /// The entries, in log order.
+    pub entries: Vec<Entry>,
+}
+
+impl LogSlice {
+    /// Returns the position of the last entry, or `previous` if there is none.
+    pub fn last_position(&self) -> LogPosition {
+        self.entries.last().map_or(self.previous, Entry::position)
+    }
+
+    /// Removes the entries before the index `first`.
+    pub fn discard_before(&mut self, first: LogIndex) {
+        let count = self.entries.partition_point(|entry| entry.index < first);
+        if let Some(last) = self.entries.drain(..count).next_back() {
+            self.previous = last.position();
+        }
+    }
+}
+
 /// The state that a replica must persist before responding to messages (section 3.8).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HardState {

@@ -19,6 +19,7 @@
 use bytes::Bytes;
 
 use crate::plant;
+use crate::raft::archive::{ArchiveRead, MIN_ARCHIVED_INDEX};
 use crate::raft::change::LeaderRequestError;
 use crate::raft::entry::{Entry, LogPosition, Payload};
 use crate::raft::log::RaftLog;
@@ -103,10 +104,16 @@ impl Raft {
                 let max_bytes = self.options.max_append_bytes;
                 let Some(append) = build_append(&self.log, peer.next, round, max_bytes) else {
                     // The entries that the peer needs have been compacted. Pause replication, and
-                    // ask the caller to send it a snapshot.
-                    let through = self.log.start_position().index;
-                    peer.start_snapshot(through);
-                    self.outbox.ready.snapshot_requests.push((to, through));
+                    // ask the caller to read them or to send a snapshot.
+                    let through = self.log.start_position();
+                    let next = peer.next;
+                    if self.has_archive && next >= MIN_ARCHIVED_INDEX {
+                        peer.awaits_archive = true;
+                        self.outbox.ready.archive_reads.push(ArchiveRead { to, next, through });
+                    } else {
+                        peer.start_snapshot(through.index);
+                        self.outbox.ready.snapshot_requests.push((to, through.index));
+                    }
                     break;
                 };
                 peer.on_append_sent(LogIndex(

@@ -47,8 +47,9 @@
 //! 9. Never run two replicas with the same ID, and never restart a replica without all of its
 //!    durable state. A replica that lost its disk must rejoin under a new ID.
 //!
-//! Two features are optional. A driver that calls [`Raft::on_leader_disconnected`] gets faster
-//! failover, and one that uses [`liveness::NodeLiveness`] lets idle groups stop their timers.
+//! Three features are optional. A driver that calls [`Raft::on_leader_disconnected`] gets faster
+//! failover, one that uses [`liveness::NodeLiveness`] lets idle groups stop their timers, and one
+//! that calls [`Raft::enable_archive`] sends fewer snapshots.
 //!
 //! # Limitations
 //!
@@ -60,6 +61,7 @@
 //! * A group that permanently loses its quorum cannot recover automatically. See the `recovery`
 //!   module.
 
+mod archive;
 mod change;
 pub mod entry;
 mod follower;
@@ -77,7 +79,9 @@ mod replica;
 pub mod retention;
 #[cfg(test)]
 mod tests;
+pub mod window;
 
+pub use archive::ArchiveRead;
 pub use change::LeaderRequestError;
 pub use message::IdleReport;
 pub use reads::Freshness;

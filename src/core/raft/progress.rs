@@ -3,7 +3,8 @@
 //! The leader probes a follower with one append at a time until it finds an index at which their
 //! logs match. It then pipelines appends up to an in-flight limit, assuming that earlier ones will
 //! arrive (Ongaro 2014, section 10.2.2). A rejection or a suspected loss returns the follower to
-//! probing. No appends are sent while a snapshot is in flight.
+//! probing. No appends are sent while a snapshot is in flight, or while compacted entries are being
+//! read for the follower.
 //!
 //! # Invariants
 //!
@@ -48,6 +49,11 @@ pub struct FollowerProgress {
     /// The last index of each unacknowledged append. Only used in [`ProgressState::Replicate`].
     pub in_flight: VecDeque<LogIndex>,
     max_appends_in_flight: usize,
+    /// Whether the driver is reading compacted entries for the follower.
+    pub(super) awaits_archive: bool,
+    /// Whether a snapshot has been requested since `matched` last advanced. Unlike
+    /// [`ProgressState::Snapshot`], this stays set between failed attempts.
+    pub needs_snapshot: bool,
     /// The last index of the oldest append that was in flight when the previous heartbeat response
     /// arrived. If that append is still unacknowledged at the next heartbeat response, it is
     /// assumed to be lost.
@@ -86,6 +92,8 @@ impl FollowerProgress {
             state: ProgressState::Probe { sent: false },
             in_flight: VecDeque::new(),
             max_appends_in_flight: max_appends_in_flight.max(1),
+            awaits_archive: false,
+            needs_snapshot: false,
             previous_oldest_in_flight: None,
             last_active_tick: now,
             round: 0,
@@ -110,7 +118,19 @@ impl FollowerProgress {
     /// matches.
     pub(super) fn should_send_append(&self, last: LogIndex) -> bool {
         let has_work = self.next <= last || self.state != ProgressState::Replicate;
-        has_work && self.can_send_append()
+        has_work && self.can_send_append() && !self.awaits_archive
+    }
+
+    /// Returns whether the leader is waiting for the response to an append.
+    pub fn has_appends_in_flight(&self) -> bool {
+        !self.in_flight.is_empty() || self.state == ProgressState::Probe { sent: true }
+    }
+
+    /// Moves the next probe back to the index `next`. Does nothing unless the leader is probing.
+    pub(super) fn rewind_probe(&mut self, next: LogIndex) {
+        if matches!(self.state, ProgressState::Probe { .. }) {
+            self.enter_probe_state(next.min(self.next));
+        }
     }
 
     /// Returns the two heartbeat fields from which this follower computes how stale it can be:
@@ -162,6 +182,7 @@ impl FollowerProgress {
         if advanced {
             self.matched = index;
             self.matched_round = round;
+            self.needs_snapshot = false;
         }
         // Acknowledgments are cumulative, so one may complete several in-flight appends.
         while self.in_flight.front().is_some_and(|&last| last <= index) {
@@ -262,6 +283,7 @@ impl FollowerProgress {
     pub(super) fn start_snapshot(&mut self, through: LogIndex) {
         self.enter_probe_state(self.matched.next());
         self.state = ProgressState::Snapshot { through };
+        self.needs_snapshot = true;
     }
 
     /// Resumes probing after a snapshot transfer. `through` is the last index that the installed

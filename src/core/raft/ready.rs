@@ -4,6 +4,7 @@
 //! 2014, section 3.8). At most one write is in flight, so a message about a later change waits for
 //! the following write. Messages that depend on no write are released immediately.
 
+use crate::raft::archive::ArchiveRead;
 use crate::raft::entry::{Entry, HardState, LogPosition};
 use crate::raft::message::{AppendOutcome, AppendReply, Body, Message};
 use crate::raft::reads::{ConfirmedRead, MAX_RETAINED_READS};
@@ -40,6 +41,9 @@ pub struct Ready {
     /// Each request is returned once and is completed by
     /// [`Raft::on_snapshot_transfer_finished`](crate::raft::Raft::on_snapshot_transfer_finished).
     pub snapshot_requests: Vec<(ReplicaId, LogIndex)>,
+    /// Compacted entries that followers need. Each request is returned once and is completed by
+    /// [`Raft::on_archive_read`](crate::raft::Raft::on_archive_read).
+    pub archive_reads: Vec<ArchiveRead>,
 }
 
 impl Ready {
@@ -57,6 +61,7 @@ impl Ready {
         clear(&mut self.reads);
         clear(&mut self.reads_lost);
         clear(&mut self.snapshot_requests);
+        clear(&mut self.archive_reads);
     }
 }
 
@@ -108,6 +113,7 @@ impl Outbox {
         self.ready.reads.shrink_to(MAX_RETAINED_READS);
         ready.reads_lost = std::mem::take(&mut self.ready.reads_lost);
         ready.snapshot_requests = std::mem::take(&mut self.ready.snapshot_requests);
+        ready.archive_reads = std::mem::take(&mut self.ready.archive_reads);
     }
 }
 

@@ -93,6 +93,8 @@ pub struct Raft {
     pub(super) reported: Option<IdleReport>,
     /// Whether the timers are suspended. See the `quiet` module.
     pub(super) quiet: bool,
+    /// Whether the driver can read compacted entries. See the `archive` module.
+    pub(super) has_archive: bool,
     pub(super) outbox: Outbox,
 }
 
@@ -189,6 +191,7 @@ impl Raft {
             last_append_tick: now,
             reported: None,
             quiet: false,
+            has_archive: false,
             outbox: Outbox { last_hard_state: hard_state, ..Outbox::default() },
         };
         raft.reset_election_timer();

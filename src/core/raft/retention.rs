@@ -3,7 +3,7 @@
 //! A node may run one very busy group or thousands of idle ones, so a fixed limit per group would
 //! be either too small or too large. All groups share one budget instead. One half is divided
 //! evenly, and holds a short tail of every log. The other half is divided among the leaders that
-//! currently have a lagging follower, so that a short pause does not cost a snapshot.
+//! currently have a lagging follower, so that a short pause costs no disk reads.
 
 use crate::raft::log::RaftLog;
 use crate::types::LogIndex;

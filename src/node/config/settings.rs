@@ -300,7 +300,13 @@ settings! {
             "Keep at most this amount of recent changes in memory for watches";
         "max-raft-log-size" "SIZE" config.groups.max_log_bytes as MEMORY_SIZE,
             "Keep at most this amount of applied Raft log entries in memory. A replica that falls \
-             further behind receives a snapshot";
+             further behind catches up from the archive on disk";
+        "max-raft-archive-size" "SIZE" config.groups.max_archive_bytes as SIZE,
+            "Keep at most this amount of older Raft log entries on disk, or less if the disk is \
+             nearly full. A replica that falls further behind receives a snapshot. 0 keeps none";
+        "max-raft-archive-age" "DURATION" config.groups.max_archive_age as DURATION,
+            "Keep older Raft log entries on disk for this long. A replica that is absent for \
+             longer receives a snapshot";
     }
     "redis" {
         "redis-databases" "NUMBER=KEYSPACE,..." config.redis.databases as REDIS_DATABASES,

@@ -52,7 +52,7 @@ impl GroupReplica {
         let samples = earlier.chain([current]).collect();
         let condition = self.row_condition();
         let log_start = self.raft.log().start_position().index;
-        let lagging = self.raft.follower_progress().filter(|(_, it)| it.matched < log_start);
+        let lagging = self.raft.follower_progress().filter(|(_, it)| it.needs_snapshot);
         Some(ReplicaView {
             report: ReplicaReport { replica: self.replica, condition, samples },
             mismatch: machine.verification().mismatch(),

@@ -34,6 +34,7 @@ use tokio::sync::oneshot;
 use crate::context::blocking_reads::BlockingReadLimiter;
 use crate::context::env::run_blocking;
 use crate::context::tasks::StopSignal;
+use crate::raft::archive_reads::ArchiveReads;
 use crate::raft::cooldowns::{AUTO_TRANSFER_COOLDOWN, MANUAL_TRANSFER_COOLDOWN, TransferCooldowns};
 use crate::raft::gateway::{DriverEvent, RaftGateway, driver_index_of};
 use crate::raft::group::{GroupReplica, StepEffects};
@@ -79,6 +80,8 @@ pub(crate) struct RaftDriver {
     pub(super) index: usize,
     pub(super) host: GroupHost,
     pub(super) outgoing_snapshots: BTreeMap<(GroupId, ReplicaId), OutgoingSnapshot>,
+    /// The reads of the log archive, by the node of the followers that need the entries.
+    pub(super) archive_reads: BTreeMap<NodeId, ArchiveReads>,
     /// The keyspace copies in progress, by copy ID. In a keyspace copy, a task (a backup, for
     /// example) copies a group's rows, and the driver tracks which rows change in the meantime.
     pub(super) copies: BTreeMap<u64, KeyspaceCopyTracker>,
@@ -138,6 +141,7 @@ impl RaftDriver {
             index,
             host,
             outgoing_snapshots: BTreeMap::new(),
+            archive_reads: BTreeMap::new(),
             copies: BTreeMap::new(),
             watermark_schedulers: BTreeMap::new(),
             pending_system: None,
@@ -195,6 +199,7 @@ impl RaftDriver {
                 self.host.step_pending_groups(&self.deps.local.store, &mut effects);
                 self.execute_effects(&mut effects);
             }
+            self.start_archive_reads();
             self.submit_wal_batch();
             // An overloaded driver always finds work without waiting. It must still yield, or it
             // would starve the tasks that send and receive its messages.
@@ -306,6 +311,7 @@ impl RaftDriver {
                 let response = self.host.on_fetch_completed(*fetched);
                 self.send_responses(response);
             }
+            DriverEvent::ArchiveRead(job) => self.on_archive_read(*job),
             DriverEvent::TurnFinished(turn) => self.on_turn_finished(*turn),
             DriverEvent::SnapshotPage(key, transfer, page) => {
                 self.on_snapshot_page(key, transfer, page)
@@ -389,6 +395,9 @@ impl RaftDriver {
                 DriverEvent::Fetched(Box::new(row_fetch.run(store, &values)))
             });
         }
+        for (group, read) in effects.archive_reads.drain(..) {
+            self.queue_archive_read(group, read);
+        }
         for (group, replica) in effects.snapshots.drain(..) {
             self.start_outgoing_snapshot(group, replica);
         }
@@ -440,8 +449,8 @@ impl RaftDriver {
         let local = Arc::clone(&self.deps.local);
         let gateway = Arc::clone(&self.gateway);
         // Pass no limit for the queue of blocking reads, because the number of these reads is
-        // already bounded: there is at most one per pending client read, one per Raft group and one
-        // per outgoing snapshot.
+        // already bounded: there is at most one per pending client read, one per Raft group, one per
+        // outgoing snapshot and one per follower that needs archived entries.
         self.deps.blocking_reads.spawn(None, async move {
             let store = Arc::clone(&local.store);
             let fetched = run_blocking(&*local.env, move || read(&store)).await;

@@ -20,6 +20,7 @@ use coterie_storage::store::StoreError;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, oneshot, watch};
 
+use crate::raft::archive_reads::ArchiveJob;
 use crate::raft::fetch::FetchResult;
 use crate::raft::outgoing::{ChangedRows, KeyspaceCopyHandle};
 use crate::raft::pending::{GroupResult, Requester};
@@ -69,6 +70,8 @@ pub(crate) enum DriverEvent {
     Drain(oneshot::Sender<usize>),
     /// A disk read for a group has completed.
     Fetched(Box<FetchResult>),
+    /// A read of the log archive has completed.
+    ArchiveRead(Box<ArchiveJob>),
     /// A turn has executed its calls.
     TurnFinished(Box<FinishedTurn>),
     /// A page of an outgoing snapshot has been read from disk. The fields are the group and replica
@@ -103,6 +106,7 @@ impl DriverEvent {
             DriverEvent::GroupsAffected(groups) => *groups.first().unwrap_or(&GroupId::SYSTEM),
             DriverEvent::SnapshotReply(reply) => reply.group,
             DriverEvent::Fetched(fetched) => fetched.group,
+            DriverEvent::ArchiveRead(job) => job.group,
             DriverEvent::TurnFinished(turn) => turn.group,
             DriverEvent::SnapshotPage((group, _), ..)
             | DriverEvent::Request(group, ..)

@@ -19,7 +19,7 @@ use coterie_core::procedure::call::Call;
 use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogStart, RestoredState};
 use coterie_core::raft::message::{Body, Message as RaftMessage};
 use coterie_core::raft::retention::LogRetention;
-use coterie_core::raft::{LeaderRequestError, Raft, RaftOptions, Ready};
+use coterie_core::raft::{ArchiveRead, LeaderRequestError, Raft, RaftOptions, Ready};
 use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId, Term};
 use coterie_storage::store::Store;
 use coterie_storage::wal::{GroupChange, GroupRecord, WalRecord};
@@ -64,6 +64,8 @@ pub(crate) struct StepEffects {
     pub(crate) responses: Vec<(Requester, GroupResult)>,
     /// The replicas that need a snapshot.
     pub(crate) snapshots: Vec<(GroupId, ReplicaId)>,
+    /// The compacted entries that followers need.
+    pub(crate) archive_reads: Vec<(GroupId, ArchiveRead)>,
     /// The groups whose term or leader has changed.
     pub(crate) leaders_changed: Vec<GroupId>,
     /// The applied entries. Collected only if a simulation observer is attached.
@@ -354,7 +356,7 @@ impl GroupReplica {
         while self.raft.has_ready_without_write() {
             let mut ready = std::mem::take(&mut effects.ready);
             self.raft.ready_without_write(&mut ready);
-            let Ready { messages, write: _, committed, reads, reads_lost, snapshot_requests } =
+            let Ready { messages, write: _, committed, reads, reads_lost, snapshot_requests, archive_reads } =
                 &mut ready;
             for message in messages.drain(..) {
                 // A replica with no known node has been removed and needs no messages.
@@ -372,6 +374,7 @@ impl GroupReplica {
             }
             let requested_snapshots = snapshot_requests.drain(..);
             effects.snapshots.extend(requested_snapshots.map(|(replica, _)| (self.id, replica)));
+            effects.archive_reads.extend(archive_reads.drain(..).map(|read| (self.id, read)));
             ready.clear();
             effects.ready = ready;
         }
@@ -411,9 +414,12 @@ impl GroupReplica {
             return None;
         }
         let is_up = |replica| self.node_of(replica).is_some_and(|node| up_nodes.contains(&node));
-        let followers = self.raft.follower_progress().filter(|(replica, _)| is_up(*replica));
-        let slowest = followers.map(|(_, follower)| follower.matched).min();
         let log = self.raft.log();
+        // A follower that catches up from the archive finds the following entries there too.
+        let followers = self.raft.follower_progress().filter(|(replica, follower)| {
+            is_up(*replica) && (follower.next >= log.first_index() || follower.needs_snapshot)
+        });
+        let slowest = followers.map(|(_, follower)| follower.matched).min();
         let through =
             retention.compaction_index(log, self.durable, self.applied_log_bytes, slowest);
         let start = log.log_start_at(through?)?;

@@ -159,7 +159,10 @@ impl GroupHost {
         // Advance a linear congruential generator, so that each group draws different election
         // timeouts.
         self.seed = self.seed.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
-        let group = GroupReplica::new(init, self.options.clone(), self.seed, self.now);
+        let mut group = GroupReplica::new(init, self.options.clone(), self.seed, self.now);
+        if id != GroupId::SYSTEM && self.limits.max_archive_bytes > 0 {
+            group.raft.enable_archive();
+        }
         self.groups.insert(id, group);
         self.dirty.push(id);
     }

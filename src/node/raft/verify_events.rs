@@ -52,14 +52,14 @@ pub(crate) struct ReplicaView {
     pub(crate) leader: Option<ReplicaId>,
     /// The index of the last compacted entry.
     pub(crate) log_start: LogIndex,
-    /// On the leader: the followers that are not known to have the entry at `log_start`.
+    /// On the leader: the followers that need entries that are neither in its log nor archived.
     pub(crate) lagging: BTreeSet<ReplicaId>,
 }
 
 impl ReplicaView {
     /// Returns whether `peer` can continue only after it has received a snapshot.
     pub(crate) fn needs_snapshot(&self, peer: &ReplicaReport) -> bool {
-        // A new leader considers all followers to be lagging, so check their applied index too.
+        // The follower may just have installed a snapshot, so check its applied index too.
         let is_behind = self.lagging.contains(&peer.replica)
             && peer.samples.iter().all(|sample| sample.index < self.log_start);
         is_behind || peer.condition == RowCondition::Installing

@@ -25,6 +25,7 @@ use coterie_core::types::{Lsn, Moment, PartitionId, Row};
 use coterie_storage::StorageOptions;
 use coterie_storage::group_log;
 use coterie_storage::group_log::{CommitError, GroupLogs};
+use coterie_storage::log_archive::LogArchive;
 use coterie_storage::store::{Store, SupersededRow};
 use coterie_storage::wal::{SegmentPreparer, Wal, WalError, WalRecord, WalStats};
 use parking_lot::{Mutex, MutexGuard};
@@ -66,6 +67,13 @@ pub(crate) trait CommitListener: Send + Sync {
     fn on_committed(&self, reply_to: ReplyTo, outcome: Result<CommittedWrite, ReplicaRejection>);
 }
 
+/// The recovered WAL, and the Raft logs that are built from it.
+pub(crate) struct Logs {
+    pub(crate) wal: Wal,
+    pub(crate) group_logs: Mutex<GroupLogs>,
+    pub(crate) archive: LogArchive,
+}
+
 /// The write path of a node: the commit queue, the WAL and the store.
 pub(crate) struct Committer {
     pub(super) env: Arc<dyn Env>,
@@ -81,6 +89,8 @@ pub(crate) struct Committer {
     /// The logs of this node's Raft groups. If both locks are needed, acquire `wal` before
     /// `group_logs`.
     pub(crate) group_logs: Arc<Mutex<GroupLogs>>,
+    /// The entries that have been compacted out of `group_logs`.
+    pub(crate) archive: LogArchive,
     pub(super) store: Arc<Store>,
     dot_generator: DotGenerator,
     recent_versions: Mutex<RecentVersions>,
@@ -99,12 +109,12 @@ impl Committer {
     pub(crate) fn new(
         env: Arc<dyn Env>,
         options: StorageOptions,
-        wal: Wal,
-        group_logs: Mutex<GroupLogs>,
+        logs: Logs,
         store: Store,
         dot_generator: DotGenerator,
         health: Arc<NodeHealth>,
     ) -> Self {
+        let Logs { wal, group_logs, archive } = logs;
         Committer {
             env,
             options,
@@ -113,6 +123,7 @@ impl Committer {
             commit_sequence: AtomicU64::new(0),
             wal: Arc::new(Mutex::new(wal)),
             group_logs: Arc::new(group_logs),
+            archive,
             store: Arc::new(store),
             dot_generator,
             recent_versions: Mutex::default(),
@@ -396,6 +407,7 @@ impl Committer {
         }
         drop(wal);
         let last_lsn = self.handle_commit_result(outcome)?;
+        self.archive.append_if_due(&self.group_logs, self.env.wall_ms());
         self.metrics.wal_commits.inc();
         self.metrics.wal_records.inc_by(record_count as u64);
         Ok(Some(last_lsn))

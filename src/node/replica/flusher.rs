@@ -47,6 +47,7 @@ impl LocalNode {
     pub(crate) async fn run_flusher(self: Arc<Self>, mut stop: StopSignal) {
         let mut dirty_since = None;
         while !stop.is_stop_requested() {
+            self.trim_log_archive().await;
             if self.needs_flush().await && self.refresh_disk_space_state() {
                 self.flush_and_checkpoint(Some(stop.clone())).await;
             }
@@ -129,6 +130,7 @@ impl LocalNode {
                 let unflushed = self.store.unflushed_bytes() as u64;
                 let space = classify_disk_space(free, engine.reusable_bytes, unflushed, reserve);
                 self.health.set_disk_space(space);
+                self.committer.archive.set_free_space(free, reserve.saturating_add(unflushed));
                 space != DiskSpace::Exhausted
             }
             Err(error) => {
@@ -136,6 +138,16 @@ impl LocalNode {
                      there is enough");
                 true
             }
+        }
+    }
+
+    /// Deletes the archived Raft entries that are too old, or whose disk space is needed.
+    async fn trim_log_archive(&self) {
+        let now_ms = self.env.wall_ms();
+        if self.committer.archive.needs_trim(now_ms) {
+            let committer = Arc::clone(&self.committer);
+            run_blocking(&*self.env, move || committer.archive.trim(now_ms)).await;
+            self.refresh_disk_space_state();
         }
     }
 
@@ -208,6 +220,7 @@ impl LocalNode {
             if flushed.done {
                 break;
             }
+            self.trim_log_archive().await;
             // Stop before the engine fills the disk. The partly flushed memtable is kept, and its
             // flush resumes later.
             if !self.refresh_disk_space_state() {
@@ -256,7 +269,11 @@ impl LocalNode {
             identity.update(|stored| stored.clock_floor = stored.clock_floor.max(floor))?;
             let wal = &committer.wal;
             let group_logs = &committer.group_logs;
-            Ok((through, group_log::truncate_wal_through(wal, group_logs, through)?))
+            let segments = group_log::truncate_wal_through(wal, group_logs, through)?;
+            if segments > 0 {
+                committer.archive.sync(group_logs, committer.env.wall_ms());
+            }
+            Ok((through, segments))
         });
         let (through, segments) = dropped.await?;
         if self.committer.segment_preparer.needs_segment() {

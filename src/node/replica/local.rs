@@ -17,6 +17,7 @@ use coterie_storage::files::Files;
 use coterie_storage::group_log::{self, GroupLogs};
 use coterie_storage::hint_log::HintLog;
 use coterie_storage::identity::NodeIdentity;
+use coterie_storage::log_archive::{ArchiveLimits, LogArchive};
 use coterie_storage::store::{Store, StoreError};
 use coterie_storage::wal::{ReplayError, Wal, WalError, WalRecord, WalRecoveryReport};
 use parking_lot::Mutex;
@@ -33,7 +34,7 @@ use crate::context::start_error::StartError;
 use crate::context::traces::Tracer;
 use crate::replica::LocalNode;
 use crate::replica::admission::AdmissionControl;
-use crate::replica::committer::{Committer, DotGenerator};
+use crate::replica::committer::{Committer, DotGenerator, Logs};
 use crate::replica::group_rows::build_replica_removal_records;
 use crate::replica::value_budget::ValueBudget;
 use crate::telemetry::Condition;
@@ -94,12 +95,11 @@ impl LocalNode {
         let identity = Arc::new(identity);
         let clock = Arc::new(clock);
         let dot_generator = DotGenerator::new(Arc::clone(&env), Arc::clone(&clock), MAX_ROW_BYTES);
-        let RecoveredState { wal, group_logs, .. } = recovered;
+        let RecoveredState { wal, group_logs, archive, .. } = recovered;
         let committer = Committer::new(
             Arc::clone(&env),
             config.storage,
-            wal,
-            group_logs,
+            Logs { wal, group_logs, archive },
             store,
             dot_generator,
             health,
@@ -189,6 +189,7 @@ fn load_or_create_identity(
 struct RecoveredState {
     wal: Wal,
     group_logs: Mutex<GroupLogs>,
+    archive: LogArchive,
     recovery: WalRecoveryReport,
     /// The highest timestamp among the replayed rows.
     max_timestamp: Timestamp,
@@ -258,14 +259,19 @@ fn replay_wal(
     let ring = identity.cluster.as_ref().map(empty_ring).transpose()?;
     let segment_bytes = config.storage.wal_segment_bytes;
     let max_timestamp = Timestamp::default();
-    let group_logs = GroupLogs::new_for_recovery();
+    let group_logs = Mutex::new(GroupLogs::new_for_recovery());
+    let archive = open_log_archive(config, files)?;
     let mut replay = WalReplay { store, ring, now: env.now(), max_timestamp, group_logs };
     let applied = store.applied_lsn();
-    let mut apply = |lsn, record| replay.apply_wal_record(lsn, record);
+    let now_ms = env.wall_ms();
+    let mut apply = |lsn, record| {
+        archive.append_if_due(&replay.group_logs, now_ms);
+        replay.apply_wal_record(lsn, record)
+    };
     let (wal, recovery) = Wal::open(Arc::clone(files), segment_bytes, applied, &mut apply)
         .map_err(|error| StartError::new("cannot recover the write-ahead log", &error))?;
     let WalReplay { max_timestamp, mut group_logs, .. } = replay;
-    group_logs.finish_recovery().map_err(|error| match recovery.first_segment {
+    group_logs.get_mut().finish_recovery().map_err(|error| match recovery.first_segment {
         0 | 1 => StartError::new("cannot recover the logs of the Raft groups", &error),
         // Before a WAL segment is deleted, the Raft state in it is copied to a newer segment. Here
         // the recovered Raft state is incomplete and earlier segments are gone, so one of those
@@ -283,8 +289,7 @@ fn replay_wal(
     // those records.
     store.publish_rows(wal.last_lsn(), std::iter::empty::<(_, Row)>(), env.now());
     let engine_was_empty = applied == Lsn(0);
-    let group_logs = Mutex::new(group_logs);
-    Ok(RecoveredState { wal, group_logs, recovery, max_timestamp, engine_was_empty })
+    Ok(RecoveredState { wal, group_logs, archive, recovery, max_timestamp, engine_was_empty })
 }
 
 /// Applies WAL records to the store and the Raft logs during recovery.
@@ -295,7 +300,7 @@ struct WalReplay<'a> {
     ring: Option<Ring>,
     now: Moment,
     max_timestamp: Timestamp,
-    group_logs: GroupLogs,
+    group_logs: Mutex<GroupLogs>,
 }
 
 impl WalReplay<'_> {
@@ -306,7 +311,7 @@ impl WalReplay<'_> {
                 self.add_rows_to_store(lsn, placed.as_slice());
             }
             WalRecord::Rows(rows) => self.add_rows_to_store(lsn, &rows),
-            WalRecord::Group(record) => self.group_logs.apply_record(lsn, &record)?,
+            WalRecord::Group(record) => self.group_logs.get_mut().apply_record(lsn, &record)?,
             WalRecord::DropKeyspace(keyspace) => {
                 self.store.drop_keyspace(keyspace, self.now);
                 self.add_rows_to_store(lsn, &[]);
@@ -345,6 +350,17 @@ fn open_store(
 fn empty_ring(cluster: &ClusterSettings) -> Result<Ring, StartError> {
     Ring::new(Epoch(0), cluster.partitions, cluster.replication.factor, &[])
         .map_err(|error| StartError::new("cannot build a ring from the cluster settings", &error))
+}
+
+fn open_log_archive(config: &Config, files: &Arc<dyn Files>) -> Result<LogArchive, StartError> {
+    let max_bytes = config.groups.max_archive_bytes;
+    let max_age = config.groups.max_archive_age;
+    let archive = LogArchive::open(Arc::clone(files), ArchiveLimits { max_bytes, max_age })
+        .map_err(|error| StartError::new("cannot open the Raft log archive", &error))?;
+    if let Ok(free) = files.free_bytes() {
+        archive.set_free_space(free, config.storage.disk_reserve_bytes);
+    }
+    Ok(archive)
 }
 
 fn open_hint_log(files: &Arc<dyn Files>, health: &NodeHealth) -> Result<Arc<HintLog>, StartError> {

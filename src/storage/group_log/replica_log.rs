@@ -2,7 +2,7 @@
 
 use std::ops::RangeBounds;
 
-use coterie_core::raft::entry::{Entry, HardState, LogStart};
+use coterie_core::raft::entry::{Entry, HardState, LogSlice, LogStart};
 use coterie_core::types::{GroupId, LogIndex, Lsn, ReplicaId};
 
 use crate::group_log::StoredLog;
@@ -64,15 +64,18 @@ impl ReplicaLog {
         ReplicaLog { group, base_lsn, log, bytes: 0 }
     }
 
-    /// Applies an incremental change to the log.
-    pub(super) fn apply_change(&mut self, change: &GroupChange) -> Result<(), GroupLogError> {
+    /// Applies an incremental change to the log. Returns the committed entries that it compacts.
+    pub(super) fn apply_change(
+        &mut self,
+        change: &GroupChange,
+    ) -> Result<Option<LogSlice>, GroupLogError> {
         match change {
             GroupChange::Entries(entries) => self.truncate_and_append(entries)?,
             GroupChange::HardState(hard_state) => self.log.hard_state = *hard_state,
-            GroupChange::Start(start) => self.advance_log_start(start)?,
+            GroupChange::Start(start) => return self.advance_log_start(start),
             GroupChange::Removed | GroupChange::Base { .. } | GroupChange::BaseEntries(_) => {}
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Appends `entries`, which must directly follow this log's last entry. Used while a new copy
@@ -115,8 +118,9 @@ impl ReplicaLog {
         Ok(())
     }
 
-    /// Moves the start of the log forward, after a compaction or a snapshot installation.
-    fn advance_log_start(&mut self, start: &LogStart) -> Result<(), GroupLogError> {
+    /// Moves the start of the log forward, after a compaction or a snapshot installation. Returns
+    /// the removed entries if they are known to be committed.
+    fn advance_log_start(&mut self, start: &LogStart) -> Result<Option<LogSlice>, GroupLogError> {
         let old = self.log.start.position;
         let new = start.position;
         if new.index < old.index {
@@ -132,9 +136,9 @@ impl ReplicaLog {
         let contains_start = self.log.position_at(new.index) == Some(new);
         let discarded =
             self.log.entries.partition_point(|entry| !contains_start || entry.index <= new.index);
-        self.drop_entries(..discarded);
+        let entries = self.drop_entries(..discarded);
         self.log.start = start.clone();
-        Ok(())
+        Ok((contains_start && discarded > 0).then_some(LogSlice { previous: old, entries }))
     }
 
     fn check_contiguous(&self, mut last: LogIndex, entries: &[Entry]) -> Result<(), GroupLogError> {
@@ -157,8 +161,9 @@ impl ReplicaLog {
         self.log.entries.extend_from_slice(entries);
     }
 
-    fn drop_entries(&mut self, range: impl RangeBounds<usize>) {
-        let dropped = self.log.entries.drain(range);
-        self.bytes -= dropped.map(|entry| entry.size_bytes()).sum::<usize>();
+    fn drop_entries(&mut self, range: impl RangeBounds<usize>) -> Vec<Entry> {
+        let dropped: Vec<Entry> = self.log.entries.drain(range).collect();
+        self.bytes -= dropped.iter().map(Entry::size_bytes).sum::<usize>();
+        dropped
     }
 }

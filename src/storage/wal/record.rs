@@ -89,7 +89,7 @@ impl WalRecord {
         WalRecordRef::from(self).encoded_len()
     }
 
-    pub(super) fn encode(&self, out: &mut impl ByteSink) {
+    pub(crate) fn encode(&self, out: &mut impl ByteSink) {
         match self {
             WalRecord::Row(row) => encode_row_record(row, out),
             WalRecord::DropKeyspace(keyspace) => {
@@ -113,7 +113,7 @@ impl WalRecord {
         }
     }
 
-    pub(super) fn decode(bytes: &mut &[u8]) -> Result<WalRecord, RecordDecodeError> {
+    pub(crate) fn decode(bytes: &mut &[u8]) -> Result<WalRecord, RecordDecodeError> {
         match bytes.try_get_u8()? {
             KIND_ROW => decode_row(bytes).map(WalRecord::Row),
             KIND_DROP_KEYSPACE => Ok(WalRecord::DropKeyspace(KeyspaceId(bytes.try_get_u32_le()?))),

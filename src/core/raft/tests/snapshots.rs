@@ -1,6 +1,8 @@
 //! Tests of log compaction and snapshots (Ongaro 2014, chapter 5).
 
 use super::*;
+use crate::raft::ArchiveRead;
+use crate::raft::entry::LogSlice;
 use crate::raft::progress::ProgressState;
 
 fn log_start_at(index: u64, term: u64) -> LogStart {
@@ -64,6 +66,66 @@ fn snapshot_is_requested_once_for_compacted_entries() {
     raft.propose(Bytes::new()).unwrap();
     let (requests, messages) = take_snapshot_requests(&mut raft);
     assert_eq!((requests, messages), (vec![], 1), "only replica 2 is sent an append");
+}
+
+/// Returns a leader in term 3 that has compacted the entries 1 to 6, and the read that it requests
+/// when replica 3 rejects its probe with `hint`.
+fn leader_reading_archive(hint: LogPosition) -> (Raft, Vec<ArchiveRead>) {
+    let mut raft = replica_with_log_terms(&[1, 1, 2, 2, 2, 2]);
+    raft.enable_archive();
+    let term = elect_as_leader(&mut raft);
+    deliver_and_collect_replies(&mut raft, 2, term, accepted_append_reply(7));
+    raft.compact(LogIndex(6));
+    let body = rejected_append_reply(6, hint);
+    raft.step(Message { from: id(3), to: id(1), term: Term(term), body });
+    let reads = raft.ready().archive_reads;
+    (raft, reads)
+}
+
+/// Completes `read` with the entries after `previous` through `last`. Returns the previous index of
+/// each append that results, and the next reads.
+fn complete_read(
+    raft: &mut Raft,
+    read: ArchiveRead,
+    previous: usize,
+    last: usize,
+) -> (Vec<u64>, Vec<ArchiveRead>) {
+    let log = entries_with_terms(&[1, 1, 2, 2, 2, 2]);
+    let entries = log[previous..last].to_vec();
+    raft.on_archive_read(read, Some(LogSlice { previous: log[previous - 1].position(), entries }));
+    let ready = raft.ready();
+    let previous = ready.messages.iter().filter_map(|message| match &message.body {
+        Body::Append(append) => Some(append.previous.index.0),
+        _ => None,
+    });
+    (previous.collect(), ready.archive_reads)
+}
+
+#[test]
+fn follower_with_conflicting_entries_catches_up_from_the_archive() {
+    let (mut raft, reads) = leader_reading_archive(log_position(5, 1));
+    assert_eq!(reads, [ArchiveRead { to: id(3), next: LogIndex(6), through: log_position(6, 2) }]);
+    let respond = |raft: &mut Raft, body| {
+        raft.step(Message { from: id(3), to: id(1), term: Term(3), body });
+        raft.ready().archive_reads
+    };
+    // Each rejection moves the probe back by a whole slice.
+    assert_eq!(complete_read(&mut raft, reads[0], 4, 6), (vec![4], vec![]));
+    let reads = respond(&mut raft, rejected_append_reply(4, log_position(4, 1)));
+    assert_eq!(complete_read(&mut raft, reads[0], 2, 4), (vec![2], vec![]));
+    // Acknowledged entries are not sent again, and the log in memory follows without a round trip.
+    let reads = respond(&mut raft, accepted_append_reply(4));
+    assert_eq!(complete_read(&mut raft, reads[0], 2, 6), (vec![4, 6], vec![]));
+    assert!(!progress_of_follower(&raft, 3).needs_snapshot);
+}
+
+#[test]
+fn snapshot_is_sent_if_the_archive_lacks_entries_or_the_follower_is_empty() {
+    let (mut raft, reads) = leader_reading_archive(log_position(2, 1));
+    raft.on_archive_read(reads[0], None);
+    assert_eq!(take_snapshot_requests(&mut raft), (vec![(id(3), LogIndex(6))], 0));
+    let (raft, reads) = leader_reading_archive(log_position(0, 0));
+    assert!(reads.is_empty() && progress_of_follower(&raft, 3).needs_snapshot);
 }
 
 #[test]

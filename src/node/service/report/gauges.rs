@@ -30,6 +30,7 @@ pub(super) fn refresh_gauges(service: &ReportService) {
     metrics.group_log_entries.set(group_logs.entry_count() as u64);
     metrics.group_log_bytes.set(group_logs.entry_bytes() as u64);
     drop(group_logs);
+    metrics.group_archive_bytes.set(local.committer.archive.size_bytes());
     let memtable_bytes = local.store.unflushed_bytes();
     metrics.memtable_bytes.set(memtable_bytes as u64);
     metrics.memory_limit_bytes.set(service.config.memory.unwrap_or(0));
