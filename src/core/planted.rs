@@ -236,6 +236,10 @@ pub enum PlantedBug {
     OwnClockTrusted,
     /// Bug: a snapshot is merged into the replica's rows instead of replacing them.
     SnapshotMerged,
+    /// Bug: a snapshot includes rows that were changed by entries after its log position.
+    SnapshotIncludesLaterChanges,
+    /// Bug: a replica accepts a snapshot chunk although an earlier one was lost.
+    SnapshotChunkSkipped,
     /// Bug: a snapshot omits the deletion of a key that it has already sent, if the tombstone is
     /// removed during the transfer.
     RemovedTombstoneNotSent,

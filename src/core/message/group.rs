@@ -277,7 +277,7 @@ pub struct SnapshotReply {
     pub from: ReplicaId,
     /// The transfer attempt that this reply refers to, copied from the chunk's `transfer` field.
     pub transfer: u64,
-    /// The number of the next chunk to send. All earlier chunks were received.
+    /// The number of chunks that are durable on the receiver.
     pub next: u32,
     /// `Ok` if the transfer can continue or is complete, or the reason why it was rejected.
     pub outcome: Result<(), SnapshotRejection>,
@@ -302,7 +302,7 @@ pub enum SnapshotRejection {
          details"
     )]
     Storage = 3,
-    /// The receiver has no capacity for the chunk. The sender resends it after a timeout.
+    /// The receiver has no capacity for the chunk. The sender pauses briefly and resends it.
     #[error("snapshot chunk rejected: the receiving node is overloaded; retry later")]
     Overloaded = 4,
     /// The replica needs a new snapshot, because an earlier transfer was interrupted. Unlike the

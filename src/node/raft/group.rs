@@ -459,13 +459,13 @@ impl GroupReplica {
     }
 
     /// Decides how to handle an incoming snapshot chunk, and starts a new transfer if appropriate.
-    pub(crate) fn check_snapshot_chunk(&mut self, chunk: &SnapshotChunk, now: u64) -> ChunkAction {
+    pub(crate) fn check_snapshot_chunk(&mut self, chunk: &SnapshotChunk, is_overloaded: bool, now: u64) -> ChunkAction {
         let unwanted = ChunkAction::Reply(Err(SnapshotRejection::NotNeeded));
         if !chunk.start.as_ref().map_or(!chunk.last, |start| self.is_valid_log_start(start)) {
             return unwanted;
         }
         let incoming = match &mut self.incoming {
-            Some(incoming) if incoming.is_same_transfer(chunk) => incoming,
+            Some(incoming) if incoming.is_continued_by(chunk) => incoming,
             // Another snapshot is about to complete. The sender will retry.
             _ if self.finishing_snapshot => return ChunkAction::Wait,
             _ => match IncomingSnapshot::start(chunk, now).filter(|_| self.wants_snapshot(chunk)) {
@@ -473,7 +473,7 @@ impl GroupReplica {
                 None => return unwanted,
             },
         };
-        incoming.check_chunk(chunk, now)
+        incoming.check_chunk(chunk, is_overloaded, now)
     }
 
     /// Returns whether to accept a snapshot that starts with this chunk.

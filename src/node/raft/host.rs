@@ -329,9 +329,15 @@ impl GroupHost {
     }
 
     /// Returns whether the flush backlog is over its limit, so that group `id` must reject
-    /// proposals and snapshots. Always `false` for the system group.
+    /// proposals. Always `false` for the system group.
     pub(super) fn is_engine_behind(&self, id: GroupId) -> bool {
         id != GroupId::SYSTEM && self.flush_backlog.used > self.flush_backlog.max
+    }
+
+    /// Returns whether the flush backlog leaves no capacity for snapshot chunks of group `id`. They
+    /// stop at three quarters of the limit, so that they never cause client writes to be rejected.
+    pub(super) fn is_engine_too_busy_for_snapshot(&self, id: GroupId) -> bool {
+        id != GroupId::SYSTEM && self.flush_backlog.used / 3 > self.flush_backlog.max / 4
     }
 
     /// Returns whether the flush backlog exceeds 1.5 times its limit. At that point, groups stop

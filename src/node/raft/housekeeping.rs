@@ -250,17 +250,15 @@ impl RaftDriver {
     /// Requests a snapshot from the leader for each local replica that has corrupt or partly
     /// installed rows.
     ///
-    /// A replica that is already receiving a snapshot is skipped, unless the sender has abandoned
-    /// that transfer. An abandoned transfer is discarded.
+    /// A replica that is already receiving a snapshot is skipped, unless that transfer has stalled.
     fn request_snapshots_for_damaged_replicas(&mut self) {
         let now = self.host.now;
         for group in self.host.groups.values_mut() {
             group.incoming.take_if(|incoming| {
-                !group.finishing_snapshot
-                    && (incoming.is_abandoned(now)
-                        || incoming.is_from_former_leader(group.raft.leader()))
+                !group.finishing_snapshot && incoming.is_from_former_leader(group.raft.leader())
             });
-            if !group.installing || group.incoming.is_some() {
+            let is_receiving = group.incoming.as_ref().is_some_and(|it| !it.is_stalled(now));
+            if !group.installing || is_receiving {
                 continue;
             }
             let Some(leader) = group.raft.leader() else { continue };

@@ -18,12 +18,9 @@ use coterie_storage::wal::WalRecord;
 
 use crate::replica::group_rows::snapshot_install_marker_row;
 
-/// Ticks after which an unacknowledged chunk is resent.
-pub(super) const RESEND_TICKS: u64 = 40;
-
-/// A snapshot transfer is considered abandoned if no chunk arrives for this many ticks. The period
-/// is long enough for the sender to resend a chunk several times.
-const ABANDON_TICKS: u64 = 4 * RESEND_TICKS;
+/// The number of ticks without a chunk after which the receiver asks for a snapshot again, in case
+/// the sender has given up. It keeps its progress, so that the sender can still resume.
+const STALL_TICKS: u64 = 160;
 
 /// The state of a snapshot that is being received.
 #[derive(Debug)]
@@ -31,9 +28,10 @@ pub(crate) struct IncomingSnapshot {
     /// The ID of the transfer, as given in its chunks.
     transfer: u64,
     from: ReplicaId,
-    next_chunk_number: u32,
-    /// Whether a chunk is being written to the WAL.
-    writing: bool,
+    /// The number of chunks that have been accepted, which is also the number of the next one.
+    accepted: u32,
+    /// How many of those are durable.
+    durable: u32,
     last_chunk_tick: u64,
 }
 
@@ -42,9 +40,9 @@ pub(crate) struct IncomingSnapshot {
 pub(crate) enum ChunkAction {
     /// Write the chunk's rows to the WAL, then acknowledge the chunk.
     Accept,
-    /// Do not reply yet, because a chunk is still being written.
+    /// Do not reply, because the last chunk of another snapshot is being written.
     Wait,
-    /// Reply with the number of the expected chunk, or with a rejection.
+    /// Reply with the number of chunks that are durable, or with a rejection.
     Reply(Result<u32, SnapshotRejection>),
 }
 
@@ -55,49 +53,57 @@ impl IncomingSnapshot {
         let transfer = chunk.transfer;
         let from = chunk.from;
         let last_chunk_tick = now;
-        let started = IncomingSnapshot {
-            transfer,
-            from,
-            next_chunk_number: 0,
-            writing: false,
-            last_chunk_tick,
-        };
+        let started = IncomingSnapshot { transfer, from, accepted: 0, durable: 0, last_chunk_tick };
         (chunk.number == 0).then_some(started)
     }
 
-    pub(crate) fn is_same_transfer(&self, chunk: &SnapshotChunk) -> bool {
-        (self.transfer, self.from) == (chunk.transfer, chunk.from)
+    /// Returns whether an earlier chunk of the same transfer has been accepted.
+    pub(crate) fn is_continued_by(&self, chunk: &SnapshotChunk) -> bool {
+        (self.transfer, self.from) == (chunk.transfer, chunk.from) && self.accepted > 0
     }
 
-    /// Returns whether the sender has been silent for so long that it must have given up.
-    pub(crate) fn is_abandoned(&self, now: u64) -> bool {
-        !self.writing && now >= self.last_chunk_tick + ABANDON_TICKS
+    /// Returns whether the sender has been silent for so long that it may have given up.
+    pub(crate) fn is_stalled(&self, now: u64) -> bool {
+        !self.is_writing() && now >= self.last_chunk_tick + STALL_TICKS
     }
 
     /// Returns whether another replica has become the leader, so that the sender will give up.
     pub(crate) fn is_from_former_leader(&self, leader: Option<ReplicaId>) -> bool {
-        !self.writing && leader.is_some_and(|leader| leader != self.from)
+        !self.is_writing() && leader.is_some_and(|leader| leader != self.from)
     }
 
-    pub(crate) fn check_chunk(&mut self, chunk: &SnapshotChunk, now: u64) -> ChunkAction {
+    fn is_writing(&self) -> bool {
+        self.durable < self.accepted
+    }
+
+    /// Accepts `chunk` if it is the next one, unless the node `is_overloaded`.
+    pub(crate) fn check_chunk(
+        &mut self,
+        chunk: &SnapshotChunk,
+        is_overloaded: bool,
+        now: u64,
+    ) -> ChunkAction {
         self.last_chunk_tick = now;
         if !chunk.has_valid_checksum() {
             return ChunkAction::Reply(Err(SnapshotRejection::ChecksumMismatch));
         }
-        if chunk.number != self.next_chunk_number {
-            return ChunkAction::Reply(Ok(self.next_chunk_number));
+        plant!(SnapshotChunkSkipped, self.accepted = self.accepted.max(chunk.number));
+        if chunk.number != self.accepted {
+            return ChunkAction::Reply(Ok(self.durable));
         }
-        if std::mem::replace(&mut self.writing, true) {
-            return ChunkAction::Wait;
+        if is_overloaded {
+            return ChunkAction::Reply(Err(SnapshotRejection::Overloaded));
         }
+        self.accepted += 1;
         ChunkAction::Accept
     }
 
-    /// Records that the accepted chunk is durable, and returns the number of the next one.
-    pub(crate) fn on_chunk_written(&mut self) -> u32 {
-        self.writing = false;
-        self.next_chunk_number += 1;
-        self.next_chunk_number
+    /// Records that the chunks through `number` are durable, and returns how many chunks are.
+    pub(crate) fn on_chunk_written(&mut self, number: u32) -> u32 {
+        // The chunk may have been accepted before a duplicate of the first one restarted the
+        // transfer.
+        self.durable = self.accepted.min(number + 1);
+        self.durable
     }
 }
 
@@ -182,23 +188,31 @@ mod tests {
     fn chunks_are_accepted_once_and_in_order() {
         let mut incoming = IncomingSnapshot::start(&sample_chunk(7, 0, false), 0).unwrap();
         assert!(IncomingSnapshot::start(&sample_chunk(7, 1, false), 0).is_none());
-        assert_eq!(incoming.check_chunk(&sample_chunk(7, 1, false), 0), ChunkAction::Reply(Ok(0)));
-        assert_eq!(incoming.check_chunk(&sample_chunk(7, 0, false), 0), ChunkAction::Accept);
-        assert_eq!(incoming.check_chunk(&sample_chunk(7, 0, false), 0), ChunkAction::Wait);
-        assert_eq!(incoming.on_chunk_written(), 1);
-        assert_eq!(incoming.check_chunk(&sample_chunk(7, 0, false), 0), ChunkAction::Reply(Ok(1)));
-        assert_eq!(incoming.check_chunk(&sample_chunk(7, 1, true), 0), ChunkAction::Accept);
+        let check = |incoming: &mut IncomingSnapshot, number| {
+            incoming.check_chunk(&sample_chunk(7, number, false), false, 0)
+        };
+        assert_eq!(check(&mut incoming, 1), ChunkAction::Reply(Ok(0)));
+        assert_eq!(check(&mut incoming, 0), ChunkAction::Accept);
+        assert_eq!(check(&mut incoming, 1), ChunkAction::Accept);
+        assert_eq!(check(&mut incoming, 0), ChunkAction::Reply(Ok(0)), "nothing is durable yet");
+        assert_eq!(incoming.on_chunk_written(0), 1);
+        assert_eq!(check(&mut incoming, 3), ChunkAction::Reply(Ok(1)));
+        assert_eq!(check(&mut incoming, 2), ChunkAction::Accept);
     }
 
     #[test]
-    fn idle_transfer_is_abandoned_unless_a_chunk_is_being_written() {
-        let mut incoming = IncomingSnapshot::start(&sample_chunk(7, 0, false), 10).unwrap();
-        assert!(!incoming.is_abandoned(10 + ABANDON_TICKS - 1));
-        assert!(incoming.is_abandoned(10 + ABANDON_TICKS));
-        assert_eq!(incoming.check_chunk(&sample_chunk(7, 0, false), 20), ChunkAction::Accept);
-        assert!(!incoming.is_abandoned(20 + ABANDON_TICKS));
-        incoming.on_chunk_written();
-        assert!(incoming.is_abandoned(20 + ABANDON_TICKS));
+    fn transfer_is_not_stalled_while_the_receiver_is_writing_or_overloaded() {
+        let first = sample_chunk(7, 0, false);
+        let mut incoming = IncomingSnapshot::start(&first, 10).unwrap();
+        assert!(!incoming.is_stalled(10 + STALL_TICKS - 1));
+        assert!(incoming.is_stalled(10 + STALL_TICKS));
+        assert_eq!(incoming.check_chunk(&first, false, 20), ChunkAction::Accept);
+        assert!(!incoming.is_stalled(20 + STALL_TICKS));
+        incoming.on_chunk_written(0);
+        assert!(incoming.is_stalled(20 + STALL_TICKS));
+        let overloaded = ChunkAction::Reply(Err(SnapshotRejection::Overloaded));
+        assert_eq!(incoming.check_chunk(&sample_chunk(7, 1, false), true, 30), overloaded);
+        assert!(!incoming.is_stalled(20 + STALL_TICKS));
     }
 
     #[test]
@@ -207,7 +221,7 @@ mod tests {
         let mut corrupt = sample_chunk(7, 0, false);
         corrupt.checksum ^= 1;
         let rejection = ChunkAction::Reply(Err(SnapshotRejection::ChecksumMismatch));
-        assert_eq!(incoming.check_chunk(&corrupt, 0), rejection);
+        assert_eq!(incoming.check_chunk(&corrupt, false, 0), rejection);
     }
 
     #[test]

@@ -68,8 +68,11 @@ impl RaftDriver {
             self.drain_leadership();
             return;
         }
+        // A new leader would have to start a snapshot over.
         let movable = |group: &&GroupReplica| {
-            group.raft.is_leader() && !self.transfer_cooldowns.is_active(group.id, self.host.now)
+            group.raft.is_leader()
+                && !self.transfer_cooldowns.is_active(group.id, self.host.now)
+                && !self.outgoing_snapshots.keys().any(|(sending, _)| *sending == group.id)
         };
         let preferred = |group: &GroupReplica| {
             let node = self.preferred_leader(group, state)?;

@@ -2,61 +2,92 @@
 //! is too far behind to catch up from the log. A keyspace copy is for a local task, such as a
 //! backup.
 //!
-//! The shard is read page by page, and commands continue to be applied during the read. The
-//! keys that these commands change are tracked, and their rows are sent again after the last page.
-//! No command is applied while the final chunk is being built, and that chunk names the last
-//! applied entry. All chunks together are therefore exactly the state at that entry.
+//! The shard is read page by page, and commands continue to be applied during the read. The rows
+//! that these commands change are tracked, and are sent after the last page. The receiver keeps the
+//! highest revision of each row, and a key that is deleted during the transfer is sent as a
+//! tombstone.
 //!
-//! The order of the chunks does not matter, because the receiver keeps the highest revision of each
-//! row, and a key that is deleted during the transfer is sent as a tombstone.
+//! Under sustained writes there are always changed rows, so a snapshot does not wait until none is
+//! left. It keeps their values in memory, up to a limit, and beyond that only their keys. As soon as
+//! all remaining values are in memory, it makes a *cut*: it notes the last applied entry, and stops
+//! tracking changes. All chunks together are then exactly the state at that entry, and the receiver
+//! gets the later entries from the log. The cut is reached if either the frequently written rows fit
+//! in the limit, or the network carries rows faster than they change.
+//!
+//! Several chunks are in flight at a time. After a loss or a broken connection, the sender resumes
+//! with the first unacknowledged one (go-back-N).
 //!
 //! For a keyspace copy, the local task itself reads the pages from the store, so that the Raft
 //! driver does not have to. If the local task sees a row twice, it keeps the later version.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use coterie_core::message::{ChunkRoute, ScanPage, SnapshotChunk};
 use coterie_core::plant;
+use coterie_core::raft::entry::LogStart;
+use coterie_core::raft::window::SendWindow;
 use coterie_core::types::{
-    GroupId, Key, KeyspaceId, LogIndex, NodeId, Record, ReplicaId, Revision, Row, Term,
+    GroupId, Key, KeyspaceId, LogIndex, NodeId, Record, Revision, Row, Term, cost_bytes,
 };
 use coterie_storage::store::Store;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use crate::raft::group::{GroupReplica, log_start_of};
-use crate::raft::incoming::RESEND_TICKS;
+use crate::raft::timers::duration_to_ticks;
 use crate::replica::group_rows::GroupError;
 
-/// Maximum number of changed rows in the final chunk of a snapshot or keyspace copy. As long as
-/// more than this many changed rows remain, they are sent in non-final chunks.
+/// How long a snapshot can be resumed after the receiver's last reply.
+const MAX_SILENCE: Duration = Duration::from_secs(60);
+
+/// How long the sender waits after the receiver has reported that it is overloaded.
+const OVERLOAD_BACKOFF: Duration = Duration::from_millis(200);
+
+/// Maximum number of changed rows in the final batch of a keyspace copy. As long as more than this
+/// many changed rows remain, they are returned in non-final batches.
 const MAX_FINAL_ROWS: usize = 512;
 
 /// Maximum bytes of changed rows that the driver returns per request during a keyspace copy, such
 /// as for a backup. Most of these rows are still in memory, so they are cheap to read.
 const MAX_CHANGED_ROWS_BYTES: usize = 4 << 20;
 
+/// The sizes that bound the memory of one outgoing snapshot.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SnapshotLimits {
+    /// The target size of a chunk.
+    pub(crate) chunk_bytes: usize,
+    /// The maximum size of the changed rows in memory. Unacknowledged chunks may take half as much
+    /// again.
+    pub(crate) max_held_bytes: usize,
+}
+
 /// One attempt to send a snapshot to one replica.
 pub(crate) struct OutgoingSnapshot {
-    pub(crate) to: ReplicaId,
     pub(crate) node: NodeId,
     pub(crate) transfer: u64,
-    /// The keyspaces that remain to be read.
-    pub(crate) keyspaces: VecDeque<KeyspaceId>,
-    /// Target size of a chunk.
-    pub(crate) chunk_bytes: usize,
-    /// The last key read from the current keyspace. The next page starts after this key.
-    pub(crate) after: Option<Key>,
-    /// Whether the next page is being fetched from the store in the background.
-    pub(crate) page_in_flight: bool,
-    /// The next page of rows, if it has already been fetched from the store. Rows that changed
-    /// during the fetch are in `changed` and are sent again later.
-    pub(crate) page: Option<ScanPage>,
-    /// The keys that have changed since the first page was read.
-    pub(crate) changed: BTreeSet<(KeyspaceId, Key)>,
-    /// The unacknowledged chunk, and the tick at which it was last sent.
-    pub(crate) sent: Option<(SnapshotChunk, u64)>,
-    pub(crate) next_number: u32,
+    route: ChunkRoute,
+    pub(crate) source: SnapshotSource,
+    next_number: u32,
+    /// The chunks that the receiver has not acknowledged, in order.
+    unacknowledged: VecDeque<SentChunk>,
+    /// How many of those are in flight. The others have to be sent again.
+    in_flight: usize,
+    window: SendWindow,
+    /// The tick at which the chunks in flight are considered lost.
+    loss_tick: u64,
+    /// No chunk is sent before this tick.
+    paused_until: u64,
+    /// The tick since which the sender has been waiting for a reply of any kind.
+    silent_since: u64,
+    /// Whether the latest reply asked for a chunk that had been acknowledged before.
+    has_receiver_regressed: bool,
+}
+
+struct SentChunk {
+    chunk: SnapshotChunk,
+    bytes: usize,
+    first_sent_tick: u64,
 }
 
 /// The next step of a snapshot transfer.
@@ -64,89 +95,202 @@ pub(crate) enum SnapshotStep {
     Chunk(SnapshotChunk),
     /// Fetch a page of the keyspace, starting after the given key.
     FetchPage(KeyspaceId, Option<Key>),
+    /// Cancel the transfer, because it cannot be resumed.
+    GiveUp,
 }
 
 impl OutgoingSnapshot {
-    /// Returns the next step, if any: resend an unacknowledged chunk, fetch the next page if
-    /// reading it could block, or send the next chunk.
+    pub(crate) fn new(
+        node: NodeId,
+        transfer: u64,
+        route: ChunkRoute,
+        source: SnapshotSource,
+    ) -> OutgoingSnapshot {
+        OutgoingSnapshot {
+            node,
+            transfer,
+            route,
+            source,
+            next_number: 0,
+            unacknowledged: VecDeque::new(),
+            in_flight: 0,
+            window: SendWindow::default(),
+            loss_tick: 0,
+            paused_until: 0,
+            silent_since: 0,
+            has_receiver_regressed: false,
+        }
+    }
+
+    /// Returns the next step, if any. Call this until it returns `None`.
     pub(crate) fn next_step(
         &mut self,
         group: &GroupReplica,
         store: &Store,
         now: u64,
     ) -> Result<Option<SnapshotStep>, GroupError> {
-        if let Some((sent, sent_at)) = &mut self.sent {
-            if now < *sent_at + RESEND_TICKS {
-                return Ok(None);
+        if self.in_flight > 0 && now >= self.loss_tick {
+            let is_gone = now >= self.silent_since + duration_to_ticks(MAX_SILENCE);
+            if is_gone || self.has_receiver_regressed {
+                return Ok(Some(SnapshotStep::GiveUp));
             }
-            *sent_at = now;
-            return Ok(Some(SnapshotStep::Chunk(sent.clone())));
+            self.rewind();
         }
-        if self.page_in_flight {
+        if let Some(step) = self.source.start_fetching_page() {
+            return Ok(Some(step));
+        }
+        if now < self.paused_until || self.in_flight >= self.window.size() {
             return Ok(None);
         }
-        if let (Some(&keyspace), None) = (self.keyspaces.front(), &self.page)
-            && store.is_dirty()
-        {
-            self.page_in_flight = true;
-            return Ok(Some(SnapshotStep::FetchPage(keyspace, self.after.clone())));
+        if self.in_flight == self.unacknowledged.len() {
+            self.add_chunk(group, store, now)?;
         }
-        let chunk = self.next_chunk(group, store)?;
-        self.next_number += 1;
-        self.sent = Some((chunk.clone(), now));
-        Ok(Some(SnapshotStep::Chunk(chunk)))
+        let Some(next) = self.unacknowledged.get(self.in_flight) else { return Ok(None) };
+        if self.in_flight == 0 {
+            self.loss_tick = now + self.window.timeout_ticks();
+        }
+        self.in_flight += 1;
+        Ok(Some(SnapshotStep::Chunk(next.chunk.clone())))
     }
 
-    /// Handles the receiver's acknowledgment, in which `next` is the number of the chunk that it
-    /// expects next. If the final chunk was acknowledged, returns the last log index that the
-    /// snapshot covers.
-    pub(crate) fn on_ack(&mut self, next: u32) -> Option<LogIndex> {
-        let (acknowledged, _) = self.sent.take_if(|(sent, _)| sent.number < next)?;
-        acknowledged.start.map(|start| start.position.index)
-    }
-
-    /// Builds the next snapshot chunk. While keyspaces remain to be read, the chunk is a page of
-    /// one of them. After that, it contains rows that changed during the transfer.
-    fn next_chunk(
-        &mut self,
-        group: &GroupReplica,
-        store: &Store,
-    ) -> Result<SnapshotChunk, GroupError> {
-        let (rows, start) = match self.keyspaces.front().copied() {
-            Some(keyspace) => (self.read_page(group, store, keyspace)?, None),
-            None => {
-                let ChangedRows { mut rows, through, .. } =
-                    take_changed_rows(&mut self.changed, group, store, self.chunk_bytes)?;
-                if through.is_some() {
-                    rows.extend(group.machine.metadata_rows());
-                }
-                (rows, through.map(|_| log_start_of(group.machine.applied_state())))
+    /// Handles the receiver's acknowledgment of the chunks before the number `next`. If that
+    /// includes the final chunk, returns the last log index that the snapshot covers.
+    pub(crate) fn on_ack(&mut self, next: u32, now: u64) -> Option<LogIndex> {
+        self.silent_since = now;
+        // One such reply may only have been delayed, so the transfer ends at the next timeout.
+        self.has_receiver_regressed =
+            self.unacknowledged.front().is_some_and(|sent| next < sent.chunk.number);
+        while self.unacknowledged.front().is_some_and(|sent| sent.chunk.number < next) {
+            let sent = self.unacknowledged.pop_front()?;
+            self.in_flight = self.in_flight.saturating_sub(1);
+            self.window.on_acknowledged(now.saturating_sub(sent.first_sent_tick));
+            self.loss_tick = now + self.window.timeout_ticks();
+            if let Some(start) = sent.chunk.start {
+                return Some(start.position.index);
             }
+        }
+        None
+    }
+
+    /// Handles the receiver's report that it has discarded a chunk because it is overloaded. The
+    /// transfer continues for as long as such reports arrive.
+    pub(crate) fn on_overloaded(&mut self, now: u64) {
+        self.silent_since = now;
+        self.paused_until = now + duration_to_ticks(OVERLOAD_BACKOFF);
+        self.rewind();
+    }
+
+    /// Makes the transfer continue with the first unacknowledged chunk.
+    fn rewind(&mut self) {
+        self.in_flight = 0;
+        self.window.on_loss();
+    }
+
+    /// Builds the next chunk, if its rows are available and the memory limit allows it.
+    fn add_chunk(&mut self, group: &GroupReplica, store: &Store, now: u64) -> Result<(), GroupError> {
+        let buffered: usize = self.unacknowledged.iter().map(|sent| sent.bytes).sum();
+        if buffered > self.source.limits.max_held_bytes / 2 {
+            return Ok(());
+        }
+        let Some(ChunkContents { rows, start }) = self.source.next_contents(group, store)? else {
+            return Ok(());
         };
-        let route = ChunkRoute { group: group.id, from: group.replica, to: self.to };
+        if self.unacknowledged.is_empty() {
+            self.silent_since = now;
+        }
+        let bytes = rows.iter().map(Row::cost_bytes).sum();
         let log_start = group.raft.log().start_position().index;
-        Ok(SnapshotChunk::new(route, self.transfer, self.next_number, log_start, rows, start))
+        let chunk =
+            SnapshotChunk::new(self.route, self.transfer, self.next_number, log_start, rows, start);
+        self.next_number += 1;
+        self.unacknowledged.push_back(SentChunk { chunk, bytes, first_sent_tick: now });
+        Ok(())
+    }
+}
+
+/// Produces the rows of a snapshot: first the pages of the shard, and then the changed rows.
+pub(crate) struct SnapshotSource {
+    limits: SnapshotLimits,
+    /// The keyspaces that remain to be read.
+    keyspaces: VecDeque<KeyspaceId>,
+    /// The last key read from the current keyspace. The next page starts after this key.
+    after: Option<Key>,
+    /// Whether the next page is being fetched from the store in the background.
+    is_fetching_page: bool,
+    /// The rows of the fetched page that has not been sent yet.
+    page: Vec<Row>,
+    /// The changed rows whose current value is in memory.
+    held: BTreeMap<(KeyspaceId, Key), Record>,
+    held_bytes: usize,
+    /// The keys of the other changed rows.
+    unread: BTreeSet<(KeyspaceId, Key)>,
+    /// Whether the previous chunk consisted of rows from `unread`.
+    has_sent_unread: bool,
+    /// What the final chunk adds to the changed rows. Set at the cut, and taken for that chunk.
+    ending: Option<ChunkContents>,
+    is_cut: bool,
+}
+
+struct ChunkContents {
+    rows: Vec<Row>,
+    /// The position of the snapshot. Set only for the final chunk.
+    start: Option<LogStart>,
+}
+
+impl SnapshotSource {
+    pub(crate) fn new(
+        group: &GroupReplica,
+        keyspaces: VecDeque<KeyspaceId>,
+        limits: SnapshotLimits,
+    ) -> SnapshotSource {
+        SnapshotSource {
+            limits,
+            keyspaces,
+            after: None,
+            is_fetching_page: false,
+            page: Vec::new(),
+            held: BTreeMap::new(),
+            held_bytes: 0,
+            // Some applied rows are not in the store yet, so a scan of the store would miss them.
+            // Treat them as already changed.
+            unread: group.overlay.keys(),
+            has_sent_unread: false,
+            ending: None,
+            is_cut: false,
+        }
     }
 
-    fn read_page(
-        &mut self,
-        group: &GroupReplica,
-        store: &Store,
-        keyspace: KeyspaceId,
-    ) -> Result<Vec<Row>, GroupError> {
-        let page = match self.page.take() {
-            Some(page) => page,
-            None => {
-                store.scan(group.id.location_of(keyspace), self.after.as_ref(), self.chunk_bytes)?
+    /// Records the rows that an applied entry has changed, unless the entry follows the cut.
+    pub(crate) fn record_changes(&mut self, rows: &[Row]) {
+        let is_cut = self.is_cut;
+        plant!(SnapshotIncludesLaterChanges, let is_cut = false);
+        if is_cut {
+            return;
+        }
+        for row in rows {
+            let key = (row.keyspace, row.key.clone());
+            if let Some(earlier) = self.held.remove(&key) {
+                self.held_bytes -= cost_bytes(&row.key, &earlier);
             }
-        };
-        if keyspace == KeyspaceId::FEED {
-            // Feed rows never change, so those in the page need not be sent again. A corrupt one is
-            // omitted, which leaves a gap that readers detect.
-            for (key, _) in &page.rows {
-                self.changed.remove(&(keyspace, key.clone()));
+            let bytes = cost_bytes(&row.key, &row.record);
+            if self.held_bytes + bytes <= self.limits.max_held_bytes {
+                self.held_bytes += bytes;
+                self.unread.remove(&key);
+                self.held.insert(key, row.record.clone());
+            } else {
+                self.unread.insert(key);
             }
-        } else if let Some(key) = page.first_corrupt_key_without_row().cloned() {
+        }
+    }
+
+    /// Adds the page that [`SnapshotStep::FetchPage`] has requested.
+    pub(crate) fn add_page(&mut self, page: ScanPage) -> Result<(), GroupError> {
+        self.is_fetching_page = false;
+        let Some(&keyspace) = self.keyspaces.front() else { return Ok(()) };
+        // A corrupt feed row is omitted, which leaves a gap that readers detect.
+        if keyspace != KeyspaceId::FEED
+            && let Some(key) = page.first_corrupt_key_without_row().cloned()
+        {
             return Err(GroupError::Corrupt { keyspace, key });
         }
         self.after = page.rows.last().map(|(key, _)| key.clone());
@@ -154,8 +298,64 @@ impl OutgoingSnapshot {
             self.keyspaces.pop_front();
             self.after = None;
         }
-        let row = |(key, record)| Row { keyspace, key, record };
-        Ok(page.rows.into_iter().map(row).collect())
+        // Skip the changed rows, which are sent later anyway. The scan therefore overtakes a writer
+        // that appends keys, however slow the network is.
+        for (key, record) in page.rows {
+            let key = (keyspace, key);
+            if !self.held.contains_key(&key) && !self.unread.contains(&key) {
+                self.page.push(Row { keyspace, key: key.1, record });
+            }
+        }
+        Ok(())
+    }
+
+    fn start_fetching_page(&mut self) -> Option<SnapshotStep> {
+        let is_due = self.page.is_empty() && !self.is_fetching_page;
+        let keyspace = *self.keyspaces.front().filter(|_| is_due)?;
+        self.is_fetching_page = true;
+        Some(SnapshotStep::FetchPage(keyspace, self.after.clone()))
+    }
+
+    /// Returns the contents of the next chunk. Returns `None` while a page is being fetched, and
+    /// after the final chunk.
+    fn next_contents(
+        &mut self,
+        group: &GroupReplica,
+        store: &Store,
+    ) -> Result<Option<ChunkContents>, GroupError> {
+        if !self.page.is_empty() {
+            return Ok(Some(ChunkContents { rows: std::mem::take(&mut self.page), start: None }));
+        }
+        if !self.keyspaces.is_empty() || (self.is_cut && self.ending.is_none()) {
+            return Ok(None);
+        }
+        // The cut needs `unread` to be empty. While memory is short, every other chunk frees some,
+        // because new changes would otherwise refill `unread`.
+        let is_short_of_memory = self.held_bytes > self.limits.max_held_bytes / 2;
+        self.has_sent_unread = !(self.is_cut || (is_short_of_memory && self.has_sent_unread));
+        let mut rows = Vec::new();
+        if self.has_sent_unread {
+            rows = take_changed_rows(&mut self.unread, group, store, self.limits.chunk_bytes)?.rows;
+        }
+        if self.unread.is_empty() && !self.is_cut {
+            self.is_cut = true;
+            let start = Some(log_start_of(group.machine.applied_state()));
+            self.ending = Some(ChunkContents { rows: group.machine.metadata_rows(), start });
+        }
+        let mut bytes: usize = rows.iter().map(Row::cost_bytes).sum();
+        while bytes < self.limits.chunk_bytes
+            && let Some(((keyspace, key), record)) = self.held.pop_first()
+        {
+            let cost = cost_bytes(&key, &record);
+            self.held_bytes -= cost;
+            bytes += cost;
+            rows.push(Row { keyspace, key, record });
+        }
+        let Some(ending) = self.ending.take_if(|_| self.held.is_empty()) else {
+            return Ok(Some(ChunkContents { rows, start: None }));
+        };
+        rows.extend(ending.rows);
+        Ok(Some(ChunkContents { rows, start: ending.start }))
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use coterie_core::message::{
-    ForwardRejection, Message, ScanPage, SnapshotChunk, SnapshotRejection, SnapshotReply,
+    ChunkRoute, ForwardRejection, Message, ScanPage, SnapshotChunk, SnapshotRejection, SnapshotReply,
     TrafficClass,
 };
 use coterie_core::plant;
@@ -15,16 +15,19 @@ use coterie_storage::wal::WalRecord;
 use crate::raft::driver::RaftDriver;
 use crate::raft::gateway::DriverEvent;
 use crate::raft::group::GroupReplica;
-use crate::raft::incoming::{ChunkAction, IncomingSnapshot, wal_records_for_chunk};
+use crate::raft::incoming::{ChunkAction, wal_records_for_chunk};
 use crate::raft::machine::{GroupStateMachine, is_valid_snapshot_row};
 use crate::raft::open;
 use crate::raft::outgoing::{
-    ChangedRows, KeyspaceCopyHandle, KeyspaceCopyTracker, OutgoingSnapshot, SnapshotStep,
+    ChangedRows, KeyspaceCopyHandle, KeyspaceCopyTracker, OutgoingSnapshot, SnapshotLimits, SnapshotSource, SnapshotStep,
 };
 use crate::replica::group_rows::{GroupError, read_applied_state, snapshot_install_marker_row};
 
 /// Maximum number of snapshots that a node sends concurrently.
 const MAX_OUTGOING_SNAPSHOTS: usize = 4;
+
+/// The most changed rows that an outgoing snapshot keeps in memory, as a number of chunks.
+const MAX_HELD_CHUNKS: usize = 64;
 
 /// Identifies an outgoing snapshot by its group and the receiving replica.
 type OutgoingSnapshotKey = (GroupId, ReplicaId);
@@ -32,42 +35,56 @@ type OutgoingSnapshotKey = (GroupId, ReplicaId);
 impl RaftDriver {
     /// Starts sending a snapshot to a replica, if possible.
     pub(super) fn start_outgoing_snapshot(&mut self, group: GroupId, to: ReplicaId) {
+        if self.outgoing_snapshots.contains_key(&(group, to)) {
+            // The end of that transfer also completes this request.
+            return;
+        }
+        let max_snapshots = self.share_of_limit(MAX_OUTGOING_SNAPSHOTS);
+        if self.outgoing_snapshots.len() >= max_snapshots {
+            self.cancel_one_snapshot_to_a_node_that_is_down();
+        }
         let Some(replica) = self.host.group(group) else { return };
         let Some(node) = replica.node_of(to) else { return };
-        let is_full = self.outgoing_snapshots.len() >= self.share_of_limit(MAX_OUTGOING_SNAPSHOTS);
+        let is_full = self.outgoing_snapshots.len() >= max_snapshots;
         // Corrupt rows must not replace those of a voter, which may be the last intact copy. A
         // learner may receive them, so that the group can still move. Its own scan then fails too.
         let is_unfit = replica.installing
             || (replica.has_failed_verification() && replica.raft.log().membership().is_voter(to));
-        if is_full || is_unfit || self.outgoing_snapshots.contains_key(&(group, to)) {
-            // This driver is at its limit of outgoing snapshots, the local rows are unfit to be
-            // sent, or a transfer to `to` is already in progress. Report the transfer as failed, so
-            // that the Raft core requests the snapshot again when it next receives a message from
-            // `to`.
+        if is_full || is_unfit {
+            // Report the transfer as failed, so that the Raft core requests the snapshot again when
+            // it next receives a message from `to`.
             if let Some(replica) = self.host.group_mut(group) {
                 replica.raft.on_snapshot_transfer_finished(to, None);
             }
             return;
         }
-        let outgoing = OutgoingSnapshot {
-            to,
-            node,
-            transfer: self.deps.local.env.random(),
-            keyspaces: self.keyspaces_of_group(group),
-            chunk_bytes: self.host.limits.snapshot_chunk_bytes,
-            after: None,
-            page_in_flight: false,
-            page: None,
-            // Some applied rows are not in the store yet, so a scan of the store would miss them.
-            // Treat them as already changed.
-            changed: replica.overlay.keys(),
-            sent: None,
-            next_number: 0,
-        };
+        let source =
+            SnapshotSource::new(replica, self.keyspaces_of_group(group), self.snapshot_limits());
+        let route = ChunkRoute { group, from: replica.replica, to };
+        let outgoing = OutgoingSnapshot::new(node, self.deps.local.env.random(), route, source);
         self.outgoing_snapshots.insert((group, to), outgoing);
         self.deps.local.metrics.group_snapshots_sent.inc();
         tracing::info!(%group, replica = %to, %node, "sending a snapshot");
-        self.send_chunk((group, to));
+        self.send_chunks((group, to));
+    }
+
+    /// Returns the limits of an outgoing snapshot. Like the Raft logs, they follow `--memory`.
+    fn snapshot_limits(&self) -> SnapshotLimits {
+        let chunk_bytes = self.host.limits.snapshot_chunk_bytes;
+        let log_bytes = self.host.limits.max_log_bytes.saturating_mul(self.gateway.driver_count());
+        let max_held_bytes = chunk_bytes.saturating_mul(MAX_HELD_CHUNKS).min(log_bytes / 2);
+        SnapshotLimits { chunk_bytes, max_held_bytes }
+    }
+
+    /// Makes way for another snapshot, if one is only waiting to be resumed.
+    fn cancel_one_snapshot_to_a_node_that_is_down(&mut self) {
+        let topology = self.deps.topology.load();
+        let waiting = self.outgoing_snapshots.iter().find(|(_, it)| !topology.up.contains(&it.node));
+        let waiting = waiting.map(|(key, _)| *key);
+        drop(topology);
+        if let Some(key) = waiting {
+            self.end_outgoing_snapshot(key, None);
+        }
     }
 
     /// Records that a group has changed `rows`, so that any outgoing snapshot or keyspace copy of
@@ -75,7 +92,7 @@ impl RaftDriver {
     pub(super) fn record_changed_rows(&mut self, group: GroupId, rows: &[Row]) {
         let group_range = (group, ReplicaId(0))..=(group, ReplicaId(u64::MAX));
         for (_, outgoing) in self.outgoing_snapshots.range_mut(group_range) {
-            outgoing.changed.extend(rows.iter().map(|row| (row.keyspace, row.key.clone())));
+            outgoing.source.record_changes(rows);
         }
         self.copies.values_mut().for_each(|copy| copy.record_changes(group, rows));
     }
@@ -139,17 +156,12 @@ impl RaftDriver {
 
     /// Advances every outgoing snapshot, and cancels those that are no longer needed.
     pub(super) fn advance_outgoing_snapshots(&mut self) {
-        let up = self.deps.topology.load().up.clone();
-        let in_progress =
-            self.outgoing_snapshots.iter().map(|(key, outgoing)| (*key, outgoing.node));
-        for ((group, to), node) in in_progress.collect::<Vec<_>>() {
+        for (group, to) in self.outgoing_snapshots.keys().copied().collect::<Vec<_>>() {
             let is_needed = |replica: &GroupReplica| {
                 replica.raft.is_leader() && replica.raft.log().membership().contains(to)
             };
-            match up.contains(&node) && self.host.group(group).is_some_and(is_needed) {
-                true => self.send_chunk((group, to)),
-                // Cancel the snapshot. If the replica still needs one, a new snapshot starts when
-                // the replica next contacts this leader.
+            match self.host.group(group).is_some_and(is_needed) {
+                true => self.send_chunks((group, to)),
                 false => self.end_outgoing_snapshot((group, to), None),
             }
         }
@@ -157,6 +169,7 @@ impl RaftDriver {
 
     pub(super) fn on_chunk_reply(&mut self, reply: &SnapshotReply) {
         let key = (reply.group, reply.from);
+        let now = self.host.now;
         if reply.outcome == Err(SnapshotRejection::SnapshotNeeded) {
             if let Some(replica) = self.host.groups.get_mut(&reply.group) {
                 replica.snapshot_requests += 1;
@@ -165,13 +178,14 @@ impl RaftDriver {
         }
         let Some(outgoing) = self.find_outgoing_snapshot(key, reply.transfer) else { return };
         match reply.outcome {
-            Ok(()) => match outgoing.on_ack(reply.next) {
+            Ok(()) => match outgoing.on_ack(reply.next, now) {
                 Some(through) => self.end_outgoing_snapshot(key, Some(through)),
-                None => self.send_chunk(key),
+                None => self.send_chunks(key),
             },
+            Err(SnapshotRejection::Overloaded) => outgoing.on_overloaded(now),
             // Nothing to do: the rejected chunk stays unacknowledged, so it is resent after a
             // timeout.
-            Err(SnapshotRejection::ChecksumMismatch | SnapshotRejection::Overloaded) => {}
+            Err(SnapshotRejection::ChecksumMismatch) => {}
             Err(_) => self.end_outgoing_snapshot(key, None),
         }
     }
@@ -188,11 +202,7 @@ impl RaftDriver {
     pub(super) fn on_snapshot_chunk(&mut self, from: NodeId, chunk: SnapshotChunk) {
         let group = chunk.group;
         let now = self.host.now;
-        if self.host.is_engine_behind(group) {
-            // The storage engine is behind on flushes, so drop the chunk. The sender treats it as
-            // lost and resends it.
-            return;
-        }
+        let is_overloaded = self.host.is_engine_too_busy_for_snapshot(group);
         let is_valid = chunk.rows.iter().all(|row| is_valid_snapshot_row(group, row));
         if !is_valid {
             let description = format!("a snapshot row for group {group}");
@@ -200,7 +210,7 @@ impl RaftDriver {
         }
         let replica = self.host.replica_mut(group, chunk.to).filter(|_| is_valid);
         let unwanted = ChunkAction::Reply(Err(SnapshotRejection::NotNeeded));
-        match replica.map_or(unwanted, |replica| replica.check_snapshot_chunk(&chunk, now)) {
+        match replica.map_or(unwanted, |replica| replica.check_snapshot_chunk(&chunk, is_overloaded, now)) {
             ChunkAction::Accept => self.accept_chunk(from, chunk),
             ChunkAction::Wait => {}
             ChunkAction::Reply(expected) => self.reply_to_chunk(from, &chunk, expected),
@@ -243,8 +253,9 @@ impl RaftDriver {
             }
             let Some(replica) = self.host.replica_mut(chunk.group, chunk.to) else { continue };
             let incoming =
-                replica.incoming.as_mut().filter(|incoming| incoming.is_same_transfer(&chunk));
-            let Some(next) = incoming.map(IncomingSnapshot::on_chunk_written) else { continue };
+                replica.incoming.as_mut().filter(|incoming| incoming.is_continued_by(&chunk));
+            let Some(incoming) = incoming else { continue };
+            let next = incoming.on_chunk_written(chunk.number);
             if chunk.last {
                 replica.incoming = None;
             }
@@ -306,25 +317,33 @@ impl RaftDriver {
         self.send(to, TrafficClass::Transfer, Message::SnapshotReply(reply));
     }
 
-    fn send_chunk(&mut self, key: OutgoingSnapshotKey) {
-        let (group, _) = key;
-        let Some(replica) = self.host.group(group) else { return };
-        let Some(outgoing) = self.outgoing_snapshots.get_mut(&key) else { return };
-        let node = outgoing.node;
-        let transfer = outgoing.transfer;
-        let max_bytes = outgoing.chunk_bytes;
-        match outgoing.next_step(replica, &self.deps.local.store, self.host.now) {
-            Ok(Some(SnapshotStep::Chunk(chunk))) => {
-                self.send(node, TrafficClass::Transfer, Message::Snapshot(chunk));
+    /// Sends as many chunks as the window allows, and starts to read the next page.
+    fn send_chunks(&mut self, key: OutgoingSnapshotKey) {
+        let (group, to) = key;
+        let max_bytes = self.host.limits.snapshot_chunk_bytes;
+        while let Some(replica) = self.host.group(group)
+            && let Some(outgoing) = self.outgoing_snapshots.get_mut(&key)
+        {
+            let node = outgoing.node;
+            let transfer = outgoing.transfer;
+            match outgoing.next_step(replica, &self.deps.local.store, self.host.now) {
+                Ok(Some(SnapshotStep::Chunk(chunk))) => {
+                    self.send(node, TrafficClass::Transfer, Message::Snapshot(chunk));
+                }
+                Ok(Some(SnapshotStep::FetchPage(keyspace, after))) => {
+                    self.spawn_disk_read(move |store| {
+                        let page = store.scan(group.location_of(keyspace), after.as_ref(), max_bytes);
+                        DriverEvent::SnapshotPage(key, transfer, page)
+                    })
+                }
+                Ok(Some(SnapshotStep::GiveUp)) => {
+                    tracing::info!(%group, replica = %to, %node,
+                        "canceling a snapshot that cannot be resumed");
+                    return self.end_outgoing_snapshot(key, None);
+                }
+                Ok(None) => return,
+                Err(error) => return self.cancel_unreadable_snapshot(key, &error),
             }
-            Ok(Some(SnapshotStep::FetchPage(keyspace, after))) => {
-                self.spawn_disk_read(move |store| {
-                    let page = store.scan(group.location_of(keyspace), after.as_ref(), max_bytes);
-                    DriverEvent::SnapshotPage(key, transfer, page)
-                })
-            }
-            Ok(None) => {}
-            Err(error) => self.cancel_unreadable_snapshot(key, &error),
         }
     }
 
@@ -335,13 +354,9 @@ impl RaftDriver {
         page: Result<ScanPage, StoreError>,
     ) {
         let Some(outgoing) = self.find_outgoing_snapshot(key, transfer) else { return };
-        match page {
-            Ok(page) => {
-                outgoing.page_in_flight = false;
-                outgoing.page = Some(page);
-                self.send_chunk(key);
-            }
-            Err(error) => self.cancel_unreadable_snapshot(key, &error.into()),
+        match page.map_err(GroupError::from).and_then(|page| outgoing.source.add_page(page)) {
+            Ok(()) => self.send_chunks(key),
+            Err(error) => self.cancel_unreadable_snapshot(key, &error),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Tests of the log archive, which is fed by compactions of a [`GroupLogs`].
+//! Tests of the log archive, with entries from compactions of a [`GroupLogs`].
 
 use bytes::Bytes;
 use coterie_core::raft::entry::{HardState, LogStart, Payload};
@@ -37,8 +37,7 @@ struct Fixture {
 impl Fixture {
     /// Opens the archive of a replica whose log is empty and starts at the index `start`.
     fn open(files: &MemoryFiles, limits: ArchiveLimits, start: u64) -> Fixture {
-        let files = files.with_cipher(files.cipher().cloned());
-        let archive = LogArchive::open(Arc::new(files), limits).unwrap();
+        let archive = LogArchive::open(Arc::new(files.clone()), limits).unwrap();
         let mut logs = GroupLogs::new_for_recovery();
         let start = log_start(position(start));
         let base = GroupRecord::for_new_replica(GROUP, REPLICA, HardState::default(), start);
