@@ -109,7 +109,12 @@ impl GroupLogs {
     /// Creates an empty in-memory copy of the Raft logs, in recovery mode. The caller must then
     /// pass the WAL's records to [`GroupLogs::apply_record`], oldest first.
     pub fn new_for_recovery() -> Self {
-        GroupLogs { groups: BTreeMap::new(), recovering: true, compacted: Vec::new(), compacted_bytes: 0 }
+        GroupLogs {
+            groups: BTreeMap::new(),
+            recovering: true,
+            compacted: Vec::new(),
+            compacted_bytes: 0,
+        }
     }
 
     /// Ends recovery. From now on, every record must be consistent with the previous ones.
@@ -176,7 +181,8 @@ impl GroupLogs {
                     && group != GroupId::SYSTEM
                     && current.log.start.membership.nodes.len() > 1
                 {
-                    self.compacted_bytes += slice.entries.iter().map(Entry::size_bytes).sum::<usize>();
+                    self.compacted_bytes +=
+                        slice.entries.iter().map(Entry::size_bytes).sum::<usize>();
                     self.compacted.push(CompactedEntries { group, replica, slice });
                 }
                 // The log has changed, so discard any unfinished copy of it, which is now out of

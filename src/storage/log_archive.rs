@@ -368,7 +368,8 @@ impl ArchiveState {
     /// happens when the WAL is replayed. If it does not continue the log, it starts a new one.
     fn add_to_index(&mut self, header: BlockHeader) {
         let BlockHeader { group, replica, block } = header;
-        let log = self.index.entry(group).or_insert(ArchivedLog { replica, blocks: VecDeque::new() });
+        let log =
+            self.index.entry(group).or_insert(ArchivedLog { replica, blocks: VecDeque::new() });
         let kept = log.blocks.partition_point(|kept| kept.last.index <= block.previous.index);
         log.blocks.truncate(kept);
         if log.replica != replica || log.last_position() != Some(block.previous) {

@@ -201,6 +201,10 @@ pub(crate) const STEPS: &[Step] = &[
         cargo_test("--release --test cluster large_cluster:: -- --ignored --nocapture").run_tests()
     })
     .skip_if(needs_root),
+    Step::new("nightly", "large-shard", "Restart and rebuild a shard of five million keys", || {
+        cargo_test("--release --test cluster rolling_restart:: -- --ignored --nocapture")
+            .run_tests()
+    }),
     Step::new("nightly", "small-memory", "Check that sled stays below --memory 256MiB", || {
         cargo_test("--test cluster -- --ignored --nocapture smallest_limit").run_tests()
     }),

@@ -62,6 +62,7 @@ mod regions;
 mod repair;
 mod restart_auth;
 mod restores;
+mod rolling_restart;
 mod settings;
 mod siblings;
 mod strong;

@@ -356,8 +356,15 @@ impl GroupReplica {
         while self.raft.has_ready_without_write() {
             let mut ready = std::mem::take(&mut effects.ready);
             self.raft.ready_without_write(&mut ready);
-            let Ready { messages, write: _, committed, reads, reads_lost, snapshot_requests, archive_reads } =
-                &mut ready;
+            let Ready {
+                messages,
+                write: _,
+                committed,
+                reads,
+                reads_lost,
+                snapshot_requests,
+                archive_reads,
+            } = &mut ready;
             for message in messages.drain(..) {
                 // A replica with no known node has been removed and needs no messages.
                 if let Some(node) = self.node_of(message.to) {
@@ -459,7 +466,12 @@ impl GroupReplica {
     }
 
     /// Decides how to handle an incoming snapshot chunk, and starts a new transfer if appropriate.
-    pub(crate) fn check_snapshot_chunk(&mut self, chunk: &SnapshotChunk, is_overloaded: bool, now: u64) -> ChunkAction {
+    pub(crate) fn check_snapshot_chunk(
+        &mut self,
+        chunk: &SnapshotChunk,
+        is_overloaded: bool,
+        now: u64,
+    ) -> ChunkAction {
         let unwanted = ChunkAction::Reply(Err(SnapshotRejection::NotNeeded));
         if !chunk.start.as_ref().map_or(!chunk.last, |start| self.is_valid_log_start(start)) {
             return unwanted;

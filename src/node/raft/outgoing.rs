@@ -187,7 +187,12 @@ impl OutgoingSnapshot {
     }
 
     /// Builds the next chunk, if its rows are available and the memory limit allows it.
-    fn add_chunk(&mut self, group: &GroupReplica, store: &Store, now: u64) -> Result<(), GroupError> {
+    fn add_chunk(
+        &mut self,
+        group: &GroupReplica,
+        store: &Store,
+        now: u64,
+    ) -> Result<(), GroupError> {
         let buffered: usize = self.unacknowledged.iter().map(|sent| sent.bytes).sum();
         if buffered > self.source.limits.max_held_bytes / 2 {
             return Ok(());

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 
 use coterie_core::message::{
-    ChunkRoute, ForwardRejection, Message, ScanPage, SnapshotChunk, SnapshotRejection, SnapshotReply,
-    TrafficClass,
+    ChunkRoute, ForwardRejection, Message, ScanPage, SnapshotChunk, SnapshotRejection,
+    SnapshotReply, TrafficClass,
 };
 use coterie_core::plant;
 use coterie_core::raft::entry::{LogPosition, LogStart};
@@ -19,7 +19,8 @@ use crate::raft::incoming::{ChunkAction, wal_records_for_chunk};
 use crate::raft::machine::{GroupStateMachine, is_valid_snapshot_row};
 use crate::raft::open;
 use crate::raft::outgoing::{
-    ChangedRows, KeyspaceCopyHandle, KeyspaceCopyTracker, OutgoingSnapshot, SnapshotLimits, SnapshotSource, SnapshotStep,
+    ChangedRows, KeyspaceCopyHandle, KeyspaceCopyTracker, OutgoingSnapshot, SnapshotLimits,
+    SnapshotSource, SnapshotStep,
 };
 use crate::replica::group_rows::{GroupError, read_applied_state, snapshot_install_marker_row};
 
@@ -79,7 +80,8 @@ impl RaftDriver {
     /// Makes way for another snapshot, if one is only waiting to be resumed.
     fn cancel_one_snapshot_to_a_node_that_is_down(&mut self) {
         let topology = self.deps.topology.load();
-        let waiting = self.outgoing_snapshots.iter().find(|(_, it)| !topology.up.contains(&it.node));
+        let waiting =
+            self.outgoing_snapshots.iter().find(|(_, it)| !topology.up.contains(&it.node));
         let waiting = waiting.map(|(key, _)| *key);
         drop(topology);
         if let Some(key) = waiting {
@@ -210,7 +212,9 @@ impl RaftDriver {
         }
         let replica = self.host.replica_mut(group, chunk.to).filter(|_| is_valid);
         let unwanted = ChunkAction::Reply(Err(SnapshotRejection::NotNeeded));
-        match replica.map_or(unwanted, |replica| replica.check_snapshot_chunk(&chunk, is_overloaded, now)) {
+        match replica
+            .map_or(unwanted, |replica| replica.check_snapshot_chunk(&chunk, is_overloaded, now))
+        {
             ChunkAction::Accept => self.accept_chunk(from, chunk),
             ChunkAction::Wait => {}
             ChunkAction::Reply(expected) => self.reply_to_chunk(from, &chunk, expected),
@@ -332,7 +336,8 @@ impl RaftDriver {
                 }
                 Ok(Some(SnapshotStep::FetchPage(keyspace, after))) => {
                     self.spawn_disk_read(move |store| {
-                        let page = store.scan(group.location_of(keyspace), after.as_ref(), max_bytes);
+                        let page =
+                            store.scan(group.location_of(keyspace), after.as_ref(), max_bytes);
                         DriverEvent::SnapshotPage(key, transfer, page)
                     })
                 }

@@ -87,7 +87,8 @@ impl Frame {
             if let Some(cipher) = cipher {
                 cipher.encrypt(&associated_data(file, offset), &mut out, start);
             }
-            let bytes = u32::try_from(out.len() - start).expect("invariant: a block fit in the WAL");
+            let bytes =
+                u32::try_from(out.len() - start).expect("invariant: a block fit in the WAL");
             let crc = crc32c::crc32c(&out[start..]);
             let block = Block { previous, last, file, offset, bytes, crc };
             let header = BlockHeader { group, replica, block };

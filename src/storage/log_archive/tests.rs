@@ -12,7 +12,8 @@ use crate::wal::GroupChange;
 
 const GROUP: GroupId = GroupId::for_test(7);
 const REPLICA: ReplicaId = ReplicaId(70);
-const LIMITS: ArchiveLimits = ArchiveLimits { max_bytes: 1 << 20, max_age: Duration::from_secs(80) };
+const LIMITS: ArchiveLimits =
+    ArchiveLimits { max_bytes: 1 << 20, max_age: Duration::from_secs(80) };
 
 fn position(index: u64) -> LogPosition {
     LogPosition { index: LogIndex(index), term: Term(1) }
