@@ -29,9 +29,11 @@ pub(crate) const MAX_FRAME_BYTES: usize = 256 * 1024;
 /// The limits of the send queue for one traffic class. As an exception, an empty queue accepts a
 /// message larger than `max_bytes`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct QueueLimits {
-    pub(crate) max_messages: usize,
-    pub(crate) max_bytes: usize,
+pub struct QueueLimits {
+    /// The maximum number of queued messages.
+    pub max_messages: usize,
+    /// The maximum estimated size of the queued messages.
+    pub max_bytes: usize,
 }
 
 const MIB: usize = 1024 * 1024;
@@ -41,7 +43,7 @@ const MIB: usize = 1024 * 1024;
 /// The queue for client requests can absorb about one second of traffic while the peer is slow.
 /// Background tasks send more only after the peer has responded, so their queues only need to hold
 /// one round trip's worth of messages.
-pub(crate) const QUEUE_LIMITS: [QueueLimits; TrafficClass::ALL.len()] = [
+pub const QUEUE_LIMITS: [QueueLimits; TrafficClass::ALL.len()] = [
     QueueLimits { max_messages: 16 * 1024, max_bytes: 32 * MIB },
     QueueLimits { max_messages: 4 * 1024, max_bytes: 8 * MIB },
     QueueLimits { max_messages: 4 * 1024, max_bytes: 8 * MIB },

@@ -28,7 +28,7 @@ use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::disk::{SimDisk, UnsyncedDataSurvival};
+use crate::disk::{DiskFaults, SimDisk, UnsyncedDataSurvival};
 use crate::geography::Geography;
 use crate::gossip::SimGossip;
 use crate::invariants::disks_are_encrypted::PLAINTEXT_MARKER;
@@ -367,11 +367,14 @@ impl Cluster {
         ClusterSettings { cluster_id: ClusterId(1), partitions: self.spec.partitions, replication }
     }
 
-    /// Copies a machine's disks. Its node must not be running.
+    /// Copies a machine's disks. If its node is running, the copy is a volume snapshot: it has what
+    /// a crash of the process at this moment would leave.
     pub(crate) fn copy_disks(&self, machine: usize) -> DiskImage {
         let host = &self.hosts[machine];
         let backup = DiskImage::default();
         backup.disk.copy_from(&host.disk);
+        backup.disk.set_faults(|faults| *faults = DiskFaults::default());
+        backup.disk.crash(UnsyncedDataSurvival::Everything, &mut SimRng::new(0));
         backup.engine_disk.copy_from(&host.engine_disk);
         backup
     }
@@ -416,6 +419,22 @@ impl Cluster {
         process
             .as_ref()
             .map(|process| Session { node: process.node.clone(), crashed: process.crashed.clone() })
+    }
+
+    /// Runs `request` on a machine's node. Returns `None` if the node is not running, or crashes
+    /// before it responds.
+    pub(crate) async fn call<T>(
+        &self,
+        machine: usize,
+        request: impl AsyncFnOnce(&Node) -> T,
+    ) -> Option<T> {
+        let mut session = self.session(machine)?;
+        let node = session.node.clone();
+        tokio::select! {
+            biased;
+            () = session.wait_for_crash() => None,
+            result = request(&node) => Some(result),
+        }
     }
 
     /// Enables a deliberate bug in the simulated network or disks, to test that the checkers detect

@@ -12,6 +12,7 @@
 #![allow(clippy::print_stdout, reason = "tests print their diagnostics")]
 
 mod anti_entropy;
+mod backups;
 mod budgets;
 mod clocks;
 mod cluster;

@@ -22,11 +22,13 @@ use crate::geography::Geography;
 use crate::planted::InfrastructureBug;
 use crate::scheduler::Scheduler;
 
+mod bandwidth;
 mod connections;
 mod frames;
 #[cfg(test)]
 mod tests;
 
+use bandwidth::LimitedLink;
 use connections::ConnectionId;
 
 /// Fault rates and latency for the entire network.
@@ -75,6 +77,8 @@ struct NetworkState {
     blocked: BTreeSet<(usize, usize)>,
     /// The additional delay of each `(from, to)` link that has one.
     link_delays: BTreeMap<(usize, usize), Duration>,
+    /// The `(from, to)` links that have limited bandwidth.
+    limited: BTreeMap<(usize, usize), LimitedLink>,
     /// The machines that receive no Raft messages. They also miss ring updates, which are
     /// replicated through Raft.
     raft_blocked: BTreeSet<usize>,
@@ -152,6 +156,7 @@ impl Network {
             interfaces: (0..machines).map(|_| NetworkInterface::default()).collect(),
             blocked: BTreeSet::new(),
             link_delays: BTreeMap::new(),
+            limited: BTreeMap::new(),
             raft_blocked: BTreeSet::new(),
             system_group_blocked: BTreeSet::new(),
             endpoints: BTreeMap::new(),
@@ -319,9 +324,7 @@ impl Network {
             InterfaceEvent::Arrive { from, message } => inbox.on_messages(from, vec![message]),
             InterfaceEvent::Connected { peer } => inbox.on_connected(peer),
             InterfaceEvent::Disconnected { peer } => inbox.on_disconnected(peer),
-            InterfaceEvent::Depart { to, class, message } => {
-                self.transmit(machine, to, class, message)
-            }
+            InterfaceEvent::Depart { to, class, message } => self.depart(machine, to, class, message),
         }
     }
 
@@ -345,7 +348,9 @@ impl Network {
             return Ok(());
         }
         let congestion = state.conditions.congestion_per_mille;
-        if state.rng.chance(congestion) {
+        let limited = state.limited.get(&(machine, target));
+        let is_full = limited.is_some_and(|link| !link.accepts(class, &message));
+        if is_full || state.rng.chance(congestion) {
             return Err(SendError::QueueFull { to, class });
         }
         drop(state);

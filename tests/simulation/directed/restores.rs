@@ -1,7 +1,4 @@
 //! Restores that fail or stall while clients write. No acknowledged write may be undone.
-//!
-//! The backups are stored in a real temporary directory. The simulation runs file operations
-//! inline, so the runs are still deterministic.
 
 use std::fs;
 use std::sync::Arc;
@@ -13,11 +10,10 @@ use coterie_core::planted::PlantedBug;
 use coterie_core::system::SystemCommand;
 use coterie_core::types::{GroupId, Key};
 use coterie_node::service::Node;
-use coterie_proto::v1::BackupRequest;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
-use tempfile::TempDir;
 
+use crate::backups::{BackupDestination, run_backup_request};
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::directed::corruption::{leader_seen_by, strong_options};
 use crate::directed::moves::assert_detects_planted_bug;
@@ -34,7 +30,7 @@ const NEW: Bytes = Bytes::from_static(b"new");
 /// A cluster with a backup of its strong keyspace, in which every key has the value [`OLD`].
 struct Fixture {
     cluster: Arc<Cluster>,
-    destination: TempDir,
+    destination: BackupDestination,
 }
 
 fn keys() -> impl Iterator<Item = Key> {
@@ -47,7 +43,7 @@ impl Fixture {
         let cluster = Cluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
         start_initial_nodes(&cluster).await;
         strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
-        let fixture = Fixture { cluster, destination: tempfile::tempdir().expect("a directory") };
+        let fixture = Fixture { cluster, destination: BackupDestination::new() };
         fixture.write_all_keys(0, OLD).await;
         fixture.run(0, "create").await.expect("all nodes are up");
         fixture
@@ -59,14 +55,8 @@ impl Fixture {
 
     /// Runs a backup action that `machine` coordinates.
     async fn run(&self, machine: usize, action: &str) -> Result<(), RequestError> {
-        let request = BackupRequest {
-            action: action.to_owned(),
-            destination: self.destination.path().display().to_string(),
-            name: "a".to_owned(),
-            keyspaces: vec![strong::KEYSPACE.to_owned()],
-            ..BackupRequest::default()
-        };
-        self.node(machine).backups().run_backup_operation(&request, &Arc::default()).await
+        let request = self.destination.request(action, "a", strong::KEYSPACE);
+        run_backup_request(&self.cluster, machine, &request).await.expect("node is running")
     }
 
     async fn drop_keyspace(&self) {

@@ -115,3 +115,19 @@ async fn messages_are_lost_and_duplicated_at_configured_rates() {
         assert_eq!(pair.inboxes[1].events().len(), arrived);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn limited_link_sends_at_its_bandwidth_until_its_connection_closes() {
+    let pair = connected_pair().await;
+    let message_bytes = coterie_net::outbox::cost::estimated_message_bytes(&sample_message());
+    pair.network.set_bandwidth(10 * message_bytes as u64);
+    for _ in 0..20 {
+        pair.transports[0].send(NodeId(11), TrafficClass::Transfer, sample_message()).unwrap();
+    }
+    let arrived = || pair.inboxes[1].events().iter().filter(|it| it.starts_with("message")).count();
+    pair.scheduler.sleep(Duration::from_millis(1050)).await;
+    assert_eq!(arrived(), 10);
+    pair.network.detach(0);
+    pair.scheduler.sleep(Duration::from_secs(5)).await;
+    assert_eq!(arrived(), 10);
+}
