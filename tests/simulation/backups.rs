@@ -9,9 +9,11 @@ use std::sync::Arc;
 use coterie_core::kv::RequestError;
 use coterie_node::service::Node;
 use coterie_proto::v1::BackupRequest;
-use tempfile::TempDir;
+use coterie_test_support::rng::SimRng;
+use tempfile::{Builder, TempDir};
 
 use crate::cluster::Cluster;
+use crate::run::RunConfig;
 
 /// A backup destination that all machines share.
 pub(crate) struct BackupDestination {
@@ -21,6 +23,17 @@ pub(crate) struct BackupDestination {
 impl BackupDestination {
     pub(crate) fn new() -> BackupDestination {
         BackupDestination { directory: tempfile::tempdir().expect("a temporary directory") }
+    }
+
+    /// Creates a destination whose path is the same whenever this process repeats a run, because the
+    /// path is part of the trace. It is in memory if possible, which makes syncs free.
+    pub(crate) fn for_run(config: &RunConfig) -> BackupDestination {
+        let id = SimRng::new(std::process::id().into()).fork(&format!("{config:?}")).next();
+        let name = format!("coterie-{id:016x}");
+        match Builder::new().prefix(&name).rand_bytes(0).tempdir_in("/dev/shm") {
+            Ok(directory) => BackupDestination { directory },
+            Err(_) => BackupDestination::new(),
+        }
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -47,8 +60,7 @@ pub(crate) async fn run_backup_request(
     machine: usize,
     request: &BackupRequest,
 ) -> Option<Result<(), RequestError>> {
-    let run = async |node: &Node| {
-        node.backups().run_backup_operation(request, &Arc::default()).await
-    };
+    let run =
+        async |node: &Node| node.backups().run_backup_operation(request, &Arc::default()).await;
     cluster.call(machine, run).await
 }

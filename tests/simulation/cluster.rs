@@ -43,7 +43,7 @@ use crate::scenario::SecurityFeatures;
 use crate::scheduler::Scheduler;
 use leaving::LeaveState;
 
-/// The anti-entropy interval, if anti-entropy is enabled.
+/// The default anti-entropy interval, if anti-entropy is enabled.
 const ANTI_ENTROPY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The interval between scrubs of all rows.
@@ -86,8 +86,7 @@ pub(crate) enum RepairMode {
     AntiEntropy,
     /// Anti-entropy with tombstone reaping, which constantly rebuilds the Merkle trees.
     AntiEntropyReaping,
-    /// Hinted handoff, anti-entropy and tombstone reaping (purging). Used only by hand-written
-    /// scenarios.
+    /// Hinted handoff, anti-entropy and tombstone reaping (purging).
     ///
     /// Hints never expire in this mode, so an old hint could resurrect a deleted key whose
     /// tombstone has been purged. Only the check against the reap floor (the timestamp below which
@@ -159,6 +158,8 @@ pub(crate) struct Cluster {
     /// Whether nodes start as they do in production: with the default flush and repair settings,
     /// and without reporting to [`Cluster::steps`].
     pub(crate) production_settings: AtomicBool,
+    /// The anti-entropy interval of nodes that start from now on, if anti-entropy is enabled.
+    pub(crate) anti_entropy_interval: Mutex<Duration>,
     pub(crate) gossip: Arc<SimGossip>,
     hosts: Vec<Host>,
     failed_starts: Mutex<Vec<String>>,
@@ -179,6 +180,8 @@ struct Host {
     node_id: Mutex<Option<NodeId>>,
     /// Whether the node waits for an operator to add it to the ring.
     manual_join: Mutex<bool>,
+    /// Whether an operator keeps the node from starting.
+    is_held_down: AtomicBool,
     /// The newest protocol version that the node supports when it is next started.
     max_protocol_version: Mutex<ProtocolVersion>,
     /// Whether the node's start is deferred because no seed node was running.
@@ -264,7 +267,8 @@ fn node_config(spec: &ClusterSpec, machine: usize) -> Config {
 }
 
 /// Sets the limits and intervals that make background work happen even in a short run.
-fn accelerate_background_work(spec: &ClusterSpec, config: &mut Config) {
+fn accelerate_background_work(cluster: &Cluster, config: &mut Config) {
+    let spec = &cluster.spec;
     // Small limits, so that even a short run flushes memtables.
     config.storage.max_memtable_bytes = 8 * 1024;
     config.storage.max_memtable_age = Duration::from_secs(5);
@@ -276,7 +280,7 @@ fn accelerate_background_work(spec: &ClusterSpec, config: &mut Config) {
         | RepairMode::AntiEntropy
         | RepairMode::AntiEntropyReaping
         | RepairMode::Reaping
-        | RepairMode::ReapingWithExpiringHints => ANTI_ENTROPY_INTERVAL,
+        | RepairMode::ReapingWithExpiringHints => *cluster.anti_entropy_interval.lock(),
     };
     if spec.repair_mode == RepairMode::ReapingWithExpiringHints {
         config.hints.window = REAP_AFTER / 2;
@@ -319,6 +323,7 @@ impl Cluster {
             engine_disk: MemoryDisk::new(),
             rng: Mutex::new(rng.fork(&format!("machine {machine}"))),
             manual_join: Mutex::default(),
+            is_held_down: AtomicBool::default(),
             max_protocol_version: Mutex::new(ProtocolVersion::NEWEST),
             lacks_seed: Mutex::default(),
             has_joined: Mutex::default(),
@@ -341,6 +346,7 @@ impl Cluster {
             regional: Mutex::default(),
             multi_driver: AtomicBool::default(),
             production_settings: AtomicBool::default(),
+            anti_entropy_interval: Mutex::new(ANTI_ENTROPY_INTERVAL),
             gossip,
             hosts,
             failed_starts,
@@ -360,6 +366,11 @@ impl Cluster {
     /// Returns the range of the machines' wall clocks.
     pub(crate) fn wall_clock_bounds(&self) -> WallClockBounds {
         WallClockBounds::across_machines(self.hosts.iter().map(|host| &*host.machine))
+    }
+
+    /// Returns the Unix time in milliseconds on a clock without skew.
+    pub(crate) fn true_wall_ms(&self) -> u64 {
+        self.hosts[0].machine.wall_ms_with_skew(0)
     }
 
     fn settings(&self) -> ClusterSettings {
@@ -488,6 +499,22 @@ impl Cluster {
                 let settled = status.ring.as_ref().is_some_and(|ring| ring.moving == 0);
                 status.is_ready() && settled && status.members.len() == machines && all_connected
             })
+    }
+
+    /// Describes the state of each running node, for failure messages.
+    pub(crate) fn describe_nodes(&self) -> String {
+        let describe = |node: &Arc<Node>| {
+            let status = node.reports().status();
+            let moving = status.ring.as_ref().map(|ring| ring.moving);
+            format!(
+                "{} ({:?}, {} members, moving {moving:?}, {:?})",
+                status.name,
+                status.serving_reason(),
+                status.members.len(),
+                status.warnings
+            )
+        };
+        self.running_nodes().iter().map(describe).collect::<Vec<_>>().join(", ")
     }
 
     /// Describes the undelivered hints on all nodes.

@@ -133,7 +133,8 @@ fn to_replication_options(
     ReplicationOptions { factor, read_quorum, write_quorum }
 }
 
-async fn create_quorum_keyspace(
+/// Creates a quorum keyspace in a cluster without faults.
+pub(crate) async fn create_quorum_keyspace(
     cluster: &Cluster,
     name: &str,
     merge: MergeStrategy,
@@ -173,6 +174,21 @@ pub(crate) async fn alter_region_options(
     alter_keyspace(&cluster, name, ReplicationOptions::default(), regions).await;
 }
 
+/// Returns the command that changes the replication and region settings of a keyspace.
+pub(crate) fn alter_command(
+    name: &str,
+    replication: ReplicationOptions,
+    regions: RegionOptions,
+) -> SystemCommand {
+    SystemCommand::AlterKeyspace {
+        name: name.to_owned(),
+        replication,
+        limits: LimitOptions::default(),
+        regions,
+        feed: FeedOptions::default(),
+    }
+}
+
 /// Proposes new settings for a keyspace. The cluster rejects a change of the replicas while
 /// partitions are moving, so this retries, each time on the next node.
 async fn alter_keyspace(
@@ -183,13 +199,7 @@ async fn alter_keyspace(
 ) {
     const MAX_ATTEMPTS: usize = 600;
     let _pending = cluster.pending_change_guard();
-    let alter = SystemCommand::AlterKeyspace {
-        name: name.to_owned(),
-        replication,
-        limits: LimitOptions::default(),
-        regions,
-        feed: FeedOptions::default(),
-    };
+    let alter = alter_command(name, replication, regions);
     for attempt in 0..MAX_ATTEMPTS {
         if let Some(mut session) = cluster.session(attempt % cluster.spec.machines) {
             let node = Arc::clone(&session.node);

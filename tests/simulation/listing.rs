@@ -48,7 +48,7 @@ pub(crate) fn maybe_enable_list_client(
     kind: RunKind,
     rng: &SimRng,
 ) -> bool {
-    let lists = kind != RunKind::Strong && rng.fork("listings").chance(500);
+    let lists = kind != RunKind::Strong && workload.clients > 0 && rng.fork("listings").chance(500);
     let added_keys = if kind == RunKind::Regions { LISTED_KEYS_WITH_REGIONS } else { LISTED_KEYS };
     workload.keys += if lists { added_keys } else { 0 };
     lists

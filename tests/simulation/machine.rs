@@ -151,7 +151,7 @@ impl Machine {
     }
 
     /// Returns the time on a wall clock with the given skew.
-    fn wall_ms_with_skew(&self, skew_ms: i64) -> u64 {
+    pub(crate) fn wall_ms_with_skew(&self, skew_ms: i64) -> u64 {
         let since_start_ms =
             i64::try_from(self.scheduler.now().0 / 1000).expect("the run duration fits in i64");
         let wall_ms = WALL_START_MS + since_start_ms + skew_ms;

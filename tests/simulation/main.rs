@@ -31,6 +31,7 @@ mod keyspaces;
 mod listing;
 mod machine;
 mod network;
+mod operations;
 mod planted;
 mod raft_observer;
 mod reaping;
@@ -179,7 +180,7 @@ fn config_for_seed(seed: u64) -> RunConfig {
         SecurityFeatures::for_seed(seed, number_from_env_var("COTERIE_SIM_SECURE") != Some(0));
     let name = std::env::var("COTERIE_SIM_KIND");
     let kind = name.map_or(Some(RunKind::for_seed(seed)), |name| RunKind::from_name(&name));
-    let kind = kind.expect("COTERIE_SIM_KIND must be quorum, strong, ring or regions");
+    let kind = kind.expect("COTERIE_SIM_KIND must be quorum, strong, ring, regions or operations");
     let leases = number_from_env_var("COTERIE_SIM_LEASES") != Some(0);
     let default_threads = || SimRng::new(seed).fork("threads").chance(500);
     let multiple_raft_drivers =

@@ -324,7 +324,9 @@ impl Network {
             InterfaceEvent::Arrive { from, message } => inbox.on_messages(from, vec![message]),
             InterfaceEvent::Connected { peer } => inbox.on_connected(peer),
             InterfaceEvent::Disconnected { peer } => inbox.on_disconnected(peer),
-            InterfaceEvent::Depart { to, class, message } => self.depart(machine, to, class, message),
+            InterfaceEvent::Depart { to, class, message } => {
+                self.depart(machine, to, class, message)
+            }
         }
     }
 

@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use coterie_core::raft::entry::{HardState, LogPosition};
 use coterie_core::types::{GroupId, KeyspaceId, LogIndex, NodeId, ReplicaId, Term};
@@ -38,6 +39,9 @@ pub(crate) struct RaftObserver {
     node_logs: Mutex<BTreeMap<NodeId, Arc<Mutex<GroupLogs>>>>,
     /// The lowest ID of the keyspaces that may be dropped during the run.
     first_droppable: Mutex<Option<KeyspaceId>>,
+    /// Further keyspaces that may be dropped.
+    droppable: Mutex<BTreeSet<KeyspaceId>>,
+    is_suspended: AtomicBool,
 }
 
 /// The checker state of one group, across all of its replicas.
@@ -73,6 +77,8 @@ impl RaftObserver {
             mismatches: Mutex::default(),
             node_logs: Mutex::default(),
             first_droppable: Mutex::default(),
+            droppable: Mutex::default(),
+            is_suspended: AtomicBool::default(),
         })
     }
 
@@ -106,9 +112,21 @@ impl RaftObserver {
         *self.first_droppable.lock() = Some(keyspace);
     }
 
-    fn may_be_dropped(&self, group: GroupId) -> bool {
+    /// Like [`RaftObserver::expect_drops_from`], for a single keyspace.
+    pub(crate) fn expect_drop_of(&self, keyspace: KeyspaceId) {
+        self.droppable.lock().insert(keyspace);
+    }
+
+    /// Stops checking the Raft invariants, which assume that no disk is rolled back.
+    pub(crate) fn suspend_checks(&self) {
+        self.is_suspended.store(true, SeqCst);
+    }
+
+    fn is_exempt(&self, group: GroupId) -> bool {
         let first = *self.first_droppable.lock();
-        group != GroupId::SYSTEM && first.is_some_and(|first| group.keyspace >= first)
+        let may_be_dropped = first.is_some_and(|first| group.keyspace >= first)
+            || self.droppable.lock().contains(&group.keyspace);
+        self.is_suspended.load(SeqCst) || group != GroupId::SYSTEM && may_be_dropped
     }
 
     fn on_replica_observation(&self, incarnation: u64, pass: &GroupObservation<'_>) {
@@ -134,7 +152,7 @@ impl RaftObserver {
         self.watch.record(sample);
         let mut groups = self.groups.lock();
         let group = groups.entry(pass.group).or_insert_with(|| GroupChecker::new(pass.group));
-        if group.violation.is_none() && !self.may_be_dropped(pass.group) {
+        if group.violation.is_none() && !self.is_exempt(pass.group) {
             let violation = group.check(incarnation, pass);
             group.violation = violation.map(|(invariant, detail)| {
                 let at = sample.at;

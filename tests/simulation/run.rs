@@ -13,6 +13,7 @@ use coterie_core::system::replication::Replication;
 use coterie_core::types::{Key, Version};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::{Trace, TraceCounts};
+use futures_util::future::{OptionFuture, join};
 
 use crate::cluster::Cluster;
 use crate::convergence::{read_records_from_primaries, wait_for_convergence};
@@ -21,6 +22,7 @@ use crate::crdt_workload::CrdtHistory;
 use crate::faults::{self, PlannedFault};
 use crate::history::{Action, History, OperationResult, RecordedRun, ReplicaRecords};
 use crate::invariants::{self, Violation, disks_are_encrypted, permissions_are_enforced};
+use crate::operations::Operator;
 use crate::planted::InfrastructureBug;
 use crate::regions::RegionalFacts;
 use crate::regions::scenario::healthy_periods;
@@ -60,11 +62,13 @@ pub(crate) enum RunKind {
     Ring,
     /// The cluster spans several regions, which are cut off and crash. The clients use all levels.
     Regions,
+    /// An operator backs up, restores, changes the ring, restarts nodes and rolls back disks.
+    Operations,
 }
 
 impl RunKind {
-    pub(crate) const ALL: [RunKind; 4] =
-        [RunKind::Quorum, RunKind::Strong, RunKind::Ring, RunKind::Regions];
+    pub(crate) const ALL: [RunKind; 5] =
+        [RunKind::Quorum, RunKind::Strong, RunKind::Ring, RunKind::Regions, RunKind::Operations];
 
     /// Returns the kind of run that `seed` selects when no kind is specified.
     pub(crate) fn for_seed(seed: u64) -> RunKind {
@@ -85,6 +89,7 @@ impl RunKind {
             RunKind::Strong => "strong",
             RunKind::Ring => "ring",
             RunKind::Regions => "regions",
+            RunKind::Operations => "operations",
         }
     }
 
@@ -180,7 +185,7 @@ pub(crate) fn virtual_time_runtime() -> tokio::runtime::Runtime {
 /// Runs all phases of one simulation and returns the recorded history.
 async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     let rng = SimRng::new(config.seed);
-    let Scenario { shape, mut workload, plan, strong, regional } =
+    let Scenario { shape, mut workload, plan, strong, regional, operator } =
         Scenario::generate(&config, &rng);
     let lists = listing::maybe_enable_list_client(&mut workload, config.kind, &rng);
     let duplicates_messages = plan.iter().any(|planned| planned.fault.duplicates_messages());
@@ -191,6 +196,7 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     cluster.log(format_args!("{config:?} {shape:?} {workload:?} {strong:?} {regional:?}"));
     *cluster.regional.lock() = regional.clone();
     faults::prepare_machines(&cluster, &plan);
+    let operator = operator.map(|scenario| Operator::new(cluster.clone(), scenario, &config));
     start_initial_nodes(&cluster).await;
     if let Some(strong) = strong {
         strong.layout.create(&cluster, &mut rng.fork("creation")).await;
@@ -200,18 +206,22 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     }
     regional.apply(&cluster).await;
     invariants::confined_data_stays_in_its_regions::watch_disks(&cluster);
-    let has_siblings = config.kind != RunKind::Strong
+    let has_quorum_clients = config.kind != RunKind::Strong && workload.clients > 0;
+    let has_siblings = has_quorum_clients
         && crdt_workload::is_workload_enabled::<SiblingOp>(duplicates_messages, &rng);
     if has_siblings {
         siblings::create_siblings_keyspace(&cluster, START_TIMEOUT).await;
     }
-    let has_counters = config.kind != RunKind::Strong
+    let has_counters = has_quorum_clients
         && crdt_workload::is_workload_enabled::<CounterOrSetOp>(duplicates_messages, &rng);
     if has_counters {
         counters_and_sets::create_keyspaces(&cluster, START_TIMEOUT).await;
     }
     let strong_clients = StrongRecorders::new(cluster.steps.watch.clone(), strong, &rng);
     strong_clients.maybe_enable_feed(&cluster, &rng).await;
+    if let Some(operator) = &operator {
+        operator.create_keyspaces().await;
+    }
     cluster.plant_bug(config.planted);
     // Enable the deliberate node bug only now, so that it cannot disturb the setup above. The
     // setting is thread-local, and applies to all nodes because they run on this thread.
@@ -232,7 +242,12 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     };
     let healthy_until_ms = healthy_until_ms(&cluster, &plan);
     // Run the clients under faults, then let the cluster heal.
-    let monitors = run_fault_phase(&cluster, workloads, plan, &rng).await;
+    let (monitors, _) = join(
+        run_fault_phase(&cluster, workloads, plan, &rng),
+        OptionFuture::from(operator.as_ref().map(Operator::run)),
+    )
+    .await;
+    let operator_violations = OptionFuture::from(operator.as_ref().map(Operator::finish)).await;
     let hints_left = wait_for_recovery(&cluster).await;
     // Record the contents of the replicas before the final reads. Those reads trigger read repair,
     // which would hide replicas that had not converged.
@@ -264,6 +279,7 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     evidence
         .step_violations
         .extend(invariants::confined_data_stays_in_its_regions::check(&cluster));
+    evidence.step_violations.extend(operator_violations.into_iter().flatten());
     evidence.hints_left = hints_left;
     evidence.operations = history.operations();
     evidence.lists = history.list_results();

@@ -17,6 +17,7 @@ use crate::cluster::{ClusterSpec, RepairMode};
 use crate::faults::{self, Fault, PlannedFault};
 use crate::geography::Geography;
 use crate::keyspaces;
+use crate::operations::{self, scenario::OperatorScenario};
 use crate::regions::{self, RegionalSetup};
 use crate::run::{RunConfig, RunKind};
 use crate::strong::client::{IdlePeriods, StrongWorkload};
@@ -37,6 +38,7 @@ pub(crate) struct Scenario {
     pub(crate) plan: Vec<PlannedFault>,
     pub(crate) strong: Option<StrongScenario>,
     pub(crate) regional: RegionalSetup,
+    pub(crate) operator: Option<OperatorScenario>,
 }
 
 /// The security features enabled in a run.
@@ -76,6 +78,7 @@ impl Scenario {
             RunKind::Strong => generate_strong_keyspace_scenario(rng),
             RunKind::Ring => generate_ring_change_scenario(rng),
             RunKind::Regions => regions::scenario::generate(rng),
+            RunKind::Operations => operations::scenario::generate(rng),
         };
         if let Some(part) = &mut scenario.strong {
             part.workload.keys.leases = if config.leases { LEASE_KEYS } else { 0 };
@@ -142,17 +145,20 @@ fn generate_quorum_scenario(rng: &SimRng) -> Scenario {
         repair_mode: repair,
         geography: Geography::NONE,
     };
-    Scenario { shape, workload, plan, strong: None, regional: RegionalSetup::default() }
+    Scenario {
+        shape,
+        workload,
+        plan,
+        strong: None,
+        regional: RegionalSetup::default(),
+        operator: None,
+    }
 }
 
-fn generate_strong_keyspace_scenario(rng: &SimRng) -> Scenario {
-    let repair = RepairMode::random(rng);
-    let mut rng = rng.fork("strong scenario");
-    let machines = rng.pick(&[3, 3, 4, 5, 5]);
-    let late_joiners = if machines > 3 { rng.random_index(3).saturating_sub(1) } else { 0 };
-    let replication = Replication { factor: 3, read_quorum: 2, write_quorum: 2 };
+/// Picks limits for the Raft groups that make snapshots and session expiry likely.
+pub(crate) fn random_group_options(rng: &mut SimRng) -> GroupOptions {
     let max_log_entries = rng.pick(&[8, 30, 100, 256]);
-    let groups = GroupOptions {
+    GroupOptions {
         max_log_entries,
         retained_log_entries: rng.between(0, max_log_entries / 2),
         max_log_bytes: rng.fork("log budget").pick(&[64 << 10, 64 << 20, 64 << 20]),
@@ -171,7 +177,16 @@ fn generate_strong_keyspace_scenario(rng: &SimRng) -> Scenario {
             max_events: rng.fork("watch history").pick(&[8, 64, 65_536]),
             max_bytes: 1 << 20,
         },
-    };
+    }
+}
+
+fn generate_strong_keyspace_scenario(rng: &SimRng) -> Scenario {
+    let repair = RepairMode::random(rng);
+    let mut rng = rng.fork("strong scenario");
+    let machines = rng.pick(&[3, 3, 4, 5, 5]);
+    let late_joiners = if machines > 3 { rng.random_index(3).saturating_sub(1) } else { 0 };
+    let replication = Replication { factor: 3, read_quorum: 2, write_quorum: 2 };
+    let groups = random_group_options(&mut rng);
     let partitions = rng.pick(&[16, 16, 16, 32, 64]);
     // Use larger WAL segments than in quorum runs. The system group's state is a single row, which
     // must fit in one segment.
@@ -229,6 +244,7 @@ fn generate_strong_keyspace_scenario(rng: &SimRng) -> Scenario {
         plan,
         strong: Some(StrongScenario { workload: strong, layout, phase, poll_interval }),
         regional: RegionalSetup::default(),
+        operator: None,
     }
 }
 
@@ -314,7 +330,7 @@ fn generate_ring_change_scenario(rng: &SimRng) -> Scenario {
     let duplicates_messages = plan.iter().any(|planned| planned.fault.duplicates_messages());
     let strong = optional_strong_scenario(&rng, max_think_ms, phase_ms, duplicates_messages)
         .filter(|_| factor == 3 && no_machine_loss);
-    Scenario { shape, workload, plan, strong, regional: RegionalSetup::default() }
+    Scenario { shape, workload, plan, strong, regional: RegionalSetup::default(), operator: None }
 }
 
 /// Adds a ring change to the fault plan. In most runs, also makes one machine learn of the change

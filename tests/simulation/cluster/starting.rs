@@ -22,7 +22,8 @@ impl Cluster {
     /// Starts a machine's node from its disk, unless it is already running. The start of a joining
     /// node is deferred until a seed is running.
     pub(crate) fn start_node(&self, machine: usize) {
-        if self.session(machine).is_some() || self.hosts[machine].is_off() {
+        let is_held_down = self.hosts[machine].is_held_down.load(SeqCst);
+        if self.session(machine).is_some() || self.hosts[machine].is_off() || is_held_down {
             return;
         }
         let lacks_seed =
@@ -33,7 +34,7 @@ impl Cluster {
         }
         let mut config = node_config(&self.spec, machine);
         if !self.production_settings.load(SeqCst) {
-            accelerate_background_work(&self.spec, &mut config);
+            accelerate_background_work(self, &mut config);
         }
         config.max_protocol_version = *self.hosts[machine].max_protocol_version.lock();
         if *self.hosts[machine].manual_join.lock() {
@@ -63,6 +64,11 @@ impl Cluster {
             0 => StartMode::Bootstrapping,
             _ => StartMode::Joining,
         }
+    }
+
+    /// Sets whether attempts to start a machine's node, such as at the end of a fault, are ignored.
+    pub(crate) fn set_held_down(&self, machine: usize, is_held_down: bool) {
+        self.hosts[machine].is_held_down.store(is_held_down, SeqCst);
     }
 
     /// Makes a node that joins later wait until an operator adds it to the ring.

@@ -85,7 +85,7 @@ pub(crate) fn generate(rng: &SimRng) -> Scenario {
     let strong = optional_strong_scenario(&rng, max_think_ms, phase_ms, duplicates_messages);
     let strong_options = strong.map(|_| random_strong_options(&mut rng, &sizes));
     let regional = RegionalSetup { keyspaces, strong: strong_options };
-    Scenario { shape: spec, workload, plan, strong, regional }
+    Scenario { shape: spec, workload, plan, strong, regional, operator: None }
 }
 
 fn random_cluster(rng: &mut SimRng) -> ClusterSpec {

@@ -78,7 +78,7 @@ pub(super) async fn replica_statuses(
 ///
 /// A healthy group has one leader, and it has exactly the replicas assigned to it by the system
 /// group, as many as its keyspace's N. Each of those replicas has applied every committed entry.
-async fn find_group_health_problems(cluster: &Cluster) -> Vec<String> {
+pub(crate) async fn find_group_health_problems(cluster: &Cluster) -> Vec<String> {
     cluster.stop_departed_nodes();
     let states: Vec<_> =
         cluster.running_nodes().iter().map(|node| node.cluster().system_state()).collect();

@@ -1,0 +1,173 @@
+//! The operator's changes of the membership, and its restarts.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use coterie_node::service::Node;
+use coterie_node::service::ring_admin::RingChange;
+
+use super::Operator;
+use crate::cluster::Cluster;
+use crate::disk::UnsyncedDataSurvival;
+
+/// The number of nodes that a cluster without regions keeps at least.
+const MIN_NODES: usize = 3;
+
+/// The number of nodes that each region keeps at least.
+const MIN_NODES_PER_REGION: usize = 2;
+
+/// What the operator uses each machine for.
+pub(super) struct Machines {
+    /// The machines whose nodes are on the ring and are meant to stay there.
+    members: BTreeSet<usize>,
+    /// The machines that have never run a node.
+    spares: BTreeSet<usize>,
+}
+
+impl Machines {
+    /// Makes the late joiners the spares, and keeps faults from starting them.
+    pub(super) fn new(cluster: &Cluster) -> Machines {
+        let initial_nodes = cluster.spec.machines - cluster.spec.late_joiners;
+        let spares: BTreeSet<usize> = (initial_nodes..cluster.spec.machines).collect();
+        spares.iter().for_each(|machine| cluster.set_held_down(*machine, true));
+        Machines { members: (0..initial_nodes).collect(), spares }
+    }
+}
+
+fn node_name(machine: usize) -> String {
+    format!("n{machine}")
+}
+
+impl Operator {
+    pub(super) fn members(&self) -> Vec<usize> {
+        self.machines.borrow().members.iter().copied().collect()
+    }
+
+    /// Stops a node until [`Operator::start`] is called.
+    pub(super) fn stop(&self, machine: usize) {
+        self.cluster.set_held_down(machine, true);
+        self.cluster.crash(machine, UnsyncedDataSurvival::Everything);
+    }
+
+    /// Starts a node as soon as its disk accepts writes.
+    pub(super) async fn start(&self, machine: usize) {
+        while self.cluster.disk(machine).fails_writes() {
+            self.cluster.scheduler.sleep(Duration::from_millis(100)).await;
+        }
+        self.cluster.set_held_down(machine, false);
+        self.cluster.start_node(machine);
+    }
+
+    /// Starts a spare machine in `region`, if there is one, and waits until its node is a member.
+    async fn add_node(&self, region: &str, joins_manually: bool) -> Option<usize> {
+        self.forget_layout_of_images();
+        let spares = &self.machines.borrow().spares & &self.cluster.machines_in(region);
+        let machine = *spares.first()?;
+        self.machines.borrow_mut().spares.remove(&machine);
+        if joins_manually {
+            self.cluster.set_manual_join(machine);
+        }
+        self.start(machine).await;
+        self.until(async || {
+            let id = self.cluster.node_ids().get(&machine).copied();
+            let states = self.system_states();
+            let mut members = states.iter().flat_map(|state| state.members().keys());
+            members.find(|member| Some(**member) == id).map(drop).ok_or_else(|| {
+                format!("n{machine} has not joined: {}", self.cluster.describe_nodes())
+            })
+        })
+        .await;
+        Some(machine)
+    }
+
+    pub(super) async fn join(&self) {
+        let region = self.cluster.region_of(self.pick(&self.members()));
+        let added = self.add_node(region, false).await;
+        self.machines.borrow_mut().members.extend(added);
+    }
+
+    /// Picks a node that the cluster can do without. Adds another node first if that is necessary.
+    async fn pick_dispensable_node(&self) -> Option<usize> {
+        self.forget_layout_of_images();
+        let machine = self.pick(&self.members());
+        let region = self.cluster.region_of(machine);
+        let nodes = (&self.machines.borrow().members & &self.cluster.machines_in(region)).len();
+        if nodes <= if region.is_empty() { MIN_NODES } else { MIN_NODES_PER_REGION } {
+            let added = self.add_node(region, false).await?;
+            self.machines.borrow_mut().members.insert(added);
+        }
+        Some(machine)
+    }
+
+    pub(super) async fn leave(&self) {
+        let Some(machine) = self.pick_dispensable_node().await else { return };
+        let change = RingChange { leave: vec![node_name(machine)], ..RingChange::default() };
+        self.take_off_ring(&[machine], change).await;
+        self.cluster.mark_as_leaving(machine);
+    }
+
+    pub(super) async fn replace(&self) {
+        let chosen: BTreeSet<usize> = [(); 2].map(|()| self.pick(&self.members())).into();
+        let mut change = RingChange::default();
+        let mut replaced = Vec::new();
+        let mut added = Vec::new();
+        for old in chosen {
+            let Some(new) = self.add_node(self.cluster.region_of(old), true).await else {
+                continue;
+            };
+            change.replace.push((node_name(old), node_name(new)));
+            replaced.push(old);
+            added.push(new);
+        }
+        if !replaced.is_empty() {
+            self.take_off_ring(&replaced, change).await;
+        }
+        replaced.into_iter().for_each(|machine| self.cluster.mark_as_leaving(machine));
+        self.machines.borrow_mut().members.extend(added);
+    }
+
+    /// Destroys a machine when every keyspace can tolerate that, and removes or replaces its node.
+    pub(super) async fn remove(&self) {
+        let mut change = RingChange::default();
+        let mut old = self.pick(&self.members());
+        let new = match self.chance(500) {
+            true => self.add_node(self.cluster.region_of(old), true).await,
+            false => None,
+        };
+        if let Some(new) = new {
+            change.replace.push((node_name(old), node_name(new)));
+        } else {
+            let Some(machine) = self.pick_dispensable_node().await else { return };
+            old = machine;
+        }
+        self.await_stability().await;
+        self.cluster.destroy_machine(old);
+        change.remove.push(node_name(old));
+        self.take_off_ring(&[old], change).await;
+        self.machines.borrow_mut().members.extend(new);
+    }
+
+    /// Commits a change that takes the `old` machines off the ring.
+    async fn take_off_ring(&self, old: &[usize], change: RingChange) {
+        self.cluster.log(format_args!("operator: {change:?}"));
+        self.machines.borrow_mut().members.retain(|machine| !old.contains(machine));
+        let is_removed = || old.iter().any(|machine| self.cluster.is_removed(*machine));
+        self.request(async |node| node.ring().change_ring(&change).await, is_removed).await;
+    }
+
+    /// Restarts every node as the guide describes.
+    pub(super) async fn restart_all_nodes(&self) {
+        for machine in self.members() {
+            self.cluster.call(machine, async |node: &Node| node.draining().drain().await).await;
+            self.stop(machine);
+            self.cluster.scheduler.sleep(Duration::from_millis(self.pick(&[100, 3000]))).await;
+            self.start(machine).await;
+            self.until(async || {
+                let session = self.cluster.session(machine).ok_or("the node is down")?;
+                let serving = session.node.cluster().readiness();
+                serving.ready.then_some(()).ok_or(format!("n{machine}: {}", serving.reason))
+            })
+            .await;
+        }
+    }
+}
