@@ -262,9 +262,9 @@ metrics! {
 impl Metrics {
     /// Returns the request totals of each keyspace that has its own metric label. The remaining
     /// keyspaces are summed under the name `other`. That entry is omitted if those keyspaces have
-    /// received no requests.
+    /// received no requests. Resets the maximum latencies, so only the sampler may call this.
     pub(crate) fn requests_by_keyspace(&self) -> Vec<(String, RequestTotals)> {
-        self.requests.totals_by_keyspace()
+        self.requests.sample_by_keyspace()
     }
 
     /// Returns the number of WAL group commits whose latency was measured, and their total duration

@@ -105,6 +105,7 @@ fn load_between_samples(before: &RequestTotals, now: &RequestTotals, span: Durat
         writes_per_second: rate(before.writes, now.writes),
         errors_per_second: rate(before.errors, now.errors),
         buckets_per_second: buckets.map(|(before, now)| rate(*before, *now)).collect(),
+        max_us: now.max_latency_us,
         ..Load::default()
     }
 }
@@ -122,6 +123,7 @@ pub(super) fn add_load(load: &mut Load, other: Option<&Load>) {
     load.reads_per_second += other.reads_per_second;
     load.writes_per_second += other.writes_per_second;
     load.errors_per_second += other.errors_per_second;
+    load.max_us = load.max_us.max(other.max_us);
     load.buckets_per_second.resize(LATENCY_BUCKETS_S.len() + 1, 0.0);
     for (sum, rate) in load.buckets_per_second.iter_mut().zip(&other.buckets_per_second) {
         *sum += rate;
@@ -141,14 +143,18 @@ pub(super) fn finalize_for_display(load: &mut Load) {
 }
 
 /// Estimates a quantile by linear interpolation within a bucket, like Prometheus's
-/// `histogram_quantile`.
+/// `histogram_quantile`. Unlike that function, it ends the last used bucket at the maximum.
 fn quantile_us(load: &Load, quantile: f64) -> u64 {
     let mut rank = quantile * load.buckets_per_second.iter().sum::<f64>();
     if rank <= 0.0 {
         return 0;
     }
+    // The maximum is unknown if a request that was completing during the sample is the only one.
+    let max_s = if load.max_us > 0 { load.max_us as f64 / 1e6 } else { f64::INFINITY };
+    let overflow_s = (load.max_us > 0).then_some(max_s);
+    let bounds_s = LATENCY_BUCKETS_S.into_iter().chain(overflow_s).map(|bound| bound.min(max_s));
     let mut low_s = 0.0;
-    for (count, high_s) in load.buckets_per_second.iter().zip(LATENCY_BUCKETS_S) {
+    for (count, high_s) in load.buckets_per_second.iter().zip(bounds_s) {
         if rank <= *count {
             low_s += (high_s - low_s) * rank / count;
             break;

@@ -7,7 +7,7 @@ use super::load::{CounterSample, LoadHistory};
 use super::tasks::{TaskSample, TaskTracker};
 use super::testing::{aggregate_overview, healthy_cluster_overview, kill_node, report_mut};
 use super::*;
-use crate::telemetry::{Condition, LATENCY_BUCKETS_S, RequestTotals};
+use crate::telemetry::{Condition, LATENCY_BUCKETS_S, Metrics, OperationKind, RequestTotals};
 
 /// Removes the report of a member, as if the member had not responded, and sets its `state`.
 fn remove_report(nodes: &mut [Member], index: usize, state: &str) {
@@ -253,6 +253,24 @@ fn load_histories_are_aligned_at_latest_sample() {
     let fields = |load: &Load| (load.reads_per_second, load.p50_us, load.p99_us);
     let expected = [(10.0, 50, 99), (10.0, 56, 10_000_000)];
     assert_eq!(history.iter().map(fields).collect::<Vec<_>>(), expected);
+}
+
+#[test]
+fn percentiles_are_close_to_the_latency_and_never_above_the_maximum() {
+    let metrics = Metrics::default();
+    let mut history = LoadHistory::default();
+    history.record_sample(CounterSample::default());
+    for latency_us in [25_000_000, 2_100_000, 381_000, 101_000, 1_100] {
+        let latency = Duration::from_micros(latency_us);
+        (0..100).for_each(|_| metrics.requests.record(None, OperationKind::Get, None, latency));
+        let requests = metrics.requests_by_keyspace().into_iter().collect();
+        history.record_sample(CounterSample { requests, ..CounterSample::default() });
+        let mut sampled = history.loads.back().cloned().expect("a load");
+        load::finalize_for_display(&mut sampled);
+        let Load { p50_us, p99_us, max_us, .. } = sampled;
+        assert_eq!(max_us, latency_us);
+        assert!(max_us * 2 / 3 < p50_us && p50_us <= p99_us && p99_us <= max_us, "{sampled:?}");
+    }
 }
 
 #[test]

@@ -11,9 +11,12 @@ use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 
 /// Upper bounds of the buckets in seconds, from 100 µs to 10 s. An extra bucket counts longer
-/// durations.
-pub(crate) const LATENCY_BUCKETS_S: [f64; 12] =
-    [0.0001, 0.000_3, 0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.5, 2.0, 10.0];
+/// durations. From 1 ms on, no bound is more than 1.7 times the previous one, which limits the
+/// error of a percentile.
+pub(crate) const LATENCY_BUCKETS_S: [f64; 31] = [
+    0.0001, 0.0002, 0.0003, 0.0005, 0.0007, 0.001, 0.0015, 0.002, 0.003, 0.005, 0.007, 0.01, 0.015,
+    0.02, 0.03, 0.05, 0.07, 0.1, 0.15, 0.2, 0.3, 0.4, 0.5, 0.7, 1.0, 1.5, 2.0, 3.0, 5.0, 7.0, 10.0,
+];
 
 const BUCKETS: usize = LATENCY_BUCKETS_S.len() + 1;
 
@@ -25,6 +28,8 @@ pub struct Histogram(Arc<HistogramCounts>);
 struct HistogramCounts {
     buckets: [AtomicU64; BUCKETS],
     sum_us: AtomicU64,
+    /// The longest duration since [`Histogram::take_max_us`] was last called.
+    max_us: AtomicU64,
 }
 
 impl Histogram {
@@ -32,8 +37,18 @@ impl Histogram {
     pub(crate) fn observe(&self, duration: Duration) {
         let seconds = duration.as_secs_f64();
         let bucket = LATENCY_BUCKETS_S.partition_point(|bound| *bound < seconds);
+        let micros = duration.as_micros() as u64;
+        // A new maximum is rare, and a load is cheaper than an atomic update.
+        if micros > self.0.max_us.load(Relaxed) {
+            self.0.max_us.fetch_max(micros, Relaxed);
+        }
         self.0.buckets[bucket].fetch_add(1, Relaxed);
-        self.0.sum_us.fetch_add(duration.as_micros() as u64, Relaxed);
+        self.0.sum_us.fetch_add(micros, Relaxed);
+    }
+
+    /// Returns the longest duration since the previous call, in microseconds.
+    pub(super) fn take_max_us(&self) -> u64 {
+        self.0.max_us.swap(0, Relaxed)
     }
 
     /// Returns the count of each bucket (not cumulative).

@@ -105,6 +105,8 @@ pub(crate) struct RequestTotals {
     pub(crate) errors: u64,
     /// Request counts for each bucket of [`LATENCY_BUCKETS_S`], followed by the overflow bucket.
     pub(crate) latency_buckets: [u64; LATENCY_BUCKETS_S.len() + 1],
+    /// The longest latency since the totals were last sampled.
+    pub(crate) max_latency_us: u64,
 }
 
 /// The request counters of all keyspaces.
@@ -192,8 +194,8 @@ impl RequestMetrics {
     }
 
     /// Returns the request totals for each value of the `keyspace` label. The catch-all value
-    /// `other` is omitted until it has counted a request.
-    pub(super) fn totals_by_keyspace(&self) -> Vec<(String, RequestTotals)> {
+    /// `other` is omitted until it has counted a request. Resets the maximum latencies.
+    pub(super) fn sample_by_keyspace(&self) -> Vec<(String, RequestTotals)> {
         let mut all = Vec::new();
         for (name, operations) in self.counts_by_label(&self.labeled.read()) {
             let mut totals = RequestTotals::default();
@@ -206,6 +208,7 @@ impl RequestMetrics {
                     *sum += count;
                     *finished += count;
                 }
+                totals.max_latency_us = totals.max_latency_us.max(counts.latency.take_max_us());
                 let failures = counts.error_counts().filter(|(kind, _)| is_server_error(kind));
                 totals.errors += failures.map(|(_, count)| count).sum::<u64>();
             }
@@ -279,7 +282,7 @@ mod tests {
 
     fn read_count_for_label(requests: &RequestMetrics, label: &str) -> Option<u64> {
         requests
-            .totals_by_keyspace()
+            .sample_by_keyspace()
             .into_iter()
             .find(|(name, _)| name == label)
             .map(|(_, totals)| totals.reads)
@@ -305,9 +308,13 @@ mod tests {
             None,
             Duration::from_secs(11),
         );
-        let latency_buckets = [4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
-        let totals = RequestTotals { reads: 1, writes: 4, errors: 2, latency_buckets };
-        assert_eq!(requests.totals_by_keyspace(), [(DEFAULT_KEYSPACE_NAME.to_owned(), totals)]);
+        let mut latency_buckets = [0; LATENCY_BUCKETS_S.len() + 1];
+        latency_buckets[0] = 4;
+        latency_buckets[LATENCY_BUCKETS_S.len()] = 1;
+        let max_latency_us = 11_000_000;
+        let totals =
+            RequestTotals { reads: 1, writes: 4, errors: 2, latency_buckets, max_latency_us };
+        assert_eq!(requests.sample_by_keyspace(), [(DEFAULT_KEYSPACE_NAME.to_owned(), totals)]);
     }
 
     #[test]
