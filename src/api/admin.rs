@@ -247,7 +247,7 @@ grpc_service! { Admin for AdminService as (node, origin):
     }
 
     async fn list_backups(request: v1::ListBackupsRequest) -> v1::ListBackupsResponse {
-        let backups = node.backups().list_backups(&request.destination).await?;
+        let backups = node.backups().check_backups(&request.destination).await?;
         v1::ListBackupsResponse { backups: backups.into_values().collect() }
     }
 

@@ -153,7 +153,7 @@ pub(crate) async fn run(
         BackupCommand::List(location) => {
             let request = v1::ListBackupsRequest { destination: location.source.clone() };
             let backups = match location.offline {
-                true => with_offline_repository(location, BackupRepository::list_backups)
+                true => with_offline_repository(location, BackupRepository::check_backups)
                     .await?
                     .into_values()
                     .collect(),
@@ -329,9 +329,9 @@ fn format_backups_table(backups: &[v1::Backup]) -> String {
         (error, _) => error.to_owned(),
     };
     // An unreadable backup has only a name and an error, so show "?" in its other columns.
-    let if_readable = |backup: &v1::Backup, text: String| match backup.error.is_empty() {
-        true => text,
-        false => "?".to_owned(),
+    let if_readable = |backup: &v1::Backup, text: String| match backup.cluster_id.is_empty() {
+        true => "?".to_owned(),
+        false => text,
     };
     let started =
         |backup: &v1::Backup| human_millis(now_ms.saturating_sub(backup.started_ms)) + " ago";

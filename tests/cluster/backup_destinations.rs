@@ -128,13 +128,21 @@ fn incremental_backup_is_full_if_its_base_cannot_be_restored() {
         list_entry(node, &path, name)["base"].take()
     };
     assert_eq!([create("a"), create("b")], ["", "a"]);
+    let assert_broken = |name: &str, reason: &str| {
+        let error = list_entry(node, &path, name)["error"].to_string();
+        assert!(error.contains("cannot be restored") && error.contains(reason), "{name}: {error}");
+    };
+    assert_eq!(list_entry(node, &path, "b")["error"], "");
     fs::remove_dir_all(destination.join("a")).expect("removed");
+    assert_broken("b", "does not exist");
     assert_eq!(create("c"), "", "the base of the base is missing");
 
     let last_chunk = || chunk_files(destination).pop().expect("a chunk");
     fs::remove_file(last_chunk()).expect("removed");
+    assert_broken("c", "is missing");
     assert_eq!(create("d"), "", "a file of the base is missing");
     fs::write(last_chunk(), "short").expect("written");
+    assert_broken("d", "truncated");
     assert_eq!(create("e"), "", "a file of the base is truncated");
 
     // An interrupted backup has already chosen its base, so it cannot be completed without it.
@@ -163,6 +171,10 @@ fn incremental_backup_rejects_another_base_with_the_same_name() {
     {
         let command = format!("{} --name b", command.replace("DEST", &path));
         run_expecting_failure(node, &command, replaced);
+    }
+    for flag in ["", " --offline"] {
+        let listed = run_expecting_success(node, &format!("backup list {path}{flag}"));
+        assert!(listed.contains(&format!("cannot be restored: {replaced}")), "{listed}");
     }
 
     // With the original base back in place, `b` can be restored again, but `c` cannot.

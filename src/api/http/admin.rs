@@ -85,7 +85,7 @@ pub(super) async fn list_backups(
     }
     let destination = uri::parse_single_param(request.uri(), "destination")?
         .ok_or_else(|| invalid("destination", "required; use a directory or a bucket URL"))?;
-    let backups = node.backups().list_backups(&destination).await?;
+    let backups = node.backups().check_backups(&destination).await?;
     Ok(Json(v1::ListBackupsResponse { backups: backups.into_values().collect() }))
 }
 

@@ -8,7 +8,7 @@ use coterie_core::types::{Key, Record};
 use prost_types::Timestamp;
 use serde::de::DeserializeOwned;
 
-use crate::backup::archive::{self, ArchiveError, ObjectStore};
+use crate::backup::archive::{self, ArchiveError, ObjectSizes, ObjectStore};
 use crate::backup::chunk::{decode_chunk, object_name};
 use crate::backup::encryption::{BackupFileError, BackupKeys};
 use crate::backup::manifest::{
@@ -97,6 +97,9 @@ pub enum RepositoryError {
         /// The name of its base.
         base: String,
     },
+    /// The data file with this name is listed in a manifest, but does not exist.
+    #[error("backup data file {0} is missing")]
+    DataFileMissing(String),
     /// The parts of a partition do not cover its whole history.
     #[error(
         "the backup is missing rows of partition {partition} of keyspace {keyspace:?}: its chain \
@@ -142,6 +145,52 @@ impl BackupRepository {
             }
         }
         Ok(backups)
+    }
+
+    /// Like [`Self::list_backups`], but also sets the error of each complete backup that cannot be
+    /// restored, because it or one of its bases is missing a file or has been replaced. Reads no
+    /// data files, so only [`Self::verify`] finds corruption within them.
+    pub fn check_backups(&self) -> Result<BackupCatalog, RepositoryError> {
+        let backups = self.list_backups()?;
+        let mut checked = backups.clone();
+        let mut complete =
+            Vec::from_iter(checked.values_mut().filter(|it| it.completed_ms.is_some()));
+        // In this order, each backup of a chain finds its bases already loaded.
+        complete.sort_by_key(|backup| (backup.cluster_id.clone(), backup.started_ms));
+        let mut loaded = LoadedLineage::default();
+        for backup in complete {
+            let result = self.load_lineage(&backups, &backup.name, &mut loaded);
+            if let Err(error) = result.and_then(|()| loaded.check_files()) {
+                backup.error = format!("cannot be restored: {error}");
+            }
+        }
+        Ok(checked)
+    }
+
+    /// Replaces `loaded` with the backup `name` and its bases, and reuses what it already has.
+    fn load_lineage(
+        &self,
+        backups: &BackupCatalog,
+        name: &str,
+        loaded: &mut LoadedLineage,
+    ) -> Result<(), RepositoryError> {
+        let mut previous = std::mem::take(loaded);
+        for name in backup_lineage(backups, name)? {
+            let position = previous.manifests.iter().position(|it| it.summary.name == name);
+            let manifest = match position {
+                Some(position) => previous.manifests.swap_remove(position),
+                None => self.read_document(&object_name(&name, MANIFEST_FILE))?,
+            };
+            check_manifest(&name, &manifest)?;
+            loaded.manifests.last().map_or(Ok(()), |dependent| check_base(dependent, &manifest))?;
+            let files = match previous.files.remove(&name) {
+                Some(files) => files,
+                None => self.store.list(&object_name(&name, ""))?,
+            };
+            loaded.manifests.push(manifest);
+            loaded.files.insert(name, files);
+        }
+        Ok(())
     }
 
     /// Reads the summary of a backup from `file`, which is its start file or its manifest.
@@ -205,13 +254,9 @@ impl BackupRepository {
     pub fn verify(&self, name: &str, now_ms: u64) -> Result<BackupProgress, RepositoryError> {
         let backups = self.list_backups()?;
         let (name, note) = resolve_backup_name(&backups, name, "", now_ms)?;
-        let mut manifests = Vec::new();
-        for name in backup_lineage(&backups, name)? {
-            let manifest = self.read_document(&object_name(&name, MANIFEST_FILE))?;
-            check_manifest(&name, &manifest)?;
-            manifests.last().map_or(Ok(()), |dependent| check_base(dependent, &manifest))?;
-            manifests.push(manifest);
-        }
+        let mut loaded = LoadedLineage::default();
+        self.load_lineage(&backups, name, &mut loaded)?;
+        let manifests = loaded.manifests;
         let name = name.to_owned();
         let mut progress = BackupProgress { name, note, done: true, ..BackupProgress::default() };
         for keyspace in &manifests[0].summary.keyspaces {
@@ -222,6 +267,36 @@ impl BackupRepository {
             }
         }
         Ok(progress)
+    }
+}
+
+/// A backup and its bases, as found at the destination.
+#[derive(Default)]
+struct LoadedLineage {
+    /// The manifests, newest first.
+    manifests: Vec<Manifest>,
+    /// The files of each backup, by backup name.
+    files: BTreeMap<String, ObjectSizes>,
+}
+
+impl LoadedLineage {
+    /// Checks that each data file that a restore would read exists and has the right size.
+    fn check_files(&self) -> Result<(), RepositoryError> {
+        for keyspace in &self.manifests[0].summary.keyspaces {
+            for (backup, part) in resolve_part_chains(&self.manifests, keyspace)?.concat() {
+                for BackupChunk { file, bytes: expected, .. } in &part.chunks {
+                    let name = object_name(backup, file);
+                    let Some(&found) = self.files[backup].get(&name) else {
+                        return Err(RepositoryError::DataFileMissing(name));
+                    };
+                    if found != *expected {
+                        let cause = BackupFileError::LengthMismatch { found, expected: *expected };
+                        return Err(file_error(&name, cause));
+                    }
+                }
+            }
+        }
+        Ok(())
     }
 }
 

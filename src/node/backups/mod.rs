@@ -93,6 +93,8 @@ pub(crate) enum BackupFileJob {
     CheckKeyFingerprint { keys: String },
     /// Lists the backups.
     ListBackups,
+    /// Lists the backups, and marks those that cannot be restored.
+    CheckBackups,
     /// Lists the files in the directory of one backup, with their sizes.
     List { backup: String },
     /// Reads the JSON file `name` from the backup destination. The result is a `DocumentFile`.
@@ -284,6 +286,7 @@ impl BackupWorker {
                     repository.keys.check_fingerprint(&keys).map(to_json)?
                 }
                 BackupFileJob::ListBackups => to_json(repository.list_backups()?),
+                BackupFileJob::CheckBackups => to_json(repository.check_backups()?),
                 BackupFileJob::List { backup } => {
                     to_json(repository.store.list(&object_name(&backup, ""))?)
                 }

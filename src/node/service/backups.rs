@@ -172,9 +172,18 @@ impl BackupService {
     }
 
     /// Lists the backups at a destination, including incomplete and unreadable ones.
-    pub async fn list_backups(&self, destination: &str) -> Result<BackupCatalog, RequestError> {
+    async fn list_backups(&self, destination: &str) -> Result<BackupCatalog, RequestError> {
         self.backup_coordinator(destination, &Mutex::default())?
             .list_backups()
+            .await
+            .map_err(unfinished_backup_error)
+    }
+
+    /// Lists the backups at a destination for an operator. A backup that cannot be restored, for
+    /// example because its base is missing, has an error.
+    pub async fn check_backups(&self, destination: &str) -> Result<BackupCatalog, RequestError> {
+        self.backup_coordinator(destination, &Mutex::default())?
+            .merge_catalogs(BackupFileJob::CheckBackups)
             .await
             .map_err(unfinished_backup_error)
     }

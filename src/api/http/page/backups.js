@@ -32,9 +32,9 @@ function scheduleTable(schedules) {
 function backupTable(backups) {
   if (!backups.length) return placeholder("This destination has no backups.");
   // An unreadable backup has only a name and an error.
-  const ifReadable = (cell) => (backup) => (backup.error ? null : cell(backup));
+  const ifReadable = (cell) => (backup) => (backup.cluster_id ? cell(backup) : null);
   const state = ({ error, completed_ms }) => {
-    if (error) return failure("unreadable", error);
+    if (error) return failure(completed_ms === null ? "unreadable" : "broken", error);
     return completed_ms === null ? badge("warning", "incomplete") : badge("ok", "complete");
   };
   return table(backups.toSorted((a, b) => b.started_ms - a.started_ms), {

@@ -85,16 +85,23 @@ impl BackupCoordinator<'_> {
 
     /// Returns all backups that are visible to at least one member.
     pub(super) async fn list_backups(&self) -> Result<BackupCatalog, BackupError> {
+        self.merge_catalogs(BackupFileJob::ListBackups).await
+    }
+
+    /// Runs a job that lists the backups on all members, and merges the results.
+    pub(super) async fn merge_catalogs(
+        &self,
+        job: BackupFileJob,
+    ) -> Result<BackupCatalog, BackupError> {
         let mut backups = BackupCatalog::new();
         let catalogs: BTreeMap<NodeId, BackupCatalog> =
-            self.run_file_job_on_all_members(BackupFileJob::ListBackups).await?;
+            self.run_file_job_on_all_members(job).await?;
         for (name, backup) in catalogs.into_values().flatten() {
             // Members can report different states for the same backup, because they list at
-            // different times and may not share the directory. Prefer a readable backup over an
-            // unreadable one, and a complete one over an incomplete one.
-            let rank = |it: &Backup| it.error.is_empty().then_some(it.completed_ms);
-            let known = backups.get(&name).and_then(rank);
-            if known.is_none() || rank(&backup) > known {
+            // different times and may not share the directory. Prefer a complete backup over an
+            // incomplete or unreadable one, and then one without an error.
+            let rank = |it: &Backup| (it.completed_ms, it.error.is_empty());
+            if backups.get(&name).is_none_or(|known| rank(&backup) > rank(known)) {
                 backups.insert(name, backup);
             }
         }
