@@ -90,7 +90,8 @@ grpc_service! { Admin for AdminService as (node, origin):
     }
 
     async fn plan_ring(request: v1::RingChange) -> v1::RingPlan {
-        node.ring().plan_ring_change(&report::ring_change_from_proto(request))?
+        let overview = node.reports().cluster_overview(&v1::OverviewRequest::default()).await;
+        node.ring().plan_ring_change(&report::ring_change_from_proto(request), &overview.keyspaces).await?
     }
 
     async fn change_ring(request: v1::RingChange) -> v1::ChangeRingResponse {

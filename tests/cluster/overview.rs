@@ -183,6 +183,33 @@ fn status_command_counts_each_key_once_and_top_command_shows_load() {
 }
 
 #[test]
+fn plan_estimates_data_that_was_just_written() {
+    const VALUE_BYTES: u64 = 64 << 10;
+    const KEYS: u64 = 64;
+    let mut cluster = Cluster::prepare(2, &["--partitions=8"]);
+    cluster.nodes[1].spec.arguments.push("--join=manual".to_owned());
+    cluster.nodes.iter_mut().for_each(NodeProcess::start);
+    cluster.nodes.iter_mut().for_each(NodeProcess::wait_ready);
+    let node = &cluster.nodes[0];
+    let create = ["keyspace", "create", "orders", "--mode", "strong", "--shards", "1"];
+    assert_eq!(run_coterie_cli(node, &create).0, 0);
+    let value = "v".repeat(VALUE_BYTES as usize);
+    for key in 0..KEYS / 2 {
+        node.put(&format!("/kv/{key}"), &value).expect_status(200);
+        node.put(&format!("/v1/orders/{key}"), &value).expect_status(200);
+    }
+    let check_estimate = |node: &NodeProcess| -> Result<(), String> {
+        let (_, plan, error) = run_coterie_cli(node, &["cluster", "plan", "--join=n2", "-o=json"]);
+        let plan: Value = serde_json::from_str(&plan).map_err(|_| error)?;
+        let keys = plan["bytes_estimated"].as_u64().map(|bytes| bytes / VALUE_BYTES);
+        let is_close = keys.is_some_and(|keys| (KEYS..2 * KEYS).contains(&keys));
+        if is_close { Ok(()) } else { Err(format!("the size of {keys:?} keys")) }
+    };
+    assert_eq!(check_estimate(node), Ok(()));
+    wait_until("a node without data agrees", WAIT_TIMEOUT, || check_estimate(&cluster.nodes[1]));
+}
+
+#[test]
 fn transfer_reports_bytes_rate_and_remaining_time() {
     let throttled = ["--partitions=128", "--transfer-bytes-per-second=128KiB"];
     let mut cluster = Cluster::prepare(2, &throttled);

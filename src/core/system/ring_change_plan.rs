@@ -12,7 +12,7 @@ use crate::system::placement::GroupPlacement;
 use crate::system::rejection::SystemRejection;
 use crate::system::shortage::ReplicaShortage;
 use crate::system::state::SystemState;
-use crate::types::{LogIndex, NodeId};
+use crate::types::{KeyspaceId, LogIndex, NodeId};
 
 /// The moves that a ring change would cause, and the keyspaces that it puts at risk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,6 +21,8 @@ pub struct RingChangePlan {
     pub moves: Vec<OwnerChange>,
     /// The number of Raft groups whose replicas change.
     pub groups: usize,
+    /// The number of new replicas of partitions or shards, for each keyspace that gets any.
+    pub copies: BTreeMap<KeyspaceId, usize>,
     /// The keyspaces that may lose acknowledged writes.
     pub at_risk: Vec<DataLossRisk>,
     /// The keyspaces that would have fewer nodes than replicas, so that the change must be forced.
@@ -68,6 +70,12 @@ pub fn plan_ring_change(
         next.groups().get(group).is_some_and(|next| next.target_nodes() != placement.nodes())
     });
     let groups = groups.count();
+    let count_copies = |keyspace: &Keyspace| match keyspace.mode {
+        Mode::Quorum => count_partition_copies(state, &rings, &next, &next_rings, keyspace),
+        Mode::Strong => count_shard_copies(state, &next, keyspace),
+    };
+    let copies = state.keyspaces().map(|keyspace| (keyspace.id, count_copies(keyspace)));
+    let copies = copies.filter(|(_, count)| *count > 0).collect();
     // Only nodes that are still members after the commands can transfer their data. This includes a
     // node that leaves gracefully, because it remains a member until its data has moved.
     let stays_member = |node: &&NodeId| next.members().contains_key(node);
@@ -78,7 +86,34 @@ pub fn plan_ring_change(
     };
     let at_risk = state.keyspaces().filter_map(risk).collect();
     let shortages = next.shortages_added_since(state);
-    Ok(RingChangePlan { moves, groups, at_risk, shortages })
+    Ok(RingChangePlan { moves, groups, copies, at_risk, shortages })
+}
+
+/// Counts the owners that the partitions of a quorum keyspace gain between `state` and `next`.
+fn count_partition_copies(
+    state: &SystemState,
+    rings: &RingsByFactor,
+    next: &SystemState,
+    next_rings: &RingsByFactor,
+    keyspace: &Keyspace,
+) -> usize {
+    let factors = keyspace.factor_by_layout();
+    let target = next_rings.ring(&factors, next.partition_map().target_layout_id());
+    let gained = partition_ids(state.partitions()).filter_map(|partition| {
+        let layout = state.partition_map().locate_partition(partition).layout_for_reads();
+        let owners = rings.ring(&factors, layout)?.primaries(partition);
+        Some(target?.primaries(partition).iter().filter(|node| !owners.contains(node)).count())
+    });
+    gained.sum()
+}
+
+/// Counts the replicas that the shards of a strong keyspace gain between `state` and `next`.
+fn count_shard_copies(state: &SystemState, next: &SystemState, keyspace: &Keyspace) -> usize {
+    let gained = keyspace.groups().filter_map(|group| {
+        let nodes = state.groups().get(&group)?.nodes();
+        Some(next.groups().get(&group)?.target_nodes().difference(&nodes).count())
+    });
+    gained.sum()
 }
 
 /// Returns the possible data loss in a quorum keyspace if only the nodes in `remaining` can

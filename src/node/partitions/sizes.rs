@@ -49,6 +49,9 @@ const MAX_PAUSE: Duration = Duration::from_secs(10);
 /// because values expire.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
+/// How long [`SizeEstimator::measure_now`] may scan. It extrapolates what it has not reached.
+const MAX_MEASURE_TIME: Duration = Duration::from_secs(2);
+
 /// The number of live keys, the total size of those keys with their values and elements, and the
 /// number of tombstones and expired values that have not been removed yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -115,14 +118,45 @@ impl SizeEstimator {
         }
     }
 
+    /// Like [`Self::sizes_by_keyspace`], but first scans for up to [`MAX_MEASURE_TIME`] without
+    /// pauses. The background task's figures can be far too low for minutes after a bulk load.
+    pub(crate) async fn measure_now(
+        &self,
+        gate: &OwnershipCheckedReplica,
+    ) -> BTreeMap<KeyspaceId, (u32, DataSize)> {
+        let mut counts = PartitionCounts::default();
+        for location in local_partitions(&gate.topology.load(), gate.local_id) {
+            let known = self.counts.lock().by_partition.get(&location).copied().unwrap_or_default();
+            let previous = known.current.unwrap_or(known.previous);
+            counts.by_partition.insert(location, PartitionCount { previous, current: None });
+        }
+        let measured = Arc::new(SizeEstimator { counts: Mutex::new(counts) });
+        let deadline = gate.env.now() + MAX_MEASURE_TIME;
+        while !measured.counts.lock().is_pass_complete() && gate.env.now() < deadline {
+            let sizes = Arc::clone(&measured);
+            let store = Arc::clone(&gate.replica.store);
+            let now_ms = gate.replica.clock.corrected_wall_ms();
+            run_blocking(&*gate.env, move || sizes.count_next_rows(&store, now_ms)).await;
+        }
+        measured.sizes_by_keyspace()
+    }
+
     /// Returns, for each keyspace, the number of its partitions on this node and their estimated
     /// total size.
     pub(crate) fn sizes_by_keyspace(&self) -> BTreeMap<KeyspaceId, (u32, DataSize)> {
         // Elements are extrapolated separately, because they grow independently of the keys.
         let mut grouped = BTreeMap::<(KeyspaceId, bool), Vec<PartitionCount>>::new();
-        for (&location, count) in &self.counts.lock().by_partition {
-            grouped.entry((location.0, holds_elements(location))).or_default().push(*count);
+        let state = self.counts.lock();
+        for (&location, &count) in &state.by_partition {
+            // A large partition takes many slices. Once the part that has been read exceeds the
+            // previous size, that part is the best estimate.
+            let partial = state.cursor.as_ref().filter(|(partition, ..)| *partition == location);
+            let partial = partial.map(|(.., size)| *size);
+            let previous = partial.filter(|size| size.bytes > count.previous.bytes);
+            let count = PartitionCount { previous: previous.unwrap_or(count.previous), ..count };
+            grouped.entry((location.0, holds_elements(location))).or_default().push(count);
         }
+        drop(state);
         let mut sizes = BTreeMap::<KeyspaceId, (u32, DataSize)>::new();
         for ((keyspace, are_elements), counts) in grouped {
             let (partitions, size) = sizes.entry(keyspace).or_default();
@@ -193,6 +227,10 @@ impl SizeEstimator {
 }
 
 impl PartitionCounts {
+    fn is_pass_complete(&self) -> bool {
+        self.by_partition.values().all(|count| count.current.is_some())
+    }
+
     /// Updates the set of local partitions. If all of them have been counted, starts a new counting
     /// pass and returns true.
     fn start_pass_if_all_counted(
@@ -200,7 +238,7 @@ impl PartitionCounts {
         local_partitions: &BTreeSet<KeyspacePartition>,
     ) -> bool {
         self.by_partition.retain(|partition_key, _| local_partitions.contains(partition_key));
-        let is_complete = self.by_partition.values().all(|count| count.current.is_some());
+        let is_complete = self.is_pass_complete();
         for partition_key in local_partitions {
             let count = self.by_partition.entry(*partition_key).or_default();
             if is_complete {

@@ -14,8 +14,10 @@ use coterie_core::system::shortage::reject_shortages;
 use coterie_core::system::state::{RingState, SystemState};
 use coterie_core::system::transfers::moves_in_progress;
 use coterie_core::system::{SystemCommand, SystemReply};
-use coterie_core::types::{Epoch, GroupId, NodeId};
-use coterie_proto::v1::{MemberRingState, PartitionMove, RingPlan, RingShare, TransfersResponse};
+use coterie_core::types::{Epoch, GroupId, NodeId, ROW_OVERHEAD_BYTES};
+use coterie_proto::v1::{
+    KeyspaceReport, MemberRingState, PartitionMove, RingPlan, RingShare, TransfersResponse,
+};
 
 use crate::dispatcher::ClusterComponents;
 use crate::partitions::sizes::SizeEstimator;
@@ -59,28 +61,34 @@ impl RingService {
         }
     }
 
-    /// Computes which partitions a ring change would move, without applying it.
+    /// Computes which partitions a ring change would move, without applying it. `reported` has the
+    /// sizes of the keyspaces from the cluster overview.
     ///
     /// # Errors
     /// [`RequestError::Invalid`] for an unknown node, [`RequestError::Rejected`] if the change is
     /// not allowed, and [`RequestError::NotServing`] before the node has joined.
-    pub fn plan_ring_change(&self, change: &RingChange) -> Result<RingPlan, RequestError> {
+    pub async fn plan_ring_change(
+        &self,
+        change: &RingChange,
+        reported: &[KeyspaceReport],
+    ) -> Result<RingPlan, RequestError> {
         let attached = self.cluster.require_cluster_components()?;
         let state = system_state(attached)?;
         let (_, planned) = plan_commands_and_moves(attached, &state, change)?;
-        let mut partition_bytes = 0;
-        let mut shard_bytes = 0;
-        for (id, (partitions, size)) in self.sizes.sizes_by_keyspace() {
-            let average = size.bytes / u64::from(partitions);
-            match state.keyspace(id).and_then(|keyspace| keyspace.shards) {
-                None => partition_bytes += average,
-                Some(shards) => shard_bytes += average * u64::from(shards),
-            }
+        let local_sizes = self.sizes.measure_now(&attached.ownership).await;
+        let mut bytes = 0;
+        for keyspace in state.keyspaces() {
+            let Some(&copies) = planned.copies.get(&keyspace.id) else { continue };
+            // This node's figures are current, but it may store little or none of the keyspace.
+            let local = local_sizes.get(&keyspace.id).map(|(partitions, size)| {
+                bytes_per_partition(size.bytes, size.keys + size.tombstones, *partitions)
+            });
+            let report = reported.iter().find(|report| report.name == keyspace.name);
+            let remote =
+                report.map(|it| bytes_per_partition(it.data_bytes, it.keys, it.partitions));
+            bytes += local.max(remote).unwrap_or(0) * copies as u64;
         }
-        let average_shard_bytes = shard_bytes / state.groups().len().max(1) as u64;
-        let mut plan = to_ring_plan(attached, &state, planned, partition_bytes);
-        plan.bytes_estimated += average_shard_bytes * u64::from(plan.groups);
-        Ok(plan)
+        Ok(to_ring_plan(attached, &state, planned, bytes))
     }
 
     /// Commits a ring change and returns the resulting ring epoch.
@@ -168,6 +176,11 @@ impl RingService {
             bytes_received: self.local.metrics.transfer_bytes.get(),
         })
     }
+}
+
+/// Returns the mean size of a transfer of one partition, given the totals of `partitions`.
+fn bytes_per_partition(bytes: u64, rows: u64, partitions: u32) -> u64 {
+    (bytes + rows * ROW_OVERHEAD_BYTES as u64) / u64::from(partitions.max(1))
 }
 
 /// Returns the reason why a leaving member is still in the cluster although it no longer owns any
@@ -312,7 +325,7 @@ fn to_ring_plan(
     attached: &ClusterComponents,
     state: &SystemState,
     planned: RingChangePlan,
-    partition_bytes: u64,
+    bytes_estimated: u64,
 ) -> RingPlan {
     let set = attached.members.member_set();
     let name = |node: NodeId| set.get(node).map(|member| member.name.clone()).unwrap_or_default();
@@ -327,7 +340,7 @@ fn to_ring_plan(
         epoch: state.epoch().0,
         partitions: planned.moves.len() as u32,
         copies: copies as u32,
-        bytes_estimated: partition_bytes.saturating_mul(copies as u64),
+        bytes_estimated,
         groups: planned.groups as u32,
         shares: partitions_gained_and_lost_per_node(&planned.moves)
             .into_iter()
