@@ -86,7 +86,7 @@ fn refresh_condition_gauge(service: &ReportService) {
         finding.nodes.iter().for_each(|member| set(&finding.kind, member, 1));
     }
     for condition in Condition::ALL {
-        // One node cannot tell that the versions agree, so it must not claim that they do.
+        // One node cannot determine whether the versions agree, so it exports no value.
         let is_known = condition != Condition::Versions;
         if is_known && findings().all(|finding| finding.kind != condition.name()) {
             set(condition.name(), "", 0);
