@@ -31,6 +31,7 @@ mod audit;
 mod auth;
 mod batch;
 mod calls;
+mod cluster_id;
 mod codec;
 mod deadline;
 mod elements;

@@ -46,7 +46,7 @@ use coterie_node::frontend::callers::{
     authenticate_connection, identify_caller, log_denied_request,
 };
 use coterie_node::service::Node;
-use coterie_proto::v1;
+use coterie_proto::{CLUSTER_ID_HEADER, v1};
 use coterie_proto::v1::admin_server::AdminServer;
 use coterie_proto::v1::kv_server::KvServer;
 use coterie_redis::RedisServer;
@@ -61,6 +61,7 @@ use tonic_health::pb::health_server::HealthServer;
 
 use crate::admin::AdminService;
 use crate::auth::AccessRequirement;
+use crate::cluster_id::{check_requested_cluster, with_cluster_id};
 use crate::codec::invalid;
 use crate::error::{GrpcResult, error_to_status};
 use crate::health::{self, HealthService};
@@ -316,12 +317,17 @@ impl ConnectionHandler for RequestRouter {
             let caller = auth::caller_from_extensions(request.extensions());
             authenticate_connection(&self.node, caller.as_deref(), connection);
         }
-        // Reject cross-site requests, unauthorized callers, and data requests to a drained or
-        // overloaded node before reading the request body.
-        let reply: ServiceFuture = if let Some(rejection) = self.reject_foreign_host(&request) {
+        let cluster = self.node.local.identity.cluster_id();
+        let reports_cluster = !is_public && !request.headers().contains_key(CLUSTER_ID_HEADER);
+        // Reject cross-site requests, requests for another cluster, unauthorized callers, and data
+        // requests to a drained or overloaded node before reading the request body. The cluster is
+        // checked before the caller, so that a client of another cluster tries its next node.
+        let mut reply: ServiceFuture = if let Some(rejection) = self.reject_foreign_host(&request) {
             Box::pin(std::future::ready(Ok(rejection)))
         } else if let Some(rejection) = reject_browser_request(&request) {
             Box::pin(std::future::ready(Ok(rejection.map(Body::new))))
+        } else if let Err(error) = check_requested_cluster(request.headers(), cluster, is_data) {
+            return ResponseFuture::rejection(error_reply(error, &request), connection);
         } else if let Some(denial) = denied.flatten() {
             return ResponseFuture::rejection(error_reply(denial, &request), connection);
         } else if is_data && let Err(rejection) = self.node.draining().check_not_drained() {
@@ -339,6 +345,9 @@ impl ConnectionHandler for RequestRouter {
                 false => self.route_to_http_router(request, &limits.budget),
             }
         };
+        if reports_cluster && let Some(cluster) = cluster {
+            reply = with_cluster_id(reply, cluster);
+        }
         // The health watch of an authenticated client lasts as long as its connection. It has its
         // own limit, because such watches would otherwise leave no memory for new connections.
         if !connection.is_authenticated() || (is_public && !is_health_watch) {

@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use coterie_client::low_level::{
-    BearerToken, Idempotency, NODE_TIMEOUT_BACKSTOP, add_token, bearer_token, connect_with,
+    BearerToken, ClusterPin, Idempotency, NODE_TIMEOUT_BACKSTOP, add_token, bearer_token, connect_with,
     validate_address,
 };
 use coterie_client::{Call, Client, ClientBuilder, ClientError};
@@ -154,6 +154,8 @@ struct ClientSecurity {
     ca: Option<PathBuf>,
     tls: Option<Arc<ClientConfig>>,
     token: Option<BearerToken>,
+    /// Keeps all requests of a command within the cluster that responded first.
+    cluster: ClusterPin,
 }
 
 /// The process-wide TLS configuration and authentication token. Set once at startup by
@@ -209,7 +211,7 @@ pub(crate) fn init_security(args: &SecurityArgs, login: SavedLogin) -> Result<()
     };
     let token = (!token.is_empty()).then(|| bearer_token(&token)).transpose();
     let token = token.map_err(|error| Failure::from_client_error(error, RequestKind::Read))?;
-    SECURITY.get_or_init(|| ClientSecurity { ca, tls, token });
+    SECURITY.get_or_init(|| ClientSecurity { ca, tls, token, cluster: ClusterPin::default() });
     Ok(())
 }
 
@@ -360,7 +362,8 @@ impl ClusterEndpoints {
     fn build_client(&self, client: ClientBuilder, token: Option<BearerToken>) -> Result<Client> {
         let client =
             self.timeout.into_iter().fold(client.nodes(&self.nodes), ClientBuilder::timeout);
-        let client = connect_with(client, client_security().tls, token);
+        let ClientSecurity { tls, cluster, .. } = client_security();
+        let client = connect_with(client, tls, token, cluster);
         client.map_err(|error| Failure::from_client_error(error, RequestKind::Read))
     }
 

@@ -14,6 +14,7 @@ use rustls::ClientConfig;
 use tokio::time::timeout_at;
 
 use crate::clock::{Deadline, now, random_u64};
+use crate::cluster_pin::ClusterPin;
 use crate::error::{AttemptError, ClientError, ErrorSource, Outcome, Result, StatusCode};
 use crate::messages::{EncodedRequest, RawResponse};
 use crate::options::Mode;
@@ -68,6 +69,7 @@ pub(crate) struct ClientCore {
     tls: Option<Arc<ClientConfig>>,
     /// The bearer token. It is sent only over TLS or loopback connections.
     token: Option<BearerToken>,
+    pub(crate) cluster: ClusterPin,
     /// The name or ID of the member to which the nodes relay all connections, if any.
     relay_to: Option<String>,
     /// One connection for each node address that has been used.
@@ -95,7 +97,7 @@ impl ClientCore {
         let tls = self.tls.clone();
         let core =
             ClientCore::new(nodes, tls, self.token.clone(), self.timeout, RetryPolicy::Strict);
-        ClientCore { relay_to: Some(member), ..core }
+        ClientCore { relay_to: Some(member), cluster: self.cluster.clone(), ..core }
     }
 
     /// Returns the deadline of a call that starts now. `timeout` is the call's own timeout. If it
@@ -254,7 +256,9 @@ impl ClientCore {
             let connection = || {
                 let is_private = self.tls.is_some() || is_loopback(address);
                 let token = self.token.clone().filter(|_| is_private);
-                Arc::new(Connection::new(address, self.tls.clone(), token, self.relay_to.clone()))
+                let cluster = self.cluster.clone();
+                let relay_to = self.relay_to.clone();
+                Arc::new(Connection::new(address, self.tls.clone(), token, cluster, relay_to))
             };
             connections.entry(address.clone()).or_insert_with(connection).clone()
         };

@@ -73,6 +73,7 @@ mod admin;
 mod backups;
 mod call;
 mod clock;
+mod cluster_pin;
 mod elements;
 mod error;
 mod keyspace;
@@ -114,6 +115,7 @@ use rustls::ClientConfig;
 pub use self::admin::{Admin, ChangeRing};
 pub use self::backups::BackupOperation;
 use self::call::ClientCore;
+use self::cluster_pin::ClusterPin;
 pub use self::elements::{ElementPage, ListElements, PutElements};
 pub use self::error::{ClientError, CurrentValue, Outcome, StatusCode};
 pub use self::keyspace::Keyspace;
@@ -203,6 +205,7 @@ impl Client {
 #[derive(Clone, Debug, Default)]
 pub struct ClientBuilder {
     nodes: Vec<String>,
+    cluster_id: Option<String>,
     ca: Option<PathBuf>,
     certificate: Option<CertificateFiles>,
     token: Option<Result<BearerToken, ClientError>>,
@@ -220,6 +223,16 @@ impl ClientBuilder {
     #[must_use]
     pub fn nodes(mut self, nodes: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.nodes.extend(nodes.into_iter().map(Into::into));
+        self
+    }
+
+    /// Sets the ID of the cluster, as `coterie status --verbose` prints it.
+    ///
+    /// The client sends the ID with every request, and nodes of other clusters reject the request.
+    /// By default, the client uses the cluster of the first node that responds.
+    #[must_use]
+    pub fn cluster_id(mut self, id: impl Into<String>) -> Self {
+        self.cluster_id = Some(id.into());
         self
     }
 
@@ -332,8 +345,8 @@ impl ClientBuilder {
     ///
     /// # Errors
     /// Returns [`ClientError::Invalid`] if no node is configured, an address is not `host:port`, a
-    /// certificate file or the token is invalid, a token would be sent to another machine in
-    /// plaintext, or a region or zone is set for a client that does not discover nodes.
+    /// certificate file, the token or the cluster ID is invalid, a token would be sent to another
+    /// machine in plaintext, or a region or zone is set for a client that does not discover nodes.
     ///
     /// # Examples
     ///
@@ -351,7 +364,8 @@ impl ClientBuilder {
         let tls = tls::load_config(self.ca.as_deref(), self.certificate.as_ref())
             .map_err(|error| ClientError::invalid_argument("ca", error.to_string()))?;
         let token = self.token.take().transpose()?;
-        self.connect_with(tls, token)
+        let cluster = self.cluster_id.as_deref().map(ClusterPin::parse).transpose()?;
+        self.connect_with(tls, token, cluster.unwrap_or_default())
     }
 
     /// Creates the client from an already loaded TLS configuration and token.
@@ -359,6 +373,7 @@ impl ClientBuilder {
         self,
         tls: Option<Arc<ClientConfig>>,
         token: Option<BearerToken>,
+        cluster: ClusterPin,
     ) -> Result<Client, ClientError> {
         let has_plaintext_token = token.is_some() && tls.is_none();
         let mut nodes = Vec::new();
@@ -383,7 +398,8 @@ impl ClientBuilder {
                  nodes; configure only nodes in the client's region instead",
             ));
         }
-        let core = ClientCore::new(nodes, tls, token, self.timeout, self.retry_policy);
+        let mut core = ClientCore::new(nodes, tls, token, self.timeout, self.retry_policy);
+        core.cluster = cluster;
         core.routing.lock().seeds_only = self.seeds_only;
         core.routing.lock().set_locality(self.locality);
         Ok(Client { core: Arc::new(core) })

@@ -10,6 +10,7 @@ use rustls::ClientConfig;
 use tonic::Status;
 
 pub use crate::clock::NODE_TIMEOUT_BACKSTOP;
+pub use crate::cluster_pin::ClusterPin;
 pub use crate::error::{AttemptError, ErrorSource, root_cause_message};
 pub use crate::keyspace::level_to_proto;
 pub use crate::retry::Idempotency;
@@ -18,7 +19,7 @@ pub use crate::transport::{BearerToken, add_token, bearer_token, validate_addres
 use crate::{Client, ClientBuilder, ClientError};
 
 /// Creates a client from an already loaded TLS configuration and token. The builder's CA,
-/// certificate and token are ignored.
+/// certificate, token and cluster ID are ignored. Clients that share `cluster` use the same cluster.
 ///
 /// # Errors
 /// Returns [`ClientError::Invalid`] if no node is configured, an address is not `host:port`, or the
@@ -27,8 +28,9 @@ pub fn connect_with(
     builder: ClientBuilder,
     tls: Option<Arc<ClientConfig>>,
     token: Option<BearerToken>,
+    cluster: ClusterPin,
 ) -> Result<Client, ClientError> {
-    builder.connect_with(tls, token)
+    builder.connect_with(tls, token, cluster)
 }
 
 /// Returns the error of a call whose only attempt failed with `status`.

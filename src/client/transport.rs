@@ -20,6 +20,7 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
+use crate::cluster_pin::ClusterPin;
 use crate::error::{AttemptError, ClientError, Result};
 use crate::messages::{
     EncodedRequest, PassthroughCodec, RawResponse, RawStream, strip_field_header,
@@ -52,6 +53,7 @@ pub(crate) struct Connection {
     channel: Channel,
     /// The authentication token that is sent with every request, if the client has one.
     token: Option<BearerToken>,
+    cluster: ClusterPin,
     /// Number of times that the connection has been established.
     connect_count: Arc<AtomicUsize>,
     /// The value of `connect_count` when the client found that the node does not support
@@ -78,6 +80,7 @@ impl Connection {
         address: &str,
         tls: Option<Arc<ClientConfig>>,
         token: Option<BearerToken>,
+        cluster: ClusterPin,
         relay_to: Option<String>,
     ) -> Connection {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
@@ -106,7 +109,7 @@ impl Connection {
         let channel = endpoint.connect_timeout(timeout).connect_with_connector_lazy(connector);
         let unary_only_at_connect_count = AtomicUsize::new(0);
         let streams = Mutex::default();
-        Connection { channel, token, connect_count, unary_only_at_connect_count, streams }
+        Connection { channel, token, cluster, connect_count, unary_only_at_connect_count, streams }
     }
 
     /// Returns whether the connection was ever established. If it never was, no request can have
@@ -155,7 +158,8 @@ impl Connection {
         }
         while streams.receivers.try_join_next().is_some() {}
         let stream = Arc::new(Pipeline::default());
-        let running = stream.clone().run(self.channel.clone(), self.request_with_token(()));
+        // The cluster ID is known by now, because a unary call has looked up the keyspace.
+        let running = stream.clone().run(self.channel.clone(), self.request_with_metadata(()));
         streams.receivers.spawn(running);
         streams.current = Some(stream.clone());
         Some(stream)
@@ -171,7 +175,7 @@ impl Connection {
             Grpc::new(self.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
         grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
         let path = PathAndQuery::from_static(request.path);
-        let mut message = self.request_with_token(strip_field_header(request.field.clone()));
+        let mut message = self.request_with_metadata(strip_field_header(request.field.clone()));
         if let Some(timeout) = timeout {
             message.set_timeout(timeout);
         }
@@ -184,12 +188,14 @@ impl Connection {
                 grpc.unary(message, path, PassthroughCodec).await?.into_parts();
             (metadata, RawResponse::Message(message))
         };
+        self.cluster.check_response(&metadata)?;
         Ok((leader_from_metadata(&metadata), reply))
     }
 
-    fn request_with_token<T>(&self, message: T) -> Request<T> {
+    fn request_with_metadata<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         add_token(&mut request, self.token.as_ref());
+        self.cluster.add_to(&mut request);
         request
     }
 }

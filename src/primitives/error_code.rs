@@ -6,7 +6,7 @@ pub const CONDITION_FAILED: &str = "condition_failed";
 pub const INVALID_ARGUMENT: &str = "invalid_argument";
 /// The keyspace does not support the operation.
 pub const NOT_AVAILABLE: &str = "not_available";
-/// The node is starting, drained or shutting down.
+/// The node is starting, drained or shutting down, or belongs to another cluster.
 pub const NOT_SERVING: &str = "not_serving";
 /// A node or Raft group has too much work in flight.
 pub const OVERLOADED: &str = "overloaded";

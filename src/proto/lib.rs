@@ -65,6 +65,9 @@ pub const RETRY_AFTER_TRAILER: &str = "retry-after-ms";
 pub const SESSION_START_TRAILER: &str = "coterie-session-start";
 /// Name of the gRPC metadata entry and HTTP header that carry the leader's client address.
 pub const LEADER_HEADER: &str = "coterie-leader";
+/// Name of the gRPC metadata entry and HTTP header that carry a cluster's ID. A node rejects a
+/// request that names another cluster, and adds its own ID to the response if the request has none.
+pub const CLUSTER_ID_HEADER: &str = "coterie-cluster-id";
 /// Maximum number of calls in one `Kv/Pipeline` message. The same limit applies to the calls in
 /// flight on one stream.
 pub const MAX_PIPELINED_CALLS: usize = 1024;

@@ -4,10 +4,12 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 
+use coterie_client::Client;
 use coterie_test_support::harness::{
     Cluster, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
 use coterie_test_support::ports::free_address;
+use tokio::runtime::Runtime;
 
 /// Waits until a node is not serving. Then checks its `/readyz` response and its error for a client
 /// request. Each must contain every string in `fragments`.
@@ -78,6 +80,53 @@ fn accidentally_bootstrapped_node_stops_serving() {
     outsider.start();
     outsider.wait_ready();
     assert_eq!(outsider.get("/kv/k?level=all").expect_status(200).json()["value"], "v");
+}
+
+#[test]
+fn client_does_not_follow_a_reused_address_into_another_cluster() {
+    let mut cluster = Cluster::start_with(3, &["--partitions=8"]);
+    let runtime = Runtime::new().expect("a runtime");
+    let _context = runtime.enter();
+    let addresses = cluster.nodes.iter().map(|node| node.spec.client_address.to_string());
+    let builder = Client::builder().nodes(addresses).timeout(WAIT_TIMEOUT);
+    let mut clients = [builder.clone(), builder.clone().without_discovery(), builder.clone().strict()]
+        .map(|builder| builder.connect().expect("a client"))
+        .to_vec();
+    let put = |client: &Client, key: &str| {
+        runtime.block_on(async { client.keyspace("default").put(key.to_owned(), "v").await })
+    };
+    for client in &clients {
+        put(client, "before").expect("a write");
+    }
+    let our_id = cluster_id(&cluster.nodes[0]);
+
+    cluster.nodes[0].terminate();
+    let mut outsider = NodeProcess::new(NodeSpec::new(cluster.root.path(), "outsider", &[]));
+    outsider.spec.client_address = cluster.nodes[0].spec.client_address;
+    outsider.start();
+    outsider.wait_ready();
+    // This client's first seed already belongs to the other cluster.
+    clients.push(builder.cluster_id(&our_id).connect().expect("a client"));
+    for (number, client) in clients.iter().cycle().take(40).enumerate() {
+        let key = format!("key-{number}");
+        // The first write on a broken connection may have an unknown outcome.
+        wait_until("the write succeeds", WAIT_TIMEOUT, || put(client, &key).map(drop));
+        outsider.get(&format!("/kv/{key}")).expect_status(404);
+        cluster.nodes[1].get(&format!("/kv/{key}")).expect_status(200);
+    }
+
+    let address = outsider.spec.client_address.to_string();
+    let lost = Client::builder().nodes([address]).cluster_id(&our_id);
+    let lost = lost.timeout(WAIT_TIMEOUT).strict().connect().expect("a client");
+    let error = put(&lost, "lost").expect_err("a rejection");
+    assert_eq!(error.code(), "not_serving", "{error}");
+
+    let get_with_id = |id| outsider.http_request("GET", "/kv/k", &[("coterie-cluster-id", id)], b"");
+    let their_id = cluster_id(&outsider);
+    assert_eq!(outsider.get("/kv/k").header("coterie-cluster-id"), their_id);
+    get_with_id(&their_id).expect_status(404);
+    assert_eq!(get_with_id(&our_id).expect_status(503).json()["outcome"], "not-attempted");
+    get_with_id("none").expect_status(400);
 }
 
 /// A node of a multi-node cluster is given an additional seed that belongs to another cluster. The

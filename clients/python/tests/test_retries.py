@@ -4,11 +4,12 @@ import os
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 from grpc import StatusCode
 
-from cluster import TIMEOUT, Cluster, Proxy, eventually, lose_response, reject
+from cluster import BASE_PORT, TIMEOUT, Cluster, Node, Proxy, eventually, lose_response, reject
 from coterie import Client, CoterieError, Keyspace, Outcome, UnavailableError, op
 from coterie._retry import AttemptError, Deadline, Idempotency, RetryState
 from coterie._routing import Shard
@@ -181,3 +182,36 @@ def test_writes_and_watches_continue_when_the_only_configured_node_is_killed(
             assert sorted(pool.map(increment, range(100))) == list(range(1, 101))
             events = (event for batch in watch for event in batch.events)
             assert [next(events).json() for _ in range(100)] == list(range(1, 101))
+
+
+@pytest.mark.usefixtures("disposable_nodes")
+@pytest.mark.parametrize("discovery", [True, False])
+def test_writes_do_not_follow_a_reused_address_into_another_cluster(
+    cluster: Cluster, tmp_path: Path, discovery: bool
+) -> None:
+    stopped, survivor, _ = cluster.nodes
+    outsider = Node(tmp_path, BASE_PORT)
+    assert outsider.address == stopped.address
+    with Client(cluster.addresses, timeout=TIMEOUT, discovery=discovery) as client:
+        keyspace = client.keyspace(idempotent=True)
+        keyspace.put("reused", "before")
+        stopped.kill()
+        outsider.start()
+        try:
+            eventually(lambda: outsider.cli("put", "ready", "yes"))
+            keys = [f"reused/{discovery}/{number}" for number in range(12)]
+            for key in keys:
+                keyspace.put(key, "value")
+            assert not any(outsider.cli("get", key) for key in keys)
+            assert all(survivor.cli("get", key) for key in keys)
+        finally:
+            outsider.kill()
+
+
+def test_configured_cluster_id_is_enforced(cluster: Cluster) -> None:
+    with pytest.raises(ValueError, match="cluster_id"):
+        Client(cluster.addresses, cluster_id="production")
+    with Client(cluster.addresses, timeout=1, cluster_id="0" * 16) as client:
+        with pytest.raises(UnavailableError) as error:
+            client.keyspace().put("foreign", "value")
+        assert error.value.outcome is Outcome.NOT_ATTEMPTED

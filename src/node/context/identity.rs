@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coterie_core::access::DenyEntry;
-use coterie_core::types::{Incarnation, NodeId, Timestamp};
+use coterie_core::types::{ClusterId, Incarnation, NodeId, Timestamp};
 use coterie_storage::files::Files;
 use coterie_storage::identity::{IdentityError, NodeIdentity};
 use parking_lot::{Mutex, RwLock};
@@ -51,6 +51,11 @@ impl IdentityStore {
     /// Returns the ID that identifies this node in the cluster. It is preserved across restarts.
     pub fn node_id(&self) -> NodeId {
         self.identity.lock().node_id
+    }
+
+    /// Returns the ID of this node's cluster, or `None` if the node has not joined one.
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.identity.lock().cluster.as_ref().map(|cluster| cluster.cluster_id)
     }
 
     pub(crate) fn incarnation(&self) -> Incarnation {

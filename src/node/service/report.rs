@@ -278,8 +278,7 @@ impl ReportService {
 
     /// Returns the cluster ID, or an empty string if the node has not joined a cluster.
     fn cluster_id(&self) -> String {
-        let cluster = self.local.identity.get().cluster;
-        cluster.map(|cluster| cluster.cluster_id.to_string()).unwrap_or_default()
+        self.local.identity.cluster_id().map(|id| id.to_string()).unwrap_or_default()
     }
 
     /// Returns the size and load of each keyspace on this node.

@@ -1,10 +1,13 @@
-"""The settings of the gRPC channels: TLS, the bearer token, and the detection of dead nodes."""
+"""The settings of the gRPC channels: TLS, the token, the cluster ID and dead-node detection."""
 
+import re
+import threading
 from os import PathLike
 from pathlib import Path
 
 import grpc
 
+from coterie._retry import AttemptError
 from coterie._routing import is_loopback
 
 FilePath = str | PathLike[str]
@@ -13,6 +16,8 @@ Metadata = tuple[tuple[str, str], ...]
 # The DNS name in every node's certificate. Nodes are verified by this name, because discovered
 # nodes are known only by their IP addresses. Client certificates do not contain it.
 NODE_NAME = "coterie-node"
+# Names the client's cluster in a request, and the node's cluster in a response.
+CLUSTER_ID_HEADER = "coterie-cluster-id"
 
 CHANNEL_OPTIONS: dict[str, int | str] = {
     # Despite its name, this is the timeout of a connection attempt.
@@ -38,8 +43,20 @@ class TransportSettings:
     """How a client connects and authenticates to every node."""
 
     def __init__(
-        self, ca: FilePath | None, cert: FilePath | None, key: FilePath | None, token: str | None
+        self,
+        ca: FilePath | None,
+        cert: FilePath | None,
+        key: FilePath | None,
+        token: str | None,
+        cluster_id: str | None = None,
     ) -> None:
+        if cluster_id is not None and not re.fullmatch("[0-9a-fA-F]{16}", cluster_id):
+            raise ValueError(
+                f"cluster_id {cluster_id!r} is not 16 hexadecimal digits; use the ID that "
+                "`coterie status --verbose` prints"
+            )
+        self._cluster_id = cluster_id.lower() if cluster_id else None
+        self._cluster_id_lock = threading.Lock()
         if (cert is None) != (key is None):
             raise ValueError("cert and key must be set together")
         if cert is not None and ca is None:
@@ -60,9 +77,27 @@ class TransportSettings:
         return self.credentials is not None or is_loopback(address)
 
     def metadata(self, address: str) -> Metadata:
+        """Returns the metadata of a request to `address`."""
+        metadata: Metadata = ()
         if self._token and self.is_private(address):
-            return (("authorization", f"Bearer {self._token}"),)
-        return ()
+            metadata += (("authorization", f"Bearer {self._token}"),)
+        if self._cluster_id:
+            metadata += ((CLUSTER_ID_HEADER, self._cluster_id),)
+        return metadata
+
+    def check_cluster(self, address: str, cluster_id: object) -> None:
+        """Learns the cluster ID from a response. It never changes afterward.
+
+        Raises:
+            AttemptError: The response is from another cluster. This is possible only for a request
+                that was sent before the ID was known.
+        """
+        if not isinstance(cluster_id, str):
+            return
+        with self._cluster_id_lock:
+            self._cluster_id = self._cluster_id or cluster_id
+        if cluster_id != self._cluster_id:
+            raise AttemptError.no_response(address, "the node belongs to another cluster")
 
 
 def read_pem(path: FilePath) -> bytes:

@@ -13,7 +13,7 @@ from typing import Any
 import grpc
 
 from coterie._retry import AttemptError
-from coterie._transport import TransportSettings
+from coterie._transport import CLUSTER_ID_HEADER, Metadata, TransportSettings
 
 Event = threading.Event
 Mutex = threading.Lock
@@ -63,7 +63,7 @@ class Channel:
 
     def __init__(self, address: str, settings: TransportSettings) -> None:
         self.address = address
-        self._metadata = settings.metadata(address)
+        self._settings = settings
         if settings.credentials is None:
             self._channel = grpc.insecure_channel(address, settings.options)
         else:
@@ -73,17 +73,22 @@ class Channel:
         """Returns the response, and the address of the shard's leader if the node reported it."""
         with attempt_errors(self.address):
             send: grpc.UnaryUnaryMultiCallable[bytes, bytes] = self._channel.unary_unary(method)
-            response, call = send.with_call(request, timeout=timeout, metadata=self._metadata)
-        leader = dict(call.initial_metadata()).get("coterie-leader")
+            response, call = send.with_call(request, timeout=timeout, metadata=self._metadata())
+        headers = dict(call.initial_metadata())
+        self._settings.check_cluster(self.address, headers.get(CLUSTER_ID_HEADER))
+        leader = headers.get("coterie-leader")
         return response, leader if isinstance(leader, str) else None
 
     def open_stream(self, method: str, request: bytes) -> Stream:
         with attempt_errors(self.address):
             send: grpc.UnaryStreamMultiCallable[bytes, bytes] = self._channel.unary_stream(method)
-            return Stream(self.address, send(request, metadata=self._metadata))
+            return Stream(self.address, send(request, metadata=self._metadata()))
 
     def close(self) -> None:
         self._channel.close()
+
+    def _metadata(self) -> Metadata:
+        return self._settings.metadata(self.address)
 
 
 @contextlib.contextmanager

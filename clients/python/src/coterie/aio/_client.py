@@ -25,6 +25,8 @@ class Client:
         token: A user's token. It is sent only over TLS or to a loopback address.
         cert: A client certificate, as a PEM file.
         key: The private key of `cert`, as a PEM file.
+        cluster_id: The cluster's ID, as `coterie status --verbose` prints it. Nodes of other
+            clusters reject the client's requests. Defaults to the cluster that responds first.
         discovery: Whether to also use the addresses that the cluster's members advertise. Disable
             it if the cluster is reachable only through a proxy or load balancer.
         region: The region whose nodes the client prefers, and to which local levels refer. Defaults
@@ -43,6 +45,7 @@ class Client:
         token: str | None = None,
         cert: FilePath | None = None,
         key: FilePath | None = None,
+        cluster_id: str | None = None,
         discovery: bool = True,
         region: str | None = None,
         zone: str | None = None,
@@ -51,7 +54,7 @@ class Client:
         seeds = [node.strip() for node in (nodes.split(",") if isinstance(nodes, str) else nodes)]
         if not seeds:
             raise ValueError("nodes must contain at least one address")
-        settings = TransportSettings(ca, cert, key, token)
+        settings = TransportSettings(ca, cert, key, token, cluster_id)
         for seed in seeds:
             host, _, port = seed.rpartition(":")
             if not host or "/" in host or not port.isdecimal():

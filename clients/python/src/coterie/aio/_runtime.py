@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 
 from coterie._retry import AttemptError
-from coterie._transport import TransportSettings
+from coterie._transport import CLUSTER_ID_HEADER, Metadata, TransportSettings
 
 Mutex = asyncio.Lock
 sleep = asyncio.sleep
@@ -73,7 +73,7 @@ class Channel:
 
     def __init__(self, address: str, settings: TransportSettings) -> None:
         self.address = address
-        self._metadata = settings.metadata(address)
+        self._settings = settings
         if settings.credentials is None:
             self._channel = grpc.aio.insecure_channel(address, settings.options)
         else:
@@ -83,18 +83,23 @@ class Channel:
         """Returns the response, and the address of the shard's leader if the node reported it."""
         send: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = self._channel.unary_unary(method)
         with attempt_errors(self.address):
-            call = send(request, timeout=timeout, metadata=self._metadata)
+            call = send(request, timeout=timeout, metadata=self._metadata())
             response = await call
-            leader = (await call.initial_metadata()).get("coterie-leader")
+            headers = await call.initial_metadata()
+        self._settings.check_cluster(self.address, headers.get(CLUSTER_ID_HEADER))
+        leader = headers.get("coterie-leader")
         return response, leader if isinstance(leader, str) else None
 
     def open_stream(self, method: str, request: bytes) -> Stream:
         send: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = self._channel.unary_stream(method)
         with attempt_errors(self.address):
-            return Stream(self.address, send(request, metadata=self._metadata))
+            return Stream(self.address, send(request, metadata=self._metadata()))
 
     async def close(self) -> None:
         await self._channel.close(None)
+
+    def _metadata(self) -> Metadata:
+        return self._settings.metadata(self.address)
 
 
 @contextlib.contextmanager
