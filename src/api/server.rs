@@ -46,9 +46,9 @@ use coterie_node::frontend::callers::{
     authenticate_connection, identify_caller, log_denied_request,
 };
 use coterie_node::service::Node;
-use coterie_proto::{CLUSTER_ID_HEADER, v1};
 use coterie_proto::v1::admin_server::AdminServer;
 use coterie_proto::v1::kv_server::KvServer;
+use coterie_proto::{CLUSTER_ID_HEADER, v1};
 use coterie_redis::RedisServer;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioTimer};

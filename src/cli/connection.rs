@@ -15,8 +15,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use coterie_client::low_level::{
-    BearerToken, ClusterPin, Idempotency, NODE_TIMEOUT_BACKSTOP, add_token, bearer_token, connect_with,
-    validate_address,
+    BearerToken, ClusterPin, Idempotency, NODE_TIMEOUT_BACKSTOP, add_token, bearer_token,
+    connect_with, validate_address,
 };
 use coterie_client::{Call, Client, ClientBuilder, ClientError};
 use coterie_core::types::Sha256;

@@ -89,9 +89,10 @@ fn client_does_not_follow_a_reused_address_into_another_cluster() {
     let _context = runtime.enter();
     let addresses = cluster.nodes.iter().map(|node| node.spec.client_address.to_string());
     let builder = Client::builder().nodes(addresses).timeout(WAIT_TIMEOUT);
-    let mut clients = [builder.clone(), builder.clone().without_discovery(), builder.clone().strict()]
-        .map(|builder| builder.connect().expect("a client"))
-        .to_vec();
+    let mut clients =
+        [builder.clone(), builder.clone().without_discovery(), builder.clone().strict()]
+            .map(|builder| builder.connect().expect("a client"))
+            .to_vec();
     let put = |client: &Client, key: &str| {
         runtime.block_on(async { client.keyspace("default").put(key.to_owned(), "v").await })
     };
@@ -121,7 +122,8 @@ fn client_does_not_follow_a_reused_address_into_another_cluster() {
     let error = put(&lost, "lost").expect_err("a rejection");
     assert_eq!(error.code(), "not_serving", "{error}");
 
-    let get_with_id = |id| outsider.http_request("GET", "/kv/k", &[("coterie-cluster-id", id)], b"");
+    let get_with_id =
+        |id| outsider.http_request("GET", "/kv/k", &[("coterie-cluster-id", id)], b"");
     let their_id = cluster_id(&outsider);
     assert_eq!(outsider.get("/kv/k").header("coterie-cluster-id"), their_id);
     get_with_id(&their_id).expect_status(404);

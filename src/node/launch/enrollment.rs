@@ -17,7 +17,7 @@ use coterie_net::peer::enrollment::{EnrollError, request_certificate};
 use coterie_net::tls::ca::CertificateAuthority;
 use coterie_net::tls::key_dir::{KeyDir, PendingKey};
 use coterie_net::tls::pinned::pinned_client_config;
-use coterie_net::tls::{Connector, NODE_NAME};
+use coterie_net::tls::{Connector, NODE_NAME, TlsMode};
 use coterie_primitives::backoff::BackoffPolicy;
 use coterie_storage::disk::restrict_to_owner;
 use coterie_storage::engine_dir;
@@ -89,7 +89,7 @@ pub(super) async fn ensure_certificate(
     let is_member = identity.is_some_and(|identity| identity.cluster.is_some());
     let is_certified =
         key_dir.tls_options().is_some() || identity.is_some_and(|identity| identity.certified);
-    check_no_secure_flags_on_plaintext_member(config, is_certified, is_member)?;
+    check_plaintext_settings(config, is_certified, is_member)?;
     // Operator-provided certificates take precedence.
     if config.tls.cert.is_some() {
         return Ok(());
@@ -141,21 +141,47 @@ pub(super) async fn ensure_certificate(
     Ok(())
 }
 
-/// Checks that a member of a plaintext cluster is not started with flags that request a secure one.
-fn check_no_secure_flags_on_plaintext_member(
+/// Checks that a node accepts plaintext only if its settings ask for that. A new node without a
+/// certificate is checked by [`choose_enrollment_mode`] instead.
+fn check_plaintext_settings(
     config: &Config,
     is_certified: bool,
     is_member: bool,
 ) -> Result<(), StartError> {
-    let EnrollmentOptions { secure, join_token, .. } = &config.enrollment;
-    let has_certificate = config.tls.cert.is_some() || is_certified;
-    if has_certificate || !is_member || !(*secure || join_token.is_some()) {
+    let EnrollmentOptions { secure, insecure, join_token, .. } = &config.enrollment;
+    let is_plaintext_member = is_member && !is_certified && config.tls.cert.is_none();
+    let accepts_plaintext = is_plaintext_member || config.tls.mode == Some(TlsMode::Optional);
+    if accepts_plaintext && listens_on_non_loopback_address(config) && !insecure {
+        return Err(plaintext_on_network_error(config));
+    }
+    if !is_plaintext_member || !(*secure || join_token.is_some()) {
         return Ok(());
     }
     let remedy = "the data directory belongs to a cluster without a built-in CA, which can only use TLS \
          with your own certificates (see docs/how-to/secure-a-cluster.md); start the node \
          without --secure and --join-token";
     Err(StartError::with_message("cannot start in secure mode", remedy))
+}
+
+fn plaintext_on_network_error(config: &Config) -> StartError {
+    let context = format!(
+        "cannot accept plaintext from the network (--listen {}, --peer-listen {})",
+        config.listen, config.peer_listen
+    );
+    let remedy = match config.tls.cert {
+        Some(_) => {
+            "remove --tls optional, or add --insecure until the migration to TLS is complete"
+                .to_owned()
+        }
+        None => format!(
+            "{} belongs to a cluster that was created without TLS and authentication. To create \
+             or join a secure cluster, start with an empty data directory. To keep the data, \
+             migrate the cluster to TLS (see docs/how-to/enable-tls.md). To give everyone on the \
+             network full access, add --insecure",
+            config.data_dir.display()
+        ),
+    };
+    StartError::with_message(&context, remedy)
 }
 
 /// Fails if the data directory contains data although the node has no identity file, which
@@ -455,11 +481,27 @@ mod tests {
             config.tls.cert = has_files.then(|| "node.pem".into());
             config.enrollment.secure = secure;
             config.enrollment.join_token = has_token.then(|| "token".to_owned());
-            let result =
-                check_no_secure_flags_on_plaintext_member(&config, is_certified, is_member);
+            let result = check_plaintext_settings(&config, is_certified, is_member);
             let result = result.map_err(|error| error.to_string());
             assert_eq!(result.is_ok(), expected, "{result:?}");
         }
+    }
+
+    #[test]
+    fn member_accepts_plaintext_from_the_network_only_with_insecure_flag() {
+        let check = |tls_mode: Option<TlsMode>, insecure: bool| {
+            let mut config = Config::default();
+            config.listen.set_ip([10, 0, 0, 1].into());
+            config.tls.cert = tls_mode.map(|_| "node.pem".into());
+            config.tls.mode = tls_mode;
+            config.enrollment.insecure = insecure;
+            check_plaintext_settings(&config, false, true).map_err(|error| error.to_string())
+        };
+        for tls_mode in [None, Some(TlsMode::Optional)] {
+            assert!(check(tls_mode, false).unwrap_err().contains("--insecure"), "{tls_mode:?}");
+            assert_eq!(check(tls_mode, true), Ok(()));
+        }
+        assert_eq!(check(Some(TlsMode::Required), false), Ok(()));
     }
 
     #[test]
