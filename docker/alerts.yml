@@ -180,6 +180,13 @@ groups:
         annotations:
           summary: "The time of a Raft group is in the future, so its TTLs and locks expire late."
           runbook_url: docs/how-to/runbooks.md#the-time-of-a-raft-group-is-in-the-future
+      - alert: CoterieReplicaDiverged
+        expr: coterie_condition{condition="replica_diverged"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} may have the only copy of acknowledged writes."
+          runbook_url: docs/how-to/runbooks.md#replicas-have-diverged
       - alert: CoterieMemoryAboveLimit
         expr: coterie_condition{condition="memory"} == 1
         for: 5m

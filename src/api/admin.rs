@@ -206,6 +206,9 @@ grpc_service! { Admin for AdminService as (node, origin):
     }
 
     async fn groups(request: v1::GroupsRequest) -> v1::GroupsResponse {
+        // A node that has stopped serving runs no replicas, but may have the most up-to-date logs.
+        // An empty list would let a forced recovery proceed without them.
+        node.cluster().require_cluster_components()?;
         list_groups(node, request.group.as_deref()).await
     }
 

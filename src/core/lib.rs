@@ -94,6 +94,7 @@ pub mod raft;
 pub mod rate_limit;
 pub mod reaping;
 pub mod ring;
+pub mod rollback;
 pub mod sealing;
 pub mod system;
 pub mod throttle;

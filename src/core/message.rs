@@ -19,6 +19,7 @@ use bytes::Bytes;
 use crate::clock_skew::ClockReading;
 use crate::hints::missed_writes::MissedWrite;
 use crate::raft::liveness::NodeHeartbeat;
+use crate::rollback::RunReport;
 use crate::trace::TraceParent;
 pub use broadcast::{
     Broadcast, BroadcastOperation, BroadcastReply, BroadcastResult, Namespace, TopicMessage,
@@ -43,6 +44,8 @@ pub use replica::{
 pub enum Message {
     /// The sender's clock readings.
     ClockReading(ClockReading),
+    /// How far the sender's data directory has advanced, and how far it knows the receiver's to have.
+    RunReport(RunReport),
     /// Asks a replica to store a record, or a fallback node to store it as a hint for an
     /// unavailable primary.
     Write(Write),

@@ -68,8 +68,16 @@ pub enum PlantedBug {
     /// Bug: when a node regains a partition, it keeps the rows left over from its previous
     /// ownership.
     LeftoversKept,
-    /// Bug: a node whose disk was rolled back keeps using its rows.
+    /// Bug: a node ignores that a reap floor shows its disk to be rolled back.
     OutdatedRowsKept,
+    /// Bug: a node that detects a rollback of its disk drops all of its rows.
+    RollbackErasesRows,
+    /// Bug: the Raft replicas of a node that is declared as rolled back keep voting.
+    RolledBackVoterVotes,
+    /// Bug: a node that is declared as rolled back keeps rows whose tombstones were removed.
+    RolledBackRowsKept,
+    /// Bug: a node does not compare its history with what its peers have seen of it.
+    RunPositionIgnored,
     /// Bug: a read ignores the version in the client's context.
     ContextIgnored,
     /// Bug: when replicas' pages end at different keys, a listing continues after the highest of

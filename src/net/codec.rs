@@ -30,6 +30,7 @@
 use bytes::BytesMut;
 use coterie_core::clock_skew::ClockReading;
 use coterie_core::message::{Message, OpaqueMessage, VersionRank, WriteAck, WriteReply};
+use coterie_core::rollback::{RunPosition, RunReport};
 use coterie_core::trace::TraceParent;
 
 use crate::codec::groups::require_start_in_last_chunk;
@@ -128,9 +129,12 @@ wire_enum! { Message {
     33 => (Message::BroadcastReply(reply)) reply;
     34 => (Message::SystemState(request)) request;
     35 => (Message::SystemStateReply(reply)) reply;
+    36 => (Message::RunReport(report)) report;
 } }
 
 wire_structs! {
     ClockReading { wall_ms, sent_at, echo }
     OpaqueMessage { request, body }
+    RunPosition { generation, lsn }
+    RunReport { sender, receiver }
 }

@@ -103,6 +103,9 @@ with_defaults! {
         /// The number of nodes that a new cluster waits for before it serves keys. Used only by the
         /// bootstrap node.
         pub expected_nodes: u32 = 1,
+        /// Declares that the data directory is an earlier copy: a label, optionally followed by `@`
+        /// and the names of the nodes to which it applies. Each label takes effect once.
+        pub rolled_back: Option<String> = None,
         /// The host names under which a node without TLS may be addressed, in addition to those
         /// that public DNS cannot resolve.
         pub allowed_hosts: Vec<String> = Vec::new(),

@@ -43,6 +43,7 @@ use crate::raft::startup::GroupHandles;
 use crate::replica::KeyLookup;
 use crate::replica::committer::{CommitListener, CommittedWrite, ReplyTo};
 use crate::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
+use crate::replica::rollback::RollbackDetector;
 use crate::topology::members::MembershipTracker;
 use crate::topology::{AccessKind, Topology, TopologyCell};
 
@@ -84,6 +85,7 @@ pub struct ClusterComponents {
     pub(crate) verifier: Arc<ReplicaVerifier>,
     /// Purges (reaps) old tombstones.
     pub(crate) reaper: Arc<TombstoneGc>,
+    pub(crate) rollback_detector: Arc<RollbackDetector>,
     pub(crate) transfers: Arc<TransferReceiver>,
     pub(crate) backups: Arc<BackupWorker>,
     pub(crate) subscriptions: Arc<SubscriptionRegistry>,
@@ -178,6 +180,7 @@ impl Inbox for Dispatcher {
     fn on_connected(&self, peer: NodeId) {
         let Some(attached) = self.attached.get() else { return };
         attached.members.on_connection_change();
+        attached.rollback_detector.on_connected(peer);
         attached.ownership.replica.clock.on_connected(&*attached.transport, peer);
         attached.handoff.on_peer_reachable(peer);
         attached.refill.wake();
@@ -250,9 +253,10 @@ impl ClusterComponents {
         if is_allowed {
             return self.on_message(from, message, arrival);
         }
-        // Nodes send clock readings and trace contexts to any connected peer, even if they are not
-        // members yet. Drop those messages without logging or counting a rejection.
-        if !matches!(message, Message::ClockReading(_) | Message::Trace(..)) {
+        // Nodes send clock readings, run reports and trace contexts to any connected peer, even if
+        // they are not members yet. Drop those messages without logging or counting a rejection.
+        if !matches!(message, Message::ClockReading(_) | Message::RunReport(_) | Message::Trace(..))
+        {
             self.ownership.replica.metrics.non_member_messages_rejected.inc();
             self.non_member_rejections.log_rejection(from, arrival.now);
             self.send_rejection(from, &message, ReplicaRejection::NotServing);
@@ -270,6 +274,7 @@ impl ClusterComponents {
             Message::ClockReading(reading) => {
                 self.ownership.replica.clock.on_peer_clock_reading(&*self.transport, from, reading);
             }
+            Message::RunReport(report) => self.rollback_detector.on_report(from, report),
             Message::Write(_) | Message::CrdtUpdate(_) | Message::Read(_) => {
                 self.on_replica_request(from, message, arrival);
             }

@@ -9,6 +9,7 @@ pub(crate) mod flusher;
 pub(crate) mod group_rows;
 pub mod local;
 pub(crate) mod ownership_check;
+pub(crate) mod rollback;
 pub(crate) mod value_budget;
 
 use std::sync::Arc;
@@ -108,6 +109,7 @@ impl LocalNode {
         reply_to: ReplyTo,
     ) -> Result<(), ReplicaRejection> {
         self.check_keyspace_is_known(row.keyspace)?;
+        self.check_not_rolled_back()?;
         if !self.admission.may_start_work(class) {
             return Err(ReplicaRejection::Overloaded);
         }
@@ -139,6 +141,7 @@ impl LocalNode {
     pub(crate) fn read(&self, lookup: &KeyLookup) -> Result<ReplicaReadResult, ReplicaRejection> {
         let KeyLookup { keyspace, partition, key, .. } = lookup;
         self.check_keyspace_is_known(*keyspace)?;
+        self.check_not_rolled_back()?;
         // After losing its data, a node copies the data back from other nodes. Until the copy
         // finishes, a missing key may simply not have been copied yet. So check whether the copy
         // has finished, and do that before reading the key. With the opposite order, the copy could
@@ -159,6 +162,7 @@ impl LocalNode {
     ) -> Result<Option<ReplicaReadResult>, ReplicaRejection> {
         let KeyLookup { keyspace, partition, key, .. } = lookup;
         self.check_keyspace_is_known(*keyspace)?;
+        self.check_not_rolled_back()?;
         let complete = self.has_all_data();
         let read = self.store.read_nonblocking((*keyspace, *partition), key);
         let record = read.map_err(|error| self.rejection_for_store_error(&error))?;
@@ -168,7 +172,15 @@ impl LocalNode {
     /// Returns whether this node has all of its data. Returns `false` while the node is copying its
     /// partitions back from other nodes after data loss.
     pub(crate) fn has_all_data(&self) -> bool {
-        !self.health.is_rebuilding()
+        !self.health.is_rebuilding() && !self.health.is_rolled_back()
+    }
+
+    /// Rejects requests while the rows may include deleted keys, and may yet be dropped.
+    pub(crate) fn check_not_rolled_back(&self) -> Result<(), ReplicaRejection> {
+        match self.health.is_rolled_back() {
+            true => Err(ReplicaRejection::RolledBack),
+            false => Ok(()),
+        }
     }
 
     /// Waits until every write that has been queued for commit so far is durable and visible, or
@@ -198,6 +210,7 @@ impl LocalNode {
         pass: RefreshMode,
     ) -> Result<TreeResult, ReplicaRejection> {
         self.check_keyspace_is_known(keyspace)?;
+        self.check_not_rolled_back()?;
         if let TreeQuery::Rows { buckets, after } = query {
             let buckets: BucketSet = buckets.iter().copied().collect();
             let list = self.store.bucket_versions((keyspace, partition), &buckets, after.clone());

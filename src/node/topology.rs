@@ -281,6 +281,9 @@ pub struct Topology {
     /// Nodes that report a stalled disk, possibly including this one. Leadership is never
     /// transferred to them.
     pub(crate) stalled: BTreeSet<NodeId>,
+    /// Members that gossip a new incarnation which `state` does not list yet, possibly including
+    /// this node. Their Raft replicas are lost or frozen.
+    pub(crate) reincarnated: BTreeSet<NodeId>,
     /// Whether `state` lists this node with its current incarnation (an ID that changes whenever
     /// the node's data directory is created or loses data). If so, `state` is recent enough to
     /// include every keyspace that was created before this node joined.
@@ -302,6 +305,11 @@ impl Topology {
     /// can: those that are drained or whose disk has stalled.
     pub(crate) fn nodes_to_avoid(&self) -> BTreeSet<NodeId> {
         &self.drained | &self.stalled
+    }
+
+    /// Returns whether a node is up, and runs the replicas that `state` has recorded for it.
+    pub(crate) fn is_up_with_its_data(&self, node: NodeId) -> bool {
+        self.up.contains(&node) && !self.reincarnated.contains(&node)
     }
 
     /// Returns whether several nodes are up, and the disks of all of them have stalled.
@@ -363,6 +371,7 @@ impl Topology {
             up,
             drained: BTreeSet::new(),
             stalled: BTreeSet::new(),
+            reincarnated: BTreeSet::new(),
             is_registered,
             state: Arc::clone(state),
             placements,

@@ -10,6 +10,7 @@ use std::io::{self, ErrorKind};
 
 use coterie_core::access::DenyEntry;
 use coterie_core::membership::MemberSet;
+use coterie_core::rollback::RollbackState;
 use coterie_core::system::settings::ClusterSettings;
 use coterie_core::types::{Incarnation, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -46,9 +47,9 @@ pub struct NodeIdentity {
     /// this timestamp may already have been purged (reaped), so such a write could resurrect a
     /// deleted key. See [`coterie_core::reaping`].
     pub reap_fence: Timestamp,
-    /// Whether the rows on disk were found to be missing writes that this node had already
-    /// acknowledged. If so, the next startup treats the stored rows as lost.
-    pub outdated: bool,
+    /// What the node needs to detect a rollback of this directory, and to recover from one.
+    #[serde(default)]
+    pub rollback: RollbackState,
     /// Whether the node is missing rows because the data in its storage engine was lost. It must
     /// copy its partitions from the other replicas (a refill) before it counts toward read quorums
     /// again.
@@ -190,7 +191,7 @@ mod tests {
             members: MemberSet::default(),
             clock_floor: Timestamp(u64::MAX - 1),
             reap_fence: Timestamp(u64::MAX - 2),
-            outdated: true,
+            rollback: RollbackState { has_old_rows: true, ..RollbackState::default() },
             rebuilding: false,
             encrypted: true,
             certified: true,
@@ -241,7 +242,7 @@ mod tests {
         let file: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
         let keys = file["identity"].as_object().unwrap().keys().map(String::as_str);
         let expected = "node_id incarnation generation cluster is_bootstrap_node members \
-                        clock_floor reap_fence outdated rebuilding encrypted certified denied \
+                        clock_floor reap_fence rollback rebuilding encrypted certified denied \
                         lagging_replicas";
         assert_eq!(keys.collect::<BTreeSet<_>>(), expected.split(' ').collect::<BTreeSet<_>>());
     }

@@ -13,7 +13,7 @@ use tokio::runtime::Runtime;
 
 /// Waits until a node is not serving. Then checks its `/readyz` response and its error for a client
 /// request. Each must contain every string in `fragments`.
-fn wait_until_not_serving(node: &NodeProcess, fragments: &[&str]) {
+pub(crate) fn wait_until_not_serving(node: &NodeProcess, fragments: &[&str]) {
     let contains_all = |text: &str| fragments.iter().all(|fragment| text.contains(fragment));
     wait_until(&format!("{} does not serve", node.spec.name), WAIT_TIMEOUT, || {
         let ready =

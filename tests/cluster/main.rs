@@ -69,4 +69,5 @@ mod strong;
 mod tls;
 mod traces;
 mod upgrade;
+mod volume_snapshots;
 mod wiretap;

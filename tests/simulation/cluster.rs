@@ -4,6 +4,7 @@
 
 mod leaving;
 mod regions;
+mod rollback;
 mod starting;
 
 use std::collections::BTreeMap;
@@ -193,6 +194,8 @@ struct Host {
     leaving: Mutex<LeaveState>,
     /// Whether the node has ever lost its storage engine.
     engine_lost: Mutex<bool>,
+    /// How often the operator has declared a rollback of the node.
+    declared_rollbacks: Mutex<u32>,
     process: Mutex<Option<NodeProcess>>,
 }
 
@@ -329,6 +332,7 @@ impl Cluster {
             has_joined: Mutex::default(),
             leaving: Mutex::default(),
             engine_lost: Mutex::default(),
+            declared_rollbacks: Mutex::default(),
             node_id: Mutex::default(),
             process: Mutex::default(),
         };

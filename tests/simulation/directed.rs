@@ -19,6 +19,7 @@ mod ranges;
 mod recovery;
 mod regions;
 mod restores;
+mod rollbacks;
 mod scale;
 mod sessions;
 mod shards;

@@ -338,30 +338,21 @@ async fn run_rolled_back_disk_scenario() -> bool {
     const ROLLED_BACK: usize = 2;
     let fixture = ReapingFixture::start(REAPING_CLUSTER_SPEC).await;
     fixture.write(0, Some("v"), Level::All).await;
-    fixture.cluster.crash(ROLLED_BACK, UnsyncedDataSurvival::Everything);
     let backup = fixture.cluster.copy_disks(ROLLED_BACK);
-    fixture.cluster.start_node(ROLLED_BACK);
     fixture.write(0, None, Level::All).await;
     assert!(fixture.wait_until_tombstone_purged(TIMEOUT).await, "the tombstone was not reaped");
-    fixture.cluster.crash(ROLLED_BACK, UnsyncedDataSurvival::Everything);
+    // Restart the other nodes too, so that only the reap floor reveals the rollback.
+    fixture.cluster.shut_down();
     fixture.cluster.restore_disks(ROLLED_BACK, &backup);
-    fixture.cluster.start_node(ROLLED_BACK);
-    let reports_rollback = || {
-        let status = fixture
-            .cluster
-            .session(ROLLED_BACK)
-            .expect("the node is running")
-            .node
-            .reports()
-            .status();
-        status.serving_reason().contains("rolled back to an earlier state")
-    };
+    (0..REAPING_CLUSTER_SPEC.machines).for_each(|machine| fixture.cluster.start_node(machine));
+    let reports_rollback = || fixture.cluster.has_detected_rollback(ROLLED_BACK);
     if !wait_until(&fixture.cluster, REAP_AFTER * 4, reports_rollback).await {
         let read = fixture.read(0).await;
         fixture.cluster.shut_down();
         return read == (None, false);
     }
-    // The node has detected the rollback and stopped serving. Restart it, as an operator would.
+    // The node has detected the rollback and stopped serving. Declare it, as an operator would.
+    fixture.cluster.declare_rollback(ROLLED_BACK);
     fixture.cluster.crash(ROLLED_BACK, UnsyncedDataSurvival::Everything);
     fixture.cluster.start_node(ROLLED_BACK);
     assert!(
@@ -385,7 +376,7 @@ fn returning_owner_discards_stale_rows() {
 }
 
 #[test]
-fn rolled_back_node_drops_rows_and_copies_them_from_peers() {
+fn reap_floor_above_the_fence_stops_a_rolled_back_node() {
     assert_detects_planted_bug(PlantedBug::OutdatedRowsKept, run_rolled_back_disk_scenario);
 }
 

@@ -351,11 +351,14 @@ pub enum ReplicaRejection {
     /// as [`VersionRank::SupersededBy`], and the coordinator lists it in the error of a failed write.
     #[error("the replica has a newer version of the key")]
     Superseded = 24,
+    /// The replica's data directory is an earlier copy, so its rows may include deleted keys.
+    #[error("the replica's data directory was rolled back")]
+    RolledBack = 25,
 }
 
 impl ReplicaRejection {
     /// Every variant, in declaration order, which differs from the order of the discriminants.
-    pub const ALL: [ReplicaRejection; 16] = [
+    pub const ALL: [ReplicaRejection; 17] = [
         ReplicaRejection::Overloaded,
         ReplicaRejection::DiskFull,
         ReplicaRejection::LogFailed,
@@ -372,6 +375,7 @@ impl ReplicaRejection {
         ReplicaRejection::ContextNotReached,
         ReplicaRejection::OutOfRange,
         ReplicaRejection::Superseded,
+        ReplicaRejection::RolledBack,
     ];
 
     /// Returns whether the row may be stored despite the rejection, now or after a restart.

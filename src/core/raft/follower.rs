@@ -19,6 +19,7 @@ use crate::raft::membership::VoteResult;
 use crate::raft::message::{Append, AppendOutcome, AppendReply, Body, Heartbeat, Vote};
 use crate::raft::reads::Freshness;
 use crate::raft::replica::{Raft, RoleState};
+use crate::raft::rollback::RollbackEvidence;
 use crate::types::{GroupId, LogIndex, ReplicaId, Term};
 
 /// The delay between the early elections of two followers, in ticks, in addition to the network
@@ -28,10 +29,18 @@ const EARLY_ELECTION_STAGGER_TICKS: u64 = 2;
 impl Raft {
     /// Handles an append from the leader of the current term (Ongaro 2014, section 3.5).
     pub(super) fn on_append(&mut self, from: ReplicaId, append: Append) {
-        let Append { previous, entries, commit, round } = append;
-        if !self.accept_leader(from, round) {
+        if !self.accept_leader(from, append.round) {
             return;
         }
+        if self.contradicts_committed_entries(&append) {
+            // A snapshot can be from a later term, whose entries this leader need not have.
+            if self.term >= self.log.last_position().term {
+                self.rollback_evidence = Some(RollbackEvidence::LeaderDiverged);
+                self.freeze();
+            }
+            return;
+        }
+        let Append { previous, entries, commit, round } = append;
         let last_before = self.log.last_position();
         let appended = self.log.try_append(previous, &entries);
         // Detect a change to the log by comparing its last index and term. This also detects
@@ -66,8 +75,13 @@ impl Raft {
             return;
         }
         // It is safe to commit without a log consistency check, because the leader has already
-        // capped the heartbeat's commit index at this replica's match index.
-        self.log.commit_to(heartbeat.commit);
+        // capped the heartbeat's commit index at this replica's match index. A log that ends before
+        // that index has lost entries, and the remaining ones may not be the leader's.
+        if heartbeat.commit > self.log.last_index() {
+            self.rollback_evidence = Some(RollbackEvidence::LostEntry(heartbeat.commit));
+        } else {
+            self.log.commit_to(heartbeat.commit);
+        }
         self.update_staleness_bound(&heartbeat);
         let body = Body::HeartbeatReply { round: heartbeat.round, last: self.log.last_index() };
         self.send_when_durable(from, body, LogIndex(0));
@@ -256,6 +270,7 @@ impl Raft {
             || self.log.membership_at(previous_index).is_some_and(|m| m.is_voter(self.id));
         // An election increments the term, which must not overflow.
         self.term < Term(u64::MAX)
+            && !self.is_frozen
             && (self.is_voter() || index > self.log.commit_index() && was_voter())
     }
 

@@ -45,7 +45,8 @@
 //! 8. Call [`Raft::compact`] with the index that the state machine has persisted. The new log start
 //!    may be persisted lazily.
 //! 9. Never run two replicas with the same ID, and never restart a replica without all of its
-//!    durable state. A replica that lost its disk must rejoin under a new ID.
+//!    durable state. A replica that lost its disk must rejoin under a new ID. If it has an
+//!    earlier copy of its state, call [`Raft::freeze`] before anything else.
 //!
 //! Three features are optional. A driver that calls [`Raft::on_leader_disconnected`] gets faster
 //! failover, one that uses [`liveness::NodeLiveness`] lets idle groups stop their timers, and one
@@ -77,6 +78,7 @@ mod ready;
 mod recovery;
 mod replica;
 pub mod retention;
+mod rollback;
 #[cfg(test)]
 mod tests;
 pub mod window;
@@ -87,3 +89,4 @@ pub use message::IdleReport;
 pub use reads::Freshness;
 pub use ready::{RaftWrite, Ready};
 pub use replica::{ElectionHints, Raft, RaftOptions, Role};
+pub use rollback::RollbackEvidence;

@@ -11,6 +11,7 @@ use crate::raft::message::{Append, Body, IdleReport, Message};
 use crate::raft::progress::{FollowerProgress, LeaderState};
 use crate::raft::reads::{Freshness, HeartbeatRoundHistory};
 use crate::raft::ready::{InFlightWrite, Outbox, RaftWrite, Ready, defer_message};
+use crate::raft::rollback::RollbackEvidence;
 use crate::rng::SplitMix64;
 use crate::types::{LogIndex, ReplicaId, Term};
 
@@ -95,6 +96,9 @@ pub struct Raft {
     pub(super) quiet: bool,
     /// Whether the driver can read compacted entries. See the `archive` module.
     pub(super) has_archive: bool,
+    /// Whether the replica takes no part in its group. See the `rollback` module.
+    pub(super) is_frozen: bool,
+    pub(super) rollback_evidence: Option<RollbackEvidence>,
     pub(super) outbox: Outbox,
 }
 
@@ -192,6 +196,8 @@ impl Raft {
             reported: None,
             quiet: false,
             has_archive: false,
+            is_frozen: false,
+            rollback_evidence: None,
             outbox: Outbox { last_hard_state: hard_state, ..Outbox::default() },
         };
         raft.reset_election_timer();
@@ -266,7 +272,7 @@ impl Raft {
     /// non-members are processed normally, because the sender may have a newer membership (section
     /// 4.2.2).
     pub fn step(&mut self, message: Message) {
-        if message.to != self.id || !self.is_valid_message(&message) {
+        if message.to != self.id || self.is_frozen || !self.is_valid_message(&message) {
             return;
         }
         let Message { from, term, body, .. } = message;

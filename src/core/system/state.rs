@@ -40,6 +40,10 @@ pub struct SystemMember {
     /// The ID of the member's replica of the system group. The member gets a new one whenever it
     /// returns with a new incarnation, that is, after losing its data.
     pub system_replica: ReplicaId,
+    /// The first replica ID that was allocated after the member last lost its data. Its replicas
+    /// with lower IDs no longer take part in their groups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) first_valid_replica: Option<ReplicaId>,
     /// Whether the member should be on the ring.
     pub ring_state: RingState,
     /// If this member replaced another node, the node ID from which its ring positions (tokens) are
@@ -160,7 +164,13 @@ impl SystemState {
         let mut state = SystemState::empty(settings);
         let ring_state = RingState::Active;
         let system_replica = allocate_replica_id(&mut state.next_replica);
-        let entry = SystemMember { member, system_replica, ring_state, token_seed: None };
+        let entry = SystemMember {
+            member,
+            system_replica,
+            ring_state,
+            token_seed: None,
+            first_valid_replica: None,
+        };
         state.place_partitions_on(&[entry.to_ring_member(bootstrap_node)]);
         state.members_mut().insert(bootstrap_node, entry);
         state.epoch = Epoch(1);
@@ -462,7 +472,9 @@ impl SystemState {
     /// that group, because a node keeps running its old replica until the group removes that
     /// replica from its Raft membership.
     pub fn may_have_replica(&self, group: GroupId, node: NodeId, replica: ReplicaId) -> bool {
-        self.replica_on(node, group).is_none_or(|current| current == replica)
+        let first_valid = self.members.get(&node).and_then(|entry| entry.first_valid_replica);
+        Some(replica) >= first_valid
+            && self.replica_on(node, group).is_none_or(|current| current == replica)
     }
 
     /// Returns the initial membership of the system group, with the bootstrap node as its only

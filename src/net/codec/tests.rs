@@ -382,7 +382,7 @@ fn enum_discriminants_are_unchanged() {
         discriminants!(ReplicaRejection),
         "Overloaded=1 DiskFull=2 LogFailed=3 InDoubt=11 ClockOffset=4 Corrupt=5 Expired=6 \
          HintNotAdmitted=7 Storage=8 NotServing=9 KeyspaceDropped=10 StaleRing=20 \
-         TooManySiblings=21 ContextNotReached=23 OutOfRange=22 Superseded=24"
+         TooManySiblings=21 ContextNotReached=23 OutOfRange=22 Superseded=24 RolledBack=25"
     );
 }
 

@@ -10,7 +10,7 @@ use coterie_core::group::verification::RowCondition;
 use coterie_core::message::{ReplicaRejection, RequestId, SnapshotRejection, TrafficClass};
 use coterie_core::procedure::ProcedureId;
 use coterie_core::types::{
-    ClientId, Epoch, Expiry, GroupId, Incarnation, Key, KeyspaceId, LogIndex, Moment, NodeId,
+    ClientId, Epoch, Expiry, GroupId, Incarnation, Key, KeyspaceId, LogIndex, Lsn, Moment, NodeId,
     PartitionId, ReplicaId, Revision, Term, Timestamp,
 };
 use coterie_core::version::dvv::SiblingsDecodeError;
@@ -322,7 +322,7 @@ macro_rules! varint_newtypes {
     )*};
 }
 
-varint_newtypes! { Epoch KeyspaceId LogIndex Moment PartitionId ProcedureId ReplicaId Term }
+varint_newtypes! { Epoch KeyspaceId LogIndex Lsn Moment PartitionId ProcedureId ReplicaId Term }
 
 /// Implements [`Wire`] for `u64` newtypes whose values are usually large, as 8 bytes.
 macro_rules! fixed_newtypes {

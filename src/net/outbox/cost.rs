@@ -81,6 +81,7 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
         | Message::Report(task)
         | Message::ReportReply(task) => task.body.len(),
         Message::ClockReading(_)
+        | Message::RunReport(_)
         | Message::Trace(..)
         | Message::WriteReply(_)
         | Message::Scan(_)

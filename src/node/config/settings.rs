@@ -141,6 +141,9 @@ settings! {
         "expected-nodes" "COUNT" config.expected_nodes as number(),
             "Serve no keys in a new cluster until this many nodes have joined. The bootstrap \
              node's value applies";
+        "rolled-back" "LABEL[@NAME,...]" config.rolled_back as NAME,
+            "Declare that the data directory was restored from an earlier copy, such as a volume \
+             snapshot, on every node or on the named ones. Each label takes effect once";
         "allowed-hosts" "NAME,..." config.allowed_hosts as HOST_PATTERNS,
             "Without TLS, also accept HTTP and gRPC requests for these host names, such as \
              kv.example.com, *.example.com or *";

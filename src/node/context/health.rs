@@ -4,8 +4,8 @@
 //! * A stalled disk delays writes until it recovers.
 //! * A WAL failure stops writes until the node is restarted.
 //! * A node is disabled, and serves no requests, if it is no longer a member, if another process
-//!   uses its node ID, if its peers belong to a different cluster, or if its binary is too old for
-//!   the cluster's protocol version.
+//!   uses its node ID, if its peers belong to a different cluster, if its data directory was rolled
+//!   back, or if its binary is too old for the cluster's protocol version.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -40,6 +40,7 @@ pub(crate) struct NodeHealth {
     /// Whether the node has failed or has been disabled. In both cases it rejects writes.
     failed: AtomicBool,
     rebuilding: AtomicBool,
+    rolled_back: AtomicBool,
     disk_stalled: AtomicBool,
     failure: Mutex<Option<String>>,
     disabled_reason: OnceLock<String>,
@@ -144,6 +145,16 @@ impl NodeHealth {
     /// count toward a read quorum.
     pub(crate) fn is_rebuilding(&self) -> bool {
         self.rebuilding.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_rolled_back(&self, rolled_back: bool) {
+        self.rolled_back.store(rolled_back, Ordering::Release);
+    }
+
+    /// Returns whether the node's rows are known to be from an earlier copy of its data directory.
+    /// They may then include deleted keys, and must not be served.
+    pub(crate) fn is_rolled_back(&self) -> bool {
+        self.rolled_back.load(Ordering::Acquire)
     }
 
     /// Logs a warning for the operator, for example that a data directory was quarantined, and

@@ -39,6 +39,7 @@ use crate::quorum::lists::ListService;
 use crate::quorum::{Coordinator, ReplicaLatencies};
 use crate::raft::startup::{GroupHandles, start_groups};
 use crate::replica::ownership_check::OwnershipCheckedReplica;
+use crate::replica::rollback::RollbackDetector;
 use crate::service::{Node, PeerShutdownFuture};
 use crate::topology::TopologyCell;
 use crate::topology::members::{MembershipDependencies, MembershipTracker};
@@ -174,6 +175,14 @@ fn build_cluster_components(
         coordinator: Arc::clone(&backups.coordinator),
         refill: Arc::new(copier(CopyReason::Refill)),
         reaper: Arc::new(reaper),
+        rollback_detector: Arc::new(RollbackDetector {
+            local: Arc::clone(local),
+            transport: Arc::clone(&transport),
+            topology: Arc::clone(&topology),
+            tasks: Arc::clone(&node.tasks),
+            generation: local.identity.startup_count(),
+            positions: Mutex::default(),
+        }),
         transfers: Arc::new(TransferReceiver {
             members: Arc::clone(&members),
             groups: groups.clone(),

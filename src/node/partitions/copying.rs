@@ -130,6 +130,10 @@ impl PartitionCopier {
         epoch: Epoch,
         failed_sources: &mut BTreeSet<NodeId>,
     ) {
+        if self.gate.replica.health.is_rolled_back() {
+            // The partition may yet be dropped, along with the copied rows.
+            return;
+        }
         let keyspace = partition_key.0.0;
         let partition = partition_key.1.0;
         for source in sources {
@@ -160,6 +164,17 @@ impl PartitionCopier {
             }
             self.copied.lock().extend(result.map(|result| ((partition_key, source), result)));
         }
+    }
+
+    /// Returns whether `source` has all of its rows of a partition, by reading the first of them.
+    pub(super) async fn is_source_complete(
+        &self,
+        partition_key: KeyspacePartition,
+        source: NodeId,
+    ) -> Result<bool, ReplicaRejection> {
+        let scan = Scan { max_page_bytes: 1, ..build_scan_request(partition_key, None, Epoch(0)) };
+        let reply = self.request_page(source, scan).await?;
+        reply.outcome.map(|_| reply.complete)
     }
 
     /// Returns the result of copying the partition from `source`, or `None` if that copy has not

@@ -6,6 +6,7 @@ pub(crate) mod cleanup;
 pub(crate) mod copying;
 pub(crate) mod expiry_scan;
 pub(crate) mod feed_trim;
+mod old_rows;
 pub(crate) mod rebalance;
 pub(crate) mod refill;
 pub(crate) mod scans;

@@ -22,6 +22,7 @@ use coterie_core::system::owner_quorums::OwnerThreshold;
 use coterie_core::types::{Epoch, KeyspacePartition, NodeId, PartitionId};
 
 use crate::partitions::copying::{CopySources, PartitionCopier, QuorumOverlap};
+use crate::partitions::old_rows::review_old_rows;
 use crate::topology::{Placement, Topology};
 
 /// The delay before retrying sources that are unavailable.
@@ -32,7 +33,8 @@ impl PartitionCopier {
     /// `completed`.
     pub(crate) async fn refill_partitions(self: Arc<Self>, completed: impl FnOnce()) {
         let gate = &self.gate;
-        while !gate.replica.has_all_data() {
+        review_old_rows(&self).await;
+        while gate.replica.health.is_rebuilding() && !gate.replica.health.is_rolled_back() {
             let plan = plan_refill(&gate.topology.load(), gate.local_id);
             self.copy_from_pending_sources(&plan).await;
             if self.is_refill_complete(&plan) {

@@ -96,6 +96,9 @@ impl ScanService {
     /// another, and then reads the requested page.
     async fn build_reply(&self, scan: Scan) -> ScanReply {
         let request = scan.request;
+        if let Err(rejection) = self.gate.replica.check_not_rolled_back() {
+            return rejection_reply(request, rejection);
+        }
         let env = &self.gate.env;
         let wait_deadline = env.now() + MAX_RATE_LIMIT_WAIT;
         // The semaphore is never closed.

@@ -13,8 +13,8 @@
 //!
 //! This task also detects a data directory that was rolled back, for example to an old disk image.
 //! Such a directory may contain rows that were deleted later and whose tombstones the other owners
-//! have already reaped. Serving those rows would undo the deletes, so the node drops all of its
-//! rows and stops serving. At its next start, it copies its partitions from the other owners.
+//! have already reaped. Serving those rows would undo the deletes, so the node stops serving
+//! (see [`crate::replica::rollback`]).
 //!
 //! A floor is committed only after every owner has raised its fence that far, so a stored fence
 //! below a committed floor indicates a rollback. This check needs the latest floors. At startup,
@@ -37,7 +37,6 @@ use coterie_core::throttle::Throttle;
 use coterie_core::types::{Key, KeyspacePartition, Moment, NodeId, PartitionId, Timestamp};
 use coterie_proto::v1::Activity;
 use coterie_storage::store::StoreError;
-use coterie_storage::wal::WalRecord;
 use parking_lot::Mutex;
 
 use crate::config::units::human_millis;
@@ -47,7 +46,6 @@ use crate::overview::join_names;
 use crate::partitions::anti_entropy::{AntiEntropy, replica_pairs};
 use crate::raft::startup::GroupHandles;
 use crate::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
-use crate::replica::committer::ReplyTo;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::topology::Topology;
 
@@ -62,11 +60,6 @@ pub(super) const SWEEP_BATCH_ROWS: usize = 1024;
 /// The burst allowance of the tombstone sweep's rate limiter, as a duration. One burst may read
 /// this much time's worth of bytes at the configured rate.
 pub(super) const SWEEP_BURST: Duration = Duration::from_millis(100);
-
-/// The error that a node reports when its data directory was rolled back to a state from before
-/// tombstones were reaped.
-const OUTDATED_DATA_MESSAGE: &str = "this node dropped its rows because its data directory was rolled back to an earlier state, \
-     which could bring deleted keys back; restart the node to refill it from the other replicas";
 
 /// The state that the GC task keeps between iterations.
 #[derive(Default)]
@@ -251,12 +244,15 @@ impl TombstoneGc {
     /// The check compares the committed reap floors (up to which tombstones may be purged) with
     /// this node's reap fence (up to which it rejects writes). It runs at startup, once the node
     /// has caught up with the system group. If a floor is above the fence, the data directory was
-    /// rolled back, and all rows are dropped. Otherwise `fence.allow_raising()` marks the data as
+    /// rolled back, and the node stops serving. Otherwise `fence.allow_raising()` marks the data as
     /// verified. A floor does not count for a keyspace that was created after it was committed.
     ///
     /// After the data is verified, later calls only raise the fence to the floors of newly received
     /// partitions.
     async fn check_for_rollback(&self, topology: &Topology) {
+        if self.gate.replica.health.is_rolled_back() {
+            return;
+        }
         let fence = &self.gate.fence;
         let owned = topology.partitions_owned_by(self.gate.local_id);
         let highest = owned.map(|((_, partition), ..)| topology.reap_floor(partition).at).max();
@@ -288,10 +284,19 @@ impl TombstoneGc {
             // other replicas: it has no old rows that could be resurrected.
             let is_rolled_back = self.gate.replica.has_all_data();
             plant!(OutdatedRowsKept, let is_rolled_back = false);
-            match is_rolled_back {
-                true => self.drop_all_rows(topology).await,
-                false => fence.allow_raising(),
+            if !is_rolled_back {
+                return fence.allow_raising();
             }
+            plant!(RollbackErasesRows, {
+                use coterie_storage::wal::WalRecord::DropPartition;
+                let partitions = topology.keyspace_partitions();
+                let drops = Vec::from_iter(partitions.map(|(key, _)| DropPartition(key.0, key.1)));
+                let discard = crate::replica::committer::ReplyTo::Discard;
+                _ = self.gate.replica.committer.submit_raft_records(drops, discard);
+                _ = self.gate.replica.wait_for_queued_commits().await;
+            });
+            let evidence = "it predates a removal of tombstones that this node agreed to";
+            self.gate.replica.on_rollback_detected(&self.gate.tasks, evidence.to_owned());
         }
     }
 
@@ -324,32 +329,6 @@ impl TombstoneGc {
             record.member.incarnation == self.gate.replica.identity.incarnation()
                 && record.member.revision >= self.gate.replica.identity.startup_count()
         })
-    }
-
-    /// Drops all local rows and marks the node as failed, so that it copies its partitions from the
-    /// other owners at its next start.
-    async fn drop_all_rows(&self, topology: &Topology) {
-        let dropped = topology
-            .keyspace_partitions()
-            .map(|((keyspace, partition), _)| WalRecord::DropPartition(keyspace, partition));
-        let queued = self
-            .gate
-            .replica
-            .committer
-            .submit_raft_records(Vec::from_iter(dropped), ReplyTo::Discard);
-        let is_dropped =
-            queued.is_ok() && self.gate.replica.wait_for_queued_commits().await.is_ok();
-        // Persist the `outdated` flag, so that at its next start the node treats its data as lost
-        // and copies it from the other replicas.
-        let identity = Arc::clone(&self.gate.replica.identity);
-        let persisted =
-            run_blocking(&*self.gate.env, move || identity.update(|stored| stored.outdated = true))
-                .await;
-        // If dropping the rows or persisting the flag failed, the node's data remains unverified,
-        // and the next iteration of the GC loop retries both steps.
-        if is_dropped && persisted.is_ok() {
-            self.gate.replica.health.mark_failed(OUTDATED_DATA_MESSAGE.to_owned());
-        }
     }
 
     /// Reports newly synchronized partitions to the system group.

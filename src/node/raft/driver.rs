@@ -33,7 +33,7 @@ use tokio::sync::oneshot;
 
 use crate::context::blocking_reads::BlockingReadLimiter;
 use crate::context::env::run_blocking;
-use crate::context::tasks::StopSignal;
+use crate::context::tasks::{NodeTasks, StopSignal};
 use crate::raft::archive_reads::ArchiveReads;
 use crate::raft::cooldowns::{AUTO_TRANSFER_COOLDOWN, MANUAL_TRANSFER_COOLDOWN, TransferCooldowns};
 use crate::raft::gateway::{DriverEvent, RaftGateway, driver_index_of};
@@ -71,6 +71,7 @@ pub(crate) struct RaftDriverDependencies {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) blocking_reads: Arc<BlockingReadLimiter>,
     pub(crate) turns: Arc<TurnRunner>,
+    pub(crate) tasks: Arc<NodeTasks>,
 }
 
 /// Owns a subset of the node's Raft groups and performs their I/O.
@@ -276,6 +277,7 @@ impl RaftDriver {
                         if manual { MANUAL_TRANSFER_COOLDOWN } else { AUTO_TRANSFER_COOLDOWN };
                     self.transfer_cooldowns.start(message.group, self.host.now, cooldown);
                 }
+                self.replace_frozen_replica(&message);
                 let group = message.group;
                 if !self.host.on_message(from, message) {
                     let description = format!("a Raft message for group {group}");
@@ -404,6 +406,9 @@ impl RaftDriver {
         for group in effects.leaders_changed.drain(..) {
             self.publish_leader(group);
         }
+        for (group, evidence) in effects.rollback_evidence.drain(..) {
+            self.on_rollback_evidence(group, evidence);
+        }
         for (group, reason) in effects.stopped.drain(..) {
             self.publish_leader(group);
             self.deps.local.metrics.groups_stopped.inc();
@@ -412,7 +417,8 @@ impl RaftDriver {
                 format!(
                     "the replica of group {group} on this node has stopped: {reason}; other groups \
                  and the group's other replicas are unaffected; restart this node, and if the \
-                 replica stops again, restart it with an empty data directory"
+                 replica stops again, keep the data directory, which may have the only copy of some \
+                 writes, and report the error"
                 ),
             );
         }
@@ -569,7 +575,10 @@ impl RaftDriver {
             gauge.inc_by(contribution.wrapping_sub(before));
         }
         let installing = count(|group| group.installing) as u64;
-        let leaderless_long = self.leaderless.update(self.host.now, &leaderless);
+        let diverged = self.diverged_groups();
+        let mut leaderless_long = self.leaderless.update(self.host.now, &leaderless);
+        // A diverged replica ignores the leader that its group has.
+        leaderless_long.retain(|group| !diverged.contains(group));
         let system = self.host.group(GroupId::SYSTEM).map(|group| &group.raft);
         let leads_system =
             system.is_some_and(|raft| raft.is_leader() && raft.staleness_bound().is_some());
@@ -586,6 +595,7 @@ impl RaftDriver {
         });
         *self.gateway.inbox(self.index).stats.write() = GroupStats {
             leaderless_long,
+            diverged,
             installing,
             leads_system,
             needs_expiry_scan,

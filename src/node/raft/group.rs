@@ -19,7 +19,9 @@ use coterie_core::procedure::call::Call;
 use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogStart, RestoredState};
 use coterie_core::raft::message::{Body, Message as RaftMessage};
 use coterie_core::raft::retention::LogRetention;
-use coterie_core::raft::{ArchiveRead, LeaderRequestError, Raft, RaftOptions, Ready};
+use coterie_core::raft::{
+    ArchiveRead, LeaderRequestError, Raft, RaftOptions, Ready, RollbackEvidence,
+};
 use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId, Term};
 use coterie_storage::store::Store;
 use coterie_storage::wal::{GroupChange, GroupRecord, WalRecord};
@@ -77,6 +79,7 @@ pub(crate) struct StepEffects {
     pub(crate) calls_due: Vec<GroupId>,
     /// The groups that stopped because of a fatal error, with the reason.
     pub(crate) stopped: Vec<(GroupId, String)>,
+    pub(crate) rollback_evidence: Vec<(GroupId, RollbackEvidence)>,
     /// Empty buffers, which all groups reuse for the output of their Raft core.
     pub(crate) ready: Ready,
 }
@@ -385,6 +388,8 @@ impl GroupReplica {
             ready.clear();
             effects.ready = ready;
         }
+        let evidence = self.raft.take_rollback_evidence();
+        effects.rollback_evidence.extend(evidence.map(|evidence| (self.id, evidence)));
         // Do not fail pending proposals when the term changes, because they may still commit. Each
         // is resolved when the entry at its log position is applied.
         let leader = (self.raft.term(), self.raft.leader());
@@ -497,7 +502,7 @@ impl GroupReplica {
     fn wants_snapshot(&self, chunk: &SnapshotChunk) -> bool {
         let from_leader = self.raft.leader().map_or(self.installing, |leader| leader == chunk.from);
         let behind = self.installing || self.raft.commit_index() < chunk.log_start;
-        from_leader && behind && !self.raft.is_leader()
+        from_leader && behind && !self.raft.is_leader() && !self.raft.is_frozen()
     }
 
     /// Returns whether the Raft log may restart at `start`, the position of the last entry in a
@@ -574,7 +579,10 @@ impl GroupReplica {
         let log = self.raft.log();
         let commit = self.raft.commit_index();
         let membership = log.membership();
-        let can_vote = |id| membership.node_hosting(id).is_some_and(|node| is_alive(id, node));
+        let can_vote = |id| {
+            let is_frozen = id == self.replica && self.raft.is_frozen();
+            !is_frozen && membership.node_hosting(id).is_some_and(|node| is_alive(id, node))
+        };
         let replica = |id: ReplicaId| (id, self.node_of(id), membership.is_voter(id));
         // When a new replica replaces an earlier one on this node, it starts with the earlier
         // replica's Raft membership. That membership does not list the new replica, which counts as

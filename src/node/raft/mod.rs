@@ -23,6 +23,7 @@ mod feed;
 mod feed_read;
 pub(crate) mod fetch;
 mod fetched_state;
+mod frozen;
 pub(crate) mod gateway;
 pub(crate) mod group;
 pub(crate) mod host;

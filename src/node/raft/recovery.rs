@@ -49,16 +49,28 @@ impl RaftDriver {
         }
         if self.system_recovery_requested && self.apply_entire_log(GroupId::SYSTEM) {
             self.system_recovery_requested = false;
-            // A state that was fetched from another member may be newer than the replica's.
-            let newest = match self.host.system_state() {
-                Some(applied) if applied.revision() >= state.revision() => &**applied,
-                _ => state,
-            };
-            let next = newest.state_for_forced_recovery(local_id);
-            if let Some((state, replica)) = next {
+            if let Some(state) = self.recovered_system_state(state)
+                && let Some(replica) = state.local_replica(GroupId::SYSTEM, local_id, incarnation)
+            {
                 self.start_next_generation(GroupId::SYSTEM, replica, Some(state));
             }
         }
+    }
+
+    /// Returns the state with which the system group continues after a forced recovery.
+    fn recovered_system_state(&self, latest: &SystemState) -> Option<SystemState> {
+        let local_id = self.deps.local_id;
+        // A state that was fetched from another member may be newer than the replica's.
+        let newest = match self.host.system_state() {
+            Some(applied) if applied.revision() >= latest.revision() => &**applied,
+            _ => latest,
+        };
+        let (mut state, _) = newest.state_for_forced_recovery(local_id)?;
+        // After a rollback, this node has a new incarnation. If it registered that only afterward,
+        // the group's only voter would be replaced.
+        let index = self.host.group(GroupId::SYSTEM)?.raft.log().last_index().next();
+        state.set_incarnation(index, local_id, self.deps.incarnation);
+        Some(state)
     }
 
     /// Commits the local replica's entire log. Returns `true` once all of it is applied.
@@ -175,7 +187,7 @@ impl RaftDriver {
             group.status(|replica, node| {
                 let has_replica =
                     |state: &SystemState| state.may_have_replica(group.id, node, replica);
-                topology.up.contains(&node) && state.as_deref().is_none_or(has_replica)
+                topology.is_up_with_its_data(node) && state.as_deref().is_none_or(has_replica)
             })
         };
         self.host.groups.values().map(status).collect()

@@ -43,6 +43,9 @@ impl RaftDriver {
             if state.local_replica(group.id, local_id, incarnation) == Some(group.replica) {
                 return false;
             }
+            if group.raft.is_frozen() && !self.is_held_by_other_nodes(state, group.id) {
+                return false;
+            }
             let log = group.raft.log();
             let is_committed = log.membership_index() <= group.raft.commit_index();
             let has_voters = !log.membership().voters.is_empty();

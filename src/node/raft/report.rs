@@ -68,6 +68,8 @@ pub(crate) const LEADERLESS_WARNING_DELAY: Duration = Duration::from_secs(10);
 pub(crate) struct GroupStats {
     /// The groups that have had no known leader for at least [`LEADERLESS_WARNING_DELAY`].
     pub(crate) leaderless_long: Vec<GroupId>,
+    /// The groups whose leader lacks entries that the local replica has committed.
+    pub(crate) diverged: Vec<GroupId>,
     /// The number of replicas that are installing a snapshot.
     pub(crate) installing: u64,
     /// Whether this node leads the system group, and therefore has the latest system state.
@@ -86,6 +88,7 @@ impl GroupStats {
     pub(super) fn merge(&mut self, other: &GroupStats) {
         let GroupStats {
             leaderless_long,
+            diverged,
             installing,
             leads_system,
             needs_expiry_scan,
@@ -94,6 +97,8 @@ impl GroupStats {
         } = other;
         self.leaderless_long.extend(leaderless_long);
         self.leaderless_long.sort_unstable();
+        self.diverged.extend(diverged);
+        self.diverged.sort_unstable();
         self.has_transactions |= has_transactions;
         self.installing += installing;
         self.leads_system |= leads_system;

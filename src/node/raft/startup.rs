@@ -84,6 +84,7 @@ pub(crate) fn start_groups(
         transport: Arc::clone(&calls.transport),
         blocking_reads: BlockingReadLimiter::new(tasks, &local.metrics),
         turns: Arc::new(TurnRunner::new(local, tasks, registry, &config.limits)),
+        tasks: Arc::clone(tasks),
     };
     let hosts = hosts.into_iter().enumerate();
     let mut drivers: Vec<RaftDriver> = hosts
@@ -147,8 +148,14 @@ fn open_group_hosts(
         hosts[driver_index_of(record.group, driver_count)]
             .queue_wal_records(vec![WalRecord::Group(record)]);
     }
+    let frozen = local.identity.get().rollback.frozen_replicas;
     for init in opened {
-        hosts[driver_index_of(init.id, driver_count)].add_group(init);
+        let id = init.id;
+        let host = &mut hosts[driver_index_of(id, driver_count)];
+        host.add_group(init);
+        if let Some(group) = host.groups.get_mut(&id).filter(|it| frozen.contains(&it.replica)) {
+            group.raft.freeze();
+        }
     }
     let first = &mut hosts[0];
     if let Some(state) = bootstrap_state.filter(|_| first.group(GroupId::SYSTEM).is_none()) {

@@ -84,6 +84,8 @@ pub(crate) struct Committer {
     pub(super) segment_preparer: Arc<SegmentPreparer>,
     /// Incremented when a commit starts and when it ends, so it is odd during a commit.
     commit_sequence: AtomicU64,
+    /// The LSN of the last record that this process has committed, or 0 if there is none.
+    last_durable_lsn: AtomicU64,
     /// The WAL statistics as of the last commit.
     wal_stats: Mutex<WalStats>,
     /// The logs of this node's Raft groups. If both locks are needed, acquire `wal` before
@@ -121,6 +123,7 @@ impl Committer {
             wal_stats: Mutex::new(wal.stats()),
             segment_preparer: wal.segment_preparer(),
             commit_sequence: AtomicU64::new(0),
+            last_durable_lsn: AtomicU64::new(0),
             wal: Arc::new(Mutex::new(wal)),
             group_logs: Arc::new(group_logs),
             archive,
@@ -346,6 +349,11 @@ impl Committer {
         run_blocking(&*self.env, move || wal.lock().has_leftover_plaintext_segments()).await
     }
 
+    /// Returns an LSN up to which the WAL is durable.
+    pub(super) fn last_durable_lsn(&self) -> Lsn {
+        Lsn(self.last_durable_lsn.load(Ordering::Relaxed))
+    }
+
     /// Writes a batch to the WAL and makes it visible. Records the outcome of each row in its entry.
     async fn commit_batch(
         self: &Arc<Self>,
@@ -408,6 +416,7 @@ impl Committer {
         drop(wal);
         let last_lsn = self.handle_commit_result(outcome)?;
         self.archive.append_if_due(&self.group_logs, self.env.wall_ms());
+        self.last_durable_lsn.store(last_lsn.0, Ordering::Relaxed);
         self.metrics.wal_commits.inc();
         self.metrics.wal_records.inc_by(record_count as u64);
         Ok(Some(last_lsn))

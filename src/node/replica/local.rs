@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coterie_core::membership::MemberSet;
 use coterie_core::ring::Ring;
+use coterie_core::rollback::{RunHistory, RunPosition};
 use coterie_core::system::settings::ClusterSettings;
 use coterie_core::types::MAX_ROW_BYTES;
 use coterie_core::types::{
@@ -36,6 +37,7 @@ use crate::replica::LocalNode;
 use crate::replica::admission::AdmissionControl;
 use crate::replica::committer::{Committer, DotGenerator, Logs};
 use crate::replica::group_rows::build_replica_removal_records;
+use crate::replica::rollback;
 use crate::replica::value_budget::ValueBudget;
 use crate::telemetry::Condition;
 
@@ -69,6 +71,8 @@ impl LocalNode {
         let store = open_store(engine, files.cipher())
             .map_err(|error| StartError::new("cannot read the storage engine", &error))?;
         let mut recovered = replay_wal(config, &identity, &files, &store, &*env)?;
+        let mut has_lost_data =
+            rollback::apply_declaration(config, &mut identity, &recovered.group_logs.lock());
         if let Some(lost) = engine_lost.or_else(|| recovered.describe_data_loss(&identity)) {
             // Remove this node's Raft replicas before persisting the node's new incarnation (the
             // random ID that changes whenever the node loses data). In the opposite order, a crash
@@ -76,13 +80,22 @@ impl LocalNode {
             // with missing rows.
             recovered.remove_raft_replicas(&identity, &store, &*env)?;
             store.remove_memtable_rows_up_to(identity.reap_fence, env.now());
+            health.add_operator_notice(Condition::DataLost, lost);
+            has_lost_data = true;
+        }
+        if has_lost_data {
             // A node that has lost rows starts a new incarnation. It must also rebuild, by copying
             // its partitions from other replicas, before its reads count toward a quorum. A node
             // that has not joined a cluster had no rows to lose, so it does not need to rebuild.
             identity.incarnation = Incarnation(env.random());
             identity.rebuilding = identity.cluster.is_some();
-            identity.outdated = false;
-            health.add_operator_notice(Condition::DataLost, lost);
+            identity.rollback.runs = RunHistory::default();
+        }
+        let start = RunPosition { generation: identity.generation, lsn: recovered.wal.last_lsn() };
+        identity.rollback.runs.start_run(start);
+        health.set_rolled_back(identity.rollback.has_old_rows);
+        if let Some(evidence) = &identity.rollback.evidence {
+            rollback::stop_serving(&health, evidence);
         }
         health.set_rebuilding(identity.rebuilding);
         // Start the clock above every timestamp that was replayed from the WAL or saved at a
@@ -138,8 +151,10 @@ impl LocalNode {
 ///
 /// The generation must increase at every start. The new generation is the later of two values: the
 /// wall-clock time, and the stored generation plus a random increase. The random increase therefore
-/// matters only if the stored generation is close to or ahead of the clock.
-const MAX_GENERATION_STEP: u64 = 10_000;
+/// matters only if the stored generation is close to or ahead of the clock. It is small, so
+/// that restarts do not push the generation ahead: after a rollback, only the clock ensures that the
+/// generation exceeds those of the forgotten runs.
+const MAX_GENERATION_STEP: u64 = 1_000;
 
 /// Loads or creates the node's identity, and increases its generation number, which distinguishes
 /// this start of the node from earlier ones in gossip.
@@ -159,7 +174,7 @@ fn load_or_create_identity(
         members: MemberSet::default(),
         clock_floor: Timestamp::default(),
         reap_fence: Timestamp::default(),
-        outdated: false,
+        rollback: Default::default(),
         rebuilding: false,
         encrypted: files.cipher().is_some(),
         certified: false,
@@ -228,9 +243,6 @@ impl RecoveredState {
     /// if acknowledged writes may be missing from both the WAL and the storage engine.
     fn describe_data_loss(&self, identity: &NodeIdentity) -> Option<String> {
         identity.cluster.as_ref()?;
-        if identity.outdated {
-            return Some("the data directory was rolled back to an earlier state".to_owned());
-        }
         // An empty storage engine means data loss only if the WAL has been truncated. Otherwise,
         // replaying the WAL has restored every row.
         let is_truncated = self.recovery.first_lsn > Lsn(1);

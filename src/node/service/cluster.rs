@@ -288,6 +288,9 @@ impl ClusterService {
         if let Some(reason) = permission_sync_rejection_reason(attached) {
             return Some(reason.to_owned());
         }
+        if self.local.health.is_rolled_back() {
+            return Some(rolled_back_reason(attached).to_owned());
+        }
         if self.local.health.is_rebuilding() {
             let (done, total) = attached.refill.refill_progress();
             return Some(format!(
@@ -360,6 +363,17 @@ fn forming_reason(attached: &ClusterComponents) -> Option<String> {
         ),
         false => format!("the cluster is forming: placing partitions on its {joined} nodes"),
     })
+}
+
+/// Returns what a node that was declared as rolled back is waiting for.
+fn rolled_back_reason(attached: &ClusterComponents) -> &'static str {
+    match attached.topology.load().is_registered {
+        true => "declared as rolled back, and waiting for other replicas; start all other nodes",
+        false => {
+            "declared as rolled back, and waiting for the system group; start all other nodes, \
+             and then run `coterie raft recover` if the group has no leader"
+        }
+    }
 }
 
 /// Returns the members that are up and connected, including this node.

@@ -17,9 +17,13 @@ use crate::raft::strong::reset_group_time;
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::cluster::ClusterService;
+use crate::topology::Topology;
 
 /// How long resetting the time waits for the groups. It is long enough for an election.
 const RESET_TIME_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// How long a forced recovery waits for rolled-back nodes to register with the system group.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Reports on the local Raft replicas, transfers leadership and recovers groups.
 pub struct RaftAdminService {
@@ -87,6 +91,9 @@ impl RaftAdminService {
     /// [`ClusterService::propose`].
     pub async fn recover_groups(&self, groups: &BTreeSet<GroupId>) -> Result<(), RequestError> {
         let attached = self.cluster.require_cluster_components()?;
+        if !groups.contains(&GroupId::SYSTEM) {
+            self.wait_for_registrations(attached).await?;
+        }
         let state = self.cluster.require_system_state()?;
         let statuses = self.group_statuses().await.into_iter();
         let local_groups: BTreeMap<GroupId, GroupStatus> =
@@ -119,6 +126,24 @@ impl RaftAdminService {
             self.cluster.propose(SystemCommand::RecoverGroups { node, groups }).await?;
         }
         Ok(())
+    }
+
+    /// Waits until the live nodes that were rolled back have registered again. A registration gives
+    /// the node's replicas new IDs, which would invalidate a recovery that was committed before it.
+    async fn wait_for_registrations(
+        &self,
+        attached: &ClusterComponents,
+    ) -> Result<(), RequestError> {
+        let is_done = |topology: &Topology| topology.reincarnated.is_disjoint(&topology.up);
+        tokio::select! { biased;
+            _ = attached.topology.wait_until(is_done) => Ok(()),
+            () = self.local.env.sleep_until(self.local.env.now() + REGISTRATION_TIMEOUT) => {
+                Err(RequestError::not_serving(
+                    "nodes that were rolled back have not registered with the system group yet; \
+                     recover the system group if it has no leader, and retry",
+                ))
+            }
+        }
     }
 }
 

@@ -73,6 +73,8 @@ conditions! {
     ReplicaCorrupt = "replica_corrupt",
     /// A replica of a Raft group was stopped by an unrecoverable error.
     ReplicaStopped = "replica_stopped",
+    /// A replica has committed entries that the leader of its Raft group lacks.
+    ReplicaDiverged = "replica_diverged",
     /// The last attempt at a scheduled backup failed.
     BackupFailed = "backup_failed",
     /// A keyspace is only partially restored.

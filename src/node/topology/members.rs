@@ -426,7 +426,13 @@ impl MembershipTracker {
         let view = |inner: &MembershipState| {
             let drained = nodes_reporting(inner, |metadata| metadata.drained);
             let stalled = nodes_reporting(inner, |metadata| metadata.disk_stalled);
-            (live_members(inner), drained, stalled, inner.state.epoch())
+            (
+                live_members(inner),
+                drained,
+                stalled,
+                reincarnated_members(inner),
+                inner.state.epoch(),
+            )
         };
         // Only the system state changes the member set.
         let set_before = is_new_system_state.then(|| inner.view.members.clone());
@@ -515,10 +521,20 @@ fn live_members(inner: &MembershipState) -> Vec<NodeId> {
     inner.view.members.iter().map(|(node, _)| node).filter(|node| inner.view.is_up(*node)).collect()
 }
 
+/// Returns the members that have lost their data, and have not registered since.
+fn reincarnated_members(inner: &MembershipState) -> BTreeSet<NodeId> {
+    nodes_reporting(inner, |metadata| {
+        inner.state.members().get(&metadata.node_id).is_some_and(|entry| {
+            let Member { incarnation, revision, .. } = entry.member;
+            incarnation != metadata.incarnation && revision < metadata.revision
+        })
+    })
+}
+
 /// Returns the nodes whose metadata satisfies `condition`.
 fn nodes_reporting(
     inner: &MembershipState,
-    condition: fn(&NodeMetadata) -> bool,
+    condition: impl Fn(&NodeMetadata) -> bool,
 ) -> BTreeSet<NodeId> {
     let local = &inner.metadata;
     let gossiped = inner.discovered.values().map(|entry| &entry.metadata);
@@ -619,6 +635,7 @@ fn build_topology(
     };
     topology.drained = nodes_reporting(inner, |metadata| metadata.drained);
     topology.stalled = nodes_reporting(inner, |metadata| metadata.disk_stalled);
+    topology.reincarnated = reincarnated_members(inner);
     Ok(topology)
 }
 

@@ -12,6 +12,7 @@ mod quiet;
 mod random;
 mod reads;
 mod recovery;
+mod rollback;
 mod snapshots;
 mod transfers;
 

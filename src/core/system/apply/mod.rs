@@ -20,7 +20,7 @@ use crate::system::placement::allocate_replica_id;
 use crate::system::rejection::SystemRejection;
 use crate::system::shortage::reject_shortages;
 use crate::system::state::{RingState, SystemMember, SystemState};
-use crate::types::{Epoch, LogIndex, NodeId};
+use crate::types::{Epoch, Incarnation, LogIndex, NodeId};
 
 impl SystemState {
     /// Applies one committed entry of the system group's Raft log, and returns the new state and
@@ -147,7 +147,7 @@ impl SystemState {
                 let current = existing.revision;
                 return Err(SystemRejection::StaleMetadata { node, requested, current });
             }
-            Some(existing) => self.update_member(index, node, &existing, member.clone())?,
+            Some(_) => self.update_member(index, node, member.clone())?,
         }
         let system_replica = self.members[&node].system_replica;
         Ok(SystemReply::MemberRegistered { system_replica, epoch: self.epoch })
@@ -156,7 +156,13 @@ impl SystemState {
     fn add_member(&mut self, node: NodeId, member: Member, auto_join: bool) {
         let system_replica = allocate_replica_id(&mut self.next_replica);
         let ring_state = if auto_join { RingState::Active } else { RingState::Waiting };
-        let entry = SystemMember { member, system_replica, ring_state, token_seed: None };
+        let entry = SystemMember {
+            member,
+            system_replica,
+            ring_state,
+            token_seed: None,
+            first_valid_replica: None,
+        };
         self.members_mut().insert(node, entry);
         self.update_target_layout();
     }
@@ -165,18 +171,9 @@ impl SystemState {
         &mut self,
         index: LogIndex,
         node: NodeId,
-        existing: &Member,
         member: Member,
     ) -> Result<(), SystemRejection> {
-        // A new incarnation ID means that the node has lost its data. That includes its Raft state,
-        // any partially received partitions, and the rows that it had reported as in sync with
-        // other replicas. Reset what the cluster has recorded about each of the three.
-        if existing.incarnation != member.incarnation {
-            self.assign_new_replica_ids(index, node);
-            let rings = self.build_rings();
-            self.partition_map.restart_copies_to(node, &rings);
-            self.invalidate_sync_marks();
-        }
+        self.set_incarnation(index, node, member.incarnation);
         let entry = self.members_mut().get_mut(&node);
         entry.expect("invariant: only existing members are updated").member = member;
         self.check_keyspaces_keep_a_node(None)?;
@@ -184,11 +181,27 @@ impl SystemState {
         Ok(())
     }
 
+    /// Records the incarnation of a member, in the log entry at `index`.
+    ///
+    /// A new incarnation ID means that the node has lost data. That includes its Raft state, any
+    /// partially received partitions, and the rows that it had reported as in sync with other
+    /// replicas. This resets what the cluster has recorded about each of the three.
+    pub fn set_incarnation(&mut self, index: LogIndex, node: NodeId, incarnation: Incarnation) {
+        let Some(entry) = self.members_mut().get_mut(&node) else { return };
+        if std::mem::replace(&mut entry.member.incarnation, incarnation) != incarnation {
+            self.assign_new_replica_ids(index, node);
+            let rings = self.build_rings();
+            self.partition_map.restart_copies_to(node, &rings);
+            self.invalidate_sync_marks();
+        }
+    }
+
     /// Assigns the node a new replica ID in every Raft group. The node has lost its votes and logs,
     /// so it must not act as the same replica again.
     fn assign_new_replica_ids(&mut self, index: LogIndex, node: NodeId) {
         if let Some(existing) = Arc::make_mut(&mut self.members).get_mut(&node) {
             existing.system_replica = allocate_replica_id(&mut self.next_replica);
+            existing.first_valid_replica = Some(existing.system_replica);
         }
         for placement in self.groups.values_mut() {
             placement.renew_replica_id(node, index, &mut self.next_replica);

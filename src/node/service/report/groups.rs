@@ -98,6 +98,19 @@ pub(super) fn leaderless_group_warnings(
     system.into_iter().chain(others.map(|text| Condition::NoLeader.warning(text)))
 }
 
+/// Returns a warning if the leaders of groups lack entries that this node has committed.
+pub(super) fn diverged_warning(stats: &GroupStats, state: &SystemState) -> Option<String> {
+    (!stats.diverged.is_empty()).then(|| {
+        format!(
+            "this node may have the only copy of acknowledged writes, which the leaders of {} Raft \
+             groups lack because another node was rolled back; keep its data directory, and see \
+             \"Replicas have diverged\" in the guide to volume snapshots; affected groups: {}",
+            stats.diverged.len(),
+            format_group_names(&stats.diverged, state)
+        )
+    })
+}
+
 /// Returns a warning if this node leads groups whose time is in the future.
 pub(super) fn time_ahead_warning(stats: &GroupStats, state: &SystemState) -> Option<String> {
     (!stats.time_ahead.is_empty()).then(|| {

@@ -1,0 +1,208 @@
+//! Handles a data directory that was rolled back, for example to a volume snapshot.
+//!
+//! * A node that *detects* a rollback stops serving, also after a restart, and deletes nothing.
+//! * A node for which the operator *declares* one (`--rolled-back`) rejoins like a node that has
+//!   lost its data, but keeps its rows and Raft logs, because they may be the only copy.
+//!
+//! See [`coterie_core::rollback`] and `docs/internals/rollbacks.md`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_core::membership::rotation::members_in_round;
+use coterie_core::message::{Message, TrafficClass};
+use coterie_core::plant;
+use coterie_core::rollback::{RunPosition, RunReport};
+use coterie_core::types::{Lsn, NodeId};
+use coterie_net::transport::Transport;
+use coterie_storage::group_log::GroupLogs;
+use coterie_storage::identity::NodeIdentity;
+use parking_lot::Mutex;
+
+use crate::config::Config;
+use crate::context::env::run_blocking;
+use crate::context::health::NodeHealth;
+use crate::context::tasks::NodeTasks;
+use crate::replica::LocalNode;
+use crate::topology::TopologyCell;
+
+/// How often a node whose WAL grows reports its position to its peers.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How far a declaration advances the node's generation, which normally follows the clock in
+/// milliseconds. The generation must exceed those of the runs that the directory has forgotten.
+const DECLARATION_GENERATION_STEP: u64 = 60_000;
+
+/// Applies `--rolled-back` to the identity of a starting node. Returns whether it declares a new
+/// rollback, in which case the caller must start a new incarnation.
+pub(super) fn apply_declaration(
+    config: &Config,
+    identity: &mut NodeIdentity,
+    logs: &GroupLogs,
+) -> bool {
+    let state = &mut identity.rollback;
+    let replicas = || logs.groups().filter_map(|group| Some(logs.get(group)?.replica));
+    state.frozen_replicas = replicas().filter(|id| state.frozen_replicas.contains(id)).collect();
+    let label = config.rolled_back.as_deref().and_then(|value| label_for_node(value, &config.name));
+    let Some(label) = label.filter(|label| state.label.as_deref() != Some(label)) else {
+        return false;
+    };
+    state.label = Some(label.to_owned());
+    if identity.cluster.is_none() {
+        return false;
+    }
+    tracing::warn!(
+        label,
+        "the data directory is declared as rolled back (--rolled-back); this node keeps its data, \
+         and serves again once it has caught up with the other replicas"
+    );
+    state.evidence = None;
+    state.has_old_rows = true;
+    identity.generation += DECLARATION_GENERATION_STEP;
+    plant!(RolledBackVoterVotes, return true);
+    state.frozen_replicas = replicas().collect();
+    true
+}
+
+/// Returns the label in a value of `--rolled-back`, if the value applies to the node `name`.
+fn label_for_node<'v>(value: &'v str, name: &str) -> Option<&'v str> {
+    let (label, names) = value.split_once('@').unwrap_or((value, name));
+    (!value.is_empty() && names.split(',').any(|listed| listed.trim() == name)).then_some(label)
+}
+
+/// Stops serving until the operator declares the rollback that `evidence` describes.
+pub(super) fn stop_serving(health: &NodeHealth, evidence: &str) {
+    let reason = format!(
+        "the data directory was rolled back to an earlier state ({evidence}); this node has \
+         stopped serving and has deleted nothing; restart it with `--rolled-back LABEL` and a new \
+         label, such as the current date and time"
+    );
+    tracing::error!("{reason}");
+    health.set_rolled_back(true);
+    health.disable(&reason);
+}
+
+impl LocalNode {
+    /// Stops serving because the data directory was rolled back. `evidence` is stored, because it
+    /// may not be found again after a restart.
+    pub(crate) fn on_rollback_detected(&self, tasks: &NodeTasks, evidence: String) {
+        self.on_forgotten_run(tasks, evidence, 0);
+    }
+
+    /// Like [`LocalNode::on_rollback_detected`], and ensures that the next run has a generation
+    /// above `generation`. The cluster would otherwise take it for an earlier run.
+    fn on_forgotten_run(&self, tasks: &NodeTasks, evidence: String, generation: u64) {
+        if self.health.disabled_reason().is_some() {
+            return;
+        }
+        stop_serving(&self.health, &evidence);
+        let identity = Arc::clone(&self.identity);
+        let persist = move || {
+            identity.update(|identity| {
+                identity.rollback.evidence = Some(evidence);
+                identity.generation = identity.generation.max(generation);
+            })
+        };
+        let env = Arc::clone(&self.env);
+        tasks.spawn(async move {
+            if let Err(error) = run_blocking(&*env, persist).await {
+                tracing::error!(%error,
+                    "cannot record the rollback; do not restart this node without --rolled-back");
+            }
+        });
+    }
+}
+
+/// Exchanges positions with the other members, so that each can detect its own rollback.
+pub(crate) struct RollbackDetector {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) transport: Arc<dyn Transport>,
+    pub(crate) topology: Arc<TopologyCell>,
+    pub(crate) tasks: Arc<NodeTasks>,
+    /// The generation of this run.
+    pub(crate) generation: u64,
+    /// The latest position that each peer has reported.
+    pub(crate) positions: Mutex<BTreeMap<NodeId, RunPosition>>,
+}
+
+impl RollbackDetector {
+    /// Reports this node's position to the other members whenever it has changed.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let env = &self.local.env;
+        let local_id = self.local.identity.node_id();
+        let mut reported: BTreeMap<NodeId, Lsn> = BTreeMap::new();
+        for round in 0.. {
+            env.sleep_until(env.now() + REPORT_INTERVAL).await;
+            let topology = self.topology.load();
+            reported.retain(|peer, _| topology.members.contains(peer));
+            self.positions.lock().retain(|peer, _| topology.members.contains(peer));
+            let peers: Vec<NodeId> =
+                topology.up.iter().copied().filter(|peer| *peer != local_id).collect();
+            let lsn = self.local.committer.last_durable_lsn();
+            for peer in members_in_round(&peers, round) {
+                if reported.insert(*peer, lsn) != Some(lsn) {
+                    self.send_report(*peer, None);
+                }
+            }
+        }
+    }
+
+    /// Returns the last known position of a peer to that peer, which may have restarted.
+    pub(crate) fn on_connected(&self, peer: NodeId) {
+        self.send_report(peer, self.last_position_of(peer));
+    }
+
+    /// Checks the position that a peer has returned, and records the peer's own.
+    pub(crate) fn on_report(&self, peer: NodeId, report: RunReport) {
+        plant!(RunPositionIgnored, return);
+        if let Some(position) = report.receiver
+            && self.local.identity.get().rollback.runs.lacks(position)
+        {
+            let name = self.topology.load().state.node_name(peer);
+            let evidence = format!("node {name} has seen a later state of it");
+            self.local.on_forgotten_run(&self.tasks, evidence, position.generation);
+        }
+        let previous = self.last_position_of(peer);
+        let is_same_run = previous.is_some_and(|it| it.generation == report.sender.generation);
+        if !is_same_run || previous.is_some_and(|previous| previous.lsn < report.sender.lsn) {
+            self.positions.lock().insert(peer, report.sender);
+        }
+        // The report may have arrived before the connection event. Return the position of the
+        // peer's previous run now, because it has just been replaced.
+        if !is_same_run && previous.is_some() {
+            self.send_report(peer, previous);
+        }
+    }
+
+    /// Returns the last position that `peer` has reported to this process, or else the start of the
+    /// last run that it has registered with the system group.
+    fn last_position_of(&self, peer: NodeId) -> Option<RunPosition> {
+        let reported = self.positions.lock().get(&peer).copied();
+        reported.or_else(|| {
+            let generation = self.topology.load().state.members().get(&peer)?.member.revision;
+            Some(RunPosition { generation, lsn: Lsn(0) })
+        })
+    }
+
+    fn send_report(&self, peer: NodeId, receiver: Option<RunPosition>) {
+        let lsn = self.local.committer.last_durable_lsn();
+        let sender = RunPosition { generation: self.generation, lsn };
+        let message = Message::RunReport(RunReport { sender, receiver });
+        // Detection is best effort, and the next connection starts with another report.
+        let _lost = self.transport.send(peer, TrafficClass::Client, message);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn declaration_applies_to_all_nodes_unless_it_lists_some() {
+        assert_eq!(label_for_node("monday", "n2"), Some("monday"));
+        assert_eq!(label_for_node("monday@n1,n2", "n2"), Some("monday"));
+        assert_eq!(label_for_node("monday@n1,n22", "n2"), None);
+        assert_eq!(label_for_node("", "n2"), None);
+    }
+}

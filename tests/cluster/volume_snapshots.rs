@@ -1,0 +1,80 @@
+//! Follows the guide to volume snapshots, with copies of the data directories of stopped nodes.
+
+use std::fs;
+
+use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until};
+
+use crate::identity::{copy_directory, wait_until_not_serving};
+
+/// A key of a quorum keyspace, and one of a strong keyspace.
+const PATHS: [&str; 2] = ["/kv/k", "/v1/orders/k"];
+
+fn write(cluster: &Cluster, value: &str) {
+    for path in PATHS {
+        wait_until("the write succeeds", WAIT_TIMEOUT, || {
+            let reply = cluster.nodes[0].put(path, value);
+            if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
+        });
+    }
+}
+
+fn assert_values(cluster: &Cluster, expected: &str) {
+    for path in PATHS {
+        let value = wait_for("a read", WAIT_TIMEOUT, || {
+            let reply = cluster.nodes[2].get(path);
+            if reply.status == 200 { Ok(reply.text()) } else { Err(reply.text()) }
+        });
+        assert_eq!(value, expected, "{path}");
+    }
+}
+
+fn restore_snapshot(cluster: &mut Cluster, node: usize) {
+    let node = &mut cluster.nodes[node];
+    node.kill();
+    fs::remove_dir_all(&node.spec.data_dir).expect("a data directory");
+    copy_directory(&node.spec.data_dir.with_extension("snapshot"), &node.spec.data_dir);
+}
+
+#[test]
+fn one_node_and_then_the_whole_cluster_are_restored() {
+    let mut cluster = Cluster::start_with(3, &["--partitions=8"]);
+    let create = ["keyspace", "create", "orders", "--mode", "strong", "--shards", "2"];
+    let (code, _, stderr) = run_coterie_cli(&cluster.nodes[0], &create);
+    assert_eq!(code, 0, "{stderr}");
+    write(&cluster, "old");
+    for node in 0..3 {
+        cluster.nodes[node].kill();
+        let data_dir = &cluster.nodes[node].spec.data_dir;
+        copy_directory(data_dir, &data_dir.with_extension("snapshot"));
+        cluster.nodes[node].start();
+        cluster.wait_until_formed();
+    }
+    write(&cluster, "new");
+
+    restore_snapshot(&mut cluster, 2);
+    cluster.nodes[2].start();
+    wait_until_not_serving(&cluster.nodes[2], &["rolled back", "--rolled-back"]);
+    cluster.nodes[2].kill();
+    cluster.nodes[2].spec.arguments = vec!["--rolled-back=first@n3".to_owned()];
+    cluster.nodes[2].start();
+    cluster.wait_until_formed();
+    assert_values(&cluster, "new");
+
+    (0..3).for_each(|node| restore_snapshot(&mut cluster, node));
+    for node in &mut cluster.nodes {
+        node.spec.arguments = vec!["--rolled-back=second".to_owned()];
+        node.start();
+    }
+    wait_until("the groups are recovered", WAIT_TIMEOUT, || {
+        let states = cluster.nodes[0].member_states()?;
+        if states.len() < 3 || states.iter().any(|(_, state)| state != "up") {
+            return Err(format!("{states:?}"));
+        }
+        let (_, stdout, stderr) = run_coterie_cli(&cluster.nodes[0], &["raft", "recover", "--yes"]);
+        let is_ready = cluster.nodes[0].get("/readyz").status == 200;
+        if is_ready && stdout.contains("nothing to recover") { Ok(()) } else { Err(stderr) }
+    });
+    cluster.wait_until_formed();
+    assert_values(&cluster, "old");
+    write(&cluster, "after");
+}

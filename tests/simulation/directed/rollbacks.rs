@@ -1,0 +1,385 @@
+//! Nodes that start from an earlier copy of their disks, such as a volume snapshot.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_core::group::command::Action;
+use coterie_core::planted::PlantedBug;
+use coterie_core::quorum::level::Level;
+use coterie_core::system::replication::Replication;
+use coterie_core::types::Key;
+use coterie_node::service::Node;
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
+
+use crate::cluster::{Cluster, ClusterSpec, DiskImage, REAP_AFTER, RepairMode};
+use crate::convergence::read_local_record;
+use crate::directed::corruption::strong_options;
+use crate::directed::moves::assert_detects_planted_bug;
+use crate::directed::{retry, system_group_voter_machines};
+use crate::disk::UnsyncedDataSurvival;
+use crate::requests::{NodeClient, RequestOptions};
+use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
+use crate::strong;
+use crate::strong::keyspaces::{KeyspaceSpec, create_keyspaces};
+
+const SPEC: ClusterSpec = ClusterSpec { machines: 3, partitions: 4, ..crate::directed::SPEC };
+
+/// The timeout of each wait, in virtual time.
+const TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Long enough for several elections.
+const ELECTION_TIME: Duration = Duration::from_secs(8);
+
+/// A cluster with a strong keyspace. Each key is written to that keyspace and to the default one.
+struct Fixture {
+    cluster: Arc<Cluster>,
+}
+
+fn keys() -> impl Iterator<Item = Key> {
+    (0..8).map(|number| Key::from(format!("k{number}")))
+}
+
+fn reaping_spec(machines: usize, factor: u32) -> ClusterSpec {
+    let quorum = factor / 2 + 1;
+    let replication = Replication { factor, read_quorum: quorum, write_quorum: quorum };
+    ClusterSpec { machines, replication, repair_mode: RepairMode::Reaping, ..SPEC }
+}
+
+impl Fixture {
+    async fn start(spec: ClusterSpec, seed: u64) -> Fixture {
+        let rng = SimRng::new(seed);
+        let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &rng);
+        cluster.multi_driver.store(seed.is_multiple_of(2), SeqCst);
+        start_initial_nodes(&cluster).await;
+        while system_group_voter_machines(&cluster).await.len() < spec.machines {
+            cluster.scheduler.sleep(Duration::from_secs(1)).await;
+        }
+        let factor = Some(spec.replication.factor);
+        let keyspace = KeyspaceSpec { name: strong::KEYSPACE, shards: Some(2), factor };
+        create_keyspaces(&cluster, &[keyspace], &mut rng.fork("keyspace")).await;
+        Fixture { cluster }
+    }
+
+    fn node(&self, machine: usize) -> Arc<Node> {
+        self.cluster.session(machine).expect("the node is running").node
+    }
+
+    async fn write(&self, machine: usize, value: &'static str) {
+        let node = self.node(machine);
+        let value = Bytes::from(value);
+        for key in keys() {
+            let put = vec![(key.clone(), Action::Put(value.clone()))];
+            let strong = retry(&self.cluster, || node.transact(put.clone(), strong_options()));
+            strong.await.expect("the strong write succeeds");
+            let quorum = || node.put(key.clone(), value.clone(), RequestOptions::default());
+            retry(&self.cluster, quorum).await.expect("the quorum write succeeds");
+        }
+    }
+
+    /// Returns whether every key has `value` in both keyspaces.
+    async fn has_values(&self, machine: usize, value: &'static str) -> bool {
+        let node = self.node(machine);
+        for key in keys() {
+            for options in [strong_options(), RequestOptions::default()] {
+                let read = retry(&self.cluster, || node.get(key.clone(), options.clone())).await;
+                if read.expect("the read succeeds").value != Some(Bytes::from(value)) {
+                    return false;
+                }
+            }
+        }
+        true
+    }
+
+    fn stop(&self, machine: usize) {
+        self.cluster.crash(machine, UnsyncedDataSurvival::Everything);
+    }
+
+    fn restart(&self, machine: usize) {
+        self.stop(machine);
+        self.cluster.start_node(machine);
+    }
+
+    /// Takes an image of a node, which then continues with the same run.
+    fn take_image(&self, machine: usize) -> DiskImage {
+        self.cluster.copy_disks(machine)
+    }
+
+    fn roll_back(&self, machine: usize, image: &DiskImage) {
+        self.stop(machine);
+        self.cluster.restore_disks(machine, image);
+    }
+
+    async fn sleep(&self, time: Duration) {
+        self.cluster.scheduler.sleep(time).await;
+    }
+
+    async fn wait_until_settled(&self) {
+        let cluster = &self.cluster;
+        let reasons = || {
+            let nodes = cluster.running_nodes();
+            Vec::from_iter(nodes.iter().map(|node| node.cluster().readiness().reason))
+        };
+        assert!(wait_until(cluster, TIMEOUT, || cluster.is_settled()).await, "{:?}", reasons());
+        let problems = strong::wait_until_groups_healthy(cluster).await;
+        assert!(problems.is_empty(), "{problems:?}");
+    }
+
+    /// Follows the guide for a whole cluster, whose nodes must have been rolled back.
+    async fn declare_all_and_recover(&self) {
+        let machines = 0..self.cluster.spec.machines;
+        machines.clone().for_each(|machine| self.stop(machine));
+        for machine in machines {
+            self.cluster.declare_rollback(machine);
+            self.cluster.start_node(machine);
+        }
+        assert!(self.cluster.recover_lost_majorities().await, "the groups were not recovered");
+        self.wait_until_settled().await;
+    }
+
+    /// Writes "new" while machine 0 is down, then stops machine 1 and rolls machine 2 back.
+    /// Machine 1 is left with the only copy.
+    async fn roll_back_one_of_two_holders(&self) {
+        self.write(0, "old").await;
+        let image = self.take_image(2);
+        self.stop(0);
+        self.sleep(ELECTION_TIME).await;
+        self.write(1, "new").await;
+        self.sleep(Duration::from_secs(1)).await;
+        self.stop(1);
+        self.roll_back(2, &image);
+    }
+
+    /// Returns whether a read through `machine` returns the value that "new" has overwritten.
+    async fn serves_old_value(&self, machine: usize) -> bool {
+        let node = self.node(machine);
+        for options in [strong_options(), RequestOptions::default()] {
+            if node
+                .get(Key::from("k0"), options)
+                .await
+                .is_ok_and(|it| it.value == Some("old".into()))
+            {
+                return true;
+            }
+        }
+        false
+    }
+
+    fn warns_of_only_copy(&self, machine: usize) -> bool {
+        format!("{:?}", self.node(machine).reports().status().warnings).contains("the only copy")
+    }
+}
+
+#[test]
+fn declared_voter_does_not_elect_a_leader_that_lacks_acknowledged_writes() {
+    assert_detects_planted_bug(PlantedBug::RolledBackVoterVotes, async || {
+        let fixture = Fixture::start(SPEC, 1).await;
+        fixture.roll_back_one_of_two_holders().await;
+        fixture.cluster.declare_rollback(2);
+        fixture.cluster.start_node(2);
+        // The replicas stay frozen across a restart.
+        fixture.restart(2);
+        fixture.cluster.start_node(0);
+        fixture.sleep(ELECTION_TIME).await;
+        let statuses = fixture.node(0).raft().group_statuses().await;
+        let mut is_safe = statuses.iter().all(|status| status.leader.is_none());
+        is_safe &= !fixture.serves_old_value(0).await && !fixture.serves_old_value(2).await;
+        if is_safe {
+            fixture.cluster.start_node(1);
+            fixture.wait_until_settled().await;
+            // The flag is still set, and has no further effect.
+            fixture.stop(1);
+            fixture.restart(2);
+            fixture.sleep(ELECTION_TIME).await;
+            is_safe = fixture.has_values(2, "new").await;
+        }
+        fixture.cluster.shut_down();
+        is_safe
+    });
+}
+
+#[test]
+fn peer_that_has_seen_a_later_run_stops_a_rolled_back_voter() {
+    assert_detects_planted_bug(PlantedBug::RunPositionIgnored, async || {
+        let fixture = Fixture::start(SPEC, 2).await;
+        fixture.write(0, "old").await;
+        fixture.stop(2);
+        let image = fixture.take_image(2);
+        fixture.cluster.start_node(2);
+        fixture.wait_until_settled().await;
+        fixture.sleep(Duration::from_secs(2)).await;
+        fixture.stop(0);
+        fixture.sleep(ELECTION_TIME).await;
+        fixture.write(1, "new").await;
+        fixture.stop(1);
+        fixture.roll_back(2, &image);
+        fixture.cluster.start_node(2);
+        fixture.cluster.start_node(0);
+        fixture.sleep(ELECTION_TIME).await;
+        let is_safe = !fixture.serves_old_value(0).await;
+        assert_eq!(fixture.cluster.has_detected_rollback(2), is_safe);
+        fixture.cluster.shut_down();
+        is_safe
+    });
+}
+
+#[test]
+fn image_of_a_running_node_is_detected_and_a_restart_is_not() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::start(SPEC, 3).await;
+        let image = fixture.take_image(2);
+        fixture.write(0, "new").await;
+        fixture.sleep(Duration::from_secs(2)).await;
+        fixture.cluster.crash(1, UnsyncedDataSurvival::Pages(0));
+        fixture.cluster.start_node(1);
+        fixture.wait_until_settled().await;
+        fixture.roll_back(2, &image);
+        fixture.cluster.start_node(2);
+        let is_detected = || fixture.cluster.has_detected_rollback(2);
+        assert!(wait_until(&fixture.cluster, TIMEOUT, is_detected).await);
+        fixture.sleep(Duration::from_secs(1)).await;
+        fixture.restart(2);
+        assert!(is_detected(), "the evidence must survive a restart");
+        fixture.cluster.declare_rollback(2);
+        fixture.restart(2);
+        fixture.wait_until_settled().await;
+        assert!(fixture.has_values(2, "new").await);
+        fixture.cluster.shut_down();
+    });
+}
+
+/// No running node has evidence of the rollback, so the groups continue without the writes. The
+/// node that has them used to panic when it returned.
+#[test]
+fn replica_with_the_only_copy_keeps_it_and_can_recover_the_group() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::start(SPEC, 4).await;
+        fixture.roll_back_one_of_two_holders().await;
+        fixture.cluster.start_node(2);
+        fixture.cluster.start_node(0);
+        fixture.sleep(ELECTION_TIME).await;
+        assert!(fixture.serves_old_value(0).await);
+        fixture.write(0, "diverged").await;
+        fixture.cluster.start_node(1);
+        assert!(wait_until(&fixture.cluster, TIMEOUT, || fixture.warns_of_only_copy(1)).await);
+        fixture.sleep(ELECTION_TIME).await;
+
+        fixture.stop(0);
+        fixture.stop(2);
+        fixture.restart(1);
+        fixture.sleep(ELECTION_TIME).await;
+        assert!(fixture.warns_of_only_copy(1), "the replicas must stay frozen after a restart");
+        assert!(fixture.cluster.recover_lost_majorities().await);
+        fixture.cluster.start_node(0);
+        fixture.cluster.declare_rollback(2);
+        fixture.cluster.start_node(2);
+        fixture.wait_until_settled().await;
+        for key in keys() {
+            let read = fixture.node(0).get(key, strong_options()).await.expect("the read succeeds");
+            assert_eq!(read.value, Some(Bytes::from("new")));
+        }
+        assert!(!fixture.warns_of_only_copy(1));
+        fixture.cluster.shut_down();
+    });
+}
+
+#[test]
+fn rolled_back_node_keeps_the_only_copy_of_its_rows() {
+    assert_detects_planted_bug(PlantedBug::RollbackErasesRows, async || {
+        let fixture = Fixture::start(reaping_spec(3, 1), 5).await;
+        fixture.write(0, "old").await;
+        let machine = fixture.cluster.primary_machines_of(&Key::from("k0"))[0];
+        let image = fixture.take_image(machine);
+        fixture.sleep(REAP_AFTER * 2).await;
+        // Restart the other nodes, so that only the reap floors reveal the rollback.
+        fixture.roll_back(machine, &image);
+        (0..3).for_each(|machine| fixture.restart(machine));
+        let is_detected = || fixture.cluster.has_detected_rollback(machine);
+        assert!(wait_until(&fixture.cluster, TIMEOUT, is_detected).await);
+        fixture.cluster.declare_rollback(machine);
+        fixture.restart(machine);
+        fixture.sleep(ELECTION_TIME).await;
+        assert!(fixture.cluster.recover_lost_majorities().await);
+        fixture.wait_until_settled().await;
+        let is_intact = fixture.has_values(0, "old").await;
+        fixture.cluster.shut_down();
+        is_intact
+    });
+}
+
+#[test]
+fn deleted_keys_stay_deleted_if_one_owner_is_intact() {
+    assert_detects_planted_bug(PlantedBug::RolledBackRowsKept, async || {
+        let fixture = Fixture::start(reaping_spec(3, 3), 6).await;
+        fixture.write(0, "old").await;
+        let images = [1, 2].map(|machine| (machine, fixture.take_image(machine)));
+        let key = Key::from("k0");
+        let all = RequestOptions { level: Some(Level::All), ..RequestOptions::default() };
+        let node = fixture.node(0);
+        node.delete(key.clone(), all.clone()).await.expect("all replicas are up");
+        let is_reaped = || read_local_record(&node, None, &key) == Ok(None);
+        assert!(wait_until(&fixture.cluster, TIMEOUT, is_reaped).await);
+        images.iter().for_each(|(machine, image)| fixture.roll_back(*machine, image));
+        for (machine, _) in images {
+            fixture.cluster.declare_rollback(machine);
+            fixture.cluster.start_node(machine);
+        }
+        fixture.sleep(ELECTION_TIME).await;
+        assert!(fixture.cluster.recover_lost_majorities().await);
+        fixture.wait_until_settled().await;
+        let kept = node.get(Key::from("k1"), all.clone()).await.expect("all replicas are up");
+        assert_eq!(kept.value, Some(Bytes::from("old")));
+        let deleted = node.get(key, all).await.expect("all replicas are up");
+        fixture.cluster.shut_down();
+        deleted.value.is_none()
+    });
+}
+
+/// Restores a whole cluster from images that are seconds apart. With `first_undeclared`, the
+/// operator starts the nodes without the flag at first.
+async fn restore_cluster(spec: ClusterSpec, seed: u64, first_undeclared: bool) {
+    let fixture = Fixture::start(spec, seed).await;
+    fixture.sleep(REAP_AFTER).await;
+    fixture.write(0, "kept").await;
+    let mut images = Vec::new();
+    for machine in 0..spec.machines {
+        images.push(fixture.take_image(machine));
+        fixture.write(0, "kept").await;
+        fixture.sleep(Duration::from_secs(1)).await;
+    }
+    fixture.write(0, "lost").await;
+    fixture.sleep(REAP_AFTER).await;
+    images.iter().enumerate().for_each(|(machine, image)| fixture.roll_back(machine, image));
+    if first_undeclared {
+        // The nodes with the oldest images elect leaders before the others start.
+        for machine in 0..spec.machines {
+            fixture.cluster.start_node(machine);
+            fixture.sleep(Duration::from_secs(3)).await;
+        }
+    }
+    fixture.declare_all_and_recover().await;
+    assert!(fixture.has_values(0, "kept").await, "seed {seed}");
+    fixture.write(0, "new").await;
+    (0..spec.machines).for_each(|machine| fixture.restart(machine));
+    fixture.wait_until_settled().await;
+    assert!(fixture.has_values(0, "new").await, "seed {seed}");
+    fixture.cluster.shut_down();
+}
+
+#[test]
+fn cluster_is_restored_from_images_taken_seconds_apart() {
+    run_in_virtual_time(restore_cluster(reaping_spec(1, 1), 1, false));
+    run_in_virtual_time(restore_cluster(reaping_spec(3, 1), 2, false));
+    run_in_virtual_time(restore_cluster(reaping_spec(5, 3), 3, true));
+}
+
+#[test]
+#[ignore = "takes about a minute"]
+fn cluster_is_restored_from_images_with_many_seeds() {
+    for seed in 0..24 {
+        let spec = reaping_spec([3, 5][seed % 2], [1, 2, 3][seed % 3]);
+        run_in_virtual_time(restore_cluster(spec, seed as u64 / 2 + 10, seed % 4 < 2));
+    }
+}
