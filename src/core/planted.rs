@@ -65,9 +65,12 @@ pub enum PlantedBug {
     HintsIgnoreReapFloor,
     /// Bug: tombstones are purged (reaped) before all owners have confirmed storing them.
     ReapedBeforeSync,
-    /// Bug: when a node regains a partition, it keeps the rows left over from its previous
-    /// ownership.
+    /// Bug: a partition moves back to a former owner that has not dropped the rows left over from
+    /// its previous ownership.
     LeftoversKept,
+    /// Bug: a node that copies a partition deletes its last-write-wins rows at or below the reap
+    /// floor if one source lacks them.
+    AbsenceProvesDeletion,
     /// Bug: a node ignores that a reap floor shows its disk to be rolled back.
     OutdatedRowsKept,
     /// Bug: a node that detects a rollback of its disk drops all of its rows.

@@ -20,6 +20,9 @@
 //! From then on, a row at or below the floor is accepted only from a node that read the row in that
 //! epoch or later ([`ReapFloor::may_resurrect_key`]).
 //!
+//! A floor shows that the owners have received the *deletes* up to it. It does not show that a row
+//! which an owner lacks was deleted, because a restore writes rows below the floor.
+//!
 //! Invariants of the system group's [`ReapState`]:
 //!
 //! * A floor never decreases. It rises only when every owner, in its current incarnation, has
@@ -36,10 +39,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::exchange::schedule::ReplicaPair;
-use crate::types::{
-    Epoch, Incarnation, KeyspaceId, MergeStrategy, NodeId, PartitionId, Record, Timestamp, Version,
-};
-use crate::version::dvv::Siblings;
+use crate::types::{Epoch, KeyspaceId, NodeId, PartitionId, Record, Timestamp};
 
 /// The reap fence (the timestamp at or below which a node rejects new writes) advances in this many
 /// steps per `--reap-after` period. It moves in steps because each new value has to be persisted.
@@ -128,20 +128,6 @@ pub fn next_fence(
     write_cutoff_timestamp_at(limit_ms.min(wall_ms), reap_after)
 }
 
-/// Returns a tombstone that hides the stale row `record`, which is left over from an earlier period
-/// in which this node owned the partition.
-///
-/// The tombstone has the row's timestamp and the highest possible incarnation, so it supersedes the
-/// row. In a CRDT keyspace, the result is instead the row without its values. Like the stale row,
-/// the result is at or below the reap floor. It can therefore be purged everywhere, and has no
-/// effect on other replicas.
-pub fn masking_tombstone(merge: MergeStrategy, record: &Record) -> Record {
-    let siblings = merge.is_crdt().then(|| Siblings::from_record(record).ok()).flatten();
-    let Version { timestamp, .. } = record.version;
-    let tombstone = Record::new(Version { timestamp, incarnation: Incarnation(u64::MAX) }, None);
-    siblings.and_then(|row| row.without_values().to_record()).unwrap_or(tombstone)
-}
-
 /// The result of an anti-entropy exchange: the timestamp up to which the replicas are known to have
 /// the same rows, and the ring epoch in which the exchange started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -216,6 +202,11 @@ impl ReapState {
     pub fn floors(&self) -> impl Iterator<Item = (PartitionId, ReapFloor)> + '_ {
         let floors = self.partitions.iter().map(|(partition, entry)| (*partition, entry.floor));
         floors.filter(|(_, floor)| floor.at > Timestamp::default())
+    }
+
+    /// Returns a partition's reap floor, which is zero if none has been committed yet.
+    pub fn partition_reap_floor(&self, partition: PartitionId) -> ReapFloor {
+        self.partitions.get(&partition).map(|entry| entry.floor).unwrap_or_default()
     }
 
     /// Returns whether `floor` was committed before `keyspace` was created.

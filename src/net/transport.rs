@@ -162,6 +162,9 @@ pub struct NodeMetadata {
     /// The oldest ring version (ring epoch) that a client request in flight on the node may still
     /// be using.
     pub oldest_request_epoch: Epoch,
+    /// The epoch of the newest reap floor that the node has applied. See
+    /// [`coterie_core::system::member_report::MemberReport::floor_epoch`].
+    pub floor_epoch: Epoch,
     /// The recent rate of client requests per second, for status output.
     pub load_per_second: u64,
     /// Whether the node holds all of its data. False while it is copying its partitions back from

@@ -249,12 +249,15 @@ impl HintedHandoff {
                 state.finish_hint(id, now);
                 self.gate.replica.metrics.hints_delivered.inc();
             }
-            // These rejections are permanent, so drop the hint.
+            // These rejections are permanent, so leave the row to anti-entropy.
             Err(
                 ReplicaRejection::KeyspaceDropped
                 | ReplicaRejection::Corrupt
                 | ReplicaRejection::ClockOffset,
             ) => {
+                if let Some(hint) = state.fetched.get(&id) {
+                    self.record_row_missed_since(from, &hint.row, hint.created_wall_ms);
+                }
                 state.finish_hint(id, now);
                 self.gate.replica.metrics.hints_expired.inc();
             }
@@ -354,6 +357,9 @@ impl HintedHandoff {
         }
         if !self.members.is_member(target) {
             return Err(HintRejection::UnknownTarget);
+        }
+        if row.record.version.timestamp <= self.gate.fence.fence_timestamp() {
+            return Err(HintRejection::BelowFence);
         }
         let down_for = self.members.downtime_of(target);
         let queued_bytes = self.log.bytes_for_target(target);
@@ -556,7 +562,10 @@ impl HintedHandoff {
         for owner in owners {
             if owner != self.gate.local_id {
                 self.append_hint(owner, row.clone());
-            } else if let Err(error) = self.write_to_local_replica(row).await {
+            } else if let Err(error) = self.write_to_local_replica(row).await
+                // A row that is too old for a hint is rejected permanently.
+                && error != ReplicaRejection::ClockOffset
+            {
                 tracing::debug!(%error, "cannot apply a redirected hint locally; will retry");
                 self.with_delivery_state(target, |delivery, now| delivery.on_send_failed(id, now));
                 return Ok(());

@@ -1,9 +1,7 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::types::{Expiry, KeyspaceId, NodeId};
-use crate::version::dvv::Context;
-use crate::version::merging::merge_records;
+use crate::types::{Expiry, Incarnation, KeyspaceId, NodeId, Version};
 
 const REAP_AFTER: Duration = Duration::from_secs(1600);
 
@@ -44,29 +42,6 @@ fn tombstones_and_expired_values_below_the_purge_threshold_can_be_purged() {
         assert_eq!(reap_floor_at_ms(100).can_purge_record(&record), reaped, "{case}");
         assert!(!ReapFloor::default().can_purge_record(&record), "{case}, without a floor");
     }
-}
-
-#[test]
-fn tombstone_that_hides_a_stale_row_supersedes_it_and_can_be_purged() {
-    let leftover = record_written_at_ms(90, Some("v"), None);
-    let tombstone = masking_tombstone(MergeStrategy::Lww, &leftover);
-    assert!(crate::version::lww::supersedes(&tombstone, &leftover));
-    assert!(
-        reap_floor_at_ms(90).can_purge_record(&tombstone)
-            && reap_floor_at_ms(90).is_at_or_above_record(&leftover)
-    );
-    let dot = Version { timestamp: timestamp_at_ms(90), incarnation: Incarnation(1) };
-    let value = Some(Bytes::from_static(b"v"));
-    let row = Siblings::default()
-        .with_write(dot, value, &Context::default())
-        .expect("one sibling is within the limits");
-    let leftover = row.to_record().expect("the row is not empty");
-    let tombstone = masking_tombstone(MergeStrategy::Siblings, &leftover);
-    assert!(
-        reap_floor_at_ms(90).can_purge_record(&tombstone)
-            && reap_floor_at_ms(90).is_at_or_above_record(&leftover)
-    );
-    assert_eq!(merge_records(MergeStrategy::Siblings, leftover, tombstone.clone()), tombstone);
 }
 
 #[test]

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::compatibility::ProtocolVersion;
 use crate::membership::Member;
-use crate::reaping::{ReapFloor, ReapState};
 use crate::ring::{Ring, RingMember};
 use crate::system::feed::FeedOptions;
 use crate::system::group_moves::pending_group_moves;
@@ -54,15 +53,6 @@ pub fn state_after_commands(commands: impl IntoIterator<Item = SystemCommand>) -
         cluster.complete_all_moves();
     }
     cluster.state
-}
-
-impl ReapState {
-    /// Returns the reap floor of a partition: the timestamp below which its tombstones may be
-    /// purged.
-    pub fn partition_reap_floor(&self, partition: PartitionId) -> ReapFloor {
-        let found = self.floors().find(|(id, _)| *id == partition);
-        found.map_or(ReapFloor::default(), |(_, floor)| floor)
-    }
 }
 
 impl SystemState {
@@ -179,8 +169,8 @@ impl ClusterFixture {
     /// Returns a report for each member, stating that the member is up and uses the current ring
     /// epoch.
     pub fn up_to_date_reports(&self) -> BTreeMap<NodeId, MemberReport> {
-        let report =
-            MemberReport { epoch: self.state.epoch(), up: true, ..MemberReport::default() };
+        let epoch = self.state.epoch();
+        let report = MemberReport { epoch, floor_epoch: epoch, up: true, ..MemberReport::default() };
         self.state.members().keys().map(|node| (*node, report)).collect()
     }
 

@@ -9,6 +9,10 @@ use crate::types::Epoch;
 pub struct MemberReport {
     /// The ring epoch with which the node serves requests.
     pub epoch: Epoch,
+    /// The epoch of the newest reap floor that the node has applied. Its fence is at least as high
+    /// as every floor up to that epoch, and it has no rows that predate a floor which rose without
+    /// it.
+    pub floor_epoch: Epoch,
     /// Whether the failure detector considers the node alive.
     pub up: bool,
     /// The newest protocol version that the node supports.

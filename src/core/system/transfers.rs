@@ -47,7 +47,7 @@ pub fn next_advance_moves_command(
         return None;
     }
     let rings = state.build_rings();
-    let prepare = moves_ready_to_start(state, &rings);
+    let prepare = moves_ready_to_start(state, &rings, reports);
     let settle = moves_ready_to_complete(state, &rings, reports);
     let any = !prepare.is_empty() || !settle.is_empty();
     let expected_epoch = state.epoch();
@@ -56,7 +56,14 @@ pub fn next_advance_moves_command(
 
 /// Returns the partitions that can start moving, in partition order, without exceeding
 /// [`MAX_COPIES_PER_NODE`] on any receiving node.
-fn moves_ready_to_start(state: &SystemState, rings: &RingsByFactor) -> BTreeSet<PartitionId> {
+///
+/// A partition waits until the nodes that gain it have applied its reap floor. A former owner has
+/// then dropped its old rows, whose tombstones may have been reaped, before it accepts a new one.
+fn moves_ready_to_start(
+    state: &SystemState,
+    rings: &RingsByFactor,
+    reports: &BTreeMap<NodeId, MemberReport>,
+) -> BTreeSet<PartitionId> {
     let partition_map = state.partition_map();
     let mut copies: BTreeMap<NodeId, usize> = BTreeMap::new();
     for (_, _, moving) in partition_map.active_moves() {
@@ -67,11 +74,18 @@ fn moves_ready_to_start(state: &SystemState, rings: &RingsByFactor) -> BTreeSet<
     let mut ready = BTreeSet::new();
     for partition in partition_map.partitions_awaiting_move(state.partitions()) {
         let layout = partition_map.locate_partition(partition).layout;
-        let receivers =
-            rings.nodes_needing_partition_copy(layout, partition_map.target_layout_id(), partition);
+        let target = partition_map.target_layout_id();
+        let receivers = rings.nodes_needing_partition_copy(layout, target, partition);
         let has_capacity =
             |node: &NodeId| copies.get(node).is_none_or(|n| *n < MAX_COPIES_PER_NODE);
-        if receivers.iter().all(has_capacity) {
+        let has_applied_floor = |node: &NodeId| {
+            plant!(LeftoversKept, return true);
+            let applied = reports.get(node).copied().unwrap_or_default().floor_epoch;
+            applied >= state.reap_state().partition_reap_floor(partition).epoch
+        };
+        if receivers.iter().all(has_capacity)
+            && rings.owner_change(layout, rings, target, partition).gained.iter().all(has_applied_floor)
+        {
             receivers.into_iter().for_each(|node| *copies.entry(node).or_default() += 1);
             ready.insert(partition);
         }

@@ -299,14 +299,6 @@ impl Siblings {
         Siblings { height, ..merged }
     }
 
-    /// Returns a copy of this row with all values removed. The version vector is unchanged, so a
-    /// later merge treats those values as deleted, although no new write was recorded.
-    #[must_use]
-    pub(crate) fn without_values(&self) -> Siblings {
-        let empty = Siblings { clock: self.clock.clone(), ..Siblings::default() };
-        Siblings { height: empty.min_tie_breaker_to_supersede(self), ..empty }
-    }
-
     /// Returns the smallest `height` (the tie-breaker for equal timestamps) that gives this row a
     /// higher version than `input`. If both rows have the same content, returns the height of
     /// `input`, so that their versions are equal.

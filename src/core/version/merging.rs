@@ -208,7 +208,7 @@ mod tests {
         let counted = counter::apply_increment(&counted, dot(6, 2), 7).expect("in range");
         let counter = counted.to_record().expect("row is not empty");
         let text = siblings_record_at(1, 1);
-        let deleted = counted.without_values().to_record().expect("row is not empty");
+        let deleted = counted.with_replaced_values([], |_, _| true).to_record().expect("row is not empty");
         for merge in [MergeStrategy::Siblings, MergeStrategy::Counter, MergeStrategy::Set] {
             assert!(is_valid_record(merge, &deleted), "{merge:?}");
             assert!(
@@ -279,7 +279,7 @@ mod tests {
         assert_eq!(CrdtContent::from_row(&counted, MergeStrategy::Counter).value, Some(text("-7")));
         for merge in MergeStrategy::ALL {
             assert_eq!(
-                CrdtContent::from_row(&several.without_values(), merge).value,
+                CrdtContent::from_row(&several.with_replaced_values([], |_, _| true), merge).value,
                 None,
                 "{merge:?}"
             );

@@ -22,6 +22,7 @@ pub fn test_node_metadata(node: u64) -> NodeMetadata {
         vnodes: 128,
         epoch: Epoch(3),
         oldest_request_epoch: Epoch(2),
+        floor_epoch: Epoch(1),
         members_digest: 0,
         load_per_second: 0,
         complete: true,

@@ -97,7 +97,8 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
         config: Config::clone(&node.config),
     };
     tasks.spawn_until_stop(rebalance.run());
-    tasks.spawn_until_stop(cleanup::run(Arc::clone(&attached.ownership)));
+    let members = Arc::clone(&attached.members);
+    tasks.spawn_until_stop(cleanup::run(Arc::clone(&attached.ownership), members));
     let weak_node = Arc::downgrade(node);
     let completed = move || {
         if let Some(node) = weak_node.upgrade() {

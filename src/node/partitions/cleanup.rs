@@ -1,73 +1,122 @@
-//! Drops the rows of partitions that this node no longer owns.
+//! Drops the rows of partitions that this node no longer owns, so that it can be given partitions
+//! again.
+//!
+//! A partition's reap floor can rise once this node has given the partition up. The rows that the
+//! node still has may then have been deleted, without a tombstone left to supersede them. The node
+//! therefore *applies* the floors of all partitions: it drops the partitions that it does not own,
+//! and raises its reap fence to the highest floor. It then gossips the epoch of the newest floor. A
+//! partition starts moving to a node only after the node has applied the partition's floor
+//! ([`coterie_core::system::transfers`]).
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::message::ReplicaRejection;
 use coterie_core::plant;
 use coterie_core::types::{Epoch, KeyspacePartition, NodeId, PartitionId};
 use coterie_storage::wal::WalRecord;
+use tokio::sync::oneshot;
 
 use crate::context::env::run_blocking;
 use crate::replica::committer::ReplyTo;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
-use crate::topology::Placement;
+use crate::topology::members::MembershipTracker;
+use crate::topology::{Placement, Topology};
 
 /// The delay between a ring change and the deletion of partitions that this node no longer owns. It
 /// keeps nodes from all scanning their storage immediately after a transfer.
 const CLEANUP_DELAY: Duration = Duration::from_secs(2);
 
-/// After each ring change, deletes the rows of partitions that this node no longer owns.
-pub(crate) async fn run(gate: Arc<OwnershipCheckedReplica>) {
-    let mut last_epoch = Epoch(0);
+/// After each ring change, deletes the rows of partitions that this node no longer owns, and applies
+/// the reap floors.
+pub(crate) async fn run(gate: Arc<OwnershipCheckedReplica>, members: Arc<MembershipTracker>) {
+    let mut cleaned_epoch = Epoch(0);
     let env = &gate.env;
     loop {
         gate.topology
-            .wait_until(|topology| topology.is_registered && topology.epoch != last_epoch)
+            .wait_until(|topology| topology.is_registered && topology.epoch != cleaned_epoch)
             .await;
-        last_epoch = gate.topology.load().epoch;
         env.sleep_until(env.now() + CLEANUP_DELAY).await;
-        drop_unowned_partitions(&gate).await;
-    }
-}
-
-/// Drops every partition that this node does not own and that still has rows.
-async fn drop_unowned_partitions(gate: &OwnershipCheckedReplica) {
-    let topology = gate.topology.load();
-    let unowned = topology.keyspace_partitions().filter(|(partition_key, placement)| {
-        !owns_partition(placement, gate.local_id, partition_key.1)
-    });
-    let unowned: Vec<KeyspacePartition> = unowned.map(|(partition_key, _)| partition_key).collect();
-    for partition_key in unowned {
-        let store = Arc::clone(&gate.replica.store);
-        let scan_first = move || store.scan(partition_key, None, 1);
-        match run_blocking(&*gate.env, scan_first).await {
-            Ok(page) if page.rows.is_empty() => {}
-            Ok(_) => queue_partition_drop(gate, partition_key),
-            Err(error) => {
-                tracing::warn!(%error, "cannot scan a partition that this node no longer owns; keeping its rows")
+        // Raising the fence before the rollback check would erase the evidence of a rollback.
+        if !gate.fence.may_be_raised() {
+            continue;
+        }
+        let topology = gate.topology.load();
+        match apply_floors(&gate, &topology).await {
+            Ok(floor_epoch) => {
+                members.update_metadata(|metadata| metadata.floor_epoch = floor_epoch);
+                cleaned_epoch = topology.epoch;
+            }
+            Err(rejection) => {
+                tracing::debug!(%rejection, "cannot clean up after a ring change; will retry");
             }
         }
     }
 }
 
-/// Queues a WAL record that drops the partition, unless this node owns the partition again.
+/// Durably drops the partitions that this node does not own, and raises its fence to the highest
+/// floor. Returns the epoch of the newest floor.
+async fn apply_floors(
+    gate: &OwnershipCheckedReplica,
+    topology: &Topology,
+) -> Result<Epoch, ReplicaRejection> {
+    drop_unowned_partitions(gate, topology).await?;
+    let floors = || topology.state.reap_state().floors().map(|(_, floor)| floor);
+    if let Some(highest) = floors().map(|floor| floor.at).max() {
+        gate.fence.durably_reject_writes_up_to(highest).await?;
+    }
+    Ok(floors().map(|floor| floor.epoch).max().unwrap_or_default())
+}
+
+/// Drops every partition that this node does not own and that may have rows. Returns once the drops
+/// are durable.
+async fn drop_unowned_partitions(
+    gate: &OwnershipCheckedReplica,
+    topology: &Topology,
+) -> Result<(), ReplicaRejection> {
+    // The scans must see the rows that were accepted under earlier rings.
+    gate.replica.wait_for_queued_commits().await?;
+    let unowned = topology.keyspace_partitions().filter(|(partition_key, placement)| {
+        !owns_partition(placement, gate.local_id, partition_key.1)
+    });
+    let unowned: Vec<KeyspacePartition> = unowned.map(|(partition_key, _)| partition_key).collect();
+    let mut drops = Vec::new();
+    for partition_key in unowned {
+        let store = Arc::clone(&gate.replica.store);
+        let scan_first = move || store.scan(partition_key, None, 1);
+        let first = run_blocking(&*gate.env, scan_first).await;
+        if !first.is_ok_and(|page| page.rows.is_empty() && page.corrupt_keys.is_empty()) {
+            drops.extend(queue_partition_drop(gate, partition_key)?);
+        }
+    }
+    for durable in drops {
+        durable.await.unwrap_or(Err(ReplicaRejection::NotServing))?;
+    }
+    Ok(())
+}
+
+/// Queues a WAL record that drops the partition, unless this node owns the partition again. The
+/// returned receiver resolves once the record is durable.
 ///
 /// The ownership check and the queuing of the record run inside `with_current`, so no ring change
 /// can happen between them. Writes are accepted only for owned partitions. So if the partition
 /// later returns to this node, any new write comes after the drop in the WAL and is not discarded.
-fn queue_partition_drop(gate: &OwnershipCheckedReplica, partition_key: KeyspacePartition) {
+fn queue_partition_drop(
+    gate: &OwnershipCheckedReplica,
+    partition_key: KeyspacePartition,
+) -> Result<Option<oneshot::Receiver<Result<(), ReplicaRejection>>>, ReplicaRejection> {
     let (keyspace, partition) = partition_key;
     gate.topology.with_current(|topology| {
         let owns = |placement: &Placement| owns_partition(placement, gate.local_id, partition);
         if topology.placement(keyspace).is_none_or(owns) {
-            return;
+            return Ok(None);
         }
+        let (sender, durable) = oneshot::channel();
         let record = WalRecord::DropPartition(keyspace, partition);
-        match gate.replica.committer.submit_raft_records(vec![record], ReplyTo::Discard) {
-            Ok(()) => drop(gate.replica.metrics.partitions_dropped.inc()),
-            Err(error) => tracing::debug!(%error, "cannot drop a partition that this node no longer owns; keeping its rows"),
-        }
-    });
+        gate.replica.committer.submit_raft_records(vec![record], ReplyTo::Waiter(sender))?;
+        gate.replica.metrics.partitions_dropped.inc();
+        Ok(Some(durable))
+    })
 }
 
 fn owns_partition(placement: &Placement, local_id: NodeId, partition: PartitionId) -> bool {

@@ -9,6 +9,9 @@
 //! A source that is refilling or has
 //! corrupt rows does not count toward that set. If all sources have been copied, the copy is
 //! complete regardless, because no other node has more data.
+//!
+//! A copy only adds rows. A source may lack a row of any age, for example because it was down during
+//! a restore, so the absence of a row never shows that it was deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,10 +22,9 @@ use coterie_core::message::{
     Message, RangeDigest, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, TrafficClass,
 };
 use coterie_core::plant;
-use coterie_core::reaping::{ReapFloor, masking_tombstone};
 use coterie_core::ring::Ring;
 use coterie_core::types::{
-    Epoch, Key, KeyspacePartition, Moment, NodeId, PartitionId, Record, Row, Timestamp,
+    Epoch, Key, KeyspacePartition, Moment, NodeId, PartitionId, Record, Row,
 };
 use coterie_core::version::merging::is_valid_record;
 use parking_lot::Mutex;
@@ -215,7 +217,6 @@ impl PartitionCopier {
         let mut after = None;
         let mut complete = true;
         let mut corrupt = 0;
-        let floor = self.reap_floor_for_leftover_rows(partition_key);
         loop {
             // Before each page, wait until admission control (which gives client traffic priority)
             // and the rate limit allow more transfer work.
@@ -227,7 +228,6 @@ impl PartitionCopier {
             if self.reason == CopyReason::Transfer {
                 scan.compare = self.local_range_digest(&scan).await?;
             }
-            let has_rows = scan.compare.is_some();
             let up_to = scan.compare.as_ref().and_then(|local| local.up_to.clone());
             let reply = self.request_page(source, scan).await?;
             // The copy from this source counts as complete only if the source reported on every
@@ -249,15 +249,18 @@ impl PartitionCopier {
                 true => (up_to.clone(), up_to.is_none()),
                 false => (page.rows.last().map(|(key, _)| key.clone()), page.done),
             };
-            // If this node owned the partition in the past, it may still have rows that have since
-            // been deleted elsewhere. The source may already have purged their tombstones, if the
-            // tombstones were at or below the reap floor (a timestamp). The deleted rows would then
-            // reappear. Therefore, delete a local row if its timestamp is at or below the floor and
-            // the source does not have the row. Skip this if the source is refilling, because the
-            // source may then lack rows that were never deleted.
-            if !page.same && reply.complete && has_rows && floor.at > Timestamp::default() {
-                self.delete_leftover_rows(partition_key, floor, after.clone(), &page).await?;
-            }
+            plant!(AbsenceProvesDeletion if after.is_none() && page.done && reply.complete, {
+                use coterie_core::types::{Incarnation, Version};
+                let floor = self.gate.topology.load().reap_floor(partition_key.1);
+                let local = self.gate.replica.store.scan(partition_key, None, usize::MAX);
+                for (key, record) in local.unwrap_or_default().rows {
+                    let is_listed = page.rows.iter().any(|(listed, _)| *listed == key);
+                    if !page.same && !is_listed && floor.is_at_or_above_record(&record) {
+                        let version = Version { incarnation: Incarnation(u64::MAX), ..record.version };
+                        page.rows.push((key, Record::new(version, None)));
+                    }
+                }
+            });
             after = last.or(after);
             self.store_page(partition_key, page).await?;
             if !done {
@@ -363,7 +366,15 @@ impl PartitionCopier {
             let row = Row { keyspace, key, record };
             RowSubmission { row, update: None, partition, deadline: Moment(u64::MAX), reply_to }
         });
-        self.gate.replica.committer.submit(submissions)?;
+        // The transfer may have been aborted since the page was read. Rows that were stored after
+        // the cleanup of the partition would never be dropped.
+        self.gate.topology.with_current(|topology| {
+            let placement = topology.placement(keyspace);
+            match placement.is_some_and(|it| it.is_partition_owner(self.gate.local_id, partition)) {
+                true => self.gate.replica.committer.submit(submissions),
+                false => Err(ReplicaRejection::StaleRing),
+            }
+        })?;
         for durable in waiting {
             match durable.await.unwrap_or(Err(ReplicaRejection::NotServing)) {
                 // `Corrupt` means that the row was invalid. Ignore that here, because
@@ -374,86 +385,6 @@ impl PartitionCopier {
             }
         }
         Ok(())
-    }
-}
-
-/// Removal of leftover rows when a partition returns to a previous owner.
-///
-/// A previous owner may still store rows that were deleted after it gave up the partition. If their
-/// tombstones have since been purged (reaped), nothing would overwrite those rows, and they would
-/// reappear.
-///
-/// Tombstones are purged only at or below the partition's reap floor, a timestamp up to which all
-/// current owners have the same rows. So if a local row at or below the floor is missing on a
-/// current owner, it has been deleted. Such a row is overwritten with a tombstone at or below the
-/// floor or, in a CRDT keyspace, with an empty row.
-impl PartitionCopier {
-    /// Returns the timestamp bound for deleting leftover rows from an earlier ownership of the
-    /// partition.
-    ///
-    /// The bound is the partition's reap floor, at or below which tombstones may have been purged.
-    /// If this node is a current owner of the partition, it has no leftovers, so this returns a
-    /// zero floor and nothing is deleted.
-    fn reap_floor_for_leftover_rows(&self, partition_key: KeyspacePartition) -> ReapFloor {
-        let (keyspace, partition) = partition_key;
-        let topology = self.gate.topology.load();
-        let owns = topology.placement(keyspace).is_some_and(|placement| {
-            placement
-                .rings_for_writes(partition)
-                .current
-                .primaries(partition)
-                .contains(&self.gate.local_id)
-        });
-        plant!(LeftoversKept, return ReapFloor::default());
-        match owns {
-            true => ReapFloor::default(),
-            false => topology.reap_floor(partition),
-        }
-    }
-
-    /// Deletes each local row that is missing from the source's `page`, if the row's timestamp is
-    /// at or below the reap floor `floor`. Covers the key range from `after` to the end of the
-    /// page.
-    async fn delete_leftover_rows(
-        &self,
-        partition_key: KeyspacePartition,
-        floor: ReapFloor,
-        mut after: Option<Key>,
-        page: &ScanPage,
-    ) -> Result<(), ReplicaRejection> {
-        let listed = page.rows.iter().map(|(key, _)| key);
-        // Treat keys that are corrupt on this source as present, because their rows may exist. The
-        // copy from another owner decides whether they are deleted.
-        let source_keys: BTreeSet<&Key> = listed.chain(&page.corrupt_keys).collect();
-        // `end` is the last key that this page covers. It is `None` for the final page, which
-        // covers the rest of the partition.
-        let end = page.rows.last().map(|(key, _)| key).filter(|_| !page.done);
-        loop {
-            let store = Arc::clone(&self.gate.replica.store);
-            let from = after.take();
-            let scan =
-                move || store.scan(partition_key, from.as_ref(), COMPARE_RANGE_BYTES as usize);
-            let local =
-                run_blocking(&*self.gate.env, scan).await.map_err(|_| ReplicaRejection::Storage)?;
-            let last = local.rows.last().map(|(key, _)| key.clone());
-            let is_leftover = |(key, record): &(Key, _)| {
-                end.is_none_or(|end| key <= end)
-                    && floor.is_at_or_above_record(record)
-                    && !source_keys.contains(key)
-            };
-            let leftovers = local.rows.into_iter().filter(is_leftover);
-            let rows = leftovers
-                .map(|(key, record)| {
-                    (key, masking_tombstone(partition_key.0.merge_strategy(), &record))
-                })
-                .collect();
-            self.store_rows(partition_key, rows).await?;
-            let is_past_end = last.as_ref().is_none_or(|last| end.is_some_and(|end| last >= end));
-            if local.done || is_past_end {
-                return Ok(());
-            }
-            after = last;
-        }
     }
 }
 

@@ -117,20 +117,6 @@ impl TransferReceiver {
         if !gate.fence.may_be_raised() {
             return;
         }
-        // Before becoming an owner, durably raise this node's reap fence to the highest reap floor
-        // of the partitions. Tombstones up to the floor may have been purged, and the node rejects
-        // writes at or below its fence.
-        //
-        // With a lower fence, the node could accept a delayed write of a value that was deleted
-        // later, and no tombstone would remain to supersede it. After a restart, a fence below the
-        // floor would also be mistaken for a rolled-back data directory.
-        let topology = gate.topology.load();
-        let floors = partitions.keys().map(|partition| topology.reap_floor(*partition).at);
-        if let Err(rejection) =
-            gate.fence.durably_reject_writes_up_to(floors.max().unwrap_or_default()).await
-        {
-            return tracing::debug!(%rejection, "partitions are copied, but the reap fence cannot be raised; will retry");
-        }
         let node = gate.local_id;
         let incarnation = gate.replica.identity.incarnation();
         let command = SystemCommand::ReportCopied { node, incarnation, partitions };

@@ -81,18 +81,16 @@ impl OwnershipCheckedReplica {
             let is_client_write = reply_to.is_client_write();
             let floor = topology.reap_floor(partition);
             self.check_cannot_resurrect_key(floor, &row.record, epoch, is_client_write)?;
-            // A hinted write at or below the reap floor (the timestamp up to which tombstones may
-            // have been removed) could resurrect a deleted key. Acknowledge the hint without
-            // storing its row. Nothing is lost, because the partition's owners, which agreed on the
-            // floor, already have this write or a newer one.
+            // A hint at or below the reap floor or the fence could resurrect a deleted key. It may
+            // also be a restored row that this replica needs, so the sender must not count it as
+            // delivered. It schedules an anti-entropy exchange instead.
             let is_old =
                 || row.record.version.timestamp <= floor.at.max(self.fence.fence_timestamp());
             let is_late_hint = class == TrafficClass::Hint && is_old();
             plant!(HintsIgnoreReapFloor, let is_late_hint = false);
             if is_late_hint {
                 self.replica.metrics.late_hints_dropped.inc();
-                let done = self.replica.committer.submit_raft_records(Vec::new(), reply_to);
-                return done.map_err(RejectReason::Rejected);
+                return Err(RejectReason::Rejected(ReplicaRejection::ClockOffset));
             }
             let queued = self.replica.write(row, None, partition, class, time_left, reply_to);
             queued.map_err(RejectReason::Rejected)

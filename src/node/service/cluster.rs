@@ -227,6 +227,7 @@ impl ClusterService {
             members_digest: 0,
             epoch: Epoch(0),
             oldest_request_epoch: Epoch(0),
+            floor_epoch: Epoch(0),
             load_per_second: 0,
             complete: !self.local.health.is_rebuilding(),
             max_protocol_version: config.max_protocol_version,

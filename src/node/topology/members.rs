@@ -263,6 +263,7 @@ impl MembershipTracker {
                 node_id,
                 MemberReport {
                     epoch,
+                    floor_epoch: metadata.floor_epoch,
                     up,
                     max_version: max_protocol_version,
                     requires_tls,

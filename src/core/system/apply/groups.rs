@@ -191,8 +191,8 @@ impl SystemState {
     /// it.
     ///
     /// The report is ignored if `incarnation` is not the node's current incarnation, because the
-    /// node has then lost its data since it sent the report. Partitions that are being transferred
-    /// are ignored too.
+    /// node has then lost its data since it sent the report. Partitions that are moving or waiting
+    /// to move are ignored too, because their next owners must have applied the latest floor.
     pub(super) fn record_sync_marks(
         &mut self,
         node: NodeId,
@@ -206,7 +206,9 @@ impl SystemState {
         let mut floor_raised = false;
         for (partition, mark) in partitions.iter().filter(|_| is_current_incarnation) {
             let location = self.partition_map.locate_partition(*partition);
-            if u32::from(partition.0) >= self.partitions() || location.next.is_some() {
+            let is_settled =
+                location.next.is_none() && location.layout == self.partition_map.target_layout_id();
+            if u32::from(partition.0) >= self.partitions() || !is_settled {
                 continue;
             }
             let owners = rings.all_owners(location.layout, *partition);

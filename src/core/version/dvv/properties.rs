@@ -153,15 +153,6 @@ proptest! {
         prop_assert!(model.rows.iter().all(|row| *row == model.rows[0]));
     }
 
-    #[test]
-    fn row_with_values_removed_supersedes_its_previous_values(steps in arbitrary_steps()) {
-        let CausalityModel { rows, .. } = run_steps(steps);
-        let left = rows[0].without_values();
-        prop_assert!(left == rows[0] || left.version() > rows[0].version());
-        prop_assert_eq!((left.len(), left.context()), (0, rows[0].context()));
-        prop_assert_eq!(rows[0].merged_with(&left), left);
-    }
-
     /// Pruning may resurrect values in a later merge, but never loses one.
     #[test]
     fn pruning_version_vector_never_loses_a_value(steps in arbitrary_steps(), max_incarnations in 0usize..3) {

@@ -1,8 +1,7 @@
 //! Schedules early exchanges with the replicas that have missed writes for which no hint is stored.
 //!
-//! A coordinator that is not an owner of the partition has no rows to compare. If the replica is in
-//! another region, the coordinator delegates the repair to an owner, which from then on also counts
-//! the missed writes in its replication lag. Otherwise the regular schedule repairs them.
+//! A coordinator that is not an owner of the partition has no rows to compare. It delegates the
+//! repair to an owner, which from then on also counts the missed writes in its replication lag.
 //!
 //! An outage of a region can outlast the processes in the other regions. A node therefore also
 //! persists which remote replicas have missed writes, although not in which partitions. After a
@@ -113,7 +112,7 @@ impl AntiEntropy {
         let local_region = topology.region_of(local_id);
         // A key with a single replica has no other copy to repair it from.
         let is_repairable = peer != local_id && owners.iter().any(|owner| *owner != peer);
-        if !is_repairable || (!is_owner && peer_region == local_region) {
+        if !is_repairable {
             return RepairAction::Forget;
         }
         // While the peer is unreachable, its urgent exchanges would only fail.

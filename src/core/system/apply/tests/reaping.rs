@@ -12,6 +12,7 @@ use crate::system::fixtures::{
 use crate::system::keyspace::Mode;
 use crate::system::limits::LimitOptions;
 use crate::system::regions::RegionOptions;
+use crate::system::transfers::next_advance_moves_command;
 use crate::types::{Epoch, Incarnation, KeyspaceId, NodeId, PartitionId, Timestamp};
 
 const PARTITION: PartitionId = PartitionId(3);
@@ -161,6 +162,32 @@ fn moved_partition_keeps_reap_floor_and_needs_new_sync_reports() {
 }
 
 #[test]
+fn partition_moves_only_to_a_node_that_has_applied_its_floor() {
+    let mut cluster = cluster_without_pending_moves(2);
+    let epoch = cluster.state.epoch();
+    for node in 1..=2 {
+        apply_sync_report(&mut cluster, node, 50, epoch);
+    }
+    let floor = cluster.state.reap_state().partition_reap_floor(PARTITION);
+    cluster.apply(register_node_command(3, 1, |_| {})).unwrap();
+    let starts_moving = |cluster: &ClusterFixture, floor_epoch: Epoch| {
+        let mut reports = cluster.up_to_date_reports();
+        reports.values_mut().for_each(|report| report.floor_epoch = Epoch(0));
+        reports.get_mut(&NodeId(3)).unwrap().floor_epoch = floor_epoch;
+        let command = next_advance_moves_command(&cluster.state, &reports);
+        matches!(command, Some(SystemCommand::AdvanceMoves { prepare, .. }) if prepare.contains(&PARTITION))
+    };
+    assert!(!starts_moving(&cluster, epoch));
+    // The floor must not rise while the move waits, or the new owner might never catch up with it.
+    let now = cluster.state.epoch();
+    for node in 1..=2 {
+        apply_sync_report(&mut cluster, node, 60, now);
+    }
+    assert_eq!(cluster.state.reap_state().partition_reap_floor(PARTITION), floor);
+    assert!(starts_moving(&cluster, floor.epoch));
+}
+
+#[test]
 fn raising_replication_factor_invalidates_sync_reports() {
     let mut cluster = cluster_without_pending_moves(4);
     let initial_epoch = cluster.state.epoch();
@@ -180,6 +207,7 @@ fn raising_replication_factor_invalidates_sync_reports() {
         apply_sync_report(&mut cluster, node, 50, initial_epoch);
     }
     assert_eq!(cluster.state.reap_state().partition_reap_floor(PARTITION), ReapFloor::default());
+    cluster.complete_all_moves();
     let now = cluster.state.epoch();
     for node in 1..=4 {
         apply_sync_report(&mut cluster, node, 50, now);
