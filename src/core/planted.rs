@@ -81,6 +81,11 @@ pub enum PlantedBug {
     RolledBackRowsKept,
     /// Bug: a node does not compare its history with what its peers have seen of it.
     RunPositionIgnored,
+    /// Bug: a node whose disk was rolled back returns its rows until it has reached the system group,
+    /// even to a node that knows a newer reap floor.
+    RolledBackRowsServed,
+    /// Bug: a replica accepts listings and CRDT rows from a coordinator whose disk was rolled back.
+    RolledBackSenderTrusted,
     /// Bug: a read ignores the version in the client's context.
     ContextIgnored,
     /// Bug: when replicas' pages end at different keys, a listing continues after the highest of

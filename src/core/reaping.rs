@@ -20,6 +20,10 @@
 //! From then on, a row at or below the floor is accepted only from a node that read the row in that
 //! epoch or later ([`ReapFloor::may_resurrect_key`]).
 //!
+//! Every owner's fence is at least as high as the floor, unless its disk was rolled back. Until a
+//! node has ruled that out, each request to it or from it compares its fence with the floor that the
+//! other node knows ([`UnverifiedSender`]).
+//!
 //! A floor shows that the owners have received the *deletes* up to it. It does not show that a row
 //! which an owner lacks was deleted, because a restore writes rows below the floor.
 //!
@@ -79,6 +83,22 @@ impl ReapFloor {
     pub fn may_resurrect_key(&self, record: &Record, epoch: Epoch) -> bool {
         self.is_at_or_above_record(record) && epoch < self.epoch
     }
+
+    /// Returns whether `sender` may have used rows whose deletion this floor covers, because it had
+    /// neither raised its fence to the floor nor checked its rows against it.
+    pub fn is_missed_by(&self, sender: UnverifiedSender) -> bool {
+        sender.fence < self.at && sender.epoch < self.epoch
+    }
+}
+
+/// The sender of a request, if it has not yet verified that its data directory was not rolled back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UnverifiedSender {
+    /// The sender's reap fence, which is still the one that it found on its disk.
+    pub fence: Timestamp,
+    /// The ring epoch with whose floors the sender checks the replicas from which it gets rows. For
+    /// a write, this is the epoch in which it got the row, even if it retries with a newer ring.
+    pub epoch: Epoch,
 }
 
 /// Returns the node's reap fence for the wall-clock time `wall_ms`: the timestamp at or below which

@@ -496,7 +496,12 @@ impl ClusterComponents {
         topology.check_keyspace_accessible(write.row.keyspace)?;
         validate_key(&write.row.key)?;
         let partition = topology.ring.partition_of(&write.row.key);
-        let Write { request, row, epoch, hint_for, seen, class, time_left } = write;
+        let Write { request, row, epoch, hint_for, seen, class, time_left, unverified } = write;
+        // A deleted last-write-wins row is recognized by its timestamp. A CRDT row can contain a
+        // deleted value whatever its timestamp is.
+        if row.keyspace.merge_strategy().is_crdt() {
+            self.ownership.check_sender_is_current(topology, (row.keyspace, partition), unverified)?;
+        }
         let reply_to = ReplyTo::Peer(from, request, seen);
         let Some(target) = hint_for else {
             return self.ownership.write(row, partition, epoch, class, time_left, reply_to);
@@ -546,7 +551,7 @@ impl ClusterComponents {
     /// Serves a peer's read from the local replica.
     fn on_read(&self, from: NodeId, read: &Read, arrival: &Arrival) -> Result<(), RejectReason> {
         let topology = &arrival.topology;
-        let Read { request, keyspace, epoch, mode, time_left, .. } = *read;
+        let Read { request, keyspace, epoch, mode, time_left, floor, .. } = *read;
         topology.check_keyspace_accessible(keyspace)?;
         if time_left.is_zero() {
             return Err(RejectReason::Rejected(ReplicaRejection::Expired));
@@ -554,7 +559,7 @@ impl ClusterComponents {
         let partition = topology.ring.partition_of(&read.key);
         let key = read.key.clone();
         let deadline = arrival.now + time_left;
-        let lookup = KeyLookup { keyspace, partition, key, want: mode, epoch, deadline };
+        let lookup = KeyLookup { keyspace, partition, key, want: mode, epoch, floor, deadline };
         let reply = move |found: Result<ReplicaReadResult, RejectReason>| {
             let outcome = found.map_err(RejectReason::into_rejection);
             Message::ReadReply(ReadReply { request, outcome })

@@ -18,7 +18,7 @@ use coterie_core::hints::{
 };
 use coterie_core::message::{Message, ReplicaRejection, TrafficClass, Write};
 use coterie_core::plant;
-use coterie_core::types::{Moment, NodeId, Row};
+use coterie_core::types::{Epoch, Moment, NodeId, Row};
 use coterie_net::transport::Transport;
 use coterie_proto::v1::Activity;
 use coterie_storage::hint_log::{Hint, HintLog, HintLogError};
@@ -512,7 +512,9 @@ impl HintedHandoff {
         let row = row.clone();
         let class = TrafficClass::Hint;
         let time_left = HINT_TIMEOUT;
-        let write = Write { request, row, epoch, hint_for: None, seen: None, class, time_left };
+        // The row may have been read in any earlier epoch.
+        let unverified = self.gate.unverified_sender(Epoch::default());
+        let write = Write { request, row, epoch, hint_for: None, seen: None, class, time_left, unverified };
         if self.transport.send(target, TrafficClass::Hint, Message::Write(write)).is_err() {
             state.delivery.on_send_failed(id, now);
         }

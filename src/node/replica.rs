@@ -88,6 +88,8 @@ pub(crate) struct KeyLookup {
     pub(crate) want: ReadMode,
     /// The version (epoch) of the hash ring that the coordinator used to route the request.
     pub(crate) epoch: Epoch,
+    /// The reap floor that the replica's fence must have reached, as far as the coordinator knows.
+    pub(crate) floor: Timestamp,
     /// The deadline of the request.
     pub(crate) deadline: Moment,
 }

@@ -33,7 +33,7 @@ use coterie_core::system::owner_quorums::OwnerThreshold;
 use coterie_core::system::partition_map::{LayoutRings, PartitionLocation, partition_ids};
 use coterie_core::system::replication::LayoutId;
 use coterie_core::system::replication::Replication;
-use coterie_core::types::{Epoch, KeyspaceId, KeyspacePartition, Moment, NodeId, PartitionId};
+use coterie_core::types::{Epoch, KeyspaceId, KeyspacePartition, Moment, NodeId, PartitionId, Timestamp};
 use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
 
@@ -431,6 +431,24 @@ impl Topology {
     /// because all owners of the partition are known to have the same rows up to that time.
     pub(crate) fn reap_floor(&self, partition: PartitionId) -> ReapFloor {
         self.floors.get(&partition).copied().unwrap_or_default()
+    }
+
+    /// Returns the reap floor to which every current and next owner of a keyspace's partition has
+    /// raised its fence. It is zero if the floor is older than the keyspace.
+    pub(crate) fn agreed_floor(&self, (keyspace, partition): KeyspacePartition) -> ReapFloor {
+        let floor = self.reap_floor(partition);
+        match self.state.reap_state().floor_predates_keyspace(floor, keyspace) {
+            true => ReapFloor::default(),
+            false => floor,
+        }
+    }
+
+    /// Returns the timestamp of [`Topology::agreed_floor`] if `node` is an owner, and otherwise zero.
+    pub(crate) fn floor_agreed_by(&self, node: NodeId, location: KeyspacePartition) -> Timestamp {
+        match self.placement(location.0).is_some_and(|it| it.is_partition_owner(node, location.1)) {
+            true => self.agreed_floor(location).at,
+            false => Timestamp::default(),
+        }
     }
 
     /// Returns the oldest ring epoch that `partition` still accepts for reads or writes (its epoch

@@ -328,6 +328,7 @@ fn enrolled_non_member_cannot_read() {
         key: "k".into(),
         mode: ReadMode::Value,
         epoch: Epoch(u64::MAX),
+        floor: Default::default(),
         time_left: std::time::Duration::from_secs(1),
     };
     let frames = [

@@ -6,6 +6,8 @@
 //! * `epoch`: the version of the ring that the sender used to choose the receiver.
 //! * `time_left`: the sender's remaining timeout, measured from receipt. The receiver may drop the
 //!   request after that.
+//! * `floor` and `unverified`: keep the rows of a rolled-back disk from spreading. See
+//!   [`crate::reaping`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::listing::{Direction, KeyRange};
+use crate::reaping::UnverifiedSender;
 use crate::types::{
     Epoch, Key, KeyspaceId, NodeId, PartitionId, Record, Row, Timestamp, Version, cost_bytes,
 };
@@ -63,6 +66,8 @@ pub struct Write {
     /// The time left until the sender's request times out, counted from when the receiver gets this
     /// message.
     pub time_left: Duration,
+    /// Set if the sender's data directory may have been rolled back.
+    pub unverified: Option<UnverifiedSender>,
 }
 
 /// A write that the receiver must apply, and also forward to other replicas in its region. See
@@ -148,6 +153,10 @@ pub struct CrdtUpdate {
     /// The time left until the sender's request times out, counted from when the receiver gets this
     /// message.
     pub time_left: Duration,
+    /// The reap floor that the receiver's fence must have reached, as far as the sender knows.
+    pub floor: Timestamp,
+    /// Set if the sender's data directory may have been rolled back.
+    pub unverified: Option<UnverifiedSender>,
 }
 
 /// The reply to a [`CrdtUpdate`]: the updated record, which is durable on the receiver.
@@ -178,6 +187,8 @@ pub struct Read {
     /// The time left until the sender's request times out, counted from when the receiver gets this
     /// message.
     pub time_left: Duration,
+    /// The reap floor that the receiver's fence must have reached, as far as the sender knows.
+    pub floor: Timestamp,
 }
 
 /// The reply to a `Read`.
@@ -232,6 +243,8 @@ pub struct Scan {
     pub compare: Option<RangeDigest>,
     /// The page ends once its rows reach this size.
     pub max_page_bytes: u32,
+    /// The reap floor that the receiver's fence must have reached, as far as the sender knows.
+    pub floor: Timestamp,
 }
 
 /// The reply to a [`Scan`].
@@ -430,6 +443,10 @@ pub struct List {
     /// The time left until the sender's request times out, counted from when the receiver gets this
     /// message.
     pub time_left: Duration,
+    /// The reap floor that the receiver's fence must have reached, as far as the sender knows.
+    pub floor: Timestamp,
+    /// Set if the sender's data directory may have been rolled back.
+    pub unverified: Option<UnverifiedSender>,
 }
 
 /// A page of rows or row metadata, in key order or, for a reverse scan, in descending key order.

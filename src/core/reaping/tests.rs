@@ -45,6 +45,15 @@ fn tombstones_and_expired_values_below_the_purge_threshold_can_be_purged() {
 }
 
 #[test]
+fn floor_is_missed_only_by_a_sender_that_neither_reached_nor_knows_it() {
+    let floor = ReapFloor { at: Timestamp(100), epoch: Epoch(7) };
+    let is_missed = |fence, epoch| {
+        floor.is_missed_by(UnverifiedSender { fence: Timestamp(fence), epoch: Epoch(epoch) })
+    };
+    assert_eq!([is_missed(99, 6), is_missed(100, 6), is_missed(99, 7)], [true, false, false]);
+}
+
+#[test]
 fn record_below_purge_threshold_may_resurrect_key_if_read_in_earlier_epoch() {
     let old = record_written_at_ms(90, Some("v"), None);
     let new = record_written_at_ms(110, Some("v"), None);

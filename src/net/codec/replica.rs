@@ -10,6 +10,7 @@ use coterie_core::message::{
     ReplicaReadResult, Scan, ScanPage, ScanReply, TreeQuery, TreeReply, TreeRequest, TreeResult,
     VersionPage, VersionRank, Write, WriteAck, WriteReply,
 };
+use coterie_core::reaping::UnverifiedSender;
 use coterie_core::types::{Record, Row, Version};
 use coterie_core::version::dvv::Context;
 use coterie_core::version::merging::CrdtChange;
@@ -21,7 +22,8 @@ wire_structs! {
     Record { version, value, expires_at }
     Row { keyspace, key, record }
 
-    Write { request, row, epoch, hint_for, seen, class, time_left }
+    Write { request, row, epoch, hint_for, seen, class, time_left, unverified }
+    UnverifiedSender { fence, epoch }
     WriteReply { request, outcome }
     WriteAck { conflict, rank }
     FanOutWrite { write, targets }
@@ -29,19 +31,19 @@ wire_structs! {
     FanOutFailure { request, targets }
     MissedWrite { pair, since_ms }
     ReplicaPair { keyspace, partition, peer }
-    CrdtUpdate { request, keyspace, key, change, context, epoch, time_left }
+    CrdtUpdate { request, keyspace, key, change, context, epoch, time_left, floor, unverified }
     CrdtUpdateReply { request, outcome }
 
-    Read { request, keyspace, key, mode, epoch, time_left }
+    Read { request, keyspace, key, mode, epoch, time_left, floor }
     ReadReply { request, outcome }
     ReplicaReadResult { record, complete }
 
-    Scan { request, keyspace, partition, after, epoch, compare, max_page_bytes }
+    Scan { request, keyspace, partition, after, epoch, compare, max_page_bytes, floor }
     RangeDigest { up_to, digest }
     ScanReply { request, outcome, complete }
     ScanPage { rows, done, same, corrupt_keys }
 
-    List { request, keyspace, partitions, range, epoch, time_left }
+    List { request, keyspace, partitions, range, epoch, time_left, floor, unverified }
     ListRange { keys, direction, max_rows, max_bytes, keys_only }
     KeyRange { start, end }
     ListReply { request, outcome }

@@ -10,6 +10,7 @@ use coterie_core::message::{
     RequestId, Scan, ScanPage, ScanReply, SnapshotRejection, TrafficClass, VersionRank, Write,
 };
 use coterie_core::raft::message::Body;
+use coterie_core::reaping::UnverifiedSender;
 use coterie_core::types::tampering::any_tampered_copy;
 use coterie_core::types::{
     Epoch, Expiry, Incarnation, Key, KeyspaceId, Moment, NodeId, PartitionId, Record, Row,
@@ -49,6 +50,12 @@ fn rejection_strategy() -> impl Strategy<Value = ReplicaRejection> {
     prop::sample::select(ReplicaRejection::ALL.to_vec())
 }
 
+/// Derives a sender from a random number. It is unverified for every other number.
+fn unverified_sender(number: u64) -> Option<UnverifiedSender> {
+    let sender = UnverifiedSender { fence: Timestamp(!number), epoch: Epoch(number / 2) };
+    number.is_multiple_of(2).then_some(sender)
+}
+
 fn write_request_strategy() -> impl Strategy<Value = Message> {
     let ids = any::<(u64, u32, Option<u64>, u32, u64)>();
     let class = prop::sample::select(TrafficClass::ALL.to_vec());
@@ -65,6 +72,7 @@ fn write_request_strategy() -> impl Strategy<Value = Message> {
                 seen,
                 class,
                 time_left: Duration::from_micros(u64::from(time_left_us)),
+                unverified: unverified_sender(request),
             })
         },
     )
@@ -137,6 +145,8 @@ fn crdt_update_strategy() -> impl Strategy<Value = Message> {
                 context,
                 epoch: Epoch(request ^ 1),
                 time_left: Duration::from_micros(u64::from(time_left_us)),
+                floor: Timestamp(request ^ 2),
+                unverified: unverified_sender(request),
             })
         },
     )
@@ -159,6 +169,7 @@ fn read_request_strategy() -> impl Strategy<Value = Message> {
                 mode: if value { ReadMode::Value } else { ReadMode::Version },
                 epoch: Epoch(u64::from(time_left_us) + 1),
                 time_left: Duration::from_micros(u64::from(time_left_us)),
+                floor: Timestamp(request ^ 2),
             })
         },
     )
@@ -194,6 +205,7 @@ fn scan_request_strategy() -> impl Strategy<Value = Message> {
                 max_page_bytes,
                 epoch: Epoch(request ^ 1),
                 compare,
+                floor: Timestamp(request ^ 2),
             })
         },
     )

@@ -44,6 +44,7 @@ fn new_write_request(value_bytes: usize) -> Message {
         seen: None,
         class: TrafficClass::Client,
         time_left,
+        unverified: None,
     })
 }
 

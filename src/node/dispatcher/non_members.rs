@@ -130,6 +130,7 @@ mod tests {
             key: key.clone(),
             mode: ReadMode::Value,
             epoch: Epoch(u64::MAX),
+            floor: Default::default(),
             time_left: Duration::from_secs(1),
         };
         let reply = WriteReply { request: RequestId(1), outcome: Ok(WriteAck::default()) };

@@ -407,7 +407,9 @@ impl AntiEntropy {
         let ReplicaPair { keyspace, partition, .. } = pair;
         let want = ReadMode::Value;
         let deadline = self.gate.env.now() + COPY_TIMEOUT;
-        let lookup = KeyLookup { keyspace, partition, key: key.clone(), want, epoch, deadline };
+        // Only a node that has passed its rollback check takes part in an exchange.
+        let floor = Timestamp::default();
+        let lookup = KeyLookup { keyspace, partition, key: key.clone(), want, epoch, floor, deadline };
         let found =
             self.gate.read_on_blocking_pool(lookup).await.map_err(RejectReason::into_rejection)?;
         Ok(into_record(found).map(|record| Row { keyspace, key: key.clone(), record }))
@@ -442,6 +444,7 @@ impl AntiEntropy {
                     seen: no_context,
                     class,
                     time_left,
+                    unverified: None,
                 })
             })?;
             calls.push(call);
@@ -475,12 +478,13 @@ impl AntiEntropy {
         let ReplicaPair { keyspace, partition, peer } = pair;
         let class = TrafficClass::AntiEntropy;
         let mode = ReadMode::Value;
+        let floor = self.gate.topology.load().floor_agreed_by(peer, (keyspace, partition));
         let time_left = COPY_TIMEOUT;
         let mut calls = Vec::with_capacity(keys.len());
         for key in keys {
             let call = self.calls.send(peer, class, |request| {
                 let key = key.clone();
-                Message::Read(Read { request, keyspace, key, mode, epoch, time_left })
+                Message::Read(Read { request, keyspace, key, mode, epoch, time_left, floor })
             })?;
             calls.push((key, call));
         }

@@ -24,7 +24,7 @@ use coterie_core::message::{
 use coterie_core::plant;
 use coterie_core::ring::Ring;
 use coterie_core::types::{
-    Epoch, Key, KeyspacePartition, Moment, NodeId, PartitionId, Record, Row,
+    Epoch, Key, KeyspacePartition, Moment, NodeId, PartitionId, Record, Row, Timestamp,
 };
 use coterie_core::version::merging::is_valid_record;
 use parking_lot::Mutex;
@@ -306,7 +306,9 @@ impl PartitionCopier {
         let env = &self.gate.env;
         let until = env.now() + OVERLOAD_RETRY_TIMEOUT;
         loop {
-            let scan = scan.clone();
+            let location = (scan.keyspace, scan.partition);
+            let floor = self.gate.topology.load().floor_agreed_by(source, location);
+            let scan = Scan { floor, ..scan.clone() };
             let message = |request| Message::Scan(Scan { request, ..scan });
             let call = self.calls.send(source, TrafficClass::Transfer, message)?;
             let Message::ScanReply(reply) = self.calls.wait_for_reply(call, PAGE_TIMEOUT).await?
@@ -405,7 +407,8 @@ fn build_scan_request(partition_key: KeyspacePartition, after: Option<Key>, epoc
     let request = RequestId(0);
     let compare = None;
     let max_page_bytes = PAGE_BYTES;
-    Scan { request, keyspace, partition, after, epoch, compare, max_page_bytes }
+    let floor = Timestamp::default();
+    Scan { request, keyspace, partition, after, epoch, compare, max_page_bytes, floor }
 }
 
 /// The nodes from which a partition can be copied, and the condition under which the copy is

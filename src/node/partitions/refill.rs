@@ -35,6 +35,8 @@ impl PartitionCopier {
         let gate = &self.gate;
         review_old_rows(&self).await;
         while gate.replica.health.is_rebuilding() && !gate.replica.health.is_rolled_back() {
+            // An older state may lack the floors that reveal a source to be rolled back.
+            gate.topology.wait_until(|topology| topology.is_registered).await;
             let plan = plan_refill(&gate.topology.load(), gate.local_id);
             self.copy_from_pending_sources(&plan).await;
             if self.is_refill_complete(&plan) {

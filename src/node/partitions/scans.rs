@@ -76,13 +76,18 @@ impl ScanService {
         // Reject the scan until this node has received the ring in which the transfer started. With
         // an older ring, this node could still accept writes that are not sent to the new owners,
         // and the scan might miss them.
-        let is_ring_outdated = self.gate.topology.load().epoch < scan.epoch;
+        let topology = self.gate.topology.load();
+        let is_ring_outdated = topology.epoch < scan.epoch;
         plant!(UnfencedSource, let is_ring_outdated = false);
         if is_ring_outdated {
             return self.send_scan_reply(
                 from,
                 rejection_reply(scan.request, ReplicaRejection::NotServing),
             );
+        }
+        let location = (scan.keyspace, scan.partition);
+        if let Err(reason) = self.gate.check_rows_are_current(&topology, location, scan.floor) {
+            return self.send_scan_reply(from, rejection_reply(scan.request, reason.into_rejection()));
         }
         let this = Arc::clone(self);
         self.gate.tasks.spawn_until_stop(async move {

@@ -241,52 +241,22 @@ impl TombstoneGc {
 
     /// Detects a data directory that was rolled back to an earlier state.
     ///
-    /// The check compares the committed reap floors (up to which tombstones may be purged) with
-    /// this node's reap fence (up to which it rejects writes). It runs at startup, once the node
-    /// has caught up with the system group. If a floor is above the fence, the data directory was
-    /// rolled back, and the node stops serving. Otherwise `fence.allow_raising()` marks the data as
-    /// verified. A floor does not count for a keyspace that was created after it was committed.
-    ///
-    /// After the data is verified, later calls only raise the fence to the floors of newly received
-    /// partitions.
+    /// Every owner raises its reap fence to a floor before the floor is committed, or before the
+    /// partition moves to it. A floor above this node's fence therefore proves a rollback, and the
+    /// node stops serving. If there is none once the node has caught up with the system group,
+    /// `fence.allow_raising()` marks the data as verified.
     async fn check_for_rollback(&self, topology: &Topology) {
-        if self.gate.replica.health.is_rolled_back() {
+        let fence = &self.gate.fence;
+        if fence.may_be_raised() || self.gate.replica.health.is_rolled_back() {
             return;
         }
-        let fence = &self.gate.fence;
-        let owned = topology.partitions_owned_by(self.gate.local_id);
-        let highest = owned.map(|((_, partition), ..)| topology.reap_floor(partition).at).max();
-        let Some(highest) = highest.filter(|at| *at > fence.fence_timestamp()) else {
-            // There is no sign of a rollback: no known reap floor is above this node's reap fence.
-            // A node that is still catching up with the system group may yet learn of higher
-            // floors, so wait until it has caught up before marking the data as verified.
-            if self.is_caught_up_with_system_group(topology) {
-                fence.allow_raising();
-            }
-            return;
+        let is_above_fence = |(location, _)| {
+            topology.floor_agreed_by(self.gate.local_id, location) > fence.fence_timestamp()
         };
-        if fence.may_be_raised() {
-            // The node has already passed the startup rollback check, so this higher reap floor
-            // belongs to a partition that it received since then. Raise the fence to that floor. If
-            // that fails, the next iteration retries.
-            let _retried_on_failure = fence.durably_reject_writes_up_to(highest).await;
-        } else if self.is_caught_up_with_system_group(topology) {
-            if self.highest_agreed_floor(topology) <= fence.fence_timestamp() {
-                // The higher floors belong to partitions that this node gained through a new
-                // keyspace, so they do not indicate a rollback.
-                fence.allow_raising();
-                let _retried_on_failure = fence.durably_reject_writes_up_to(highest).await;
-                return;
-            }
-            // The system group commits a reap floor only after every owner has raised its reap
-            // fence that far. This node's fence is lower, so its data directory must have been
-            // rolled back. The exception is a node that lost its data and is still copying it from
-            // other replicas: it has no old rows that could be resurrected.
-            let is_rolled_back = self.gate.replica.has_all_data();
-            plant!(OutdatedRowsKept, let is_rolled_back = false);
-            if !is_rolled_back {
-                return fence.allow_raising();
-            }
+        let is_rolled_back = self.gate.must_have_agreed_to_floors(topology)
+            && topology.keyspace_partitions().any(is_above_fence);
+        plant!(OutdatedRowsKept, let is_rolled_back = false);
+        if is_rolled_back {
             plant!(RollbackErasesRows, {
                 use coterie_storage::wal::WalRecord::DropPartition;
                 let partitions = topology.keyspace_partitions();
@@ -297,19 +267,9 @@ impl TombstoneGc {
             });
             let evidence = "it predates a removal of tombstones that this node agreed to";
             self.gate.replica.on_rollback_detected(&self.gate.tasks, evidence.to_owned());
+        } else if topology.is_registered && self.is_caught_up_with_system_group(topology) {
+            fence.allow_raising();
         }
-    }
-
-    /// Returns the highest reap floor to which this node must have raised its fence, either before
-    /// the floor was committed or when the partition was transferred to the node.
-    fn highest_agreed_floor(&self, topology: &Topology) -> Timestamp {
-        let reap_state = topology.state.reap_state();
-        let owned = topology.partitions_owned_by(self.gate.local_id);
-        let agreed = owned.filter_map(|((keyspace, partition), ..)| {
-            let floor = topology.reap_floor(partition);
-            (!reap_state.floor_predates_keyspace(floor, keyspace)).then_some(floor.at)
-        });
-        agreed.max().unwrap_or_default()
     }
 
     /// Returns whether this node has seen everything that the system group committed before the

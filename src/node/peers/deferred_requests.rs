@@ -117,6 +117,7 @@ mod tests {
             keyspace: KeyspaceId(7),
             key: Key::from("k"),
             epoch: coterie_core::types::Epoch(0),
+            floor: Default::default(),
             mode: ReadMode::Value,
             time_left,
         })

@@ -20,13 +20,14 @@ use coterie_core::message::{
 use coterie_core::plant;
 use coterie_core::quorum::write::{WriteEffect, WriteParams, WriteQuorum};
 use coterie_core::quorum::{Outcome, PrimaryReplica, ReplicaList, timeout_error};
-use coterie_core::types::{Epoch, MergeStrategy, Moment, NodeId, PartitionId, Record};
+use coterie_core::types::{MergeStrategy, Moment, NodeId, PartitionId, Record};
 use coterie_core::version::dvv::{Context, SIBLINGS_WARN_THRESHOLD, Siblings};
 use coterie_core::version::merging::{CrdtChange, is_valid_record};
 use tokio::sync::oneshot;
 
 use crate::context::traces::{CRDT_UPDATE_SPAN, Span};
-use crate::quorum::{Coordinator, KeyRequest, RequestKind};
+use crate::quorum::write::RecordOrigin;
+use crate::quorum::{Coordinator, KeyRequest};
 use crate::replica::committer::ReplyTo;
 
 impl Coordinator {
@@ -63,12 +64,14 @@ impl Coordinator {
         self.verify_context(key_request, latest, context.clone()).await?;
         // An update that removes values can only remove those that are known to exist, so first
         // read the key from a read quorum.
+        let origin = RecordOrigin::Replica(self.gate.topology.load().epoch);
         let (context, known) = match change.requires_prior_read(context.is_some()) {
             true => self.read_context_for_removal(key_request, context).await?,
             false => (context, None),
         };
         // Phase 1: one owner assigns a dot (the unique ID of the write) and stores the updated row.
-        let record = self.apply_on_any_owner(key_request, change, context, known).await?;
+        let known = known.map(|record| (record, origin));
+        let (record, origin) = self.apply_on_any_owner(key_request, change, context, known).await?;
         let siblings = Siblings::from_record(&record).unwrap_or_default();
         if merge == MergeStrategy::Siblings && siblings.len() >= SIBLINGS_WARN_THRESHOLD {
             self.gate.replica.metrics.sibling_warnings.inc();
@@ -79,7 +82,7 @@ impl Coordinator {
         }
         // Phase 2: replicate the row. One owner already has it, so any failure has an unknown
         // outcome.
-        let receipt = self.replicate_record(key_request, record, RequestKind::Write, true).await?;
+        let receipt = self.replicate_record(key_request, record, origin, true).await?;
         let keeps_siblings = merge == MergeStrategy::Siblings;
         // A later write with the returned causal context replaces all of the key's current
         // siblings. So return a context only if the key has no siblings other than the value just
@@ -124,16 +127,9 @@ impl Coordinator {
         key_request: &KeyRequest<'_>,
         change: CrdtChange,
         context: Option<Context>,
-        mut known: Option<Record>,
-    ) -> Result<Record, RequestError> {
+        mut known: Option<(Record, RecordOrigin)>,
+    ) -> Result<(Record, RecordOrigin), RequestError> {
         let KeyRequest { keyspace, started, deadline, .. } = *key_request;
-        // These three values are placeholders. The request ID and the remaining time are filled in
-        // for each owner, and the ring epoch for each attempt.
-        let request = RequestId(0);
-        let time_left = Duration::ZERO;
-        let epoch = Epoch::default();
-        let key = key_request.key.clone();
-        let mut update = CrdtUpdate { request, keyspace, key, change, context, epoch, time_left };
         loop {
             let topology = self.gate.topology.load();
             let plan = self.plan_write(&topology, key_request)?;
@@ -142,14 +138,26 @@ impl Coordinator {
                 // The write quorum is unreachable. Fail before an owner applies the update.
                 return Err(self.record_error(error, started));
             }
-            update.epoch = plan.epoch;
+            let epoch = plan.epoch;
+            // The request ID and the remaining time are filled in for each owner.
+            let update = CrdtUpdate {
+                request: RequestId(0),
+                keyspace,
+                key: key_request.key.clone(),
+                change: change.clone(),
+                context: context.clone(),
+                epoch,
+                time_left: Duration::ZERO,
+                floor: topology.agreed_floor((keyspace, plan.partition)).at,
+                unverified: self.gate.unverified_sender(epoch),
+            };
             let required = plan.summary.required;
             let mut rejections = Vec::new();
             // Try one owner at a time. Continue only after a rejection that guarantees that the
             // update was not applied.
             for owner in self.candidate_owners(plan.setup, &topology.nodes_to_avoid(), started) {
                 match self.apply_on_owner(owner, plan.partition, update.clone(), deadline).await {
-                    Ok(record) => return Ok(record),
+                    Ok(record) => return Ok((record, RecordOrigin::Replica(epoch))),
                     Err(rejection) if rejection.is_in_doubt() => {
                         let lost = timeout_error(required, 0, Outcome::Unknown);
                         return Err(self.record_error(lost, started));
@@ -169,11 +177,11 @@ impl Coordinator {
             // retry the update. Do this at most once.
             let is_context_missing =
                 rejections.iter().any(|(_, reason)| *reason == ReplicaRejection::ContextNotReached);
-            if let Some(record) = known.take_if(|_| is_context_missing) {
+            if let Some((record, origin)) = known.take_if(|_| is_context_missing) {
                 // Ignore the result of this replication. The retried update shows whether an owner
                 // received the row.
                 let _result =
-                    self.replicate_record(key_request, record, RequestKind::Write, false).await;
+                    self.replicate_record(key_request, record, origin, false).await;
                 continue;
             }
             let outcome = Outcome::Failed;
@@ -181,7 +189,7 @@ impl Coordinator {
                 true => RequestError::quorum_unavailable(1, 0),
                 false => RequestError::quorum_failed(required, 0, rejections, outcome),
             };
-            self.wait_for_newer_ring(error, update.epoch, started, deadline).await?;
+            self.wait_for_newer_ring(error, epoch, started, deadline).await?;
         }
     }
 

@@ -18,7 +18,7 @@ use coterie_core::quorum::listing::{
 };
 use coterie_core::quorum::owners::OwnerRole;
 use coterie_core::quorum::{ReplicaList, has_rejection};
-use coterie_core::types::{Epoch, Key, KeyspaceId, Moment, NodeId, PartitionId};
+use coterie_core::types::{Key, KeyspaceId, Moment, NodeId, PartitionId};
 use coterie_net::transport::SendError;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;
@@ -27,7 +27,7 @@ use crate::context::env::run_blocking;
 use crate::peers::calls::PeerCalls;
 use crate::quorum::Coordinator;
 use crate::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
-use crate::topology::AccessKind;
+use crate::topology::{AccessKind, Topology};
 
 /// The maximum number of pages that are read concurrently.
 const MAX_CONCURRENT_READS: usize = 4;
@@ -72,13 +72,13 @@ impl ListService {
         self.listing_permits.try_acquire().map_err(|_| RequestError::Overloaded { limit, max })
     }
 
-    /// Requests a page from a read quorum of each partition, and merges the pages into one. `epoch`
-    /// identifies the ring with which the replicas were chosen.
+    /// Requests a page from a read quorum of each partition, and merges the pages into one. The
+    /// replicas were chosen with `topology`.
     async fn read_quorum_page(
         self: &Arc<Self>,
         setup: ListParams,
         keyspace: KeyspaceId,
-        epoch: Epoch,
+        topology: &Topology,
     ) -> Result<MergedPage, RequestError> {
         let env = &self.gate.env;
         let deadline = setup.deadline;
@@ -89,7 +89,7 @@ impl ListService {
                 match effect {
                     ListEffect::Respond(result) => return result,
                     ListEffect::SendRequest(page) => {
-                        in_flight.push(self.request_page(page, keyspace, epoch, deadline))
+                        in_flight.push(self.request_page(page, keyspace, topology, deadline))
                     }
                 }
             }
@@ -110,13 +110,17 @@ impl ListService {
         self: &Arc<Self>,
         page: PageRequest,
         keyspace: KeyspaceId,
-        epoch: Epoch,
+        topology: &Topology,
         deadline: Moment,
     ) -> (usize, Option<Result<ListPage, ReplicaRejection>>) {
         let PageRequest { id, node, partitions, range } = page;
         let (request, mut call) = self.calls.register_call(node);
         let time_left = deadline.since(self.gate.env.now());
-        let list = List { request, keyspace, partitions, range, epoch, time_left };
+        let epoch = topology.epoch;
+        let floors = partitions.iter().map(|partition| topology.agreed_floor((keyspace, *partition)).at);
+        let floor = floors.max().unwrap_or_default();
+        let unverified = self.gate.unverified_sender(epoch);
+        let list = List { request, keyspace, partitions, range, epoch, time_left, floor, unverified };
         let sent = if node == self.gate.local_id {
             self.serve_page_request(node, list);
             Ok(())
@@ -233,7 +237,7 @@ impl Coordinator {
             let range = range.clone();
             let setup = ListParams { partitions: quorums, range, merge, hedge_after, deadline };
             let epoch = topology.epoch;
-            let error = match lists.read_quorum_page(setup, keyspace, epoch).await {
+            let error = match lists.read_quorum_page(setup, keyspace, &topology).await {
                 Ok(merged) => return Ok(merged),
                 Err(error) => error,
             };

@@ -91,7 +91,8 @@ impl Coordinator {
             let key = key_request.key.clone();
             let want = ReadMode::Value;
             let epoch = topology.epoch;
-            let lookup = KeyLookup { keyspace, partition, key, want, epoch, deadline };
+            let floor = topology.agreed_floor((keyspace, partition)).at;
+            let lookup = KeyLookup { keyspace, partition, key, want, epoch, floor, deadline };
             let setup = self.plan_read(&topology, &rule, partition, key_request, seen.as_ref())?;
             let error = match self.start_read_attempt(setup, lookup, started).await {
                 Ok(ReadSuccess { record, responded: acknowledged, repaired, .. }) => {
@@ -132,7 +133,9 @@ impl Coordinator {
         let setup = ReadParams { version_only: true, deadline, ..setup? };
         let key = key.clone();
         let want = ReadMode::Version;
-        let lookup = KeyLookup { keyspace, partition, key, want, epoch: topology.epoch, deadline };
+        let epoch = topology.epoch;
+        let floor = topology.agreed_floor((keyspace, partition)).at;
+        let lookup = KeyLookup { keyspace, partition, key, want, epoch, floor, deadline };
         Ok(self.start_read_attempt(setup, lookup, now).await?.version)
     }
 
@@ -165,18 +168,15 @@ impl Coordinator {
         }
         let blocking_repair = quorums.len() > 1 || quorums[0].required > 1;
         let version_seen = options.last_seen_version().unwrap_or_default();
-        let at_least = version_seen.filter(|seen| {
-            // Do not wait for a version at or below the reap floor (the timestamp up to which
-            // tombstones may have been purged). All owners have already received that version, and
-            // if its row was purged, the wait would never succeed.
-            seen.timestamp > topology.reap_floor(partition).at
-        });
+        // Do not wait for a version at or below the reap floor. All owners have already received
+        // that version, and if its row was purged, the wait would never succeed. A floor that is
+        // older than the keyspace does not count, because an owner may lack restored rows below it.
+        let floor = topology.agreed_floor((keyspace, partition)).at;
+        let at_least = version_seen.filter(|seen| seen.timestamp > floor);
         plant!(ContextIgnored, let at_least = None);
         // The read also waits until replicas have the writes named in the client's causal context,
         // again except for those at or below the reap floor.
-        let seen = seen
-            .cloned()
-            .map(|seen| seen.retain_entries_later_than(topology.reap_floor(partition).at));
+        let seen = seen.cloned().map(|seen| seen.retain_entries_later_than(floor));
         let seen = seen.filter(|context| !context.is_empty());
         plant!(ContextIgnored, let seen = None);
         Ok(ReadParams {
@@ -486,6 +486,7 @@ impl Coordinator {
             mode,
             epoch: lookup.epoch,
             time_left: lookup.deadline.since(now),
+            floor: lookup.floor,
         };
         let sent = self.calls.transport.send(to, TrafficClass::Client, Message::Read(read));
         if let Err(error) = sent {
@@ -522,7 +523,8 @@ impl Coordinator {
         } else if !self.gate.replica.admission.may_start_work(class) {
             Some(ReplicaRejection::Overloaded)
         } else {
-            let write = Write { request, row, epoch, hint_for: None, seen: None, class, time_left };
+            let unverified = self.gate.unverified_sender(epoch);
+            let write = Write { request, row, epoch, hint_for: None, seen: None, class, time_left, unverified };
             // Treat a failed send as a rejection, since the repair had no effect.
             self.calls
                 .transport

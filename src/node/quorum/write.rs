@@ -46,6 +46,17 @@ pub(super) struct WritePlan {
     pub(super) summary: QuorumSummary,
 }
 
+/// Where the record of a write comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RecordOrigin {
+    /// A client's write to a last-write-wins keyspace. The coordinator assigns its version.
+    Client,
+    /// A CRDT row that a replica returned in this ring epoch or a later one.
+    Replica(Epoch),
+    /// A backup.
+    Backup,
+}
+
 /// A quorum write in flight.
 pub(crate) struct WriteOperation {
     /// The state machine of the write, which performs no I/O.
@@ -100,7 +111,7 @@ impl Coordinator {
         // The new version must be higher than the one that the client has seen.
         let version = self.new_version_after(seen);
         let record = Record { version, value: value.cloned(), expires_at };
-        let receipt = self.replicate_record(key_request, record, RequestKind::Write, false).await?;
+        let receipt = self.replicate_record(key_request, record, RecordOrigin::Client, false).await?;
         Ok(Reply { receipt: Receipt { expires_at, ..receipt }, ..Reply::default() })
     }
 
@@ -114,14 +125,14 @@ impl Coordinator {
         &self,
         key_request: &KeyRequest<'_>,
         mut record: Record,
-        kind: RequestKind,
+        origin: RecordOrigin,
         mut may_exist: bool,
     ) -> Result<Receipt, RequestError> {
-        let KeyRequest { keyspace, started, deadline, .. } = *key_request;
+        let KeyRequest { started, deadline, .. } = *key_request;
         let adjust_outcome =
             |error, may_exist| if may_exist { with_unknown_outcome(error) } else { error };
         // Restored rows and CRDT rows keep their version.
-        let assigns_version = kind == RequestKind::Write && !keyspace.merge_strategy().is_crdt();
+        let assigns_version = origin == RecordOrigin::Client;
         // Whether the row's current version may still be replaced. It may not once an attempt has
         // left it on replicas from which a quorum read could return it.
         let mut may_change_version = assigns_version;
@@ -143,7 +154,7 @@ impl Coordinator {
             plan.setup.is_version_fetched = is_version_fetched;
             let summary = plan.summary;
             let attempt =
-                self.start_write_attempt(&topology, plan, key_request, record.clone(), kind);
+                self.start_write_attempt(&topology, plan, key_request, record.clone(), origin);
             let (error, newer) = match attempt.await {
                 Ok((success, unseen)) => {
                     // The receipt counts the partition's current replicas, so it lists only those.
@@ -230,7 +241,7 @@ impl Coordinator {
         options: &RequestOptions,
     ) -> Result<(), RequestError> {
         let key_request = self.new_key_request(row.keyspace, &row.key, options);
-        self.replicate_record(&key_request, row.record, RequestKind::Restored, false)
+        self.replicate_record(&key_request, row.record, RecordOrigin::Backup, false)
             .await
             .map(drop)
     }
@@ -295,11 +306,19 @@ impl Coordinator {
         plan: WritePlan,
         key_request: &KeyRequest<'_>,
         record: Record,
-        kind: RequestKind,
+        origin: RecordOrigin,
     ) -> impl Future<Output = WriteResult> + use<> {
         let KeyRequest { keyspace, key, options, started, deadline } = *key_request;
         let WritePlan { setup, partition, epoch, summary } = plan;
         let required = summary.required;
+        let kind = match origin {
+            RecordOrigin::Client | RecordOrigin::Replica(_) => RequestKind::Write,
+            RecordOrigin::Backup => RequestKind::Restored,
+        };
+        let unverified = match origin {
+            RecordOrigin::Replica(read_in) => self.gate.unverified_sender(read_in),
+            RecordOrigin::Client | RecordOrigin::Backup => None,
+        };
         let write = Write {
             request: RequestId(0),
             row: Row { keyspace, key: key.clone(), record },
@@ -308,6 +327,7 @@ impl Coordinator {
             seen: options.last_seen_version().unwrap_or_default(),
             class: TrafficClass::Client,
             time_left: Duration::ZERO,
+            unverified,
         };
         let fan_out = self.plan_fan_out(topology, &setup.primaries);
         let now = self.gate.env.now();

@@ -6,14 +6,17 @@
 //! The ring cannot change between checking a write and queuing it. Partition transfers rely on this
 //! guarantee: once a node has learned of a transfer and committed the writes in its queue, every
 //! later write on that node has been checked against the new ring.
+//!
+//! Requests are also checked against the reap floors, so that deleted keys do not return through a
+//! delayed write or from a disk that was rolled back.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::message::{CrdtUpdate, List, ReplicaReadResult, ReplicaRejection, TrafficClass};
 use coterie_core::plant;
-use coterie_core::reaping::ReapFloor;
-use coterie_core::types::{Epoch, NodeId, PartitionId, Record, Row, Version};
+use coterie_core::reaping::{ReapFloor, UnverifiedSender};
+use coterie_core::types::{Epoch, KeyspacePartition, NodeId, PartitionId, Record, Row, Timestamp, Version};
 use tokio::sync::oneshot;
 
 use crate::context::blocking_reads::BlockingReadLimiter;
@@ -23,7 +26,7 @@ use crate::replica::committer::{self, ReplyTo};
 use crate::replica::fence::ReapFence;
 use crate::replica::{KeyLookup, LocalNode};
 pub(crate) use crate::topology::RejectReason;
-use crate::topology::{AccessKind, TopologyCell};
+use crate::topology::{AccessKind, Topology, TopologyCell};
 
 /// The entry point to the local replica. It rejects a request if this node does not own the
 /// partition. It also rejects a write that is old enough to resurrect a deleted key whose tombstone
@@ -119,7 +122,7 @@ impl OwnershipCheckedReplica {
         update: CrdtUpdate,
         reply_to: ReplyTo,
     ) -> Result<(), RejectReason> {
-        let CrdtUpdate { keyspace, key, change, context, epoch, time_left, .. } = update;
+        let CrdtUpdate { keyspace, key, change, context, epoch, time_left, floor, unverified, .. } = update;
         if !change.is_valid_for(keyspace.merge_strategy()) {
             return Err(RejectReason::Rejected(ReplicaRejection::NotServing));
         }
@@ -136,6 +139,8 @@ impl OwnershipCheckedReplica {
                 (keyspace, partition),
                 epoch,
             )?;
+            self.check_rows_are_current(topology, (keyspace, partition), floor)?;
+            self.check_sender_is_current(topology, (keyspace, partition), unverified)?;
             let queued = self.replica.write(
                 row,
                 Some(update),
@@ -174,6 +179,62 @@ impl OwnershipCheckedReplica {
             return Err(RejectReason::Rejected(ReplicaRejection::ClockOffset));
         }
         Ok(())
+    }
+
+    /// Rejects a request that uses this node's rows of a partition, if they may include deleted keys.
+    /// `floor` is the partition's reap floor as far as the sender knows.
+    ///
+    /// An owner's fence is below the floor only if its disk was rolled back. The node may be unable
+    /// to reach the system group, so the request can be its only evidence of that.
+    pub(crate) fn check_rows_are_current(
+        &self,
+        topology: &Topology,
+        location: KeyspacePartition,
+        floor: Timestamp,
+    ) -> Result<(), RejectReason> {
+        plant!(RolledBackRowsServed, return Ok(()));
+        if self.fence.may_be_raised() {
+            return Ok(());
+        }
+        let floor = floor.max(topology.floor_agreed_by(self.local_id, location));
+        if floor <= self.fence.fence_timestamp() {
+            return Ok(());
+        }
+        if self.must_have_agreed_to_floors(topology) {
+            let evidence = "it predates a removal of tombstones that another node knows about";
+            self.replica.on_rollback_detected(&self.tasks, evidence.to_owned());
+        }
+        Err(RejectReason::Rejected(ReplicaRejection::RolledBack))
+    }
+
+    /// Returns whether a floor above this node's fence proves a rollback. It does not if the node has
+    /// lost its data, which may have included the fence.
+    pub(crate) fn must_have_agreed_to_floors(&self, topology: &Topology) -> bool {
+        topology.is_registered && self.replica.has_all_data()
+    }
+
+    /// Rejects a request whose sender may combine it with rows of a partition that were deleted.
+    ///
+    /// Such a sender may have been rolled back, and does not know the floor with which it could find
+    /// out. It must get the newer ring first.
+    pub(crate) fn check_sender_is_current(
+        &self,
+        topology: &Topology,
+        location: KeyspacePartition,
+        sender: Option<UnverifiedSender>,
+    ) -> Result<(), RejectReason> {
+        plant!(RolledBackSenderTrusted, return Ok(()));
+        match sender.is_some_and(|sender| topology.agreed_floor(location).is_missed_by(sender)) {
+            true => Err(RejectReason::Rejected(ReplicaRejection::StaleRing)),
+            false => Ok(()),
+        }
+    }
+
+    /// Describes this node as the sender of a request that depends on rows which it gets in `epoch`.
+    /// Returns `None` once the node has verified that its data directory was not rolled back.
+    pub(crate) fn unverified_sender(&self, epoch: Epoch) -> Option<UnverifiedSender> {
+        let fence = self.fence.fence_timestamp();
+        (!self.fence.may_be_raised()).then_some(UnverifiedSender { fence, epoch })
     }
 
     /// Reads a key if this node serves reads for it.
@@ -232,7 +293,8 @@ impl OwnershipCheckedReplica {
                 AccessKind::Read,
                 partition_key,
                 lookup.epoch,
-            )
+            )?;
+            self.check_rows_are_current(topology, partition_key, lookup.floor)
         })
     }
 
@@ -244,7 +306,9 @@ impl OwnershipCheckedReplica {
             topology.check_keyspace_accessible(keyspace)?;
             list.partitions.iter().try_for_each(|partition| {
                 let location = (keyspace, *partition);
-                topology.check_can_serve_request(self.local_id, AccessKind::Read, location, epoch)
+                topology.check_can_serve_request(self.local_id, AccessKind::Read, location, epoch)?;
+                self.check_rows_are_current(topology, location, list.floor)?;
+                self.check_sender_is_current(topology, location, list.unverified)
             })
         })?;
         match self.replica.has_all_data() {

@@ -172,6 +172,8 @@ impl InspectionService {
             key: key.clone(),
             want: ReadMode::Value,
             epoch: attached.topology.load().epoch,
+            // The copies are only displayed, so outdated ones do no harm.
+            floor: Default::default(),
             deadline: self.local.env.now() + attached.coordinator.request_timeout(options.timeout),
         };
         let responses = join_all(
@@ -362,9 +364,9 @@ async fn read_row_from_quorum_replica(
             .await
             .map_err(RejectReason::into_rejection);
     }
-    let KeyLookup { keyspace, key, want: mode, epoch, deadline, .. } = lookup.clone();
+    let KeyLookup { keyspace, key, want: mode, epoch, floor, deadline, .. } = lookup.clone();
     let time_left = deadline.since(attached.ownership.env.now());
-    let read = |request| Message::Read(Read { request, keyspace, key, mode, epoch, time_left });
+    let read = |request| Message::Read(Read { request, keyspace, key, mode, epoch, time_left, floor });
     match attached.calls.send(node, TrafficClass::Client, read)?.recv_reply().await {
         Some(Message::ReadReply(reply)) => reply.outcome,
         _ => Err(ReplicaRejection::Expired),

@@ -33,6 +33,8 @@ pub(super) fn list_request_strategy() -> impl Strategy<Value = Message> {
                 range,
                 epoch: Epoch(request ^ 1),
                 time_left: Duration::from_micros(u64::from(time_left_us)),
+                floor: Timestamp(request ^ 2),
+                unverified: unverified_sender(request),
             })
         },
     )

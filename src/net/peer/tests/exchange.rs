@@ -19,6 +19,7 @@ fn new_write_request(request: u64, value_bytes: usize) -> Message {
         seen: None,
         class: TrafficClass::Client,
         time_left,
+        unverified: None,
     })
 }
 

@@ -266,6 +266,7 @@ impl LocalStorageFixture {
             key,
             want: ReadMode::Version,
             epoch: Epoch(0),
+            floor: Default::default(),
             deadline: Moment(u64::MAX),
         };
         self.replica.read(&lookup)
@@ -280,6 +281,7 @@ impl LocalStorageFixture {
             epoch: coterie_core::types::Epoch(0),
             compare: None,
             max_page_bytes: 1000,
+            floor: Default::default(),
         })
     }
 
