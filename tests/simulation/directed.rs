@@ -8,6 +8,7 @@ mod draining;
 mod drivers;
 mod expiry;
 mod feed;
+mod floors;
 mod leader_regions;
 mod levels;
 mod links;

@@ -1,0 +1,347 @@
+//! Rows below the reap floor. Restored ones must survive ring changes, and deleted ones must not
+//! return from an old disk image.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_core::kv::Operation;
+use coterie_core::planted::PlantedBug;
+use coterie_core::quorum::level::Level;
+use coterie_core::system::replication::Replication;
+use coterie_core::types::{Key, MergeStrategy};
+use coterie_node::service::Node;
+use coterie_node::service::listing::ListRequest;
+use coterie_node::service::ring_admin::RingChange;
+use coterie_proto::v1::BackupRequest;
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
+
+use crate::backups::{BackupDestination, run_backup_request};
+use crate::cluster::{Cluster, ClusterSpec, REAP_AFTER, RepairMode};
+use crate::convergence::read_local_record;
+use crate::directed::moves::assert_detects_planted_bug;
+use crate::directed::{retry, system_group_voter_machines};
+use crate::disk::UnsyncedDataSurvival;
+use crate::keyspaces::create_keyspace_with_merge_strategy;
+use crate::requests::{NodeClient, RequestOptions, SetUpdate};
+use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
+
+const SPEC: ClusterSpec = ClusterSpec {
+    machines: 3,
+    partitions: 4,
+    repair_mode: RepairMode::Reaping,
+    ..crate::directed::SPEC
+};
+
+/// The timeout of each wait, in virtual time.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A last-write-wins keyspace and a CRDT keyspace.
+const KEYSPACES: [&str; 2] = ["default", SETS];
+const SETS: &str = "sets";
+
+/// The value, or the set element, that every key starts with.
+const ORIGINAL: &str = "original";
+
+/// The machine that misses a restore, or that starts from an old disk image.
+const STALE: usize = 2;
+
+fn keys() -> impl Iterator<Item = Key> {
+    (0..12).map(|number| Key::from(format!("k{number}")))
+}
+
+fn options(keyspace: &str, level: Level) -> RequestOptions {
+    RequestOptions { keyspace: Some(keyspace.into()), level: Some(level), ..Default::default() }
+}
+
+fn add_element(element: &'static str) -> Operation {
+    let add = BTreeSet::from([Bytes::from_static(element.as_bytes())]);
+    Operation::UpdateSet(SetUpdate { add, remove: BTreeSet::new() })
+}
+
+fn contains_original(value: Option<Bytes>) -> bool {
+    value.is_some_and(|value| String::from_utf8_lossy(&value).contains(ORIGINAL))
+}
+
+fn restored_name(keyspace: &str) -> String {
+    format!("restored-{keyspace}")
+}
+
+/// A cluster in which all [`keys`] have been written to all [`KEYSPACES`].
+struct Fixture {
+    cluster: Arc<Cluster>,
+    destination: BackupDestination,
+}
+
+impl Fixture {
+    async fn start(spec: ClusterSpec) -> Fixture {
+        let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+        start_initial_nodes(&cluster).await;
+        create_keyspace_with_merge_strategy(&cluster, SETS, MergeStrategy::Set, TIMEOUT).await;
+        let fixture = Fixture { cluster, destination: BackupDestination::new() };
+        let value = Bytes::from_static(ORIGINAL.as_bytes());
+        fixture.write_all_keys(KEYSPACES[0], Operation::Put { value, ttl: None }).await;
+        fixture.write_all_keys(SETS, add_element(ORIGINAL)).await;
+        fixture
+    }
+
+    fn node(&self, machine: usize) -> Arc<Node> {
+        self.cluster.session(machine).expect("the node is running").node
+    }
+
+    async fn write_all_keys(&self, keyspace: &str, operation: Operation) {
+        let node = self.node(0);
+        for key in keys() {
+            let write = || node.request(key.clone(), operation.clone(), options(keyspace, Level::All));
+            retry(&self.cluster, write).await.expect("all nodes are up");
+        }
+    }
+
+    /// Waits until the floors of all partitions are above everything that has been written so far.
+    async fn wait_for_floors(&self) {
+        let now_ms = self.cluster.machine(0).wall_ms();
+        let has_floors = |node: &Arc<Node>| {
+            let Some(state) = node.cluster().system_state() else { return false };
+            let passed = state.reap_state().floors().filter(|(_, it)| it.at.wall_ms() > now_ms);
+            passed.count() == self.cluster.spec.partitions as usize
+        };
+        let have_floors = || self.cluster.running_nodes().iter().all(has_floors);
+        assert!(wait_until(&self.cluster, TIMEOUT, have_floors).await, "the floors did not rise");
+    }
+
+    async fn run_backup(&self, request: &BackupRequest) {
+        let result = run_backup_request(&self.cluster, 0, request).await;
+        result.expect("the node is running").expect("a quorum is up");
+    }
+
+    async fn back_up(&self) {
+        for keyspace in KEYSPACES {
+            self.run_backup(&self.destination.request("create", keyspace, keyspace)).await;
+        }
+    }
+
+    async fn restore(&self) {
+        for keyspace in KEYSPACES {
+            let request = self.destination.request("restore", keyspace, keyspace);
+            self.run_backup(&BackupRequest { into: restored_name(keyspace), ..request }).await;
+        }
+    }
+
+    async fn stop_stale_node(&self) {
+        self.cluster.crash(STALE, UnsyncedDataSurvival::Everything);
+        self.cluster.scheduler.sleep(Duration::from_secs(10)).await;
+    }
+
+    fn stores_original(&self, machine: usize, keyspace: &str, key: &Key) -> bool {
+        let record = read_local_record(&self.node(machine), Some(keyspace), key);
+        contains_original(record.ok().flatten().and_then(|record| record.value))
+    }
+
+    /// Restarts all nodes. The stale one gets no Raft messages, so it cannot check for a rollback.
+    async fn restart_with_stale_node_cut_off(&self) {
+        self.cluster.shut_down();
+        self.cluster.network.set_raft_blocked(STALE, true);
+        (0..self.cluster.spec.machines).for_each(|machine| self.cluster.start_node(machine));
+        self.cluster.scheduler.sleep(Duration::from_secs(10)).await;
+    }
+
+    /// Returns whether a listing shows an original value, or `None` if it fails.
+    async fn lists_original(&self, machine: usize, level: Level) -> Option<bool> {
+        let options = options(KEYSPACES[0], level).into();
+        let page = self.node(machine).listing().list_keys(ListRequest::default(), options).await;
+        Some(page.ok()?.rows.into_iter().any(|row| contains_original(row.value)))
+    }
+}
+
+/// Restores an old backup while one of three nodes is down, and replaces all three. The new nodes
+/// copy from the node that missed the restore last. Returns whether they have every key.
+async fn restored_keys_survive_replacement(is_restored_during_moves: bool) -> bool {
+    let fixture = Fixture::start(ClusterSpec { machines: 6, late_joiners: 3, ..SPEC }).await;
+    let cluster = &fixture.cluster;
+    for machine in 3..6 {
+        cluster.set_manual_join(machine);
+        cluster.start_node(machine);
+    }
+    fixture.back_up().await;
+    fixture.wait_for_floors().await;
+    fixture.stop_stale_node().await;
+    if !is_restored_during_moves {
+        fixture.restore().await;
+    }
+    let replace = (0..3).map(|old| (format!("n{old}"), format!("n{}", old + 3))).collect();
+    let change = RingChange { replace, force: true, ..RingChange::default() };
+    fixture.node(0).ring().change_ring(&change).await.expect("the system group has a majority");
+    (0..3).for_each(|machine| cluster.mark_as_leaving(machine));
+    cluster.scheduler.sleep(Duration::from_secs(10)).await;
+    if is_restored_during_moves {
+        fixture.restore().await;
+    }
+    cluster.start_node(STALE);
+    let is_replaced = || cluster.is_settled() && cluster.running_machines() == [3, 4, 5];
+    assert!(wait_until(cluster, TIMEOUT, is_replaced).await, "the nodes were not replaced");
+
+    let mut has_every_key = true;
+    let node = fixture.node(3);
+    for keyspace in KEYSPACES.map(restored_name) {
+        for key in keys() {
+            let read = retry(cluster, || node.get(key.clone(), options(&keyspace, Level::All))).await;
+            has_every_key &= contains_original(read.expect("all nodes are up").value);
+        }
+    }
+    cluster.shut_down();
+    has_every_key
+}
+
+#[test]
+fn ring_change_after_a_restore_keeps_the_restored_keys() {
+    let scenario = async || restored_keys_survive_replacement(false).await;
+    assert_detects_planted_bug(PlantedBug::AbsenceProvesDeletion, scenario);
+}
+
+#[test]
+fn ring_change_during_a_restore_keeps_the_restored_keys() {
+    let scenario = async || restored_keys_survive_replacement(true).await;
+    assert_detects_planted_bug(PlantedBug::AbsenceProvesDeletion, scenario);
+}
+
+/// Restored rows are too old for hints, and this cluster has no scheduled anti-entropy.
+#[test]
+fn replica_that_missed_a_restore_is_repaired_when_it_returns() {
+    run_in_virtual_time(async {
+        let repair_mode = RepairMode::ReapingWithoutAntiEntropy;
+        let fixture = Fixture::start(ClusterSpec { machines: 5, repair_mode, ..SPEC }).await;
+        let cluster = &fixture.cluster;
+        fixture.back_up().await;
+        cluster.scheduler.sleep(REAP_AFTER * 2).await;
+        fixture.stop_stale_node().await;
+        fixture.restore().await;
+        cluster.start_node(STALE);
+        for keyspace in KEYSPACES.map(restored_name) {
+            let is_owned = |key: &Key| cluster.primary_machines_in(&keyspace, key).contains(&STALE);
+            let owned: Vec<Key> = keys().filter(is_owned).collect();
+            assert!(!owned.is_empty());
+            let has_rows = || owned.iter().all(|key| fixture.stores_original(STALE, &keyspace, key));
+            assert!(wait_until(cluster, TIMEOUT, has_rows).await, "{keyspace} was not repaired");
+        }
+        cluster.shut_down();
+    });
+}
+
+/// Deletes all keys, waits until their tombstones are reaped, and starts a node from an image that
+/// still has them. Only the floors reveal the rollback: the image is from the node's last run, and
+/// its peers have restarted since. Then runs `action`, which returns whether a client saw a deleted
+/// value. Returns whether no client did, and no other node has stored one.
+async fn deleted_keys_stay_deleted(action: impl AsyncFn(&Fixture) -> bool) -> bool {
+    let replication = Replication { factor: 5, read_quorum: 3, write_quorum: 3 };
+    let fixture = Fixture::start(ClusterSpec { machines: 5, replication, ..SPEC }).await;
+    let cluster = &fixture.cluster;
+    // With five voters, the system group outlasts the stale node and the refill of another one.
+    while system_group_voter_machines(cluster).await.len() < 5 {
+        cluster.scheduler.sleep(Duration::from_secs(1)).await;
+    }
+    cluster.scheduler.sleep(Duration::from_secs(1)).await;
+    let image = cluster.copy_disks(STALE);
+    for keyspace in KEYSPACES {
+        fixture.write_all_keys(keyspace, Operation::Delete).await;
+    }
+    fixture.wait_for_floors().await;
+    cluster.shut_down();
+    cluster.restore_disks(STALE, &image);
+    fixture.restart_with_stale_node_cut_off().await;
+    assert!(keys().all(|key| fixture.stores_original(STALE, SETS, &key)));
+
+    let was_seen = action(&fixture).await;
+    cluster.scheduler.sleep(Duration::from_secs(10)).await;
+    let others = || (0..cluster.spec.machines).filter(|machine| *machine != STALE);
+    let has_spread = KEYSPACES.iter().any(|keyspace| {
+        keys().any(|key| others().any(|machine| fixture.stores_original(machine, keyspace, &key)))
+    });
+    cluster.shut_down();
+    !was_seen && !has_spread
+}
+
+/// Reads all keys through `machine`, and returns whether one has its original value.
+async fn reads_original(fixture: &Fixture, machine: usize, level: Level) -> bool {
+    let mut was_seen = false;
+    for keyspace in KEYSPACES {
+        for key in keys() {
+            let read = fixture.node(machine).get(key, options(keyspace, level)).await;
+            was_seen |= read.is_ok_and(|read| contains_original(read.value));
+        }
+    }
+    was_seen
+}
+
+#[test]
+fn read_repair_does_not_spread_rows_from_an_old_image() {
+    let read = async |fixture: &Fixture| reads_original(fixture, 0, Level::All).await;
+    let scenario = async || deleted_keys_stay_deleted(read).await;
+    assert_detects_planted_bug(PlantedBug::RolledBackRowsServed, scenario);
+}
+
+#[test]
+fn listing_does_not_return_rows_from_an_old_image() {
+    let list = async |fixture: &Fixture| fixture.lists_original(0, Level::All).await == Some(true);
+    let scenario = async || deleted_keys_stay_deleted(list).await;
+    assert_detects_planted_bug(PlantedBug::RolledBackRowsServed, scenario);
+}
+
+#[test]
+fn refill_does_not_copy_rows_from_an_old_image() {
+    let refill = async |fixture: &Fixture| {
+        fixture.cluster.crash(0, UnsyncedDataSurvival::Everything);
+        fixture.cluster.wipe_storage_engine(0);
+        fixture.cluster.start_node(0);
+        false
+    };
+    let scenario = async || deleted_keys_stay_deleted(refill).await;
+    assert_detects_planted_bug(PlantedBug::RolledBackRowsServed, scenario);
+}
+
+#[test]
+fn coordinator_with_an_old_image_does_not_return_its_rows_at_quorum() {
+    let read_and_list = async |fixture: &Fixture| {
+        reads_original(fixture, STALE, Level::Quorum).await
+            || fixture.lists_original(STALE, Level::Quorum).await == Some(true)
+    };
+    let scenario = async || deleted_keys_stay_deleted(read_and_list).await;
+    assert_detects_planted_bug(PlantedBug::RolledBackSenderTrusted, scenario);
+}
+
+/// The updated row is above the floor, but contains the deleted element.
+#[test]
+fn crdt_update_does_not_spread_values_from_an_old_image() {
+    let update = async |fixture: &Fixture| {
+        for key in keys() {
+            let node = fixture.node(STALE);
+            let _may_fail = node.request(key, add_element("new"), options(SETS, Level::One)).await;
+        }
+        false
+    };
+    let scenario = async || deleted_keys_stay_deleted(update).await;
+    assert_detects_planted_bug(PlantedBug::RolledBackSenderTrusted, scenario);
+}
+
+#[test]
+fn restarted_node_serves_without_the_system_group_and_the_latest_floors() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::start(SPEC).await;
+        fixture.wait_for_floors().await;
+        // The node's earlier reports let the floors rise once more, without it learning about that.
+        fixture.cluster.network.set_raft_blocked(STALE, true);
+        fixture.cluster.scheduler.sleep(REAP_AFTER).await;
+        fixture.restart_with_stale_node_cut_off().await;
+        for machine in [0, STALE] {
+            assert_eq!(fixture.lists_original(machine, Level::All).await, Some(true));
+            let node = fixture.node(machine);
+            for key in keys() {
+                let options = options(SETS, Level::All);
+                node.request(key.clone(), add_element("new"), options.clone()).await.expect("served");
+                assert!(contains_original(node.get(key, options).await.expect("served").value));
+            }
+        }
+        fixture.cluster.shut_down();
+    });
+}
