@@ -500,7 +500,11 @@ impl ClusterComponents {
         // A deleted last-write-wins row is recognized by its timestamp. A CRDT row can contain a
         // deleted value whatever its timestamp is.
         if row.keyspace.merge_strategy().is_crdt() {
-            self.ownership.check_sender_is_current(topology, (row.keyspace, partition), unverified)?;
+            self.ownership.check_sender_is_current(
+                topology,
+                (row.keyspace, partition),
+                unverified,
+            )?;
         }
         let reply_to = ReplyTo::Peer(from, request, seen);
         let Some(target) = hint_for else {

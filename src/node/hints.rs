@@ -514,7 +514,8 @@ impl HintedHandoff {
         let time_left = HINT_TIMEOUT;
         // The row may have been read in any earlier epoch.
         let unverified = self.gate.unverified_sender(Epoch::default());
-        let write = Write { request, row, epoch, hint_for: None, seen: None, class, time_left, unverified };
+        let write =
+            Write { request, row, epoch, hint_for: None, seen: None, class, time_left, unverified };
         if self.transport.send(target, TrafficClass::Hint, Message::Write(write)).is_err() {
             state.delivery.on_send_failed(id, now);
         }

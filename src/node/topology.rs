@@ -33,7 +33,9 @@ use coterie_core::system::owner_quorums::OwnerThreshold;
 use coterie_core::system::partition_map::{LayoutRings, PartitionLocation, partition_ids};
 use coterie_core::system::replication::LayoutId;
 use coterie_core::system::replication::Replication;
-use coterie_core::types::{Epoch, KeyspaceId, KeyspacePartition, Moment, NodeId, PartitionId, Timestamp};
+use coterie_core::types::{
+    Epoch, KeyspaceId, KeyspacePartition, Moment, NodeId, PartitionId, Timestamp,
+};
 use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
 

@@ -170,7 +170,8 @@ impl ClusterFixture {
     /// epoch.
     pub fn up_to_date_reports(&self) -> BTreeMap<NodeId, MemberReport> {
         let epoch = self.state.epoch();
-        let report = MemberReport { epoch, floor_epoch: epoch, up: true, ..MemberReport::default() };
+        let report =
+            MemberReport { epoch, floor_epoch: epoch, up: true, ..MemberReport::default() };
         self.state.members().keys().map(|node| (*node, report)).collect()
     }
 

@@ -84,7 +84,11 @@ fn moves_ready_to_start(
             applied >= state.reap_state().partition_reap_floor(partition).epoch
         };
         if receivers.iter().all(has_capacity)
-            && rings.owner_change(layout, rings, target, partition).gained.iter().all(has_applied_floor)
+            && rings
+                .owner_change(layout, rings, target, partition)
+                .gained
+                .iter()
+                .all(has_applied_floor)
         {
             receivers.into_iter().for_each(|node| *copies.entry(node).or_default() += 1);
             ready.insert(partition);

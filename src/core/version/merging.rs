@@ -208,7 +208,8 @@ mod tests {
         let counted = counter::apply_increment(&counted, dot(6, 2), 7).expect("in range");
         let counter = counted.to_record().expect("row is not empty");
         let text = siblings_record_at(1, 1);
-        let deleted = counted.with_replaced_values([], |_, _| true).to_record().expect("row is not empty");
+        let deleted =
+            counted.with_replaced_values([], |_, _| true).to_record().expect("row is not empty");
         for merge in [MergeStrategy::Siblings, MergeStrategy::Counter, MergeStrategy::Set] {
             assert!(is_valid_record(merge, &deleted), "{merge:?}");
             assert!(

@@ -409,7 +409,8 @@ impl AntiEntropy {
         let deadline = self.gate.env.now() + COPY_TIMEOUT;
         // Only a node that has passed its rollback check takes part in an exchange.
         let floor = Timestamp::default();
-        let lookup = KeyLookup { keyspace, partition, key: key.clone(), want, epoch, floor, deadline };
+        let lookup =
+            KeyLookup { keyspace, partition, key: key.clone(), want, epoch, floor, deadline };
         let found =
             self.gate.read_on_blocking_pool(lookup).await.map_err(RejectReason::into_rejection)?;
         Ok(into_record(found).map(|record| Row { keyspace, key: key.clone(), record }))

@@ -87,7 +87,8 @@ impl ScanService {
         }
         let location = (scan.keyspace, scan.partition);
         if let Err(reason) = self.gate.check_rows_are_current(&topology, location, scan.floor) {
-            return self.send_scan_reply(from, rejection_reply(scan.request, reason.into_rejection()));
+            return self
+                .send_scan_reply(from, rejection_reply(scan.request, reason.into_rejection()));
         }
         let this = Arc::clone(self);
         self.gate.tasks.spawn_until_stop(async move {

@@ -180,8 +180,7 @@ impl Coordinator {
             if let Some((record, origin)) = known.take_if(|_| is_context_missing) {
                 // Ignore the result of this replication. The retried update shows whether an owner
                 // received the row.
-                let _result =
-                    self.replicate_record(key_request, record, origin, false).await;
+                let _result = self.replicate_record(key_request, record, origin, false).await;
                 continue;
             }
             let outcome = Outcome::Failed;

@@ -117,10 +117,12 @@ impl ListService {
         let (request, mut call) = self.calls.register_call(node);
         let time_left = deadline.since(self.gate.env.now());
         let epoch = topology.epoch;
-        let floors = partitions.iter().map(|partition| topology.agreed_floor((keyspace, *partition)).at);
+        let floors =
+            partitions.iter().map(|partition| topology.agreed_floor((keyspace, *partition)).at);
         let floor = floors.max().unwrap_or_default();
         let unverified = self.gate.unverified_sender(epoch);
-        let list = List { request, keyspace, partitions, range, epoch, time_left, floor, unverified };
+        let list =
+            List { request, keyspace, partitions, range, epoch, time_left, floor, unverified };
         let sent = if node == self.gate.local_id {
             self.serve_page_request(node, list);
             Ok(())

@@ -524,7 +524,16 @@ impl Coordinator {
             Some(ReplicaRejection::Overloaded)
         } else {
             let unverified = self.gate.unverified_sender(epoch);
-            let write = Write { request, row, epoch, hint_for: None, seen: None, class, time_left, unverified };
+            let write = Write {
+                request,
+                row,
+                epoch,
+                hint_for: None,
+                seen: None,
+                class,
+                time_left,
+                unverified,
+            };
             // Treat a failed send as a rejection, since the repair had no effect.
             self.calls
                 .transport

@@ -111,7 +111,8 @@ impl Coordinator {
         // The new version must be higher than the one that the client has seen.
         let version = self.new_version_after(seen);
         let record = Record { version, value: value.cloned(), expires_at };
-        let receipt = self.replicate_record(key_request, record, RecordOrigin::Client, false).await?;
+        let receipt =
+            self.replicate_record(key_request, record, RecordOrigin::Client, false).await?;
         Ok(Reply { receipt: Receipt { expires_at, ..receipt }, ..Reply::default() })
     }
 
@@ -241,9 +242,7 @@ impl Coordinator {
         options: &RequestOptions,
     ) -> Result<(), RequestError> {
         let key_request = self.new_key_request(row.keyspace, &row.key, options);
-        self.replicate_record(&key_request, row.record, RecordOrigin::Backup, false)
-            .await
-            .map(drop)
+        self.replicate_record(&key_request, row.record, RecordOrigin::Backup, false).await.map(drop)
     }
 
     /// Selects the replicas and quorum sizes for a write under `topology`.

@@ -16,7 +16,9 @@ use std::time::Duration;
 use coterie_core::message::{CrdtUpdate, List, ReplicaReadResult, ReplicaRejection, TrafficClass};
 use coterie_core::plant;
 use coterie_core::reaping::{ReapFloor, UnverifiedSender};
-use coterie_core::types::{Epoch, KeyspacePartition, NodeId, PartitionId, Record, Row, Timestamp, Version};
+use coterie_core::types::{
+    Epoch, KeyspacePartition, NodeId, PartitionId, Record, Row, Timestamp, Version,
+};
 use tokio::sync::oneshot;
 
 use crate::context::blocking_reads::BlockingReadLimiter;
@@ -122,7 +124,9 @@ impl OwnershipCheckedReplica {
         update: CrdtUpdate,
         reply_to: ReplyTo,
     ) -> Result<(), RejectReason> {
-        let CrdtUpdate { keyspace, key, change, context, epoch, time_left, floor, unverified, .. } = update;
+        let CrdtUpdate {
+            keyspace, key, change, context, epoch, time_left, floor, unverified, ..
+        } = update;
         if !change.is_valid_for(keyspace.merge_strategy()) {
             return Err(RejectReason::Rejected(ReplicaRejection::NotServing));
         }
@@ -306,7 +310,12 @@ impl OwnershipCheckedReplica {
             topology.check_keyspace_accessible(keyspace)?;
             list.partitions.iter().try_for_each(|partition| {
                 let location = (keyspace, *partition);
-                topology.check_can_serve_request(self.local_id, AccessKind::Read, location, epoch)?;
+                topology.check_can_serve_request(
+                    self.local_id,
+                    AccessKind::Read,
+                    location,
+                    epoch,
+                )?;
                 self.check_rows_are_current(topology, location, list.floor)?;
                 self.check_sender_is_current(topology, location, list.unverified)
             })

@@ -366,7 +366,8 @@ async fn read_row_from_quorum_replica(
     }
     let KeyLookup { keyspace, key, want: mode, epoch, floor, deadline, .. } = lookup.clone();
     let time_left = deadline.since(attached.ownership.env.now());
-    let read = |request| Message::Read(Read { request, keyspace, key, mode, epoch, time_left, floor });
+    let read =
+        |request| Message::Read(Read { request, keyspace, key, mode, epoch, time_left, floor });
     match attached.calls.send(node, TrafficClass::Client, read)?.recv_reply().await {
         Some(Message::ReadReply(reply)) => reply.outcome,
         _ => Err(ReplicaRejection::Expired),

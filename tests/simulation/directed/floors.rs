@@ -94,7 +94,8 @@ impl Fixture {
     async fn write_all_keys(&self, keyspace: &str, operation: Operation) {
         let node = self.node(0);
         for key in keys() {
-            let write = || node.request(key.clone(), operation.clone(), options(keyspace, Level::All));
+            let write =
+                || node.request(key.clone(), operation.clone(), options(keyspace, Level::All));
             retry(&self.cluster, write).await.expect("all nodes are up");
         }
     }
@@ -186,7 +187,8 @@ async fn restored_keys_survive_replacement(is_restored_during_moves: bool) -> bo
     let node = fixture.node(3);
     for keyspace in KEYSPACES.map(restored_name) {
         for key in keys() {
-            let read = retry(cluster, || node.get(key.clone(), options(&keyspace, Level::All))).await;
+            let read =
+                retry(cluster, || node.get(key.clone(), options(&keyspace, Level::All))).await;
             has_every_key &= contains_original(read.expect("all nodes are up").value);
         }
     }
@@ -222,7 +224,8 @@ fn replica_that_missed_a_restore_is_repaired_when_it_returns() {
             let is_owned = |key: &Key| cluster.primary_machines_in(&keyspace, key).contains(&STALE);
             let owned: Vec<Key> = keys().filter(is_owned).collect();
             assert!(!owned.is_empty());
-            let has_rows = || owned.iter().all(|key| fixture.stores_original(STALE, &keyspace, key));
+            let has_rows =
+                || owned.iter().all(|key| fixture.stores_original(STALE, &keyspace, key));
             assert!(wait_until(cluster, TIMEOUT, has_rows).await, "{keyspace} was not repaired");
         }
         cluster.shut_down();
@@ -338,7 +341,9 @@ fn restarted_node_serves_without_the_system_group_and_the_latest_floors() {
             let node = fixture.node(machine);
             for key in keys() {
                 let options = options(SETS, Level::All);
-                node.request(key.clone(), add_element("new"), options.clone()).await.expect("served");
+                node.request(key.clone(), add_element("new"), options.clone())
+                    .await
+                    .expect("served");
                 assert!(contains_original(node.get(key, options).await.expect("served").value));
             }
         }

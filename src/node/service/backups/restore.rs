@@ -32,7 +32,8 @@ use crate::service::cluster::{ClusterService, check_cluster_formed, reachable_me
 use crate::service::listing::{ListRequest, ListingService};
 
 const NEWER_WRITES_WIN_NOTE: &str = "in quorum keyspaces, writes and deletes made after the backup take precedence over restored \
-     rows; to recover older values, restore with --into NAME";
+     rows, except deletes that are older than --reap-after; to recover older values, restore with \
+     --into NAME";
 
 /// Restores keyspaces, users and roles from a backup.
 pub(super) struct BackupRestorer {
