@@ -117,6 +117,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} knows no leader of the system group."
           runbook_url: docs/how-to/runbooks.md#the-system-group-has-no-majority
+      - alert: CoterieReplicasBehind
+        expr: max by (job, member) (coterie_condition{condition="catching_up"}) == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Raft replicas have not caught up, so their groups tolerate fewer failures."
+          runbook_url: docs/how-to/runbooks.md#a-node-is-catching-up
       - alert: CoterieUnderReplicated
         expr: max by (job) (coterie_condition{condition="under_replicated"}) == 1
         for: 5m

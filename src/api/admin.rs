@@ -221,12 +221,19 @@ grpc_service! { Admin for AdminService as (node, origin):
         v1::TransferLeaderResponse {}
     }
 
+    async fn check_stop(request: v1::CheckStopRequest) -> v1::StopCheck {
+        node.reports().check_stop(&request).await?
+    }
+
     async fn drain_node(request: v1::DrainNodeRequest) -> v1::DrainNodeResponse {
         node.cluster().require_cluster_components()?;
         if request.resume {
             node.draining().resume();
             v1::DrainNodeResponse::default()
         } else {
+            if !request.force {
+                node.draining().require_safe_stop(request.allow_unavoidable).await?;
+            }
             node.draining().drain().await.to_proto()
         }
     }

@@ -54,8 +54,8 @@ pub(crate) const ACCESS_RULES: &[(&str, AccessRequirement)] = access_rules! {
         "/grpc.reflection.v1.ServerReflection/" "/grpc.reflection.v1alpha.ServerReflection/"
         "/whoami" "/keyspaces"
     ] WhoAmI GetCa Status ListKeyspaces DropToken;
-    AccessRequirement::Permission(Permission::Observe) => ["/status" "/overview" "/events" "/ring" "/transfers" "/metrics"]
-        Overview Events Ring Owners PlanRing Transfers Groups ListSettings Relay;
+    AccessRequirement::Permission(Permission::Observe) => ["/status" "/overview" "/stop-check" "/events" "/ring" "/transfers" "/metrics"]
+        Overview CheckStop Events Ring Owners PlanRing Transfers Groups ListSettings Relay;
     // Inspect only requires authentication here. The node later checks that the user may read the
     // inspected key.
     AccessRequirement::Authenticated => ["/inspect"] Inspect;

@@ -44,6 +44,7 @@ mod serve;
 mod settings;
 mod signal;
 mod status;
+mod stopping;
 mod transact;
 mod watch;
 
@@ -195,7 +196,7 @@ enum Command {
     Config(settings::ConfigArgs),
     /// Compare and repair the replicas on all nodes now, and wait for the result.
     Repair(repair::RepairArgs),
-    /// Drain or resume a node, or edit its deny list.
+    /// Check whether a node can be stopped, drain or resume it, or edit its deny list.
     #[command(subcommand)]
     Node(NodeCommand),
     /// Create, list, verify, delete and schedule backups.
@@ -313,10 +314,17 @@ enum LeaderCommand {
 
 #[derive(Debug, Subcommand)]
 enum NodeCommand {
-    /// Move Raft leadership and clients off a node until it is resumed or restarted.
+    /// Check that a node can be stopped without making any keyspace unavailable. Exits with 4 if it
+    /// cannot.
+    CheckStop(stopping::StopArgs),
+    /// Move Raft leadership and clients off a node until it is resumed or restarted. Fails if the
+    /// node cannot be stopped safely.
     Drain {
-        /// The node name or ID [default: the contacted node].
-        node: Option<String>,
+        #[command(flatten)]
+        stop: stopping::StopArgs,
+        /// Drain the node even if it cannot be stopped safely.
+        #[arg(long, conflicts_with = "wait")]
+        force: bool,
     },
     /// Return a drained node to service.
     Resume {
@@ -528,12 +536,11 @@ fn run_client_command(client: &ClientArgs, command: Command) -> Result<()> {
             Command::Config(args) => settings::run(&cluster, args, out).await,
             Command::Repair(args) => repair::run(&cluster, args, out).await,
             Command::Node(command) => match command {
-                NodeCommand::Drain { node } => {
-                    operator::drain_or_resume(&cluster, node, false, out).await
+                NodeCommand::CheckStop(args) => stopping::check_stop(&cluster, &args, out).await,
+                NodeCommand::Drain { stop, force } => {
+                    stopping::drain(&cluster, &stop, force, out).await
                 }
-                NodeCommand::Resume { node } => {
-                    operator::drain_or_resume(&cluster, node, true, out).await
-                }
+                NodeCommand::Resume { node } => stopping::resume(&cluster, node, out).await,
                 NodeCommand::Deny(args) => {
                     access::update_deny_list(&cluster, args, false, out).await
                 }

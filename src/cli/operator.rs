@@ -1,5 +1,5 @@
-//! Operator commands that each query or act on one node: `ring`, `cluster members`, `cluster
-//! finalize`, `node drain` and `node resume`.
+//! Operator commands that each query or act on one node: `ring`, `cluster members` and
+//! `cluster finalize`.
 
 use coterie_core::types::Key;
 use coterie_proto::{select_key, v1};
@@ -36,37 +36,6 @@ pub(crate) async fn finalize_upgrade(cluster: &ClusterEndpoints, out: OutputForm
         || json!(response),
         || format!("the cluster uses protocol version {}", response.protocol_version),
     )
-}
-
-/// Drains a node, or resumes it if `resume` is set. If `node` is `None`, the first node listed in
-/// `--node` is used.
-///
-/// # Errors
-///
-/// Fails if the request fails. Also fails if the node still leads Raft groups or has requests in
-/// flight after the drain, which means that it should not be stopped yet.
-pub(crate) async fn drain_or_resume(
-    cluster: &ClusterEndpoints,
-    node: Option<String>,
-    resume: bool,
-    out: OutputFormat,
-) -> Result<()> {
-    let (member, address) = select_node(cluster, node.as_deref()).await?;
-    let drained = member.call(v1::DrainNodeRequest { resume }).await?;
-    let v1::DrainNodeResponse { leaders_left, requests_left } = drained;
-    if leaders_left > 0 || requests_left > 0 {
-        return Err(Failure::from_message(format!(
-            "{address} is not fully drained: it still leads {leaders_left} Raft groups and \
-             has {requests_left} requests in flight; run the command again"
-        )));
-    }
-    match resume {
-        true => out.print_result(
-            || json!({ "address": address }),
-            || format!("{address} is serving again"),
-        ),
-        false => out.print_result(|| json!(drained), || format!("{address} is drained")),
-    }
 }
 
 /// Returns the endpoints and the address of the member with the name or ID `node`, or of the first

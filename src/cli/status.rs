@@ -345,8 +345,10 @@ fn format_fault_tolerance(overview: &Overview) -> String {
     let more = if overview.is_degraded() { " more" } else { "" };
     let nodes = match tolerance.nodes {
         0 => {
-            let effect = "can make partitions unavailable in at least one keyspace";
-            return format!("Losing one{more} node {effect}.\n");
+            let names = Vec::from_iter(tolerance.outages.iter().map(|it| it.keyspace.clone()));
+            let noun = if names.len() == 1 { "keyspace" } else { "keyspaces" };
+            let names = join_names(&names);
+            return word_wrap("", &format!("Losing one{more} node can interrupt {noun} {names}."));
         }
         1 => format!("any one{more} node"),
         count => format!("any {count}{more} nodes"),

@@ -27,6 +27,7 @@ calls! { "coterie.v1.Admin":
     RotateCaRequest => v1::RotateCaResponse, RotateCa;
     TransfersRequest => v1::TransfersResponse, Transfers reads;
     FinalizeUpgradeRequest => v1::FinalizeUpgradeResponse, FinalizeUpgrade;
+    CheckStopRequest => v1::StopCheck, CheckStop reads;
     DrainNodeRequest => v1::DrainNodeResponse, DrainNode;
     RepairRequest => v1::RepairResponse, Repair idempotent;
     GroupsRequest => v1::GroupsResponse, Groups reads;
@@ -122,7 +123,7 @@ impl Admin {
     ///
     /// # use coterie_client::Client;
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-    /// client.admin().member("node-2").send(DrainNodeRequest { resume: false }).await?;
+    /// client.admin().member("node-2").send(DrainNodeRequest::default()).await?;
     /// # Ok(())
     /// # }
     /// ```

@@ -137,6 +137,14 @@ pub enum PlantedBug {
     NewerStateNotFetched,
     /// Bug: after a restart, a node ignores the system state that it had fetched from a peer.
     FetchedStateForgotten,
+    /// Bug: health counts every Raft replica on a running node, even if it has not caught up.
+    LaggingReplicaCounted,
+    /// Bug: the stop check ignores broken links between the remaining nodes.
+    StopCheckIgnoresBrokenLinks,
+    /// Bug: a starting node is ready before its Raft replicas have caught up.
+    ReadyBeforeCatchingUp,
+    /// Bug: a starting node stays unready for as long as a leader or a quorum is unreachable.
+    ReadinessWaitsForMajority,
     /// Bug: a node whose disk has stalled keeps leading its Raft groups.
     StalledLeaderKept,
     /// Bug: a node whose disk has stalled transfers leadership although too few healthy voters are

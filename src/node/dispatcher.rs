@@ -17,6 +17,8 @@ use coterie_core::message::{
 use coterie_core::types::{Key, Moment, NodeId, Record};
 use coterie_core::version::merging::is_valid_record;
 use coterie_net::transport::{Inbox, SendError, Transport};
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 
 use crate::backups::BackupWorker;
 use crate::broadcast::SubscriptionRegistry;
@@ -61,8 +63,8 @@ pub struct ClusterComponents {
     /// Whether the node is joining its cluster for the first time. Cleared once it has been
     /// admitted and the partition moves for its join have finished.
     pub(crate) is_joining: AtomicBool,
-    /// Whether a readiness check has found this node connected to a quorum since it started.
-    pub(crate) has_reached_quorum: AtomicBool,
+    /// What the node is waiting for after its start, or `None` once it has caught up.
+    pub(crate) startup_wait: Mutex<Option<String>>,
     /// Whether the node has caught up with all changes to user permissions that were committed
     /// before the node started. Until it has, its copy of the permissions may be stale.
     pub(crate) permissions_current: AtomicBool,
@@ -103,7 +105,7 @@ struct Arrival {
 
 /// A callback that builds this node's status report in response to a peer's encoded request. It
 /// returns `None` once the node has been dropped.
-pub(crate) type StatusReporter = Box<dyn Fn(&[u8]) -> Option<bytes::Bytes> + Send + Sync>;
+pub(crate) type StatusReporter = Box<dyn Fn(&[u8]) -> Option<BoxFuture<'static, bytes::Bytes>> + Send + Sync>;
 
 /// The node's [`Inbox`], which routes incoming peer messages to the components that handle them.
 ///
@@ -171,8 +173,12 @@ impl Inbox for Dispatcher {
                 attached.on_message(from, message, &arrival);
                 continue;
             };
-            if let Some(body) = self.reporter.get().and_then(|report| report(&body)) {
-                attached.send_reply(from, Message::ReportReply(OpaqueMessage { request, body }));
+            if let Some(report) = self.reporter.get().and_then(|report| report(&body)) {
+                let calls = Arc::clone(&attached.calls);
+                attached.ownership.tasks.spawn_until_stop(async move {
+                    let reply = Message::ReportReply(OpaqueMessage { request, body: report.await });
+                    calls.send_reply(from, TrafficClass::Client, reply);
+                });
             }
         }
     }

@@ -12,6 +12,7 @@ pub mod key_sealing;
 pub mod migration;
 mod open_files;
 mod removal_check;
+mod startup_wait;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -218,7 +219,7 @@ async fn enter_cluster(
         let clients = Arc::clone(&node.clients);
         node.tasks.spawn_until_stop(file_budget.follow_member_count(topology, clients));
     }
-    node.reports().start_overview_reporting();
+    node.reports().start_sampling();
     if let Some(warning) = node.reports().replication_mismatch_warning() {
         tracing::warn!("{warning}");
     }

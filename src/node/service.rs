@@ -170,7 +170,6 @@ impl Node {
         let watches = Arc::new(WatchService::new(&shared, &access, &audit, &requests));
         let inspection = Arc::new(InspectionService::new(&shared, &access, &audit, &requests));
         let broadcasts = BroadcastService::new(&shared, &access, &audit);
-        let draining = Arc::new(DrainService::new(&shared, &watches));
         let ring = Arc::new(RingService::new(&shared));
         let raft = Arc::new(RaftAdminService::new(&shared));
         let repairs = Arc::new(RepairService::new(&shared));
@@ -190,6 +189,7 @@ impl Node {
             backup_schedules: Arc::clone(&backup_schedules),
         };
         let reports = Arc::new(ReportService::new(&shared, sources));
+        let draining = Arc::new(DrainService::new(&shared, &watches, &reports));
         let SharedComponents { config, local, tasks, tls, clients, dispatcher, cluster, .. } =
             shared;
         Ok(Arc::new(Node {

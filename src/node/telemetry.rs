@@ -254,7 +254,8 @@ metrics! {
     members: IntGauge, "Cluster members";
     members_up: IntGauge, "Cluster members that gossip considers alive";
     partitions_moving: IntGauge, "Partitions that have not finished moving to their new owners";
-    partitions_without_quorum: IntGauge, "Partitions that are unreadable or unwritable at QUORUM";
+    partitions_without_quorum: IntGauge,
+        "Partitions that are unreadable or unwritable at a keyspace's default level";
     shards_without_quorum: IntGauge, "Shards of strong keyspaces that cannot have a leader";
     ring_epoch: IntGauge, "The ring epoch known to this node";
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::v1::{Activity, NodeReport, Overview, Quorums, RegionLoss, ZoneLoss};
+use crate::v1::{Activity, NodeReport, Overview, Quorums, RegionLoss, StopCheck, ZoneLoss};
 
 impl NodeReport {
     /// Returns whether the node serves requests.
@@ -63,11 +63,11 @@ impl Quorums {
         let Quorums { partitions, readable, writable, shards, available_shards, .. } = *self;
         let verb = |count| if count == 1 { "is" } else { "are" };
         let text = if readable.min(writable) == partitions {
-            format!("all {partitions} partitions are readable and writable at QUORUM")
+            format!("all {partitions} partitions are readable and writable at their default levels")
         } else {
             format!(
                 "{readable} of {partitions} partitions {} readable and {writable} {} writable at \
-                 QUORUM",
+                 their default levels",
                 verb(readable),
                 verb(writable)
             )
@@ -88,6 +88,24 @@ impl fmt::Display for Quorums {
         match self.missing.as_slice() {
             [] => Ok(()),
             missing => write!(f, "; missing: {}", missing.join(", ")),
+        }
+    }
+}
+
+/// States the result and, if the stop is not safe, what to do.
+impl fmt::Display for StopCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let StopCheck { node, reason, .. } = self;
+        match (self.safe, self.retry) {
+            (true, _) if reason.is_empty() => write!(f, "{node} can be stopped safely"),
+            (true, _) => write!(f, "{node} can be stopped, but {reason}"),
+            (false, true) => {
+                write!(f, "{node} cannot be stopped safely yet: {reason}; wait with --wait")
+            }
+            (false, false) => write!(
+                f,
+                "{node} cannot be stopped safely: {reason}; accept this outage with --allow-unavoidable"
+            ),
         }
     }
 }

@@ -27,7 +27,7 @@ fn status_json(node: &NodeProcess) -> Value {
 #[test]
 fn status_tracks_paused_and_killed_nodes() {
     let mut cluster = Cluster::start(3);
-    let all_available = "\nAll 256 partitions are readable and writable at QUORUM.\n";
+    let all_available = "\nAll 256 partitions are readable and writable at their default levels.\n";
     wait_for_status(&cluster.nodes[0], 0, &["OK: all 3 nodes are up", all_available]);
     cluster.nodes[2].pause();
     // The status may describe the paused node as unresponsive or, once its connections have closed,
@@ -43,7 +43,7 @@ fn status_tracks_paused_and_killed_nodes() {
     });
 
     cluster.nodes[1].kill();
-    let unavailable = "0 of 256 partitions are readable and 0 are writable at QUORUM.";
+    let unavailable = "0 of 256 partitions are readable and 0 are writable at their default levels.";
     let fragments =
         [unavailable, "OUTAGE:  n2 and n3 are down", "256 without n2 and n3: unavailable"];
     assert!(wait_for_status(&cluster.nodes[0], 4, &fragments).starts_with("OUTAGE"));
@@ -55,7 +55,7 @@ fn status_tracks_paused_and_killed_nodes() {
     // replica. It must therefore report ready, unless the check asks for a quorum.
     cluster.nodes[0].get("/readyz").expect_status(200);
     let not_ready = cluster.nodes[0].get("/readyz?quorum=true").expect_status(503).json();
-    let reason = "0 of 256 partitions are readable and 0 are writable at QUORUM; missing: n2, n3";
+    let reason = "0 of 256 partitions are readable and 0 are writable at their default levels; missing: n2, n3";
     assert_eq!(not_ready["reason"], reason);
     assert!(cluster.nodes[0].get("/metrics").text().contains("partitions_without_quorum 256"));
 }

@@ -64,6 +64,7 @@ use crate::{auth, inspect};
         handle_readiness_probe,
         handle_node_status,
         handle_cluster_overview,
+        handle_stop_check,
         handle_ring_request,
         handle_inspect_request,
         handle_transfers_request,
@@ -110,6 +111,7 @@ pub(crate) fn router(node: Arc<Node>) -> Router {
         .route("/readyz", get(handle_readiness_probe))
         .route("/status", get(handle_node_status))
         .route("/overview", get(handle_cluster_overview))
+        .route("/stop-check", get(handle_stop_check))
         .route("/ui", get(page::serve_index))
         .route("/ui/", get(page::serve_index))
         .route("/ui/{file}", get(page::serve_file))
@@ -295,6 +297,31 @@ async fn handle_cluster_overview(
     let selected = uri::parse_single_param(request.uri(), "node")?.unwrap_or_default();
     let request = coterie_proto::v1::OverviewRequest { history: true, node: selected };
     Ok(Json(node.reports().cluster_overview(&request).await).into_response())
+}
+
+/// Returns 200 if a node can be stopped without making any keyspace unavailable, and otherwise 409.
+#[utoipa::path(
+    get, path = "/stop-check", operation_id = "check_stop", tag = "monitoring",
+    params(
+        ("node" = Option<String>, Query,
+            description = "The name or ID of the member. Defaults to the responding node."),
+        ("allow_unavoidable" = Option<bool>, Query,
+            description = "Accept the outages that would occur even if all other nodes were healthy."),
+    ),
+    responses(
+        RequestErrors,
+        (status = 200, description = "The stop is safe.", body = proto::StopCheck),
+        (status = 409, description = "The stop is not safe.", body = proto::StopCheck),
+    ),
+)]
+async fn handle_stop_check(
+    State(node): State<Arc<Node>>,
+    request: Request,
+) -> Result<Response, HttpError> {
+    let check_request = uri::parse_stop_check_query(request.uri())?;
+    let check = node.reports().check_stop(&check_request).await?;
+    let status = if check.safe { StatusCode::OK } else { StatusCode::CONFLICT };
+    Ok((status, Json(check)).into_response())
 }
 
 schema_union!(

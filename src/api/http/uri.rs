@@ -250,6 +250,19 @@ pub(crate) fn parse_inspect_query(uri: &Uri) -> Result<v1::InspectRequest> {
     Ok(request)
 }
 
+/// Parses the query of `/stop-check`.
+pub(crate) fn parse_stop_check_query(uri: &Uri) -> Result<v1::CheckStopRequest> {
+    let mut request = v1::CheckStopRequest::default();
+    for_each_param(uri, &["node", "allow_unavoidable"], "/stop-check", |name, value| {
+        match name {
+            "node" => request.node = value,
+            _ => request.allow_unavoidable = parse_bool(name, &value)?,
+        }
+        Ok(())
+    })?;
+    Ok(request)
+}
+
 /// Parses a query that may contain only the parameter `name`, and returns its value.
 pub(crate) fn parse_single_param(uri: &Uri, name: &'static str) -> Result<Option<String>> {
     let mut found = None;

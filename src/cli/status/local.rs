@@ -255,11 +255,11 @@ mod tests {
                 unavailability_reason(&status).is_some(),
             )
         };
-        let healthy = "State     serving; all 256 partitions are readable and writable at QUORUM";
+        let healthy = "State     serving; all 256 partitions are readable and writable at their default levels";
         assert_eq!(first_line(256, 256, &[]), (healthy.to_owned(), false));
         assert_eq!(first_line(256, 256, &["n3"]), (format!("{healthy}; missing: n3"), false));
         let degraded = "State     serving; 189 of 256 partitions are readable and 190 are writable \
-                       at QUORUM; missing: n4, n5";
+                       at their default levels; missing: n4, n5";
         assert_eq!(first_line(189, 190, &["n4", "n5"]), (degraded.to_owned(), true));
     }
 }

@@ -43,7 +43,7 @@ fn status_of_healthy_cluster_starts_with_ok() {
     ));
     let lines: Vec<&str> = output.lines().collect();
     assert_eq!(lines[0], "OK: all 3 nodes are up");
-    assert_eq!(lines[1], "All 8 partitions are readable and writable at QUORUM.");
+    assert_eq!(lines[1], "All 8 partitions are readable and writable at their default levels.");
     assert!(!output.contains("id1") && !output.contains("IN PROGRESS"), "{output}");
 }
 
@@ -70,7 +70,7 @@ fn status_during_outage_shows_cause_and_degraded_partitions() {
     let output = strip_colors(&format_cluster_status(&overview_with_outage(), false));
     assert!(output.starts_with("OUTAGE:  n4 and n5 are down (last seen 2 min ago)\n"), "{output}");
     for line in [
-        "1 of 8 partitions is readable and 1 is writable at QUORUM.",
+        "1 of 8 partitions is readable and 1 is writable at their default levels.",
         "  7 without n4 and n5: unavailable (partitions 0, 1, 2, 3, 4, 5, …)",
         "  1 without n4: still available (partitions 7)",
     ] {

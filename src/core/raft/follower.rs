@@ -41,6 +41,7 @@ impl Raft {
             return;
         }
         let Append { previous, entries, commit, round } = append;
+        self.observe_leader_commit(commit);
         let last_before = self.log.last_position();
         let appended = self.log.try_append(previous, &entries);
         // Detect a change to the log by comparing its last index and term. This also detects
@@ -82,6 +83,7 @@ impl Raft {
         } else {
             self.log.commit_to(heartbeat.commit);
         }
+        self.observe_leader_commit(heartbeat.fresh_commit);
         self.update_staleness_bound(&heartbeat);
         let body = Body::HeartbeatReply { round: heartbeat.round, last: self.log.last_index() };
         self.send_when_durable(from, body, LogIndex(0));

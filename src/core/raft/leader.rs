@@ -148,6 +148,7 @@ impl Raft {
                 false
             }
         };
+        peer.lag.observe(peer.matched, self.log.commit_index(), self.now);
         leader_state.appends_pending |= peer.should_send_append(last);
         // The peer may be the target of a leadership transfer and may just have caught up, so check
         // whether the transfer can proceed. If the commit index advanced, `advance_commit_index`
@@ -271,6 +272,7 @@ impl Raft {
             // Keep waiting for an earlier round. If the round trip takes longer than the heartbeat
             // interval, no response is ever to the latest one.
             peer.loss_check_round.get_or_insert(round);
+            peer.lag.observe(peer.matched, self.log.commit_index(), self.now);
         }
     }
 

@@ -66,6 +66,7 @@ mod archive;
 mod change;
 pub mod entry;
 mod follower;
+mod lag;
 mod leader;
 pub mod liveness;
 pub mod log;
@@ -85,6 +86,7 @@ pub mod window;
 
 pub use archive::ArchiveRead;
 pub use change::LeaderRequestError;
+pub use lag::Lag;
 pub use message::IdleReport;
 pub use reads::Freshness;
 pub use ready::{RaftWrite, Ready};

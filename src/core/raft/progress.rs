@@ -19,6 +19,7 @@ mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 
+use crate::raft::lag::LagTracker;
 use crate::raft::reads::{HeartbeatRoundHistory, ReadQueue};
 use crate::types::{LogIndex, ReplicaId};
 
@@ -43,6 +44,7 @@ pub struct FollowerProgress {
     /// `matched` last advanced. If the follower's response to a later round reports a log that ends
     /// before `matched`, the follower has lost entries.
     matched_round: u64,
+    pub(super) lag: LagTracker,
     /// The index of the next entry to send.
     pub next: LogIndex,
     pub state: ProgressState,
@@ -88,6 +90,7 @@ impl FollowerProgress {
         FollowerProgress {
             matched: LogIndex(0),
             matched_round: 0,
+            lag: LagTracker::default(),
             next: next.max(LogIndex(1)),
             state: ProgressState::Probe { sent: false },
             in_flight: VecDeque::new(),

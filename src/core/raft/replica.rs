@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use crate::plant;
 use crate::raft::entry::{Entry, HardState, LogPosition, LogStart, RestoredState};
+use crate::raft::lag::LagTracker;
 use crate::raft::log::RaftLog;
 use crate::raft::message::{Append, Body, IdleReport, Message};
 use crate::raft::progress::{FollowerProgress, LeaderState};
@@ -62,6 +63,10 @@ pub struct Raft {
     /// The index of the last committed entry that was returned to the driver.
     pub(super) applied: LogIndex,
     pub(super) leader: Option<ReplicaId>,
+    /// The highest commit index that a leader has sent. It may be beyond the local log.
+    pub(super) leader_commit: LogIndex,
+    /// How far `applied` is behind `leader_commit`.
+    pub(super) lag: LagTracker,
     pub(super) state: RoleState,
     /// The tick at which the election timeout expires. Unused on a leader.
     pub(super) election_deadline: u64,
@@ -182,6 +187,8 @@ impl Raft {
             log,
             applied,
             leader: None,
+            leader_commit: LogIndex(0),
+            lag: LagTracker::default(),
             state: RoleState::Follower,
             election_deadline: now,
             first_election_until: 0,

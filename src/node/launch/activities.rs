@@ -16,6 +16,7 @@ use crate::config::{Config, Trigger};
 use crate::context::tasks::StopSignal;
 use crate::context::traces::Tracer;
 use crate::dispatcher::{ClusterComponents, Dispatcher};
+use crate::launch::startup_wait::wait_until_caught_up;
 use crate::partitions::rebalance::Rebalancer;
 use crate::partitions::{cleanup, expiry_scan, feed_trim, shard_sweep};
 use crate::raft::driver::RaftDriver;
@@ -106,6 +107,8 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
         }
     };
     tasks.spawn_until_stop(Arc::clone(&attached.refill).refill_partitions(completed));
+    let reports = Arc::clone(node.reports());
+    tasks.spawn_until_stop(wait_until_caught_up(Arc::clone(&node.dispatcher), reports));
     tasks.spawn_until_stop(track_distances(Arc::clone(&node.dispatcher)));
     tasks.spawn_until_stop(monitor_disk_stalls(Arc::clone(&node.dispatcher)));
     tasks.spawn_until_stop(run_load_gossip(Arc::clone(&node.dispatcher)));

@@ -121,6 +121,7 @@ pub fn attach_to_cluster(
     *node.close.lock() = Some(close);
     let first = node.dispatcher.attached.set(attached).is_ok();
     assert!(first, "invariant: a node is attached to its cluster only once");
+    node.reports().serve_report_requests();
     spawn_background_tasks(node, drivers);
     Ok(())
 }
@@ -165,7 +166,7 @@ fn build_cluster_components(
     ClusterComponents {
         attached_at: local.env.now(),
         is_joining: AtomicBool::new(start_mode == StartMode::Joining),
-        has_reached_quorum: AtomicBool::new(false),
+        startup_wait: Mutex::new(Some("contacting the other nodes".to_owned())),
         permissions_current: AtomicBool::new(start_mode == StartMode::Bootstrapping),
         non_member_rejections: RejectionLog::default(),
         leader_contact: LeaderContact::default(),

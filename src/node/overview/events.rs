@@ -81,7 +81,7 @@ pub(crate) struct ClusterView {
     pub(crate) state: Arc<SystemState>,
     pub(crate) reachable: BTreeSet<NodeId>,
     pub(crate) system_leader: Option<NodeId>,
-    /// Whether every partition is readable and writable at QUORUM.
+    /// Whether every partition is readable and writable at the default levels.
     pub(crate) has_quorums: bool,
     // The remaining fields describe the local node.
     pub(crate) is_drained: bool,

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coterie_proto::v1::{Finding, Member, Overview, Warning};
+use coterie_proto::v1::{Finding, LaggingNode, Member, Overview, Warning};
 
 use crate::config::units::{human_latency, human_millis, human_size};
 use crate::overview::{is_connected, peer_entry, reports};
@@ -47,6 +47,7 @@ pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
     }));
     findings.extend(for_each_node(&check_clock_skew));
     findings.extend(for_each_node(&check_node_not_serving));
+    findings.extend(overview.lagging.iter().map(describe_lagging_node));
     // Report a slow node only if no earlier finding explains it.
     let is_explained = |node: &Member| findings.iter().any(|it| it.nodes.contains(&node.name));
     findings.extend(for_each_node(&|node| {
@@ -55,6 +56,9 @@ pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
     findings.extend(find_version_mismatch(nodes));
     findings.extend(find_critical_zones(overview));
     findings.extend(collect_warnings(nodes));
+    if findings.is_empty() {
+        findings.extend(find_temporary_lack_of_redundancy(overview));
+    }
     // During an outage, the first finding must be a fault that can cause it, or else the outage
     // itself. The outage is at most second, so that it is shown without `--verbose`.
     let is_outage = |finding: &&Finding| finding.kind == Condition::NoQuorum.name();
@@ -283,6 +287,33 @@ fn check_node_not_serving(node: &Member) -> Option<Finding> {
         _ => (format!("{name} is not serving: {}", report.serving_reason()), String::new()),
     };
     Some(new_node_finding(node, Condition::NotServing, text, &remedy))
+}
+
+const CATCHING_UP_REMEDY: &str =
+    "Stop no other node until `coterie node check-stop NAME --wait` succeeds for it.";
+
+fn describe_lagging_node(lagging: &LaggingNode) -> Finding {
+    let LaggingNode { node, groups, examples, lag_ms } = lagging;
+    let more = if *groups as usize > examples.len() { ", …" } else { "" };
+    let noun = if *groups == 1 { "group" } else { "groups" };
+    let mut text = format!("{node} is catching up in {groups} Raft {noun} ");
+    text.push_str(&format!("({}{more})", examples.join(", ")));
+    if *lag_ms > 0 {
+        text.push_str(&format!(", and is {} behind", human_millis(*lag_ms)));
+    }
+    Condition::CatchingUp.finding(vec![node.clone()], text, CATCHING_UP_REMEDY)
+}
+
+/// Reports the keyspaces that normally tolerate the loss of a node, but currently do not.
+fn find_temporary_lack_of_redundancy(overview: &Overview) -> Option<Finding> {
+    let outages = overview.fault_tolerance.as_ref()?.outages.iter();
+    let names: Vec<String> =
+        outages.filter(|it| !it.unavoidable).map(|it| it.keyspace.clone()).collect();
+    let text = format!(
+        "{} cannot tolerate the loss of a node until an election or a change of replicas finishes",
+        join_names(&names)
+    );
+    (!names.is_empty()).then(|| Condition::CatchingUp.finding(Vec::new(), text, CATCHING_UP_REMEDY))
 }
 
 /// Reports `node` if other members list it as responding much more slowly than their other peers.

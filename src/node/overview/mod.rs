@@ -8,6 +8,7 @@ pub(crate) mod events;
 mod findings;
 pub mod load;
 mod recommendations;
+pub(crate) mod replicas;
 pub(crate) mod tasks;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -44,7 +45,7 @@ pub(crate) fn aggregate_reports(overview: &mut Overview) {
         overview.fault_tolerance = None;
     }
     sum_reports(overview);
-    overview.replication_lag = highest_replication_lag(&overview.nodes);
+    overview.replication_lag = highest_replication_lag(overview);
     overview.findings = findings::diagnose(overview);
     overview.recommendations = recommendations::recommend(overview);
     overview.health = String::from(match overview.findings.is_empty() {
@@ -81,6 +82,7 @@ pub(crate) fn aggregate_reports_with_details(overview: &mut Overview, node_id: &
 /// needed only for aggregation.
 pub(crate) fn finalize_report(report: &mut NodeReport) {
     report.tasks.clear();
+    report.replicas.clear();
     report.history.clear();
     let keyspace_loads = report.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.load);
     keyspace_loads.chain(&mut report.load).for_each(load::finalize_for_display);
@@ -132,12 +134,24 @@ fn cross_check_reports(overview: &mut Overview) {
     }
 }
 
-/// Returns the highest lag that any member reports for each region.
-fn highest_replication_lag(nodes: &[Member]) -> Vec<RegionLag> {
+/// Returns the highest lag that any member reports for each region, or that a member in the region
+/// has while it catches up or refills.
+fn highest_replication_lag(overview: &Overview) -> Vec<RegionLag> {
+    let nodes = &overview.nodes;
     let mut highest = BTreeMap::<&str, u64>::new();
     for RegionLag { region, lag_ms } in reports(nodes).flat_map(|report| &report.replication_lag) {
         let highest_ms = highest.entry(region).or_default();
         *highest_ms = (*highest_ms).max(*lag_ms);
+    }
+    for node in nodes {
+        let Some(highest_ms) = highest.get_mut(node.region.as_str()) else { continue };
+        let lagging = overview.lagging.iter().filter(|lagging| lagging.node == node.name);
+        // A refilling node has lacked data at least since it started.
+        let refilling = node.report.iter().filter(|report| {
+            report.members.iter().any(|member| member.is_self && !member.complete)
+        });
+        let lags = lagging.map(|it| it.lag_ms).chain(refilling.map(|report| report.uptime_ms));
+        *highest_ms = lags.fold(*highest_ms, u64::max);
     }
     let describe = |(region, lag_ms): (&str, u64)| RegionLag { region: region.to_owned(), lag_ms };
     highest.into_iter().map(describe).collect()

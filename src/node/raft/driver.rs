@@ -345,6 +345,7 @@ impl RaftDriver {
                 _ = reply.send(pending.collect());
             }
             DriverEvent::Report(reply) => _ = reply.send(self.group_statuses()),
+            DriverEvent::ReportReplicas(reply) => _ = reply.send(self.replica_reports()),
         }
     }
 
@@ -593,9 +594,11 @@ impl RaftDriver {
             let is_led = group.id != GroupId::SYSTEM && group.raft.is_leader() && !group.installing;
             is_led && group.expiry_index.needs_scan(group.time_after_advancing_to(now_ms))
         });
+        let behind = self.lagging_followers();
         *self.gateway.inbox(self.index).stats.write() = GroupStats {
             leaderless_long,
             diverged,
+            behind,
             installing,
             leads_system,
             needs_expiry_scan,

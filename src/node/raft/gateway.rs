@@ -16,6 +16,7 @@ use coterie_core::raft::liveness::NodeHeartbeat;
 use coterie_core::system::SystemState;
 use coterie_core::system::state::FormationProgress;
 use coterie_core::types::{GroupId, KeyspaceId, NodeId, ReplicaId};
+use coterie_proto::v1::ReplicaReport;
 use coterie_storage::store::StoreError;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, oneshot, watch};
@@ -93,6 +94,8 @@ pub(crate) enum DriverEvent {
     ListTransactions(oneshot::Sender<Vec<(GroupId, Vec<PendingTransaction>)>>),
     /// Requests the status of each of the driver's groups.
     Report(oneshot::Sender<Vec<GroupStatus>>),
+    /// Requests whether each of the driver's replicas, and their followers, have caught up.
+    ReportReplicas(oneshot::Sender<Vec<ReplicaReport>>),
 }
 
 impl DriverEvent {
@@ -124,6 +127,7 @@ impl DriverEvent {
             | DriverEvent::Summarize(_)
             | DriverEvent::ListTransactions(_)
             | DriverEvent::Drain(_)
+            | DriverEvent::ReportReplicas(_)
             | DriverEvent::Report(_) => GroupId::SYSTEM,
         }
     }
@@ -418,6 +422,11 @@ impl RaftGateway {
         let mut groups = self.query_drivers(DriverEvent::Report).await.concat();
         groups.sort_by_key(|status| status.group);
         groups
+    }
+
+    /// Returns whether each local replica has caught up, and the progress of its followers.
+    pub(crate) async fn replica_reports(&self) -> Vec<ReplicaReport> {
+        self.query_drivers(DriverEvent::ReportReplicas).await.into_iter().flatten().collect()
     }
 
     /// Returns a summary of each local replica of a strong keyspace's shard.

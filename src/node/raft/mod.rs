@@ -45,6 +45,7 @@ mod range_fetch;
 mod recovery;
 mod reduced_housekeeping;
 mod removal;
+mod replica_reports;
 pub mod report;
 mod sessions;
 mod shrinks;

@@ -62,6 +62,14 @@ impl GroupStatus {
 /// seconds, plus more for each split vote.
 pub(crate) const LEADERLESS_WARNING_DELAY: Duration = Duration::from_secs(10);
 
+/// A follower that lags or receives a snapshot. Its node may be down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LaggingReplica {
+    pub(crate) group: GroupId,
+    pub(crate) node: NodeId,
+    pub(crate) lag_ms: u64,
+}
+
 /// Statistics about this node's Raft groups that the Prometheus metrics do not cover. Updated by
 /// the periodic housekeeping of each Raft driver.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -70,6 +78,8 @@ pub(crate) struct GroupStats {
     pub(crate) leaderless_long: Vec<GroupId>,
     /// The groups whose leader lacks entries that the local replica has committed.
     pub(crate) diverged: Vec<GroupId>,
+    /// The followers that are behind in the groups that this node leads.
+    pub(crate) behind: Vec<LaggingReplica>,
     /// The number of replicas that are installing a snapshot.
     pub(crate) installing: u64,
     /// Whether this node leads the system group, and therefore has the latest system state.
@@ -89,6 +99,7 @@ impl GroupStats {
         let GroupStats {
             leaderless_long,
             diverged,
+            behind,
             installing,
             leads_system,
             needs_expiry_scan,
@@ -99,6 +110,7 @@ impl GroupStats {
         self.leaderless_long.sort_unstable();
         self.diverged.extend(diverged);
         self.diverged.sort_unstable();
+        self.behind.extend(behind);
         self.has_transactions |= has_transactions;
         self.installing += installing;
         self.leads_system |= leads_system;

@@ -26,10 +26,6 @@ use crate::overview::join_names;
 use crate::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
 use crate::replica::LocalNode;
 
-/// How long a node that has just started waits to connect to a quorum of peers. After this time it
-/// reports that it is ready even without a quorum, because it can still serve reads at level ONE.
-const STARTUP_QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// How long a restarted node rejects requests while it waits for current permissions.
 const MAX_PERMISSION_SYNC_WAIT: Duration = Duration::from_secs(10);
 
@@ -298,7 +294,6 @@ impl ClusterService {
                 "refilling from other replicas: {done} of {total} partition transfers complete"
             ));
         }
-        // Finally, wait up to `STARTUP_QUORUM_TIMEOUT` for connections to a quorum of nodes.
         let topology = attached.topology.load();
         let placement = topology.default_placement();
         let required = placement
@@ -311,14 +306,7 @@ impl ClusterService {
         {
             return Some(format!("cannot connect to any other node: {reason}"));
         }
-        // The wait applies only to startup. A node that has reported a quorum stays ready if it
-        // loses its peers, however soon that happens.
-        if connected >= required {
-            attached.has_reached_quorum.store(true, Ordering::Relaxed);
-        }
-        let waited = self.local.env.now().since(attached.attached_at);
-        (!attached.has_reached_quorum.load(Ordering::Relaxed) && waited < STARTUP_QUORUM_TIMEOUT)
-            .then(|| format!("waiting for a quorum: {connected} of {required} nodes connected"))
+        attached.startup_wait.lock().clone()
     }
 
     /// Returns the reason why this node is not ready yet while it is joining the cluster. Returns

@@ -16,11 +16,13 @@ use std::time::Duration;
 
 use coterie_core::kv::RequestError;
 use coterie_net::connections::PortConnections;
+use coterie_proto::v1::CheckStopRequest;
 
 use crate::dispatcher::ClusterComponents;
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::cluster::{ClusterService, DRAINED_REASON};
+use crate::service::report::ReportService;
 use crate::service::watch::WatchService;
 
 /// How long a drain waits for this node to transfer the leadership of its Raft groups.
@@ -59,16 +61,33 @@ pub struct DrainService {
     clients: Arc<PortConnections>,
     cluster: Arc<ClusterService>,
     watches: Arc<WatchService>,
+    reports: Arc<ReportService>,
 }
 
 impl DrainService {
-    pub(super) fn new(shared: &SharedComponents, watches: &Arc<WatchService>) -> Self {
+    pub(super) fn new(shared: &SharedComponents, watches: &Arc<WatchService>, reports: &Arc<ReportService>) -> Self {
         DrainService {
             local: Arc::clone(&shared.local),
             clients: Arc::clone(&shared.clients),
             cluster: Arc::clone(&shared.cluster),
             watches: Arc::clone(watches),
+            reports: Arc::clone(reports),
         }
+    }
+
+    /// Checks that this node can be stopped safely. A drain that an operator requests starts with
+    /// this check, because it is usually followed by a stop.
+    ///
+    /// # Errors
+    /// [`RequestError::Rejected`] names the keyspaces that cannot tolerate the stop.
+    pub async fn require_safe_stop(&self, allow_unavoidable: bool) -> Result<(), RequestError> {
+        let request = CheckStopRequest { node: String::new(), allow_unavoidable };
+        let check = self.reports.check_stop(&request).await?;
+        if check.safe {
+            return Ok(());
+        }
+        let reason = format!("{check}, or use --force to drain it anyway");
+        Err(RequestError::Rejected { reason })
     }
 
     /// Moves leadership and clients to other nodes. The node stays drained until [`Self::resume`]

@@ -13,25 +13,30 @@ mod members;
 mod quorums;
 mod replication_lag;
 mod sampler;
+mod stop_check;
 mod warnings;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use coterie_core::access::{Caller, RequiredAccess};
+use coterie_core::kv::RequestError;
 use coterie_core::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
 use coterie_core::system::partition_map::partition_ids;
 use coterie_core::types::{KeyspaceId, NodeId, PartitionId};
 use coterie_net::connections::PortConnections;
 use coterie_net::tls::NodeTls;
 use coterie_proto::v1::{
-    EngineReport, EventsResponse, HotKey, KeyspaceReport, NodeReport, Overview, OverviewRequest,
+    CheckStopRequest, StopCheck, EngineReport, EventsResponse, HotKey, KeyspaceReport, NodeReport, Overview, OverviewRequest,
     Partition, Quorums, RingResponse, RingSummary,
 };
 use coterie_proto::{KeyFields, select_key};
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 
 use self::collect::ReportScope;
 use self::sampler::Samples;
+use self::stop_check::StopQuery;
 use crate::config::Config;
 use crate::context::tasks::NodeTasks;
 use crate::dispatcher::Dispatcher;
@@ -50,6 +55,10 @@ use crate::service::requests::find_keyspace;
 use crate::service::ring_admin::RingService;
 use crate::service::upgrade::UpgradeService;
 use crate::service::watch::WatchService;
+
+/// How long a report waits for the Raft drivers. If one hangs, the report lists no replicas, so that
+/// none of them counts as caught up. This is shorter than the time that the requester waits.
+const REPLICA_REPORT_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// The services whose state appears in the reports.
 pub(crate) struct ReportSources {
@@ -100,21 +109,25 @@ impl ReportService {
         Arc::clone(&self.events)
     }
 
-    /// Registers the handler that responds to other nodes' requests for this node's report. Also
-    /// starts the background tasks that sample the node's counters and count its keys.
-    pub(crate) fn start_overview_reporting(self: &Arc<Self>) {
+    /// Registers the handler that responds to other nodes' requests for this node's report.
+    pub(crate) fn serve_report_requests(self: &Arc<Self>) {
+        let service = Arc::downgrade(self);
+        self.dispatcher.reporter.get_or_init(|| {
+            Box::new(move |body| {
+                let service = service.upgrade()?;
+                let scope = ReportScope::decode(body);
+                Some(async move { encode_report(&service.report_with_replicas(scope).await) }.boxed())
+            })
+        });
+    }
+
+    /// Starts the background tasks that sample the node's counters and count its keys.
+    pub(crate) fn start_sampling(self: &Arc<Self>) {
         let Some(attached) = self.cluster.attached() else { return };
         let name = &self.config.name;
         let text = format!("{name} started (version {})", env!("CARGO_PKG_VERSION"));
         let started = new_event(Severity::Info, "start", name, text);
         self.events.record(self.local.clock.corrected_wall_ms(), started);
-        let service = Arc::downgrade(self);
-        self.dispatcher.reporter.get_or_init(|| {
-            Box::new(move |body| {
-                let report = service.upgrade()?.node_report(ReportScope::decode(body));
-                Some(encode_report(&report))
-            })
-        });
         self.tasks.spawn_until_stop(sampler::run(Arc::downgrade(self)));
         self.tasks.spawn_until_stop(Arc::clone(&self.sizes).run(Arc::clone(&attached.ownership)));
     }
@@ -158,6 +171,31 @@ impl ReportService {
         let mut overview = collect::collect_reports(self, scope).await;
         aggregate_reports_with_details(&mut overview, &request.node);
         overview
+    }
+
+    /// Collects a report from every member, and decides whether a node can be stopped without making
+    /// any keyspace unavailable.
+    ///
+    /// # Errors
+    /// [`RequestError::Invalid`] if no member matches, and [`RequestError::NotServing`] if this node
+    /// does not belong to a cluster.
+    pub async fn check_stop(&self, request: &CheckStopRequest) -> Result<StopCheck, RequestError> {
+        let attached = self.cluster.require_cluster_components()?;
+        let local_id = attached.ownership.local_id;
+        let node = match request.node.as_str() {
+            "" => local_id,
+            node => self.cluster.find_member(node)?,
+        };
+        let survey = collect::survey_members(self, attached, ReportScope::Summary).await;
+        let state = self.cluster.require_system_state()?;
+        let query = StopQuery {
+            node,
+            local_id,
+            allows_unavoidable: request.allow_unavoidable,
+            topology: &attached.topology.load(),
+            state: &state,
+        };
+        Ok(stop_check::check_stop(&survey, &query))
     }
 
     /// Collects the recent events of every member and merges them. Waits up to one second for a
@@ -216,6 +254,19 @@ impl ReportService {
     /// default keyspace's actual settings.
     pub(crate) fn replication_mismatch_warning(&self) -> Option<String> {
         warnings::replication_mismatch_warning(self)
+    }
+
+    /// Like [`Self::node_report`], with the current state of this node's Raft replicas.
+    async fn report_with_replicas(&self, scope: ReportScope) -> NodeReport {
+        let env = &self.local.env;
+        let replicas = match self.cluster.require_cluster_components() {
+            Ok(attached) if scope != ReportScope::Events => tokio::select! { biased;
+                replicas = attached.groups.gateway.replica_reports() => replicas,
+                () = env.sleep_until(env.now() + REPLICA_REPORT_TIMEOUT) => Vec::new(),
+            },
+            _ => Vec::new(),
+        };
+        NodeReport { replicas, ..self.node_report(scope) }
     }
 
     /// Builds the report that this node sends to its peers. Never blocks on disk I/O, so that the

@@ -48,6 +48,8 @@ conditions! {
     Slow = "slow",
     /// A running member is not ready.
     NotServing = "not_serving",
+    /// Raft replicas on a running member lag, or need or receive a snapshot.
+    CatchingUp = "catching_up",
     /// A member's wall clock differs from those of its peers.
     Clock = "clock",
     /// The time of a Raft group is in the future.

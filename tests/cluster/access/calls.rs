@@ -125,6 +125,7 @@ pub(super) fn data<D: From<Bytes>>() -> Option<D> {
 const GRPC_CASES: &[(&str, &str)] = &[
     ("coterie.v1.Admin/Status", USERS),
     ("coterie.v1.Admin/Overview", OBSERVE),
+    ("coterie.v1.Admin/CheckStop", OBSERVE),
     ("coterie.v1.Admin/Events", OBSERVE),
     ("coterie.v1.Admin/Ring", OBSERVE),
     ("coterie.v1.Admin/Owners", OBSERVE),
@@ -215,6 +216,7 @@ const HTTP_CASES: &[HttpCase] = &[
     ("/backups", "GET", "/backups?destination=/nowhere", "", ADMIN),
     ("/backup-schedules", "GET", "/backup-schedules", "", ADMIN),
     ("/overview", "GET", "/overview", "", OBSERVE),
+    ("/stop-check", "GET", "/stop-check", "", OBSERVE),
     ("/status", "GET", "/status", "", OBSERVE),
     ("/ring", "GET", "/ring", "", OBSERVE),
     ("/ring", "GET", "/ring?key=user:1", "", OBSERVE),
@@ -248,7 +250,7 @@ pub(super) fn all_access_cases() -> Vec<AccessCase> {
     // because only cluster administrators (`root`) pass the permission check for an unknown
     // keyspace.
     let dropped = v1::DropKeyspaceRequest { name: "spare".to_owned() };
-    let resumed = v1::DrainNodeRequest { resume: true };
+    let resumed = v1::DrainNodeRequest { resume: true, ..Default::default() };
     let mut cases = kv_calls();
     // Any authenticated user may open a pipeline, because each call in it is authorized separately.
     cases.push(grpc("coterie.v1.Kv/Pipeline", &v1::PipelineRequest::default(), USERS));

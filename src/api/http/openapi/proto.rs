@@ -46,6 +46,7 @@ message_schemas!(
     Receipt,
     RingResponse,
     ScheduleBackupsResponse,
+    StopCheck,
     TransfersResponse,
 );
 

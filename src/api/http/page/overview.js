@@ -51,8 +51,8 @@ function healthBanner({ health, findings, nodes, quorums, degraded, degraded_sha
   const allUp = { text: nodes.length === 1 ? "the only node is up" : `all ${nodes.length} nodes are up` };
   const lines = (findings.length ? findings : [allUp]).map((finding, index) => findingLines(finding, index ? "Also" : label));
   const availability = () => health === "outage"
-    ? `At QUORUM, ${quorums.readable} of ${quorums.partitions} partitions are readable and ${quorums.writable} are writable.`
-    : `All ${quorums.partitions} partitions are readable and writable at QUORUM.`;
+    ? `At their default levels, ${quorums.readable} of ${quorums.partitions} partitions are readable and ${quorums.writable} are writable.`
+    : `All ${quorums.partitions} partitions are readable and writable at their default levels.`;
   return h("div", { class: `banner ${tone}` },
     lines, quorums && h("p", {}, availability()), degraded.slice(0, MAX_DEGRADED_LINES).map(degradedLine),
     quorums?.available_shards < quorums?.shards && h("p", {}, shardAvailability(quorums)),

@@ -78,7 +78,7 @@ function partitionHealth({ degraded, quorums }, total) {
 // Describes the further failures after which every partition still has a quorum.
 function faultTolerance({ fault_tolerance: tolerance }) {
   if (!tolerance) return null;
-  if (!tolerance.nodes) return "Losing one more node can make keys unavailable at QUORUM.";
+  if (!tolerance.nodes) return `Losing one more node can interrupt ${tolerance.outages.map((outage) => outage.keyspace).join(", ")}.`;
   const nodes = tolerance.nodes === 1 ? "one node" : `${tolerance.nodes} nodes`;
   const critical = tolerance.zones
     .filter((loss) => loss.unavailable_partitions || loss.unavailable_shards).map((loss) => loss.zone);

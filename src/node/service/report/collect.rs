@@ -1,24 +1,34 @@
 //! Collects the members' reports for the cluster overview.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::message::{Message, OpaqueMessage, TrafficClass};
+use coterie_core::plant;
 use coterie_core::system::SystemState;
-use coterie_core::types::NodeId;
-use coterie_proto::v1::{Member, NodeReport, Overview};
+use coterie_core::types::{GroupId, NodeId};
+use coterie_proto::v1::{LaggingNode, Member, NodeReport, Overview};
 use futures_util::future::join_all;
 
 use crate::dispatcher::ClusterComponents;
+use crate::overview::replicas::{GroupHealth, assess_groups};
 use crate::overview::{decode_report, describe_unavailable_keyspaces};
+use crate::service::report::quorums::{AvailableNodes, MAX_SHARD_EXAMPLES};
 use crate::service::report::{ReportService, members, quorums};
 
 /// How long to wait for a member's report, in addition to two network round trips.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// For how long the reports are collected again while a Raft group appears unhealthy. The members do
+/// not report at the same instant, so a leadership transfer can look like a lack of leaders.
+const RECHECK_WINDOW: Duration = Duration::from_millis(450);
+
+/// The pause before the reports are collected again.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(200);
+
 /// The optional part that a node includes in its report.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReportScope {
     /// No optional part.
     Summary,
@@ -45,17 +55,149 @@ impl ReportScope {
     }
 }
 
+/// The current reports of all members, and what they imply.
+pub(super) struct Survey {
+    pub(super) members: BTreeMap<NodeId, Member>,
+    pub(super) groups: BTreeMap<GroupId, GroupHealth>,
+    available: AvailableNodes,
+}
+
+impl Survey {
+    fn new(
+        service: &ReportService,
+        attached: &ClusterComponents,
+        members: BTreeMap<NodeId, Member>,
+        groups: BTreeMap<GroupId, GroupHealth>,
+    ) -> Survey {
+        let responding = ids_where(&members, is_running_member);
+        let writers = ids_where(&members, accepts_writes);
+        let mut available = AvailableNodes::new(service, attached, responding, writers);
+        // A member that only other nodes can reach may still have clients.
+        let reached = members.values().filter(|member| !member.is_self).flat_map(connected_peers);
+        let is_unreachable = |id: &NodeId| members.get(id).is_some_and(|it| it.state == "down");
+        available.coordinators.extend(reached.filter(is_unreachable));
+        available.groups = groups.clone();
+        Survey { members, groups, available }
+    }
+
+    /// Returns the nodes that can be relied on if another node stops. These are the available nodes
+    /// that are ready, have current cluster metadata, and are connected to all nodes but `stopping`.
+    ///
+    /// A drained node is not ready. It is probably about to be stopped itself.
+    pub(super) fn dependable_nodes(&self, stopping: Option<NodeId>) -> AvailableNodes {
+        let mut excluded = self.nodes_with_broken_links(stopping);
+        plant!(StopCheckIgnoresBrokenLinks, excluded.clear());
+        let is_ready = |member: &Member| member.report.as_ref().is_none_or(NodeReport::is_ready);
+        excluded.extend(ids_where(&self.members, |member| !is_ready(member)));
+        let system = self.groups.get(&GroupId::SYSTEM);
+        excluded.extend(system.into_iter().flat_map(|system| system.behind.keys()));
+        self.available.excluding(&excluded)
+    }
+
+    /// Returns both ends of each broken link between two responding members other than `ignored`.
+    pub(super) fn nodes_with_broken_links(&self, ignored: Option<NodeId>) -> BTreeSet<NodeId> {
+        let mut nodes = ids_where(&self.members, |it| is_running_member(it) && it.report.is_some());
+        nodes.retain(|node| Some(*node) != ignored);
+        let mut ends = BTreeSet::new();
+        for node in &nodes {
+            let connected: BTreeSet<NodeId> = connected_peers(&self.members[node]).collect();
+            ends.extend(nodes.difference(&connected).flat_map(|peer| [*node, *peer]));
+        }
+        ends
+    }
+
+    /// Lists the members that accept writes and have replicas that are behind.
+    fn lagging_nodes(&self, state: &SystemState) -> Vec<LaggingNode> {
+        let mut nodes = BTreeMap::<&str, LaggingNode>::new();
+        for (group, health) in &self.groups {
+            for (node, lag_ms) in &health.behind {
+                let Some(member) = self.members.get(node).filter(|it| accepts_writes(it)) else {
+                    continue;
+                };
+                let new = || LaggingNode { node: member.name.clone(), ..LaggingNode::default() };
+                let lagging = nodes.entry(&member.name).or_insert_with(new);
+                lagging.groups += 1;
+                lagging.lag_ms = lagging.lag_ms.max(*lag_ms);
+                if lagging.examples.len() < MAX_SHARD_EXAMPLES {
+                    lagging.examples.push(state.group_name(*group));
+                }
+            }
+        }
+        nodes.into_values().collect()
+    }
+}
+
+fn ids_where(
+    members: &BTreeMap<NodeId, Member>,
+    predicate: impl Fn(&Member) -> bool,
+) -> BTreeSet<NodeId> {
+    members.iter().filter(|(_, member)| predicate(member)).map(|(id, _)| *id).collect()
+}
+
+/// Returns whether the member is up and not disabled. A disabled node reports no members.
+fn is_running_member(member: &Member) -> bool {
+    member.state == "up" && member.report.as_ref().is_none_or(|report| !report.members.is_empty())
+}
+
+fn accepts_writes(member: &Member) -> bool {
+    let has_fault = |report: &NodeReport| report.disk_full || report.disk_stalled || report.failed;
+    is_running_member(member) && !member.report.as_ref().is_some_and(has_fault)
+}
+
+/// Returns the nodes to which the member reported a connection, including itself.
+fn connected_peers(member: &Member) -> impl Iterator<Item = NodeId> {
+    let peers = member.report.iter().flat_map(|report| &report.members);
+    peers.filter(|peer| peer.connected).filter_map(|peer| peer.node_id.parse().ok())
+}
+
+/// Collects the report of every member, and determines which nodes and replicas are available.
+pub(super) async fn survey_members(
+    service: &ReportService,
+    attached: &ClusterComponents,
+    scope: ReportScope,
+) -> Survey {
+    let env = &service.local.env;
+    let started = env.now();
+    let mut healthy_before = BTreeMap::new();
+    loop {
+        let known = members::describe_members(service, attached).into_iter();
+        let fetch = |(id, member): (NodeId, Member)| async move {
+            (id, fetch_report(service, attached, id, member, scope).await)
+        };
+        let members: BTreeMap<_, _> = join_all(known.map(fetch)).await.into_iter().collect();
+        let mut groups = assess_replicas(&members);
+        let writers = ids_where(&members, accepts_writes);
+        let is_healthy = |health: &GroupHealth| {
+            health.is_stable && health.behind.keys().all(|node| !writers.contains(node))
+        };
+        for (group, health) in &mut groups {
+            if is_healthy(health) {
+                healthy_before.insert(*group, health.clone());
+            } else if let Some(earlier) = healthy_before.get(group) {
+                *health = GroupHealth::clone(earlier);
+            }
+        }
+        if groups.values().all(is_healthy) || env.now().since(started) >= RECHECK_WINDOW {
+            return Survey::new(service, attached, members, groups);
+        }
+        env.sleep_until(env.now() + RECHECK_INTERVAL).await;
+    }
+}
+
+fn assess_replicas(members: &BTreeMap<NodeId, Member>) -> BTreeMap<GroupId, GroupHealth> {
+    assess_groups(members.iter().flat_map(|(id, member)| {
+        member.report.iter().flat_map(|report| &report.replicas).map(move |replica| (*id, replica))
+    }))
+}
+
 /// Returns an overview that contains the members, their reports and the partition availability.
 /// The reports have not been aggregated yet.
 pub(super) async fn collect_reports(service: &ReportService, scope: ReportScope) -> Overview {
-    let mut nodes = BTreeMap::new();
-    if let Ok(attached) = service.cluster.require_cluster_components() {
-        let members = members::describe_members(service, attached);
-        let ids: Vec<NodeId> = members.keys().copied().collect();
-        let fetch = |(id, member)| fetch_report(service, attached, id, member, scope);
-        nodes.extend(ids.into_iter().zip(join_all(members.into_iter().map(fetch)).await));
-    }
-    build_overview(service, nodes, scope)
+    let survey = match service.cluster.require_cluster_components() {
+        Ok(attached) => Some(survey_members(service, attached, scope).await),
+        Err(_) => None,
+    };
+    build_overview(service, survey, scope)
 }
 
 /// Like [`collect_reports`], but contacts no other node. Only this node has a report, and the
@@ -74,37 +216,39 @@ pub(super) fn local_overview(service: &ReportService) -> Overview {
         });
         node.report = node.is_self.then(|| service.node_report(ReportScope::Summary));
     }
-    build_overview(service, nodes, ReportScope::Summary)
+    let survey = attached.map(|attached| {
+        let groups = assume_groups_as_placed(attached);
+        Survey::new(service, attached, nodes, groups)
+    });
+    build_overview(service, survey, ReportScope::Summary)
 }
 
-/// Returns an overview of `nodes`, with the availability that follows from their states.
-fn build_overview(
-    service: &ReportService,
-    nodes: BTreeMap<NodeId, Member>,
-    scope: ReportScope,
-) -> Overview {
+/// Returns the health of the Raft groups without the other members' reports. Each group is assumed
+/// to be as placed, apart from the followers that this node knows to be behind.
+fn assume_groups_as_placed(attached: &ClusterComponents) -> BTreeMap<GroupId, GroupHealth> {
+    let Some(state) = attached.groups.gateway.durable_system_state() else { return BTreeMap::new() };
+    let shards = state.groups().iter().map(|(id, placement)| (*id, placement.nodes()));
+    let system = (GroupId::SYSTEM, state.members().keys().copied().collect());
+    let mut groups = quorums::locally_known_group_health(attached);
+    for (id, nodes) in shards.chain([system]) {
+        let health = groups.entry(id).or_default();
+        health.voters = vec![Vec::from_iter(nodes)];
+        health.is_stable = true;
+    }
+    groups
+}
+
+/// Returns an overview of the members, with the availability that follows from their states.
+/// `survey` is `None` if this node does not belong to a cluster.
+fn build_overview(service: &ReportService, survey: Option<Survey>, scope: ReportScope) -> Overview {
     let mut overview = Overview {
         cluster_id: service.cluster_id(),
         reported_by: service.config.name.clone(),
         ..Overview::default()
     };
-    if let Ok(attached) = service.cluster.require_cluster_components() {
-        let ids: Vec<NodeId> = nodes.keys().copied().collect();
-        overview.nodes = nodes.into_values().collect();
-        // Compute quorum availability from the responses that were just received, so that it agrees
-        // with the node states shown in the overview.
-        let ids_where = |predicate: fn(&Member) -> bool| {
-            let matching = ids.iter().zip(&overview.nodes).filter(|(_, node)| predicate(node));
-            matching.map(|(id, _)| *id).collect()
-        };
-        let up = ids_where(|node| node.state == "up");
-        let writers = ids_where(|node| {
-            let cannot_write =
-                |report: &NodeReport| report.disk_full || report.disk_stalled || report.failed;
-            node.state == "up" && !node.report.as_ref().is_some_and(cannot_write)
-        });
-        let available = quorums::AvailableNodes::new(service, attached, up, writers);
-        let availability = quorums::describe_availability(attached, &available);
+    if let Some((attached, survey)) = service.cluster.attached().zip(survey) {
+        let available = &survey.available;
+        let availability = quorums::describe_availability(attached, available);
         let topology = attached.topology.load();
         overview.epoch = topology.epoch.0;
         overview.protocol_version = topology.state.version().0;
@@ -117,11 +261,14 @@ fn build_overview(
             let total = state.keyspaces().count();
             overview.findings.extend(describe_unavailable_keyspaces(&names, total));
         }
+        overview.lagging = survey.lagging_nodes(state.as_deref().unwrap_or(&topology.state));
         let state = state.filter(|_| availability.quorums.is_fully_available());
-        overview.fault_tolerance = state.map(|state| available.fault_tolerance(&topology, &state));
+        overview.fault_tolerance =
+            state.map(|state| survey.dependable_nodes(None).fault_tolerance(&topology, &state));
         overview.quorums = Some(availability.quorums);
         overview.degraded = availability.partitions;
         overview.degraded_shards = availability.shards;
+        overview.nodes = survey.members.into_values().collect();
     }
     if !overview.nodes.iter().any(|node| node.is_self) {
         overview.nodes.push(describe_non_member(service, scope));
@@ -139,7 +286,7 @@ async fn fetch_report(
     scope: ReportScope,
 ) -> Member {
     let (state, report) = if member.is_self {
-        ("up", Some(service.node_report(scope)))
+        ("up", Some(service.report_with_replicas(scope).await))
     } else if member.connected {
         let body = Bytes::from_static(scope.encode());
         let message = |request| Message::Report(OpaqueMessage { request, body });

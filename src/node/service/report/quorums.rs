@@ -2,7 +2,11 @@
 //!
 //! A partition counts only if it is available in every quorum keyspace, so that a single number
 //! shows whether a request for any key can succeed. The shards of strong keyspaces are placed
-//! independently of the partitions, and are counted separately.
+//! independently of the partitions, and are counted separately. Only replicas that have caught up
+//! count toward a shard's majority.
+//!
+//! The same counts show which further failures each keyspace tolerates. The claim of `coterie
+//! status` and the stop check both come from [`AvailableNodes::find_outages`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,18 +17,21 @@ use coterie_core::quorum::level::{Level, majority_size};
 use coterie_core::ring::Ring;
 use coterie_core::system::SystemState;
 use coterie_core::system::partition_map::partition_ids;
-use coterie_core::types::{GroupId, NodeId, PartitionId};
+use coterie_core::system::placement::GroupPlacement;
+use coterie_core::system::state::RingState;
+use coterie_core::types::{GroupId, KeyspaceId, NodeId, PartitionId};
 use coterie_proto::v1::{
-    DegradedPartitions, DegradedShards, FaultTolerance, Quorums, RegionLoss, ZoneLoss,
+    DegradedPartitions, DegradedShards, FaultTolerance, KeyspaceOutage, Quorums, RegionLoss, ZoneLoss,
 };
 
 use crate::dispatcher::ClusterComponents;
+use crate::overview::replicas::GroupHealth;
 use crate::service::cluster::reachable_members;
 use crate::service::report::ReportService;
 use crate::topology::{AccessKind, Placement, Topology, WriteRings};
 
 /// Maximum number of shards that one [`DegradedShards`] names.
-const MAX_SHARD_EXAMPLES: usize = 6;
+pub(super) const MAX_SHARD_EXAMPLES: usize = 6;
 
 /// The availability of all keys.
 pub(super) struct Availability {
@@ -44,6 +51,17 @@ pub(super) fn quorum_availability(
     let reachable = reachable_members(attached);
     let available = AvailableNodes::new(service, attached, reachable.clone(), reachable);
     describe_availability(attached, &available).quorums
+}
+
+/// Returns the followers that are behind in the groups that this node leads.
+pub(super) fn locally_known_group_health(
+    attached: &ClusterComponents,
+) -> BTreeMap<GroupId, GroupHealth> {
+    let mut groups = BTreeMap::<GroupId, GroupHealth>::new();
+    for replica in attached.groups.gateway.stats().behind {
+        groups.entry(replica.group).or_default().behind.insert(replica.node, replica.lag_ms);
+    }
+    groups
 }
 
 /// Counts the partitions and shards that have a quorum among the available nodes, and describes
@@ -127,9 +145,19 @@ struct UnavailableCounts {
     shards: u32,
 }
 
+/// How many more replicas a partition or a Raft group has than it needs. `None` means too few.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Surplus {
+    now: Option<usize>,
+    /// The surplus once all members are healthy and all moves have finished.
+    at_best: Option<usize>,
+}
+
 /// The nodes that can currently take part in quorums.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct AvailableNodes {
+    /// Nodes that may receive requests from clients.
+    pub(super) coordinators: BTreeSet<NodeId>,
     /// Nodes whose responses count toward a read quorum.
     readers: BTreeSet<NodeId>,
     /// Nodes that accept writes.
@@ -139,6 +167,8 @@ pub(super) struct AvailableNodes {
     /// Raft groups that have been without a leader for too long. Their shards count as
     /// unavailable even if a majority of their replicas is up.
     leaderless: BTreeSet<GroupId>,
+    /// What is known about the replicas of each Raft group.
+    pub(super) groups: BTreeMap<GroupId, GroupHealth>,
 }
 
 impl AvailableNodes {
@@ -156,9 +186,36 @@ impl AvailableNodes {
                 sighting.is_some_and(|sighting| !sighting.metadata.complete)
             }
         };
-        let readers = responding.into_iter().filter(|id| !is_refilling(*id)).collect();
-        let leaderless = attached.groups.gateway.stats().leaderless_long.into_iter().collect();
-        AvailableNodes { readers, writers, sloppy: service.config.sloppy, leaderless }
+        AvailableNodes {
+            readers: responding.iter().copied().filter(|id| !is_refilling(*id)).collect(),
+            coordinators: responding,
+            writers,
+            sloppy: service.config.sloppy,
+            leaderless: attached.groups.gateway.stats().leaderless_long.into_iter().collect(),
+            groups: locally_known_group_health(attached),
+        }
+    }
+
+    /// Returns a cluster in which exactly `nodes` are available.
+    fn of(nodes: BTreeSet<NodeId>) -> AvailableNodes {
+        AvailableNodes {
+            coordinators: nodes.clone(),
+            readers: nodes.clone(),
+            writers: nodes,
+            ..AvailableNodes::default()
+        }
+    }
+
+    /// Returns a copy in which the replicas on `nodes` do not count.
+    pub(super) fn excluding(&self, nodes: &BTreeSet<NodeId>) -> AvailableNodes {
+        let readers = &self.readers - nodes;
+        let writers = &self.writers - nodes;
+        AvailableNodes { readers, writers, ..self.clone() }
+    }
+
+    /// Returns a copy in which `nodes` are down.
+    fn after_losing(&self, nodes: &BTreeSet<NodeId>) -> AvailableNodes {
+        AvailableNodes { coordinators: &self.coordinators - nodes, ..self.excluding(nodes) }
     }
 
     /// Returns the sorted names of the keyspaces that have an unavailable partition or shard.
@@ -226,8 +283,42 @@ impl AvailableNodes {
                 unavailable_shards: loss.shards,
             }
         });
-        let nodes = self.spare_replicas(topology, state);
-        FaultTolerance { nodes, zones: zones.collect(), regions: regions.collect() }
+        let surpluses = self.surpluses_without(&BTreeSet::new(), topology, state);
+        let smallest = surpluses.iter().map(|(_, surplus)| surplus.now).min().flatten();
+        FaultTolerance {
+            nodes: smallest.unwrap_or(0) as u32,
+            zones: zones.collect(),
+            regions: regions.collect(),
+            outages: Self::find_outages(&surpluses, 1, state),
+        }
+    }
+
+    /// Returns the keyspaces that would have unavailable keys without `node`.
+    pub(super) fn outages_without(
+        &self,
+        node: NodeId,
+        topology: &Topology,
+        state: &SystemState,
+    ) -> Vec<KeyspaceOutage> {
+        let surpluses = self.surpluses_without(&BTreeSet::from([node]), topology, state);
+        Self::find_outages(&surpluses, 0, state)
+    }
+
+    /// Returns the keyspaces that do not tolerate the loss of `losses` more replicas, by name.
+    fn find_outages(
+        surpluses: &BTreeSet<(KeyspaceId, Surplus)>,
+        losses: usize,
+        state: &SystemState,
+    ) -> Vec<KeyspaceOutage> {
+        let mut outages = BTreeMap::<String, bool>::new();
+        for (id, surplus) in surpluses.iter().filter(|(_, surplus)| surplus.now < Some(losses)) {
+            let keyspace = state.keyspace(*id).map(|keyspace| keyspace.name.clone());
+            let system = (*id == GroupId::SYSTEM.keyspace).then(|| GroupId::SYSTEM.to_string());
+            let Some(name) = system.or(keyspace) else { continue };
+            *outages.entry(name).or_insert(true) &= surplus.at_best < Some(losses);
+        }
+        let describe = |(keyspace, unavoidable)| KeyspaceOutage { keyspace, unavoidable };
+        outages.into_iter().map(describe).collect()
     }
 
     /// Returns how many partitions and shards would be unavailable without the nodes in `lost`.
@@ -237,9 +328,7 @@ impl AvailableNodes {
         topology: &Topology,
         state: &SystemState,
     ) -> UnavailableCounts {
-        let mut remaining = self.clone();
-        remaining.readers.retain(|node| !lost.contains(node));
-        remaining.writers.retain(|node| !lost.contains(node));
+        let remaining = self.after_losing(lost);
         let (_, degraded) = remaining.count_available_partitions(topology);
         let unavailable =
             degraded.iter().filter(|(effect, _)| !(effect.readable && effect.writable));
@@ -249,31 +338,70 @@ impl AvailableNodes {
         }
     }
 
-    /// Returns the smallest surplus of available replicas over a quorum, among all partitions.
-    /// Fallback nodes are not counted, so with sloppy quorums the result is a lower bound.
-    fn spare_replicas(&self, topology: &Topology, state: &SystemState) -> u32 {
-        let mut spare = usize::MAX;
-        for placement in distinct_placements(topology) {
-            for partition in partition_ids(state.partitions()) {
+    /// Returns the distinct surpluses of each keyspace's partitions or shards, and of the system
+    /// group, if the nodes in `lost` were down.
+    ///
+    /// A move continues while a node is down, so the replicas after the move must suffice as well.
+    fn surpluses_without(
+        &self,
+        lost: &BTreeSet<NodeId>,
+        topology: &Topology,
+        state: &SystemState,
+    ) -> BTreeSet<(KeyspaceId, Surplus)> {
+        let remaining = self.after_losing(lost);
+        let ideal = Self::of(state.members().keys().copied().collect()).after_losing(lost);
+        let mut surpluses = BTreeSet::new();
+        for (placement, keyspaces) in distinct_placements(topology) {
+            let of_partition = |partition| {
                 let WriteRings { current, next } = placement.rings_for_writes(partition);
-                let quorums = [
-                    (AccessKind::Read, Some(placement.ring_for_reads(partition))),
-                    (AccessKind::Write, Some(current)),
-                    (AccessKind::Write, next),
-                ];
-                for (access, ring) in quorums {
-                    let Some(ring) = ring else { continue };
-                    let quorum = PartitionQuorum { placement, ring, partition, access };
-                    spare = spare.min(self.surplus(quorum, false).unwrap_or(0));
-                }
+                let rings = [Some(current), next, Some(&*placement.ring)].into_iter().flatten();
+                let now = rings.map(|ring| remaining.surplus_on_ring(placement, ring, partition));
+                let at_best = ideal.surplus_on_ring(placement, &placement.ring, partition);
+                Surplus { now: now.min().flatten(), at_best }
+            };
+            let distinct: BTreeSet<Surplus> =
+                partition_ids(state.partitions()).map(of_partition).collect();
+            for surplus in distinct {
+                surpluses.extend(keyspaces.iter().map(|keyspace| (*keyspace, surplus)));
             }
         }
-        for group in state.groups().values() {
-            let absent = group.nodes().difference(&self.writers).count() as u32;
-            let voters = group.guaranteed_voters();
-            spare = spare.min(voters.saturating_sub(majority_size(voters) + absent) as usize);
+        for (id, placement) in state.groups() {
+            let target = Vec::from_iter(placement.target_nodes());
+            let now = remaining.surplus_of_group(*id, Some(&target));
+            let at_best = surplus_over_majority(&target, |node| ideal.writers.contains(node));
+            surpluses.insert((id.keyspace, Surplus { now, at_best }));
         }
-        spare as u32
+        // The system group has a single voter until the cluster has three members.
+        let staying = state.members().values().filter(|it| it.ring_state != RingState::Leaving);
+        let at_best = usize::from(staying.count() >= 3).checked_sub(lost.len());
+        let now = remaining.surplus_of_group(GroupId::SYSTEM, None);
+        surpluses.insert((GroupId::SYSTEM.keyspace, Surplus { now, at_best }));
+        surpluses
+    }
+
+    /// Returns the smaller of a partition's surpluses for reads and for writes. Fallback nodes are
+    /// not counted, because they serve no reads.
+    fn surplus_on_ring(
+        &self,
+        placement: &Placement,
+        ring: &Ring,
+        partition: PartitionId,
+    ) -> Option<usize> {
+        let surplus = |access| self.surplus(PartitionQuorum { placement, ring, partition, access }, false);
+        surplus(AccessKind::Read).min(surplus(AccessKind::Write))
+    }
+
+    /// Returns by how many the voters that have caught up exceed a majority, both now and among the
+    /// `target` nodes. Returns `None` while it is unknown which replicas vote and have caught up.
+    fn surplus_of_group(&self, group: GroupId, target: Option<&Vec<NodeId>>) -> Option<usize> {
+        let health = self.groups.get(&group).filter(|health| health.is_stable)?;
+        // A learner becomes a voter only once it has caught up, so its lag does not matter.
+        let is_voter = |node: &NodeId| health.voters.iter().any(|voters| voters.contains(node));
+        let counts = |node: &NodeId| {
+            self.writers.contains(node) && !(is_voter(node) && health.behind.contains_key(node))
+        };
+        let voter_sets = health.voters.iter().chain(target);
+        voter_sets.map(|voters| surplus_over_majority(voters, counts)).min()?
     }
 
     /// Counts the readable partitions and the writable partitions. Also returns the IDs of the
@@ -282,7 +410,7 @@ impl AvailableNodes {
         &self,
         topology: &Topology,
     ) -> (Quorums, BTreeMap<PartitionDegradation, Vec<u32>>) {
-        let placements = distinct_placements(topology);
+        let placements = Vec::from_iter(distinct_placements(topology).map(|(it, _)| it));
         let mut quorums =
             Quorums { partitions: topology.ring.partition_count(), ..Quorums::default() };
         let mut degraded = BTreeMap::<PartitionDegradation, Vec<u32>>::new();
@@ -325,9 +453,9 @@ impl AvailableNodes {
     }
 
     /// Returns by how many nodes the available replicas exceed a quorum, or `None` if they fall
-    /// short of it. The quorum is a majority or the keyspace's default, whichever is larger.
+    /// short of it. The quorum is the keyspace's default.
     ///
-    /// If the default level counts replicas by region, each region needs a majority. At a local
+    /// If the default level counts replicas by region, each region needs its quorum. At a local
     /// level, a region without any running node is ignored, because it coordinates no requests.
     fn surplus(&self, quorum: PartitionQuorum<'_>, counts_fallbacks: bool) -> Option<usize> {
         let PartitionQuorum { placement, ring, partition, access } = quorum;
@@ -346,19 +474,16 @@ impl AvailableNodes {
         let level = placement.default_level(access);
         let is_by_region = |level: &Level| level.is_local() || *level == Level::EachQuorum;
         let Some(level) = level.filter(is_by_region) else {
-            let sizes = [Some(Level::Quorum), level].map(|level| level.map(kv::QuorumSize::Level));
-            let sizes =
-                sizes.into_iter().flat_map(|size| placement.quorum_size(access, ring, size));
-            return count_available(&|_| true).checked_sub(sizes.max().unwrap_or(0) as usize);
+            let size = placement.quorum_size(access, ring, level.map(kv::QuorumSize::Level)).ok()?;
+            return count_available(&|_| true).checked_sub(size.max(1) as usize);
         };
         let is_required = |region: &&str| {
-            let mut running = self.readers.iter().chain(&self.writers);
-            !level.is_local() || running.any(|node| ring.region_of(*node) == *region)
+            !level.is_local() || self.coordinators.iter().any(|it| ring.region_of(*it) == *region)
         };
         let surplus_in = |region: &str| {
             let is_in_region = |node: &NodeId| ring.region_of(*node) == region;
             let replicas = owners.iter().filter(|node| is_in_region(node)).count();
-            count_available(&is_in_region).checked_sub(majority_size(replicas as u32) as usize)
+            count_available(&is_in_region).checked_sub(level.required_responses(replicas as u32) as usize)
         };
         let regions: BTreeSet<&str> = owners.iter().map(|node| ring.region_of(*node)).collect();
         // `None` is the minimum, so one region without a quorum decides the result.
@@ -373,38 +498,54 @@ impl AvailableNodes {
     ) -> BTreeMap<ShardDegradation, Vec<GroupId>> {
         let mut degraded = BTreeMap::<ShardDegradation, Vec<GroupId>>::new();
         for (id, group) in state.groups() {
-            let absent = group.replicas.values().filter(|node| !self.writers.contains(node));
-            let missing: BTreeSet<NodeId> = absent.copied().collect();
-            let is_leaderless = self.leaderless.contains(id);
-            if missing.is_empty() && !is_leaderless {
-                continue;
+            let health = self.groups.get(id);
+            let counts = |node: &NodeId| {
+                self.writers.contains(node) && health.is_none_or(|it| !it.behind.contains_key(node))
+            };
+            let missing: BTreeSet<NodeId> =
+                group.replicas.values().copied().filter(|node| !counts(node)).collect();
+            let has_majority = match health.filter(|health| !health.voters.is_empty()) {
+                Some(health) => {
+                    health.voters.iter().all(|it| surplus_over_majority(it, counts).is_some())
+                }
+                None => can_elect_leader(group, counts),
+            };
+            let available = has_majority && !self.leaderless.contains(id);
+            if !(available && missing.is_empty()) {
+                degraded.entry(ShardDegradation { available, missing }).or_default().push(*id);
             }
-            let voters = group.replicas.values().collect::<BTreeSet<_>>().len();
-            let has_majority = voters - missing.len() >= majority_size(voters as u32) as usize;
-            // After a forced recovery, the survivor is the only voter until the others have joined.
-            let survivor = group.survivor.and_then(|replica| group.replicas.get(&replica));
-            let is_served_by_survivor = group.guaranteed_voters() == 1
-                && survivor.is_some_and(|node| self.writers.contains(node));
-            let available = (has_majority || is_served_by_survivor) && !is_leaderless;
-            degraded.entry(ShardDegradation { available, missing }).or_default().push(*id);
         }
         degraded
     }
 }
 
-/// Returns one placement for each combination of ring, R, W and default levels. Keyspaces that
-/// share these settings have the same availability.
-fn distinct_placements(topology: &Topology) -> Vec<&Placement> {
-    let mut seen = BTreeSet::new();
-    let mut is_new = |placement: &Placement| {
+/// Returns by how many the `voters` that count exceed a majority, or `None` if they are too few.
+fn surplus_over_majority(voters: &[NodeId], counts: impl Fn(&NodeId) -> bool) -> Option<usize> {
+    let counted = voters.iter().filter(|node| counts(node)).count();
+    counted.checked_sub(majority_size(voters.len() as u32) as usize)
+}
+
+/// Returns whether the replicas that count can elect a leader, if the group's voters are as placed.
+fn can_elect_leader(group: &GroupPlacement, counts: impl Fn(&NodeId) -> bool) -> bool {
+    // After a forced recovery, the survivor is the only voter until the others have joined.
+    let survivor = group.survivor.and_then(|replica| group.replicas.get(&replica));
+    group.guaranteed_voters() == 1 && survivor.is_some_and(&counts)
+        || surplus_over_majority(&Vec::from_iter(group.nodes()), counts).is_some()
+}
+
+/// Returns one placement for each combination of ring, R, W and default levels, with the keyspaces
+/// that share these settings and therefore have the same availability.
+fn distinct_placements(topology: &Topology) -> impl Iterator<Item = (&Placement, Vec<KeyspaceId>)> {
+    let mut distinct = BTreeMap::new();
+    for (keyspace, placement) in topology.placements() {
         let r = placement.replication.read_quorum;
         let w = placement.replication.write_quorum;
         let levels = [AccessKind::Read, AccessKind::Write]
             .map(|access| placement.default_level(access).map(Level::name));
-        seen.insert((Arc::as_ptr(&placement.ring), r, w, levels))
-    };
-    let placements = topology.placements().map(|(_, placement)| placement);
-    placements.filter(|placement| is_new(placement)).collect()
+        let settings = (Arc::as_ptr(&placement.ring), r, w, levels);
+        distinct.entry(settings).or_insert((placement, Vec::new())).1.push(keyspace);
+    }
+    distinct.into_values()
 }
 
 #[cfg(test)]
@@ -427,10 +568,7 @@ mod tests {
         sloppy: bool,
     ) -> (u32, u32) {
         let up: BTreeSet<NodeId> = up.iter().copied().map(NodeId).collect();
-        let readers = up.clone();
-        let writers = up.clone();
-        let leaderless = BTreeSet::new();
-        let replicas = AvailableNodes { readers, writers, sloppy, leaderless };
+        let replicas = AvailableNodes { sloppy, ..AvailableNodes::of(up.clone()) };
         let (quorums, degraded) =
             replicas.count_available_partitions(&build_test_topology(keyspaces, nodes));
         let missing: BTreeSet<NodeId> =
@@ -494,11 +632,7 @@ mod tests {
         let tolerated = |replication, up: &[u64]| {
             let create = create_keyspace_command("other", Mode::Quorum, Some(replication));
             let topology = build_test_topology(state_after_commands(vec![create]), 3);
-            let up: BTreeSet<NodeId> = up.iter().copied().map(NodeId).collect();
-            let readers = up.clone();
-            let leaderless = BTreeSet::new();
-            let available = AvailableNodes { readers, writers: up, sloppy: false, leaderless };
-            available.fault_tolerance(&topology, &topology.state).nodes
+            available_nodes(up).fault_tolerance(&topology, &topology.state).nodes
         };
         assert_eq!(tolerated(new_replication_options(3, 2, 2), &[1, 2, 3]), 1);
         assert_eq!(tolerated(new_replication_options(3, 2, 2), &[1, 2]), 0);
@@ -548,9 +682,23 @@ mod tests {
     }
 
     fn available_nodes(up: &[u64]) -> AvailableNodes {
-        let up = fixtures::node_id_set(up.iter().copied());
-        let leaderless = BTreeSet::new();
-        AvailableNodes { readers: up.clone(), writers: up, sloppy: false, leaderless }
+        let voters = vec![(1..=3).map(NodeId).collect()];
+        let system = GroupHealth { voters, is_stable: true, ..GroupHealth::default() };
+        let groups = BTreeMap::from([(GroupId::SYSTEM, system)]);
+        AvailableNodes { groups, ..AvailableNodes::of(fixtures::node_id_set(up.iter().copied())) }
+    }
+
+    #[test]
+    fn outage_is_unavoidable_only_if_healthy_nodes_would_not_prevent_it() {
+        let replication = Some(new_replication_options(3, 1, 3));
+        let create = create_keyspace_command("all", Mode::Quorum, replication);
+        let topology = build_test_topology(state_after_commands(vec![create]), 3);
+        let outages = |up: &[u64]| -> Vec<String> {
+            let outages = available_nodes(up).outages_without(NodeId(1), &topology, &topology.state);
+            outages.iter().map(|it| format!("{} {}", it.keyspace, it.unavoidable)).collect()
+        };
+        assert_eq!(outages(&[1, 2, 3]), ["all true"]);
+        assert_eq!(outages(&[1, 2]), ["all true", "default false", "system false"]);
     }
 
     #[test]
@@ -567,7 +715,9 @@ mod tests {
 
     #[test]
     fn availability_follows_the_default_level() {
-        let cases: [(Level, &[u64], bool); 6] = [
+        let cases: [(Level, &[u64], bool); 8] = [
+            (Level::One, &[1], true),
+            (Level::LocalOne, &[1, 4], true),
             (Level::LocalQuorum, &[1, 2], true),
             (Level::LocalQuorum, &[1, 2, 3, 4], false),
             (Level::LocalQuorum, &[], false),
@@ -607,10 +757,7 @@ mod tests {
         let recover = SystemCommand::RecoverGroups { node: NodeId(1), groups };
         cluster.apply(recover).unwrap();
         let count_unavailable = |up: u64| {
-            let writers = BTreeSet::from([NodeId(up)]);
-            let readers = writers.clone();
-            let leaderless = BTreeSet::new();
-            let nodes = AvailableNodes { readers, writers, sloppy: false, leaderless };
+            let nodes = available_nodes(&[up]);
             count_unavailable_shards(&nodes.find_degraded_shards(&cluster.state)) as usize
         };
         assert_eq!(count_unavailable(1), 0);
@@ -625,10 +772,8 @@ mod tests {
         let state = &cluster.state;
         let group = *state.groups().keys().next().unwrap();
         let check_leader = |up: &[u64], leaderless: &[GroupId]| {
-            let up: BTreeSet<NodeId> = up.iter().copied().map(NodeId).collect();
-            let readers = up.clone();
             let leaderless = leaderless.iter().copied().collect();
-            let replicas = AvailableNodes { readers, writers: up, sloppy: false, leaderless };
+            let replicas = AvailableNodes { leaderless, ..available_nodes(up) };
             let degraded = replicas.find_degraded_shards(state);
             let found = degraded.iter().find(|(_, groups)| groups.contains(&group));
             found.map_or((true, 0), |(shard, _)| (shard.available, shard.missing.len()))

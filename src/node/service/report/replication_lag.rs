@@ -2,7 +2,8 @@
 //!
 //! The replication lag of a region is the age of the oldest write to a quorum keyspace that this
 //! node must still deliver to some replica in that region. Such a write is in flight, is stored as a
-//! hint, or has lost its hint and awaits anti-entropy.
+//! hint, or has lost its hint and awaits anti-entropy. The lag of the followers that are behind in
+//! the Raft groups that this node leads counts too.
 
 use std::collections::BTreeMap;
 
@@ -32,6 +33,9 @@ pub(super) fn replication_lag(attached: &ClusterComponents) -> Vec<RegionLag> {
     let wall_ms = attached.ownership.replica.clock.corrected_wall_ms();
     for (replica, since_ms) in attached.handoff.undelivered_writes() {
         record(replica, wall_ms.saturating_sub(since_ms));
+    }
+    for replica in attached.groups.gateway.stats().behind {
+        record(replica.node, replica.lag_ms);
     }
     let describe = |(region, lag_ms): (&str, u64)| RegionLag { region: region.to_owned(), lag_ms };
     lags.into_iter().map(describe).collect()

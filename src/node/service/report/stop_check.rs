@@ -1,0 +1,90 @@
+//! Decides whether a node can be stopped without making any keyspace unavailable.
+
+use coterie_core::system::SystemState;
+use coterie_core::types::{GroupId, NodeId};
+use coterie_proto::v1::{KeyspaceOutage, Member, StopCheck};
+
+use crate::overview::join_names;
+use crate::service::report::collect::Survey;
+use crate::topology::Topology;
+
+/// The inputs of a stop check, besides the members' reports.
+pub(super) struct StopQuery<'a> {
+    pub(super) node: NodeId,
+    /// The node that runs the check.
+    pub(super) local_id: NodeId,
+    pub(super) allows_unavoidable: bool,
+    pub(super) topology: &'a Topology,
+    pub(super) state: &'a SystemState,
+}
+
+pub(super) fn check_stop(survey: &Survey, query: &StopQuery<'_>) -> StopCheck {
+    let name = query.state.node_name(query.node);
+    let dependable = survey.dependable_nodes(Some(query.node));
+    let outages = dependable.outages_without(query.node, query.topology, query.state);
+    let names_where = |unavoidable: bool| -> Vec<String> {
+        let matching = outages.iter().filter(|outage| outage.unavoidable == unavoidable);
+        matching.map(|KeyspaceOutage { keyspace, .. }| keyspace.clone()).collect()
+    };
+    let avoidable = names_where(false);
+    let unavoidable = names_where(true);
+    let mut problems = Vec::from_iter(find_blind_spot(survey, query));
+    if !avoidable.is_empty() {
+        problems.push(format!(
+            "{} would be unavailable without {name}, because {}",
+            describe_keyspaces(&avoidable),
+            describe_causes(survey, query.node)
+        ));
+    }
+    let retry = !problems.is_empty();
+    if !unavoidable.is_empty() {
+        problems.push(format!(
+            "{} cannot tolerate the loss of {name} even when all other nodes are healthy",
+            describe_keyspaces(&unavoidable)
+        ));
+    }
+    let safe = !retry && (unavoidable.is_empty() || query.allows_unavoidable);
+    StopCheck { node: name, safe, retry, reason: problems.join("; "), outages }
+}
+
+/// Returns why this node cannot judge the effect of the stop, if it cannot.
+fn find_blind_spot(survey: &Survey, query: &StopQuery<'_>) -> Option<String> {
+    let name = query.state.node_name(query.node);
+    let local_name = query.state.node_name(query.local_id);
+    // The node may be serving clients on the other side of a network partition.
+    if survey.members.get(&query.node).is_none_or(|member| member.state != "up") {
+        return Some(format!("{name} does not respond to {local_name}, so its state is unknown"));
+    }
+    let system = survey.groups.get(&GroupId::SYSTEM)?;
+    system.behind.contains_key(&query.local_id).then(|| {
+        format!("{local_name} may have outdated cluster metadata, so check through another node")
+    })
+}
+
+fn describe_keyspaces(names: &[String]) -> String {
+    let noun = if names.len() == 1 { "keyspace" } else { "keyspaces" };
+    format!("{noun} {}", join_names(names))
+}
+
+/// Describes why the members other than `stopping` cannot all be relied on.
+fn describe_causes(survey: &Survey, stopping: NodeId) -> String {
+    let disconnected = survey.nodes_with_broken_links(Some(stopping));
+    let describe = |(id, member): (&NodeId, &Member)| {
+        let condition = match &member.report {
+            _ if *id == stopping => return None,
+            None => "is not responding",
+            Some(_) if member.ring_state == "drained" => "is drained",
+            Some(report) if report.disk_full => "has a full disk",
+            _ if disconnected.contains(id) => "is not connected to all nodes",
+            _ if survey.groups.values().any(|it| it.behind.contains_key(id)) => "is catching up",
+            Some(report) if !report.is_ready() => "is not ready",
+            Some(_) => return None,
+        };
+        Some(format!("{} {condition}", member.name))
+    };
+    let causes: Vec<String> = survey.members.iter().filter_map(describe).collect();
+    match causes.is_empty() {
+        true => "an election or a change of replicas is in progress".to_owned(),
+        false => join_names(&causes),
+    }
+}
