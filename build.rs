@@ -26,7 +26,12 @@ const JSON_ATTRIBUTES: [(&str, &str, &[&str]); 4] = [
     (
         "SKIPPED",
         "#[serde(skip)]",
-        &["NodeReport.tasks", "NodeReport.events", "NodeReport.replicas", "Load.buckets_per_second"],
+        &[
+            "NodeReport.tasks",
+            "NodeReport.events",
+            "NodeReport.replicas",
+            "Load.buckets_per_second",
+        ],
     ),
     (
         "NULL_IF_EMPTY",

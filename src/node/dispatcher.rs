@@ -105,7 +105,8 @@ struct Arrival {
 
 /// A callback that builds this node's status report in response to a peer's encoded request. It
 /// returns `None` once the node has been dropped.
-pub(crate) type StatusReporter = Box<dyn Fn(&[u8]) -> Option<BoxFuture<'static, bytes::Bytes>> + Send + Sync>;
+pub(crate) type StatusReporter =
+    Box<dyn Fn(&[u8]) -> Option<BoxFuture<'static, bytes::Bytes>> + Send + Sync>;
 
 /// The node's [`Inbox`], which routes incoming peer messages to the components that handle them.
 ///

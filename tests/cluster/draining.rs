@@ -7,6 +7,7 @@ use coterie_client::Client;
 use coterie_client::Keyspace;
 use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 use parking_lot::Mutex;
+use serde_json::json;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
@@ -74,8 +75,14 @@ fn wait_until_node_leads_a_group(cluster: &Cluster, node: usize) {
 fn check_drain_and_resume(cluster: &Cluster, workload: &WriterState) {
     let [drained, other] = [0, 1].map(|number| &cluster.nodes[number]);
     wait_until_node_leads_a_group(cluster, 0);
-    let (code, out, error) = run_coterie_cli(other, &["node", "drain", "n1"]);
+    let (code, out, error) = run_coterie_cli(other, &["node", "drain", "n1", "--wait"]);
     assert!(code == 0 && out.ends_with("is drained\n"), "{code}: {out}{error}");
+    // The drained node is about to stop, so no other node may.
+    let (code, _, error) = run_coterie_cli(other, &["node", "drain"]);
+    assert!(code == 1 && error.contains("n1 is drained"), "{code}: {error}");
+    assert_eq!(run_coterie_cli(other, &["node", "check-stop", "--wait", "--max-wait=1ms"]).0, 4);
+    let check = other.get("/stop-check?node=n3").expect_status(409).json();
+    assert_eq!(check["outages"][1], json!({ "keyspace": "firm", "unavoidable": false }));
     drained.get("/readyz").expect_status(503);
     let rejected = drained.put("/kv/k", "v").expect_status(503);
     assert_eq!(rejected.json()["code"], "not_serving", "{}", rejected.text());
@@ -106,6 +113,9 @@ fn no_request_fails_during_rolling_restart_with_engine_migration() {
     // Restart each node in turn while it leads Raft groups.
     for node in 0..3 {
         wait_until_node_leads_a_group(&cluster, node);
+        let check = ["node", "check-stop", "--wait"];
+        let (code, out, error) = run_coterie_cli(&cluster.nodes[node], &check);
+        assert!(code == 0 && out.ends_with("can be stopped safely\n"), "{code}: {out}{error}");
         assert!(cluster.nodes[node].terminate().success());
         let log = cluster.nodes[node].read_log();
         assert!(log.contains("drained leaders_left=0 requests_left=0"), "{log}");
@@ -123,4 +133,17 @@ fn no_request_fails_during_rolling_restart_with_engine_migration() {
         runtime.block_on(writer).expect("the writer finishes");
     }
     assert_eq!(*workload.failures.lock(), Vec::<String>::new());
+}
+
+#[test]
+fn only_node_can_be_drained_if_the_outage_is_accepted() {
+    let cluster = Cluster::start_with(1, &["--partitions=8"]);
+    let node = &cluster.nodes[0];
+    let (code, _, error) = run_coterie_cli(node, &["node", "check-stop", "--wait"]);
+    assert!(code == 4 && error.contains("keyspaces default and system"), "{code}: {error}");
+    node.get("/stop-check?allow_unavoidable=true").expect_status(200);
+    assert_eq!(run_coterie_cli(node, &["node", "drain"]).0, 1);
+    for flag in ["--allow-unavoidable", "--force"] {
+        assert_eq!(run_coterie_cli(node, &["node", "drain", flag]).0, 0);
+    }
 }

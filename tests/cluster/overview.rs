@@ -43,7 +43,8 @@ fn status_tracks_paused_and_killed_nodes() {
     });
 
     cluster.nodes[1].kill();
-    let unavailable = "0 of 256 partitions are readable and 0 are writable at their default levels.";
+    let unavailable =
+        "0 of 256 partitions are readable and 0 are writable at their default levels.";
     let fragments =
         [unavailable, "OUTAGE:  n2 and n3 are down", "256 without n2 and n3: unavailable"];
     assert!(wait_for_status(&cluster.nodes[0], 4, &fragments).starts_with("OUTAGE"));

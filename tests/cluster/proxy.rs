@@ -85,10 +85,10 @@ fn every_command_works_through_one_endpoint() {
     let cluster = Cluster::start_with(4, &["--partitions=8"]);
     let cli = ProxiedCli::start(&cluster);
     let run = |line: &str| cli.run(&[], line);
-    run("node drain n2");
+    run("node drain n2 --wait");
     cluster.nodes[1].get("/readyz").expect_status(503);
     run("node resume n2");
-    run("node drain n1");
+    run("node drain n1 --wait");
     run("node resume n1");
 
     run("keyspace create orders --mode strong --if-not-exists");

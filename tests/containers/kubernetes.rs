@@ -26,6 +26,7 @@ fn pods_survive_new_addresses_and_a_lost_volume() {
     write_and_verify(&pods, &mut written, "founded");
 
     // One pod restarts with a new address.
+    pods.run_pre_stop_hook(1).expect("the other pods are healthy");
     pods.delete_pods("stop", &[1]);
     pods.create_pod(1, 21);
     write_and_verify(&pods, &mut written, "one-moved");

@@ -217,6 +217,13 @@ impl EmulatedPods {
         }
     }
 
+    /// Runs the manifest's `preStop` hook in a pod.
+    pub(crate) fn run_pre_stop_hook(&self, pod: usize) -> Result<String, String> {
+        let command = &self.container_spec()["lifecycle"]["preStop"]["exec"]["command"];
+        let args: Vec<&str> = manifest_list_items(command).skip(1).map(as_manifest_str).collect();
+        self.exec_coterie(pod, &args.join(" "))
+    }
+
     pub(crate) fn read_pod_log(&self, pod: usize) -> String {
         String::from_utf8_lossy(&try_run_docker(&["logs", &self.container_name(pod)]).stderr)
             .into_owned()

@@ -9,6 +9,7 @@ mod drivers;
 mod expiry;
 mod feed;
 mod floors;
+mod health;
 mod leader_regions;
 mod levels;
 mod links;

@@ -46,6 +46,10 @@ resources:
 # docs/reference/settings.md.
 settings: {}
 
+# How long a pod that is asked to stop waits until the other nodes can serve every keyspace without
+# it. It then stops anyway.
+maxStopWaitSeconds: 300
+
 backups:
   # A ReadWriteMany PersistentVolumeClaim. It is mounted at /backups in every pod.
   claimName: ""

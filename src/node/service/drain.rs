@@ -65,7 +65,11 @@ pub struct DrainService {
 }
 
 impl DrainService {
-    pub(super) fn new(shared: &SharedComponents, watches: &Arc<WatchService>, reports: &Arc<ReportService>) -> Self {
+    pub(super) fn new(
+        shared: &SharedComponents,
+        watches: &Arc<WatchService>,
+        reports: &Arc<ReportService>,
+    ) -> Self {
         DrainService {
             local: Arc::clone(&shared.local),
             clients: Arc::clone(&shared.clients),

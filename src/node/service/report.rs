@@ -27,8 +27,8 @@ use coterie_core::types::{KeyspaceId, NodeId, PartitionId};
 use coterie_net::connections::PortConnections;
 use coterie_net::tls::NodeTls;
 use coterie_proto::v1::{
-    CheckStopRequest, StopCheck, EngineReport, EventsResponse, HotKey, KeyspaceReport, NodeReport, Overview, OverviewRequest,
-    Partition, Quorums, RingResponse, RingSummary,
+    CheckStopRequest, EngineReport, EventsResponse, HotKey, KeyspaceReport, NodeReport, Overview,
+    OverviewRequest, Partition, Quorums, RingResponse, RingSummary, StopCheck,
 };
 use coterie_proto::{KeyFields, select_key};
 use futures_util::FutureExt;
@@ -116,7 +116,10 @@ impl ReportService {
             Box::new(move |body| {
                 let service = service.upgrade()?;
                 let scope = ReportScope::decode(body);
-                Some(async move { encode_report(&service.report_with_replicas(scope).await) }.boxed())
+                Some(
+                    async move { encode_report(&service.report_with_replicas(scope).await) }
+                        .boxed(),
+                )
             })
         });
     }

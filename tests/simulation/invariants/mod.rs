@@ -7,6 +7,7 @@
 //! The Raft invariants (those in `tests/support/raft_invariants`, `session_at_most_once` and
 //! `replicas_apply_deterministically`) are checked during the run, each time a node has processed
 //! events for a Raft group. `permissions_are_enforced` is checked after every response.
+//! `permitted_stop_keeps_keyspaces_writable` is checked by a probe that stops a node.
 
 use crate::history::RecordedRun;
 
@@ -33,6 +34,7 @@ pub(crate) mod local_quorum_reads_see_local_writes;
 pub(crate) mod operations_complete;
 pub(crate) mod overwritten_values_never_reappear;
 pub(crate) mod permissions_are_enforced;
+pub(crate) mod permitted_stop_keeps_keyspaces_writable;
 pub(crate) mod quorum_read_sees_acknowledged_quorum_write;
 pub(crate) mod quorum_reads_are_monotonic;
 pub(crate) mod read_repair_converges;

@@ -28,7 +28,8 @@ spec:
       {{- with .Values.serviceAccountName }}
       serviceAccountName: {{ . | quote }}
       {{- end }}
-      terminationGracePeriodSeconds: 35
+      # The grace period includes the preStop hook. The shutdown itself needs up to 35 seconds.
+      terminationGracePeriodSeconds: {{ add .Values.maxStopWaitSeconds 40 }}
       topologySpreadConstraints:
         {{- range list "topology.kubernetes.io/zone" "kubernetes.io/hostname" }}
         - topologyKey: {{ . }}
@@ -100,6 +101,18 @@ spec:
             httpGet: { scheme: HTTPS, port: clients, path: /readyz }
             periodSeconds: 2
             timeoutSeconds: 2
+          # Readiness does not show that the other nodes can do without this one. Kubernetes stops
+          # the pod even if the hook fails.
+          lifecycle:
+            preStop:
+              exec:
+                command:
+                  - coterie
+                  - node
+                  - check-stop
+                  - --allow-unavoidable
+                  - --wait
+                  - --max-wait={{ int .Values.maxStopWaitSeconds }}s
           resources: {{ toJson .Values.resources }}
           volumeMounts:
             - { name: data, mountPath: /data }

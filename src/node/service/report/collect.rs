@@ -226,7 +226,9 @@ pub(super) fn local_overview(service: &ReportService) -> Overview {
 /// Returns the health of the Raft groups without the other members' reports. Each group is assumed
 /// to be as placed, apart from the followers that this node knows to be behind.
 fn assume_groups_as_placed(attached: &ClusterComponents) -> BTreeMap<GroupId, GroupHealth> {
-    let Some(state) = attached.groups.gateway.durable_system_state() else { return BTreeMap::new() };
+    let Some(state) = attached.groups.gateway.durable_system_state() else {
+        return BTreeMap::new();
+    };
     let shards = state.groups().iter().map(|(id, placement)| (*id, placement.nodes()));
     let system = (GroupId::SYSTEM, state.members().keys().copied().collect());
     let mut groups = quorums::locally_known_group_health(attached);

@@ -21,7 +21,8 @@ use coterie_core::system::placement::GroupPlacement;
 use coterie_core::system::state::RingState;
 use coterie_core::types::{GroupId, KeyspaceId, NodeId, PartitionId};
 use coterie_proto::v1::{
-    DegradedPartitions, DegradedShards, FaultTolerance, KeyspaceOutage, Quorums, RegionLoss, ZoneLoss,
+    DegradedPartitions, DegradedShards, FaultTolerance, KeyspaceOutage, Quorums, RegionLoss,
+    ZoneLoss,
 };
 
 use crate::dispatcher::ClusterComponents;
@@ -387,7 +388,8 @@ impl AvailableNodes {
         ring: &Ring,
         partition: PartitionId,
     ) -> Option<usize> {
-        let surplus = |access| self.surplus(PartitionQuorum { placement, ring, partition, access }, false);
+        let surplus =
+            |access| self.surplus(PartitionQuorum { placement, ring, partition, access }, false);
         surplus(AccessKind::Read).min(surplus(AccessKind::Write))
     }
 
@@ -474,7 +476,8 @@ impl AvailableNodes {
         let level = placement.default_level(access);
         let is_by_region = |level: &Level| level.is_local() || *level == Level::EachQuorum;
         let Some(level) = level.filter(is_by_region) else {
-            let size = placement.quorum_size(access, ring, level.map(kv::QuorumSize::Level)).ok()?;
+            let size =
+                placement.quorum_size(access, ring, level.map(kv::QuorumSize::Level)).ok()?;
             return count_available(&|_| true).checked_sub(size.max(1) as usize);
         };
         let is_required = |region: &&str| {
@@ -483,7 +486,8 @@ impl AvailableNodes {
         let surplus_in = |region: &str| {
             let is_in_region = |node: &NodeId| ring.region_of(*node) == region;
             let replicas = owners.iter().filter(|node| is_in_region(node)).count();
-            count_available(&is_in_region).checked_sub(level.required_responses(replicas as u32) as usize)
+            count_available(&is_in_region)
+                .checked_sub(level.required_responses(replicas as u32) as usize)
         };
         let regions: BTreeSet<&str> = owners.iter().map(|node| ring.region_of(*node)).collect();
         // `None` is the minimum, so one region without a quorum decides the result.
@@ -694,7 +698,8 @@ mod tests {
         let create = create_keyspace_command("all", Mode::Quorum, replication);
         let topology = build_test_topology(state_after_commands(vec![create]), 3);
         let outages = |up: &[u64]| -> Vec<String> {
-            let outages = available_nodes(up).outages_without(NodeId(1), &topology, &topology.state);
+            let outages =
+                available_nodes(up).outages_without(NodeId(1), &topology, &topology.state);
             outages.iter().map(|it| format!("{} {}", it.keyspace, it.unavoidable)).collect()
         };
         assert_eq!(outages(&[1, 2, 3]), ["all true"]);
