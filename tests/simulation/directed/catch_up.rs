@@ -136,11 +136,12 @@ impl Fixture {
             && rows(LAGGING) == rows(LEADER)
     }
 
-    /// Gives the links of [`LAGGING`] a round trip of 150 ms.
-    fn slow_down_links(&self) {
+    /// Gives the links of [`LAGGING`] a round trip of 150 ms and limited bandwidth.
+    fn slow_down_links(&self, bytes_per_second: u64) {
         for machine in [LEADER, 1] {
             for (from, to) in [(machine, LAGGING), (LAGGING, machine)] {
                 self.cluster.network.set_link_delay(from, to, Duration::from_millis(75));
+                self.cluster.network.set_link_bandwidth(from, to, bytes_per_second);
             }
         }
     }
@@ -210,7 +211,7 @@ fn follower_catches_up_from_the_archive_under_writes_on_a_slow_link() {
         let max_archive_age = Duration::from_secs(3600);
         let fixture = Fixture::new(GroupOptions { max_archive_age, ..GROUPS }).await;
         fixture.write(0..2 * KEYS, 4).await;
-        fixture.slow_down_links();
+        fixture.slow_down_links(600_000);
         let sent = fixture.metric(LEADER, SNAPSHOTS_SENT);
         assert!(fixture.catches_up_under_writes().await);
         assert_eq!(fixture.metric(LEADER, SNAPSHOTS_SENT), sent);
@@ -221,7 +222,7 @@ fn follower_catches_up_from_the_archive_under_writes_on_a_slow_link() {
 /// The writes take two thirds of the link, and four times as much as one chunk per round trip.
 async fn one_snapshot_ends_under_writes(groups: GroupOptions) -> bool {
     let fixture = Fixture::needing_snapshot(groups, KEYS).await;
-    fixture.slow_down_links();
+    fixture.slow_down_links(600_000);
     let sent = fixture.metric(LEADER, SNAPSHOTS_SENT);
     let passed = fixture.catches_up_under_writes().await
         && fixture.metric(LEADER, SNAPSHOTS_SENT) == sent + 1;
@@ -243,12 +244,11 @@ fn snapshot_ends_under_writes_if_the_changed_rows_exceed_its_memory() {
 
 /// The outage is long enough for the nodes to report each other as down.
 #[test]
-#[ignore = "needs links with limited bandwidth"]
 fn snapshot_resumes_after_an_outage_and_lost_chunks() {
     assert_detects_planted_bug(PlantedBug::SnapshotChunkSkipped, async || {
         let fixture = Fixture::needing_snapshot(GROUPS, KEYS).await;
         let cluster = &fixture.cluster;
-        fixture.slow_down_links();
+        fixture.slow_down_links(200_000);
         let sent = fixture.metric(LEADER, SNAPSHOTS_SENT);
         cluster.start_node(LAGGING);
         let has_started = || fixture.metric(LEADER, SNAPSHOTS_SENT) > sent;
