@@ -260,6 +260,8 @@ pub enum PlantedBug {
     OwnClockTrusted,
     /// Bug: a snapshot is merged into the replica's rows instead of replacing them.
     SnapshotMerged,
+    /// Bug: a leader sends archived entries although they do not lead up to its log.
+    ArchiveOfAnotherHistoryServed,
     /// Bug: a snapshot includes rows that were changed by entries after its log position.
     SnapshotIncludesLaterChanges,
     /// Bug: a replica accepts a snapshot chunk although an earlier one was lost.

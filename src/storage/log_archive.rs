@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use coterie_core::plant;
 use coterie_core::raft::ArchiveRead;
 use coterie_core::raft::entry::{Entry, LogPosition, LogSlice};
 use coterie_core::types::{GroupId, ReplicaId};
@@ -152,7 +153,9 @@ impl LogArchive {
 
     /// Deletes the oldest files until the archive is within its limits.
     pub fn trim(&self, now_ms: u64) {
-        self.trim_locked(&mut self.state.lock(), now_ms);
+        // Commits append to the archive, so they must not wait for the deletions.
+        let excess = self.forget_excess_files(&mut self.state.lock(), now_ms);
+        self.delete_files(excess);
     }
 
     /// Archives the entries that have been compacted in `logs`, if there are enough for a frame.
@@ -282,7 +285,7 @@ impl LogArchive {
                 "cannot write to the Raft log archive, so replicas that are behind may need a \
                  snapshot; check the disk");
         }
-        self.trim_locked(state, now_ms);
+        self.delete_files(self.forget_excess_files(state, now_ms));
     }
 
     /// Writes one frame. After an error, the next frame starts a new file.
@@ -316,14 +319,18 @@ impl LogArchive {
         Ok(())
     }
 
-    fn trim_locked(&self, state: &mut ArchiveState, now_ms: u64) {
-        loop {
+    /// Removes the oldest files from `state` until it is within the limits, and returns them.
+    fn forget_excess_files(&self, state: &mut ArchiveState, now_ms: u64) -> Vec<u64> {
+        let forget_one = || {
             self.publish_totals(state);
             let blocks: usize = state.files.iter().map(|file| file.blocks).sum();
-            if !self.needs_trim(now_ms) && blocks <= MAX_BLOCKS {
-                return;
-            }
-            let Some(number) = state.forget_oldest_file() else { return };
+            (self.needs_trim(now_ms) || blocks > MAX_BLOCKS).then(|| state.forget_oldest_file())?
+        };
+        std::iter::from_fn(forget_one).collect()
+    }
+
+    fn delete_files(&self, numbers: Vec<u64>) {
+        for number in numbers {
             if let Err(error) = self.files.remove(&file_path(number)) {
                 tracing::warn!(%error, "cannot delete a file of the Raft log archive");
             }
@@ -414,7 +421,9 @@ impl ArchivedLog {
     /// Returns the block that contains `read.next`, and the following ones up to [`BATCH_BYTES`].
     /// `log_start` is the position at which the replica's current log starts.
     fn blocks_to_read(&self, read: ArchiveRead, log_start: LogPosition) -> Option<Vec<Block>> {
-        if self.last_position()? != log_start || self.blocks.front()?.previous.index >= read.next {
+        let is_continued_by_log = self.last_position()? == log_start;
+        plant!(ArchiveOfAnotherHistoryServed, let is_continued_by_log = true);
+        if !is_continued_by_log || self.blocks.front()?.previous.index >= read.next {
             return None;
         }
         let first = self.blocks.partition_point(|block| block.last.index < read.next);

@@ -1,8 +1,8 @@
 //! Reads compacted entries from the log archive for followers that are behind.
 //!
 //! A node that returns may be behind in thousands of groups. Their appends share one connection with
-//! heartbeats and client requests, so all followers on a node share one [`SendWindow`], and take
-//! turns in the order of their requests.
+//! heartbeats and client requests, so a driver has one [`SendWindow`] for each node. The followers on
+//! that node take turns in the order of their requests.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

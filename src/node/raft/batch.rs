@@ -41,6 +41,8 @@ pub(crate) struct WalBatch {
     /// The snapshot chunks in this batch, each with its sender. The chunks no longer contain their
     /// rows, which have been moved into `records`.
     pub(crate) chunks: Vec<(NodeId, SnapshotChunk)>,
+    /// The size of the rows of those chunks.
+    pub(super) chunk_bytes: usize,
 }
 
 /// The rows changed by a sequence of consecutive applied Raft entries, and the applied index after

@@ -315,8 +315,8 @@ impl RaftDriver {
             }
             DriverEvent::ArchiveRead(job) => self.on_archive_read(*job),
             DriverEvent::TurnFinished(turn) => self.on_turn_finished(*turn),
-            DriverEvent::SnapshotPage(key, transfer, page) => {
-                self.on_snapshot_page(key, transfer, page)
+            DriverEvent::SnapshotRows(key, transfer, rows) => {
+                self.on_snapshot_rows(key, transfer, rows)
             }
             DriverEvent::RecoverSystem => self.system_recovery_requested = true,
             // In the arms below, ignore a failure to send the reply: the requester may be gone.

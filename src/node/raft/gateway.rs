@@ -10,7 +10,7 @@ use coterie_core::group::cross_shard::PendingTransaction;
 use coterie_core::group::expiry::ExpiryScanEvent;
 use coterie_core::kv::RequestError;
 use coterie_core::message::{
-    ForwardRejection, GroupMessage, GroupRequest, ScanPage, SnapshotChunk, SnapshotReply,
+    ForwardRejection, GroupMessage, GroupRequest, SnapshotChunk, SnapshotReply,
 };
 use coterie_core::raft::liveness::NodeHeartbeat;
 use coterie_core::system::SystemState;
@@ -26,6 +26,7 @@ use crate::raft::fetch::FetchResult;
 use crate::raft::outgoing::{ChangedRows, KeyspaceCopyHandle};
 use crate::raft::pending::{GroupResult, Requester};
 use crate::raft::report::{GroupStats, GroupStatus};
+use crate::raft::snapshot_source::FetchedRows;
 use crate::raft::turn_job::FinishedTurn;
 use crate::raft::verify_events::{ReplicaSummary, VerifyEvent};
 
@@ -75,9 +76,9 @@ pub(crate) enum DriverEvent {
     ArchiveRead(Box<ArchiveJob>),
     /// A turn has executed its calls.
     TurnFinished(Box<FinishedTurn>),
-    /// A page of an outgoing snapshot has been read from disk. The fields are the group and replica
-    /// that receive the snapshot, the ID of the snapshot transfer, and the page.
-    SnapshotPage((GroupId, ReplicaId), u64, Result<ScanPage, StoreError>),
+    /// Rows of an outgoing snapshot have been read from disk. The fields are the group and replica
+    /// that receive the snapshot, the ID of the snapshot transfer, and the rows.
+    SnapshotRows((GroupId, ReplicaId), u64, Result<FetchedRows, StoreError>),
     /// A task on this node starts copying the rows of a keyspace from a group. The driver then
     /// tracks the rows that change during the copy.
     StartCopy(GroupId, KeyspaceId, oneshot::Sender<Result<KeyspaceCopyHandle, ForwardRejection>>),
@@ -111,7 +112,7 @@ impl DriverEvent {
             DriverEvent::Fetched(fetched) => fetched.group,
             DriverEvent::ArchiveRead(job) => job.group,
             DriverEvent::TurnFinished(turn) => turn.group,
-            DriverEvent::SnapshotPage((group, _), ..)
+            DriverEvent::SnapshotRows((group, _), ..)
             | DriverEvent::Request(group, ..)
             | DriverEvent::Transfer(group, ..)
             | DriverEvent::StartCopy(group, ..)

@@ -440,6 +440,12 @@ impl GroupReplica {
         Some(self.log_start_wal_record(start))
     }
 
+    /// Returns the size of the log entries that have not been applied yet.
+    pub(super) fn unapplied_log_bytes(&self) -> usize {
+        let applied = self.machine.applied_state().position.index;
+        self.raft.log().entries_from(applied.next()).iter().map(Entry::size_bytes).sum()
+    }
+
     fn recount_applied_log_bytes(&mut self) {
         let log = self.raft.log();
         let entries = log.entries_from(log.first_index());
@@ -482,9 +488,9 @@ impl GroupReplica {
             return unwanted;
         }
         let incoming = match &mut self.incoming {
-            Some(incoming) if incoming.is_continued_by(chunk) => incoming,
-            // Another snapshot is about to complete. The sender will retry.
+            // A snapshot is about to complete. The sender of another one will retry.
             _ if self.finishing_snapshot => return ChunkAction::Wait,
+            Some(incoming) if incoming.is_continued_by(chunk) => incoming,
             _ => match IncomingSnapshot::start(chunk, now).filter(|_| self.wants_snapshot(chunk)) {
                 Some(started) => self.incoming.insert(started),
                 None => return unwanted,

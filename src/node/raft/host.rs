@@ -62,6 +62,10 @@ const APPLIED_CHANGES_DELAY_TICKS: u64 = 2;
 /// new proposals until it catches up.
 const MAX_THROTTLE_TIME: Duration = Duration::from_millis(500);
 
+/// While the flush backlog is nearly at its limit, a driver accepts one message for catching up in
+/// this many ticks.
+const CATCH_UP_TRICKLE_TICKS: u64 = 5;
+
 /// Maximum capacity that the list of groups to step keeps after a step.
 const MAX_RETAINED_DIRTY_GROUPS: usize = 1024;
 
@@ -94,6 +98,8 @@ pub(crate) struct GroupHost {
     pub(super) waiting_writers: BTreeSet<GroupId>,
     /// The tick at which the previous batch was handed to the WAL.
     last_batch_tick: u64,
+    /// The tick at which a replica last accepted a snapshot chunk or entries that it had missed.
+    last_catch_up_tick: u64,
     /// The current time, in ticks.
     pub(super) now: u64,
     seed: u64,
@@ -137,6 +143,7 @@ impl GroupHost {
             waiting_writers: BTreeSet::new(),
             in_flight: None,
             last_batch_tick: now,
+            last_catch_up_tick: 0,
             now,
             seed,
             observation: None,
@@ -291,6 +298,16 @@ impl GroupHost {
         if is_append && id != GroupId::SYSTEM && self.is_engine_far_behind() {
             return true;
         }
+        // The group has committed further entries without this replica, so it is catching up.
+        if let Body::Append(append) = &message.body
+            && append.entries.last().is_some_and(|last| last.index < append.commit)
+        {
+            let unapplied = self.group(id).map_or(0, GroupReplica::unapplied_log_bytes);
+            if !self.has_capacity_for_catching_up(id, unapplied) {
+                return true;
+            }
+            self.on_catch_up_accepted(id);
+        }
         if let Some(group) = self.groups.get_mut(&id).filter(|group| group.raft.is_quiet()) {
             self.quiet.advance_to(group, now);
         }
@@ -334,10 +351,27 @@ impl GroupHost {
         id != GroupId::SYSTEM && self.flush_backlog.used > self.flush_backlog.max
     }
 
-    /// Returns whether the flush backlog leaves no capacity for snapshot chunks of group `id`. They
-    /// stop at three quarters of the limit, so that they never cause client writes to be rejected.
-    pub(super) fn is_engine_too_busy_for_snapshot(&self, id: GroupId) -> bool {
-        id != GroupId::SYSTEM && self.flush_backlog.used / 3 > self.flush_backlog.max / 4
+    /// Returns whether group `id` may accept a snapshot chunk, or entries that it has missed.
+    ///
+    /// These arrive faster than the engine can flush them, and would fill the backlog until the node
+    /// rejects client writes. The last quarter of the limit is therefore left to other writes, apart
+    /// from a trickle that lets a replica on a busy node make progress. `unapplied` is the size of
+    /// the entries that will add to the backlog soon.
+    pub(super) fn has_capacity_for_catching_up(&self, id: GroupId, unapplied: usize) -> bool {
+        let batches = self.in_flight.iter().chain([&self.next_batch]);
+        let unwritten: usize = batches.map(|batch| batch.applied_bytes + batch.chunk_bytes).sum();
+        let Utilization { used, max } = self.flush_backlog;
+        let is_trickle_due = self.now >= self.last_catch_up_tick + CATCH_UP_TRICKLE_TICKS;
+        id == GroupId::SYSTEM
+            || (used + unwritten + unapplied) / 3 <= max / 4
+            || (is_trickle_due && used / 7 <= max / 8)
+    }
+
+    /// Records that group `id` has used the capacity for catching up.
+    pub(super) fn on_catch_up_accepted(&mut self, id: GroupId) {
+        if id != GroupId::SYSTEM {
+            self.last_catch_up_tick = self.now;
+        }
     }
 
     /// Returns whether the flush backlog exceeds 1.5 times its limit. At that point, groups stop

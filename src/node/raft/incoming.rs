@@ -40,7 +40,7 @@ pub(crate) struct IncomingSnapshot {
 pub(crate) enum ChunkAction {
     /// Write the chunk's rows to the WAL, then acknowledge the chunk.
     Accept,
-    /// Do not reply, because the last chunk of another snapshot is being written.
+    /// Do not reply, because the last chunk of a snapshot is being written.
     Wait,
     /// Reply with the number of chunks that are durable, or with a rejection.
     Reply(Result<u32, SnapshotRejection>),

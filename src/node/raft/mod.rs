@@ -49,6 +49,7 @@ mod replica_reports;
 pub mod report;
 mod sessions;
 mod shrinks;
+mod snapshot_source;
 mod snapshots;
 pub(crate) mod startup;
 pub(crate) mod strong;

@@ -3,16 +3,9 @@
 //! backup.
 //!
 //! The shard is read page by page, and commands continue to be applied during the read. The rows
-//! that these commands change are tracked, and are sent after the last page. The receiver keeps the
-//! highest revision of each row, and a key that is deleted during the transfer is sent as a
-//! tombstone.
-//!
-//! Under sustained writes there are always changed rows, so a snapshot does not wait until none is
-//! left. It keeps their values in memory, up to a limit, and beyond that only their keys. As soon as
-//! all remaining values are in memory, it makes a *cut*: it notes the last applied entry, and stops
-//! tracking changes. All chunks together are then exactly the state at that entry, and the receiver
-//! gets the later entries from the log. The cut is reached if either the frequently written rows fit
-//! in the limit, or the network carries rows faster than they change.
+//! that these commands change are tracked, and are sent too. The receiver keeps the highest revision
+//! of each row, and a key that is deleted during the transfer is sent as a tombstone.
+//! [`SnapshotSource`] decides which rows a snapshot sends next, and when it is complete.
 //!
 //! Several chunks are in flight at a time. After a loss or a broken connection, the sender resumes
 //! with the first unacknowledged one (go-back-N).
@@ -20,21 +13,18 @@
 //! For a keyspace copy, the local task itself reads the pages from the store, so that the Raft
 //! driver does not have to. If the local task sees a row twice, it keeps the later version.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use coterie_core::message::{ChunkRoute, ScanPage, SnapshotChunk};
-use coterie_core::plant;
-use coterie_core::raft::entry::LogStart;
+use coterie_core::message::{ChunkRoute, SnapshotChunk};
 use coterie_core::raft::window::SendWindow;
-use coterie_core::types::{
-    GroupId, Key, KeyspaceId, LogIndex, NodeId, Record, Revision, Row, Term, cost_bytes,
-};
+use coterie_core::types::{GroupId, Key, KeyspaceId, LogIndex, NodeId, Revision, Row, Term};
 use coterie_storage::store::Store;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use crate::raft::group::{GroupReplica, log_start_of};
+use crate::raft::group::GroupReplica;
+use crate::raft::snapshot_source::{ChunkContents, SnapshotFetch, SnapshotSource, changed_row};
 use crate::raft::timers::duration_to_ticks;
 use crate::replica::group_rows::GroupError;
 
@@ -51,16 +41,6 @@ const MAX_FINAL_ROWS: usize = 512;
 /// Maximum bytes of changed rows that the driver returns per request during a keyspace copy, such
 /// as for a backup. Most of these rows are still in memory, so they are cheap to read.
 const MAX_CHANGED_ROWS_BYTES: usize = 4 << 20;
-
-/// The sizes that bound the memory of one outgoing snapshot.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct SnapshotLimits {
-    /// The target size of a chunk.
-    pub(crate) chunk_bytes: usize,
-    /// The maximum size of the changed rows in memory. Unacknowledged chunks may take half as much
-    /// again.
-    pub(crate) max_held_bytes: usize,
-}
 
 /// One attempt to send a snapshot to one replica.
 pub(crate) struct OutgoingSnapshot {
@@ -93,9 +73,9 @@ struct SentChunk {
 /// The next step of a snapshot transfer.
 pub(crate) enum SnapshotStep {
     Chunk(SnapshotChunk),
-    /// Fetch a page of the keyspace, starting after the given key.
-    FetchPage(KeyspaceId, Option<Key>),
-    /// Cancel the transfer, because it cannot be resumed.
+    /// Read rows from the store in the background.
+    Fetch(SnapshotFetch),
+    /// Cancel the transfer, because it cannot be resumed or cannot keep up with the writes.
     GiveUp,
 }
 
@@ -123,34 +103,32 @@ impl OutgoingSnapshot {
     }
 
     /// Returns the next step, if any. Call this until it returns `None`.
-    pub(crate) fn next_step(
-        &mut self,
-        group: &GroupReplica,
-        store: &Store,
-        now: u64,
-    ) -> Result<Option<SnapshotStep>, GroupError> {
+    pub(crate) fn next_step(&mut self, group: &GroupReplica, now: u64) -> Option<SnapshotStep> {
+        if self.source.has_too_many_changes() {
+            return Some(SnapshotStep::GiveUp);
+        }
         if self.in_flight > 0 && now >= self.loss_tick {
             let is_gone = now >= self.silent_since + duration_to_ticks(MAX_SILENCE);
             if is_gone || self.has_receiver_regressed {
-                return Ok(Some(SnapshotStep::GiveUp));
+                return Some(SnapshotStep::GiveUp);
             }
             self.rewind();
         }
-        if let Some(step) = self.source.start_fetching_page() {
-            return Ok(Some(step));
+        if let Some(fetch) = self.source.advance(group) {
+            return Some(SnapshotStep::Fetch(fetch));
         }
         if now < self.paused_until || self.in_flight >= self.window.size() {
-            return Ok(None);
+            return None;
         }
         if self.in_flight == self.unacknowledged.len() {
-            self.add_chunk(group, store, now)?;
+            self.add_chunk(group, now);
         }
-        let Some(next) = self.unacknowledged.get(self.in_flight) else { return Ok(None) };
+        let next = self.unacknowledged.get(self.in_flight)?;
         if self.in_flight == 0 {
             self.loss_tick = now + self.window.timeout_ticks();
         }
         self.in_flight += 1;
-        Ok(Some(SnapshotStep::Chunk(next.chunk.clone())))
+        Some(SnapshotStep::Chunk(next.chunk.clone()))
     }
 
     /// Handles the receiver's acknowledgment of the chunks before the number `next`. If that
@@ -187,19 +165,12 @@ impl OutgoingSnapshot {
     }
 
     /// Builds the next chunk, if its rows are available and the memory limit allows it.
-    fn add_chunk(
-        &mut self,
-        group: &GroupReplica,
-        store: &Store,
-        now: u64,
-    ) -> Result<(), GroupError> {
+    fn add_chunk(&mut self, group: &GroupReplica, now: u64) {
         let buffered: usize = self.unacknowledged.iter().map(|sent| sent.bytes).sum();
         if buffered > self.source.limits.max_held_bytes / 2 {
-            return Ok(());
+            return;
         }
-        let Some(ChunkContents { rows, start }) = self.source.next_contents(group, store)? else {
-            return Ok(());
-        };
+        let Some(ChunkContents { rows, start }) = self.source.next_contents() else { return };
         if self.unacknowledged.is_empty() {
             self.silent_since = now;
         }
@@ -209,163 +180,11 @@ impl OutgoingSnapshot {
             SnapshotChunk::new(self.route, self.transfer, self.next_number, log_start, rows, start);
         self.next_number += 1;
         self.unacknowledged.push_back(SentChunk { chunk, bytes, first_sent_tick: now });
-        Ok(())
-    }
-}
-
-/// Produces the rows of a snapshot: first the pages of the shard, and then the changed rows.
-pub(crate) struct SnapshotSource {
-    limits: SnapshotLimits,
-    /// The keyspaces that remain to be read.
-    keyspaces: VecDeque<KeyspaceId>,
-    /// The last key read from the current keyspace. The next page starts after this key.
-    after: Option<Key>,
-    /// Whether the next page is being fetched from the store in the background.
-    is_fetching_page: bool,
-    /// The rows of the fetched page that has not been sent yet.
-    page: Vec<Row>,
-    /// The changed rows whose current value is in memory.
-    held: BTreeMap<(KeyspaceId, Key), Record>,
-    held_bytes: usize,
-    /// The keys of the other changed rows.
-    unread: BTreeSet<(KeyspaceId, Key)>,
-    /// Whether the previous chunk consisted of rows from `unread`.
-    has_sent_unread: bool,
-    /// What the final chunk adds to the changed rows. Set at the cut, and taken for that chunk.
-    ending: Option<ChunkContents>,
-    is_cut: bool,
-}
-
-struct ChunkContents {
-    rows: Vec<Row>,
-    /// The position of the snapshot. Set only for the final chunk.
-    start: Option<LogStart>,
-}
-
-impl SnapshotSource {
-    pub(crate) fn new(
-        group: &GroupReplica,
-        keyspaces: VecDeque<KeyspaceId>,
-        limits: SnapshotLimits,
-    ) -> SnapshotSource {
-        SnapshotSource {
-            limits,
-            keyspaces,
-            after: None,
-            is_fetching_page: false,
-            page: Vec::new(),
-            held: BTreeMap::new(),
-            held_bytes: 0,
-            // Some applied rows are not in the store yet, so a scan of the store would miss them.
-            // Treat them as already changed.
-            unread: group.overlay.keys(),
-            has_sent_unread: false,
-            ending: None,
-            is_cut: false,
-        }
-    }
-
-    /// Records the rows that an applied entry has changed, unless the entry follows the cut.
-    pub(crate) fn record_changes(&mut self, rows: &[Row]) {
-        let is_cut = self.is_cut;
-        plant!(SnapshotIncludesLaterChanges, let is_cut = false);
-        if is_cut {
-            return;
-        }
-        for row in rows {
-            let key = (row.keyspace, row.key.clone());
-            if let Some(earlier) = self.held.remove(&key) {
-                self.held_bytes -= cost_bytes(&row.key, &earlier);
-            }
-            let bytes = cost_bytes(&row.key, &row.record);
-            if self.held_bytes + bytes <= self.limits.max_held_bytes {
-                self.held_bytes += bytes;
-                self.unread.remove(&key);
-                self.held.insert(key, row.record.clone());
-            } else {
-                self.unread.insert(key);
-            }
-        }
-    }
-
-    /// Adds the page that [`SnapshotStep::FetchPage`] has requested.
-    pub(crate) fn add_page(&mut self, page: ScanPage) -> Result<(), GroupError> {
-        self.is_fetching_page = false;
-        let Some(&keyspace) = self.keyspaces.front() else { return Ok(()) };
-        // A corrupt feed row is omitted, which leaves a gap that readers detect.
-        if keyspace != KeyspaceId::FEED
-            && let Some(key) = page.first_corrupt_key_without_row().cloned()
-        {
-            return Err(GroupError::Corrupt { keyspace, key });
-        }
-        self.after = page.rows.last().map(|(key, _)| key.clone());
-        if page.done {
-            self.keyspaces.pop_front();
-            self.after = None;
-        }
-        // Skip the changed rows, which are sent later anyway. The scan therefore overtakes a writer
-        // that appends keys, however slow the network is.
-        for (key, record) in page.rows {
-            let key = (keyspace, key);
-            if !self.held.contains_key(&key) && !self.unread.contains(&key) {
-                self.page.push(Row { keyspace, key: key.1, record });
-            }
-        }
-        Ok(())
-    }
-
-    fn start_fetching_page(&mut self) -> Option<SnapshotStep> {
-        let is_due = self.page.is_empty() && !self.is_fetching_page;
-        let keyspace = *self.keyspaces.front().filter(|_| is_due)?;
-        self.is_fetching_page = true;
-        Some(SnapshotStep::FetchPage(keyspace, self.after.clone()))
-    }
-
-    /// Returns the contents of the next chunk. Returns `None` while a page is being fetched, and
-    /// after the final chunk.
-    fn next_contents(
-        &mut self,
-        group: &GroupReplica,
-        store: &Store,
-    ) -> Result<Option<ChunkContents>, GroupError> {
-        if !self.page.is_empty() {
-            return Ok(Some(ChunkContents { rows: std::mem::take(&mut self.page), start: None }));
-        }
-        if !self.keyspaces.is_empty() || (self.is_cut && self.ending.is_none()) {
-            return Ok(None);
-        }
-        // The cut needs `unread` to be empty. While memory is short, every other chunk frees some,
-        // because new changes would otherwise refill `unread`.
-        let is_short_of_memory = self.held_bytes > self.limits.max_held_bytes / 2;
-        self.has_sent_unread = !(self.is_cut || (is_short_of_memory && self.has_sent_unread));
-        let mut rows = Vec::new();
-        if self.has_sent_unread {
-            rows = take_changed_rows(&mut self.unread, group, store, self.limits.chunk_bytes)?.rows;
-        }
-        if self.unread.is_empty() && !self.is_cut {
-            self.is_cut = true;
-            let start = Some(log_start_of(group.machine.applied_state()));
-            self.ending = Some(ChunkContents { rows: group.machine.metadata_rows(), start });
-        }
-        let mut bytes: usize = rows.iter().map(Row::cost_bytes).sum();
-        while bytes < self.limits.chunk_bytes
-            && let Some(((keyspace, key), record)) = self.held.pop_first()
-        {
-            let cost = cost_bytes(&key, &record);
-            self.held_bytes -= cost;
-            bytes += cost;
-            rows.push(Row { keyspace, key, record });
-        }
-        let Some(ending) = self.ending.take_if(|_| self.held.is_empty()) else {
-            return Ok(Some(ChunkContents { rows, start: None }));
-        };
-        rows.extend(ending.rows);
-        Ok(Some(ChunkContents { rows, start: ending.start }))
     }
 }
 
 /// A batch of rows, including tombstones, that must be copied again because they changed during a
-/// snapshot transfer or keyspace copy.
+/// keyspace copy.
 #[derive(Debug)]
 pub(crate) struct ChangedRows {
     pub(crate) rows: Vec<Row>,
@@ -375,32 +194,21 @@ pub(crate) struct ChangedRows {
     pub(crate) watermark: Revision,
 }
 
-/// Removes a batch of keys from `changed` and returns their current rows. `chunk_bytes` limits the
-/// size of the batch.
+/// Removes a batch of keys from `changed` and returns their current rows.
 fn take_changed_rows(
     changed: &mut BTreeSet<(KeyspaceId, Key)>,
     group: &GroupReplica,
     store: &Store,
-    chunk_bytes: usize,
 ) -> Result<ChangedRows, GroupError> {
     let applied = group.machine.applied_state();
     let fits_final_chunk = changed.len() <= MAX_FINAL_ROWS;
     let mut rows = Vec::new();
     let mut bytes = 0;
-    while bytes < chunk_bytes
+    while bytes < MAX_CHANGED_ROWS_BYTES
         && let Some((keyspace, key)) = changed.pop_first()
     {
         let record = group.row_view(store).read_record(keyspace, &key)?;
-        if record.is_none() && keyspace == KeyspaceId::FEED {
-            // The row has already exceeded the feed's retention.
-            continue;
-        }
-        plant!(RemovedTombstoneNotSent if record.is_none(), continue);
-        // A changed key has no row if it was deleted and its tombstone has been removed already.
-        // Its earlier value may have been sent, so send an equivalent tombstone.
-        let watermark = applied.tombstone_watermark(keyspace);
-        let record = record.unwrap_or_else(|| Record::new(watermark.into(), None));
-        let row = Row { keyspace, key, record };
+        let Some(row) = changed_row(applied, keyspace, key, record) else { continue };
         bytes += row.cost_bytes();
         rows.push(row);
     }
@@ -488,7 +296,7 @@ impl KeyspaceCopyTracker {
         group: &GroupReplica,
         store: &Store,
     ) -> Result<ChangedRows, GroupError> {
-        let changes = take_changed_rows(&mut self.changed, group, store, MAX_CHANGED_ROWS_BYTES)?;
+        let changes = take_changed_rows(&mut self.changed, group, store)?;
         self.was_complete = changes.through.is_some();
         Ok(changes)
     }

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 
 use coterie_core::message::{
-    ChunkRoute, ForwardRejection, Message, ScanPage, SnapshotChunk, SnapshotRejection,
-    SnapshotReply, TrafficClass,
+    ChunkRoute, ForwardRejection, Message, SnapshotChunk, SnapshotRejection, SnapshotReply,
+    TrafficClass,
 };
 use coterie_core::plant;
 use coterie_core::raft::entry::{LogPosition, LogStart};
@@ -19,9 +19,9 @@ use crate::raft::incoming::{ChunkAction, wal_records_for_chunk};
 use crate::raft::machine::{GroupStateMachine, is_valid_snapshot_row};
 use crate::raft::open;
 use crate::raft::outgoing::{
-    ChangedRows, KeyspaceCopyHandle, KeyspaceCopyTracker, OutgoingSnapshot, SnapshotLimits,
-    SnapshotSource, SnapshotStep,
+    ChangedRows, KeyspaceCopyHandle, KeyspaceCopyTracker, OutgoingSnapshot, SnapshotStep,
 };
+use crate::raft::snapshot_source::{FetchedRows, SnapshotLimits, SnapshotSource};
 use crate::replica::group_rows::{GroupError, read_applied_state, snapshot_install_marker_row};
 
 /// Maximum number of snapshots that a node sends concurrently.
@@ -69,11 +69,12 @@ impl RaftDriver {
         self.send_chunks((group, to));
     }
 
-    /// Returns the limits of an outgoing snapshot. Like the Raft logs, they follow `--memory`.
+    /// Returns the limits of an outgoing snapshot. All snapshots of a node together hold at most as
+    /// many bytes as its Raft logs, whose limit follows `--memory`.
     fn snapshot_limits(&self) -> SnapshotLimits {
         let chunk_bytes = self.host.limits.snapshot_chunk_bytes;
-        let log_bytes = self.host.limits.max_log_bytes.saturating_mul(self.gateway.driver_count());
-        let max_held_bytes = chunk_bytes.saturating_mul(MAX_HELD_CHUNKS).min(log_bytes / 2);
+        let share = self.host.limits.max_log_bytes / self.share_of_limit(MAX_OUTGOING_SNAPSHOTS);
+        let max_held_bytes = chunk_bytes.saturating_mul(MAX_HELD_CHUNKS).min(share);
         SnapshotLimits { chunk_bytes, max_held_bytes }
     }
 
@@ -204,7 +205,7 @@ impl RaftDriver {
     pub(super) fn on_snapshot_chunk(&mut self, from: NodeId, chunk: SnapshotChunk) {
         let group = chunk.group;
         let now = self.host.now;
-        let is_overloaded = self.host.is_engine_too_busy_for_snapshot(group);
+        let is_overloaded = !self.host.has_capacity_for_catching_up(group, 0);
         let is_valid = chunk.rows.iter().all(|row| is_valid_snapshot_row(group, row));
         if !is_valid {
             let description = format!("a snapshot row for group {group}");
@@ -242,6 +243,8 @@ impl RaftDriver {
             records.push(replica.log_start_wal_record((**start).clone()));
         }
         self.host.queue_wal_records(records);
+        self.host.on_catch_up_accepted(group);
+        self.host.next_batch.chunk_bytes += chunk.rows.iter().map(Row::cost_bytes).sum::<usize>();
         self.host.next_batch.chunks.push((from, chunk.without_rows()));
     }
 
@@ -321,7 +324,7 @@ impl RaftDriver {
         self.send(to, TrafficClass::Transfer, Message::SnapshotReply(reply));
     }
 
-    /// Sends as many chunks as the window allows, and starts to read the next page.
+    /// Sends as many chunks as the window allows, and starts to read the next rows.
     fn send_chunks(&mut self, key: OutgoingSnapshotKey) {
         let (group, to) = key;
         let max_bytes = self.host.limits.snapshot_chunk_bytes;
@@ -330,36 +333,38 @@ impl RaftDriver {
         {
             let node = outgoing.node;
             let transfer = outgoing.transfer;
-            match outgoing.next_step(replica, &self.deps.local.store, self.host.now) {
-                Ok(Some(SnapshotStep::Chunk(chunk))) => {
+            match outgoing.next_step(replica, self.host.now) {
+                Some(SnapshotStep::Chunk(chunk)) => {
                     self.send(node, TrafficClass::Transfer, Message::Snapshot(chunk));
                 }
-                Ok(Some(SnapshotStep::FetchPage(keyspace, after))) => {
-                    self.spawn_disk_read(move |store| {
-                        let page =
-                            store.scan(group.location_of(keyspace), after.as_ref(), max_bytes);
-                        DriverEvent::SnapshotPage(key, transfer, page)
-                    })
-                }
-                Ok(Some(SnapshotStep::GiveUp)) => {
+                Some(SnapshotStep::Fetch(fetch)) => self.spawn_disk_read(move |store| {
+                    DriverEvent::SnapshotRows(key, transfer, fetch.run(store, group, max_bytes))
+                }),
+                Some(SnapshotStep::GiveUp) => {
                     tracing::info!(%group, replica = %to, %node,
-                        "canceling a snapshot that cannot be resumed");
+                        "canceling a snapshot because its receiver is silent or far too slow");
                     return self.end_outgoing_snapshot(key, None);
                 }
-                Ok(None) => return,
-                Err(error) => return self.cancel_unreadable_snapshot(key, &error),
+                None => return,
             }
         }
     }
 
-    pub(super) fn on_snapshot_page(
+    /// Handles the result of a background read for an outgoing snapshot.
+    pub(super) fn on_snapshot_rows(
         &mut self,
         key: OutgoingSnapshotKey,
         transfer: u64,
-        page: Result<ScanPage, StoreError>,
+        fetched: Result<FetchedRows, StoreError>,
     ) {
-        let Some(outgoing) = self.find_outgoing_snapshot(key, transfer) else { return };
-        match page.map_err(GroupError::from).and_then(|page| outgoing.source.add_page(page)) {
+        let outgoing = self.outgoing_snapshots.get_mut(&key).filter(|it| it.transfer == transfer);
+        let Some(outgoing) = outgoing else { return };
+        let Some(replica) = self.host.group(key.0) else {
+            return self.end_outgoing_snapshot(key, None);
+        };
+        let applied = replica.machine.applied_state();
+        let fetched = fetched.map_err(GroupError::from);
+        match fetched.and_then(|fetched| outgoing.source.add_fetched(fetched, applied)) {
             Ok(()) => self.send_chunks(key),
             Err(error) => self.cancel_unreadable_snapshot(key, &error),
         }

@@ -1,6 +1,7 @@
 //! Tests of the log archive, with entries from compactions of a [`GroupLogs`].
 
 use bytes::Bytes;
+use coterie_core::planted::PlantedBug;
 use coterie_core::raft::entry::{HardState, LogStart, Payload};
 use coterie_core::raft::membership::Membership;
 use coterie_core::types::{LogIndex, Lsn, NodeId, Term};
@@ -119,6 +120,24 @@ fn entries_before_a_snapshot_are_not_served() {
     fixture.archive_blocks(1);
     assert_eq!([15, 22, 30].map(|next| fixture.read(next, 40)), [None; 3]);
     assert_eq!(fixture.read(31, 40), Some((31, 40)));
+}
+
+/// A cluster that is restored from volume snapshots continues with other entries than those that the
+/// archive may already have.
+#[test]
+fn archive_that_does_not_lead_up_to_the_log_is_not_served() {
+    let files = MemoryFiles::new(false);
+    Fixture::open(&files, LIMITS, 0).archive_blocks(4);
+    let restored = Fixture::open(&files, LIMITS, 20);
+    let other = LogPosition { index: LogIndex(30), term: Term(2) };
+    restored.apply(GroupChange::Start(log_start(other)));
+    let read = ArchiveRead { to: ReplicaId(1), next: LogIndex(25), through: other };
+    let is_served = || restored.archive.read(&restored.logs, GROUP, REPLICA, read, 0).is_some();
+    assert!(!is_served());
+    PlantedBug::set(Some(PlantedBug::ArchiveOfAnotherHistoryServed));
+    let is_served_with_bug = is_served();
+    PlantedBug::set(None);
+    assert!(is_served_with_bug);
 }
 
 #[test]

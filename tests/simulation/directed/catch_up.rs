@@ -266,27 +266,37 @@ fn snapshot_resumes_after_an_outage_and_lost_chunks() {
     });
 }
 
-/// The receiver's disk is slow, and the shard is larger than the rows that may wait for a flush.
+/// The receiver's disk is slow, and it has missed more rows than may wait for a flush. Its node would
+/// reject other writes if they exceeded that limit.
 #[test]
-fn snapshot_waits_for_a_slow_storage_engine() {
-    run_in_virtual_time(async {
-        let groups = GroupOptions { snapshot_chunk_bytes: 256 << 10, ..GROUPS };
-        let fixture = Fixture::needing_snapshot(groups, 10_000).await;
-        let sent = fixture.metric(LEADER, SNAPSHOTS_SENT);
-        fixture.cluster.machine(LAGGING).set_max_disk_job_ms(Some(200));
-        fixture.cluster.start_node(LAGGING);
-        let mut max_unflushed = 0;
-        let is_installed = || fixture.applied(LAGGING) == fixture.applied(LEADER);
-        for _ in 0..4 * CATCH_UP_TIMEOUT.as_secs() {
-            if !is_installed() {
-                max_unflushed =
-                    max_unflushed.max(fixture.metric(LAGGING, "coterie_memtable_bytes "));
-                fixture.cluster.scheduler.sleep(Duration::from_millis(500)).await;
+fn catching_up_waits_for_a_slow_storage_engine() {
+    const MAX_UNFLUSHED_BYTES: u64 = 16 << 20;
+    for max_archive_bytes in [0, 1 << 30] {
+        run_in_virtual_time(async {
+            let groups = GroupOptions {
+                max_archive_bytes,
+                max_archive_age: Duration::from_secs(3600),
+                snapshot_chunk_bytes: 256 << 10,
+                ..GROUPS
+            };
+            let fixture = Fixture::new(groups).await;
+            fixture.write(0..12_000, 100).await;
+            let sent = fixture.metric(LEADER, SNAPSHOTS_SENT);
+            fixture.cluster.machine(LAGGING).set_max_disk_job_ms(Some(60));
+            fixture.cluster.start_node(LAGGING);
+            let mut unflushed = 0;
+            for _ in 0..10 * CATCH_UP_TIMEOUT.as_secs() {
+                if fixture.applied(LAGGING) < fixture.applied(LEADER) {
+                    unflushed = unflushed.max(fixture.metric(LAGGING, "coterie_memtable_bytes "));
+                    fixture.cluster.scheduler.sleep(Duration::from_millis(200)).await;
+                }
             }
-        }
-        assert!(fixture.converges().await);
-        assert!(max_unflushed > 12 << 20, "the engine kept up: {max_unflushed} bytes unflushed");
-        assert_eq!(fixture.metric(LEADER, SNAPSHOTS_SENT), sent + 1);
-        fixture.finish(true);
-    });
+            assert!(fixture.converges().await, "archive of {max_archive_bytes} bytes");
+            let expected = MAX_UNFLUSHED_BYTES * 2 / 3..MAX_UNFLUSHED_BYTES;
+            assert!(expected.contains(&unflushed), "{unflushed} bytes with {max_archive_bytes}");
+            let snapshots = fixture.metric(LEADER, SNAPSHOTS_SENT) - sent;
+            assert_eq!(snapshots, u64::from(max_archive_bytes == 0));
+            fixture.finish(true);
+        });
+    }
 }
