@@ -203,7 +203,8 @@ fn plan_estimates_data_that_was_just_written() {
         let (_, plan, error) = run_coterie_cli(node, &["cluster", "plan", "--join=n2", "-o=json"]);
         let plan: Value = serde_json::from_str(&plan).map_err(|_| error)?;
         let keys = plan["bytes_estimated"].as_u64().map(|bytes| bytes / VALUE_BYTES);
-        let is_close = keys.is_some_and(|keys| (KEYS..2 * KEYS).contains(&keys));
+        // The last write of a shard may not have reached the store yet.
+        let is_close = keys.is_some_and(|keys| (KEYS * 9 / 10..2 * KEYS).contains(&keys));
         if is_close { Ok(()) } else { Err(format!("the size of {keys:?} keys")) }
     };
     assert_eq!(check_estimate(node), Ok(()));
