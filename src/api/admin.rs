@@ -157,9 +157,8 @@ grpc_service! { Admin for AdminService as (node, origin):
         let command =
             SystemCommand::CreateKeyspace { name, mode, merge, replication, limits, shards, regions, feed };
         let command = command.forced_if(request.force);
-        let applied = |reply: &_, state: &_| keyspace_from_reply(reply, state).map(ToProto::to_proto);
-        let keyspace = Some(node.cluster().propose_and_wait_until_applied(command, origin.timeout, applied).await?);
-        v1::KeyspaceResponse { keyspace }
+        let applied = |reply: &_, state: &_| keyspace_from_reply(reply, state).map(|it| to_keyspace_response(it, state));
+        node.cluster().propose_and_wait_until_applied(command, origin.timeout, applied).await?
     }
 
     async fn alter_keyspace(request: v1::AlterKeyspaceRequest) -> v1::KeyspaceResponse {
@@ -189,9 +188,8 @@ grpc_service! { Admin for AdminService as (node, origin):
                 && limits.apply_to(keyspace.limits) == keyspace.limits
                 && feed.apply_to(keyspace.feed) == keyspace.feed
         };
-        let applied = |reply: &_, state: &_| keyspace_from_reply(reply, state).filter(is_altered).map(ToProto::to_proto);
-        let keyspace = Some(node.cluster().propose_and_wait_until_applied(command, origin.timeout, applied).await?);
-        v1::KeyspaceResponse { keyspace }
+        let applied = |reply: &_, state: &_| keyspace_from_reply(reply, state).filter(is_altered).map(|it| to_keyspace_response(it, state));
+        node.cluster().propose_and_wait_until_applied(command, origin.timeout, applied).await?
     }
 
     async fn drop_keyspace(request: v1::DropKeyspaceRequest) -> v1::DropKeyspaceResponse {
@@ -445,6 +443,12 @@ fn keyspace_from_reply<'a>(reply: &SystemReply, state: &'a SystemState) -> Optio
         }
         _ => None,
     }
+}
+
+fn to_keyspace_response(keyspace: &Keyspace, state: &SystemState) -> v1::KeyspaceResponse {
+    let shortages = state.replica_shortages().into_iter().filter(|it| it.keyspace == keyspace.name);
+    let missing_replicas = shortages.map(|it| it.missing_replicas()).sum();
+    v1::KeyspaceResponse { keyspace: Some(keyspace.to_proto()), missing_replicas }
 }
 
 /// Parses a keyspace mode. The empty string selects `quorum`.

@@ -149,6 +149,21 @@ fn parse_region_replicas(text: &str) -> anyhow::Result<RegionReplicas> {
 }
 
 impl KeyspaceSettingArgs {
+    fn sets_replicas(&self) -> bool {
+        self.n.is_some() || self.replicas.is_some()
+    }
+
+    /// Prints a warning if the keyspace has fewer copies than these arguments requested.
+    fn warn_about_missing_replicas(&self, response: &v1::KeyspaceResponse) {
+        let missing = response.missing_replicas;
+        if missing > 0 && self.sets_replicas() {
+            output::print_diagnostic(format!(
+                "warning: there are too few nodes, so each key lacks {missing} of its replicas \
+                 until more nodes join"
+            ));
+        }
+    }
+
     fn replicas_by_region(&self) -> BTreeMap<String, u32> {
         self.replicas.clone().unwrap_or_default().into()
     }
@@ -188,6 +203,7 @@ pub(crate) async fn run(
                 true => create_if_not_exists(cluster, request).await?,
                 false => ("created", cluster.call(request).await?),
             };
+            settings.warn_about_missing_replicas(&result.1);
             // Wait until each shard's Raft group has elected a leader, so that the strong
             // keyspace is usable when this command returns.
             if mode == ModeArg::Strong
@@ -218,8 +234,8 @@ pub(crate) async fn run(
                 write_level: settings.write_level.map(|level| level.to_string()),
             };
             let response = cluster.call(request).await?;
-            let changes_replicas = settings.n.is_some() || settings.replicas.is_some();
-            if changes_replicas && out == OutputFormat::Table {
+            settings.warn_about_missing_replicas(&response);
+            if settings.sets_replicas() && out == OutputFormat::Table {
                 output::print_diagnostic(
                     "note: replicas are added or removed in the background; run `coterie cluster \
                      transfers --watch` to wait for them",
@@ -285,7 +301,7 @@ async fn create_if_not_exists(
             existing.shards.unwrap_or_default()
         )));
     }
-    Ok(("kept existing", v1::KeyspaceResponse { keyspace: Some(existing) }))
+    Ok(("kept existing", v1::KeyspaceResponse { keyspace: Some(existing), ..Default::default() }))
 }
 
 async fn drop_keyspace(

@@ -116,7 +116,8 @@ fn going_below_n_needs_force_and_is_exported_like_other_conditions() {
     }
     let plan = run("cluster plan --leave n3").1;
     assert!(plan.contains("keyspace default would have only 2 of its 3 replicas"), "{plan}");
-    assert_eq!(run("keyspace create wide -n 5 --force").0, 0);
+    let (code, _, warning) = run("keyspace create wide -n 5 --force");
+    assert!(code == 0 && warning.contains("lacks 2 of its replicas"), "{code} {warning}");
     wait_until("the status shows the missing copies", WAIT_TIMEOUT, || {
         let status = run("status").1;
         if status.contains("keyspace wide has only 3 of its 5") { Ok(()) } else { Err(status) }
