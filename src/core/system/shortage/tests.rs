@@ -96,7 +96,9 @@ fn leaving_nodes_do_not_count() {
 fn unchecked_shortage_is_detected() {
     let cluster = settled(ClusterFixture::with_nodes(3), &[]);
     PlantedBug::set(Some(PlantedBug::ReplicaShortageAccepted));
-    assert_eq!(needs_force(&cluster, leave(&[3])), !cfg!(debug_assertions));
+    let is_rejected = needs_force(&cluster, leave(&[3]));
+    PlantedBug::set(None);
+    assert_eq!(is_rejected, !cfg!(debug_assertions));
 }
 
 #[test]
