@@ -2,7 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::system::shortage::ReplicaShortage;
 use crate::types::{Epoch, GroupId, KeyspaceId, NodeId};
 
 /// The reason why a committed system command was rejected. A rejected command does not change the
@@ -82,8 +81,8 @@ pub enum SystemRejection {
         more = if *.others > 0 { format!(" (and {} more)", .others) } else { String::new() }
     )]
     TooFewNodes {
-        /// The first of the shortages that the change would cause.
-        shortage: ReplicaShortage,
+        /// A description of the first shortage that the change would cause.
+        shortage: String,
         /// The number of further shortages.
         others: usize,
     },

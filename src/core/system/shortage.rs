@@ -7,15 +7,13 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
-
 use crate::plant;
 use crate::system::keyspace::Keyspace;
 use crate::system::rejection::SystemRejection;
 use crate::system::state::{RingState, SystemState};
 
 /// The replicas of a keyspace that exceed the nodes on the ring, or in one of its regions.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaShortage {
     /// The name of the keyspace.
     pub keyspace: String,
@@ -56,7 +54,7 @@ impl fmt::Display for ReplicaShortage {
 pub fn reject_shortages(shortages: &[ReplicaShortage]) -> Result<(), SystemRejection> {
     plant!(ReplicaShortageAccepted, return Ok(()));
     let Some((first, others)) = shortages.split_first() else { return Ok(()) };
-    Err(SystemRejection::TooFewNodes { shortage: first.clone(), others: others.len() })
+    Err(SystemRejection::TooFewNodes { shortage: first.to_string(), others: others.len() })
 }
 
 /// The number of nodes on the ring in each region. Nodes without a region have the empty name.
