@@ -9,6 +9,10 @@ use coterie_node::service::ring_admin::RingChange;
 use super::Operator;
 use crate::cluster::Cluster;
 use crate::disk::UnsyncedDataSurvival;
+use crate::invariants::permitted_stop_keeps_keyspaces_writable::{check_stop, probe};
+
+/// The longest time that it takes to stop a node and to check the keyspaces.
+const STOP_PROBE_DURATION: Duration = Duration::from_secs(20);
 
 /// The number of nodes that a cluster without regions keeps at least.
 const MIN_NODES: usize = 3;
@@ -155,9 +159,28 @@ impl Operator {
         self.request(async |node| node.ring().change_ring(&change).await, is_removed).await;
     }
 
+    /// Makes a node miss some writes, and then stops a node as soon as that is permitted.
+    pub(super) async fn stop_if_permitted(&self) {
+        self.with_downtime(self.rewrite()).await;
+        let machine = self.pick(&self.members());
+        let violations = self.until(async || {
+            self.await_period_without_faults(STOP_PROBE_DURATION).await;
+            let probe = probe(&self.cluster, machine).await;
+            probe.stopped.then_some(probe.violations).ok_or(format!("n{machine} may not stop"))
+        });
+        let violations = violations.await;
+        self.datasets.violations.borrow_mut().extend(violations);
+        self.start(machine).await;
+    }
+
     /// Restarts every node as the guide describes.
     pub(super) async fn restart_all_nodes(&self) {
         for machine in self.members() {
+            self.until(async || {
+                let check = check_stop(&self.cluster, machine).await.ok_or("the node is down")?;
+                check.safe.then_some(()).ok_or(format!("n{machine}: {}", check.reason))
+            })
+            .await;
             self.cluster.call(machine, async |node: &Node| node.draining().drain().await).await;
             self.stop(machine);
             self.cluster.scheduler.sleep(Duration::from_millis(self.pick(&[100, 3000]))).await;

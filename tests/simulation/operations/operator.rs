@@ -1,6 +1,6 @@
 //! The simulated operator, which performs the actions of a scenario and checks the outcome.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,7 +43,8 @@ pub(crate) struct Operator {
     pub(super) backups: Backups,
     pub(super) images: RefCell<Option<Images>>,
     rng: RefCell<SimRng>,
-    faults_end: RefCell<Moment>,
+    /// The time at which the fault plan started.
+    started: Cell<Moment>,
     /// Why the current step has not completed yet.
     obstacle: RefCell<String>,
 }
@@ -67,7 +68,7 @@ impl Operator {
             backups: Backups::new(config),
             images: RefCell::default(),
             rng: RefCell::new(rng),
-            faults_end: RefCell::default(),
+            started: Cell::default(),
             obstacle: RefCell::default(),
             cluster,
             scenario,
@@ -105,7 +106,7 @@ impl Operator {
 
     /// Performs all actions while the client runs. The faults must start at the same time.
     pub(crate) async fn run(&self) {
-        self.faults_end.replace(self.cluster.scheduler.now() + self.scenario.fault_period);
+        self.started.set(self.cluster.scheduler.now());
         let client_rng = self.rng.borrow().fork("client");
         let actions = async {
             for (index, action) in self.scenario.actions.iter().enumerate() {
@@ -154,7 +155,9 @@ impl Operator {
         }
         self.cluster.log(format_args!("operator: {name}"));
         self.obstacle.replace("no response".to_owned());
-        let deadline = self.cluster.scheduler.now().max(*self.faults_end.borrow()) + HEAL_TIMEOUT;
+        let faults_end = self.scenario.fault_periods.iter().map(|period| period.end).max();
+        let faults_end = self.started.get() + faults_end.unwrap_or_default();
+        let deadline = self.cluster.scheduler.now().max(faults_end) + HEAL_TIMEOUT;
         tokio::select! {
             biased;
             () = Box::pin(step) => {}
@@ -194,6 +197,7 @@ impl Operator {
             Action::Replace => self.with_downtime(self.replace()).await,
             Action::Remove => self.remove().await,
             Action::RollingRestart => self.restart_all_nodes().await,
+            Action::StopIfPermitted => self.stop_if_permitted().await,
             Action::RollBackNode => self.roll_back_node().await,
             Action::RollBackCluster => self.roll_back_cluster().await,
         }
@@ -302,6 +306,17 @@ impl Operator {
             self.datasets.check_replicas()
         })
         .await;
+    }
+
+    /// Waits until no fault is active, and none starts within `duration`.
+    pub(super) async fn await_period_without_faults(&self, duration: Duration) {
+        let scheduler = &self.cluster.scheduler;
+        for period in &self.scenario.fault_periods {
+            if self.started.get() + period.start < scheduler.now() + duration {
+                // Some faults restart a node when they end, which must come first.
+                scheduler.sleep_until(self.started.get() + period.end + RETRY_INTERVAL).await;
+            }
+        }
     }
 
     /// Repeats `attempt` until it succeeds.

@@ -9,6 +9,7 @@ use super::Operator;
 use super::datasets::{Dataset, KEYS};
 use crate::cluster::DiskImage;
 use crate::invariants::keys_survive_operations::Tick;
+use crate::run::{HEAL_TIMEOUT, wait_until};
 
 /// Volume snapshots of all members.
 pub(super) struct Images {
@@ -26,7 +27,7 @@ impl Operator {
     pub(super) async fn take_images(&self) {
         self.await_stability().await;
         let started = self.datasets.tick();
-        let gap = Duration::from_millis(self.pick(&[0, 300, 2000]));
+        let gap = Duration::from_millis(self.pick(&[0, 300, 1000]));
         let mut disks = BTreeMap::new();
         for machine in self.members() {
             disks.insert(machine, self.cluster.copy_disks(machine));
@@ -58,15 +59,30 @@ impl Operator {
         self.images.take().expect("images were taken")
     }
 
-    /// Rolls one node back when all replicas are equal. That may discard only the changes to keys
-    /// that have no other replica.
+    /// Rolls one node back. That may discard only the changes to keys that have no other replica.
     pub(super) async fn roll_back_node(&self) {
         let machine = self.pick(&self.members());
         let usable = |images: &Images| {
-            let keeps_sole_copies = images.has_current_layout || self.scenario.min_factor > 1;
+            let keeps_sole_copies = images.has_current_layout || self.tolerates_loss_of_a_node();
             keeps_sole_copies && images.disks.contains_key(&machine)
         };
         let images = self.outdated_images(usable).await;
+        let is_declared = self.chance(500);
+        if is_declared && self.tolerates_loss_of_a_node() {
+            // One node misses some writes, and another one that has them may then be down.
+            self.await_stability().await;
+            self.with_downtime(self.rewrite()).await;
+            self.restore_image(machine, &images);
+            self.cluster.declare_rollback(machine);
+            self.with_downtime(async {
+                self.start(machine).await;
+                self.cluster.scheduler.sleep(Duration::from_secs(5)).await;
+            })
+            .await;
+            return self.await_stability().await;
+        }
+
+        // Without a declaration or a majority, a write is safe only if all replicas have it.
         let paused = self.datasets.client_turn.lock().await;
         self.await_convergence().await;
         let states = self.system_states();
@@ -75,12 +91,15 @@ impl Operator {
                 self.allow_values_since(keyspace.id, images.started);
             }
         }
-        self.stop(machine);
-        self.cluster.restore_disks(machine, &images.disks[&machine]);
-        self.cluster.steps.suspend_checks();
+        self.restore_image(machine, &images);
         drop(paused);
-        self.start(machine).await;
-        self.await_recovery_from_rollback().await;
+        if is_declared || self.is_rollback_detected(machine).await {
+            self.restart_as_rolled_back(&[machine]).await;
+            match self.tolerates_loss_of_a_node() {
+                true => self.await_stability().await,
+                false => self.recover_lost_majorities().await,
+            }
+        }
     }
 
     /// Rolls all nodes back. That may discard only what happened since the first snapshot.
@@ -89,20 +108,25 @@ impl Operator {
         let images = self.outdated_images(|images| images.disks.keys().eq(&members)).await;
         self.await_stability().await;
         let paused = self.datasets.client_turn.lock().await;
-        for (machine, image) in &images.disks {
-            self.stop(*machine);
-            self.cluster.restore_disks(*machine, image);
-        }
-        self.cluster.steps.suspend_checks();
+        members.iter().for_each(|machine| self.restore_image(*machine, &images));
         self.datasets.live.replace(images.datasets);
         for id in self.datasets.ids() {
             self.allow_values_since(id, images.started);
         }
-        drop(paused);
-        for machine in members {
-            self.start(machine).await;
+        if self.chance(400) {
+            // The operator forgets the flag at first, which must not destroy anything.
+            for machine in &members {
+                self.start(*machine).await;
+            }
+            self.cluster.scheduler.sleep(Duration::from_secs(5)).await;
         }
-        self.await_recovery_from_rollback().await;
+        self.restart_as_rolled_back(&members).await;
+        drop(paused);
+        self.recover_lost_majorities().await;
+    }
+
+    fn tolerates_loss_of_a_node(&self) -> bool {
+        self.scenario.min_factor >= 3
     }
 
     fn allow_values_since(&self, id: KeyspaceId, since: Tick) {
@@ -110,29 +134,49 @@ impl Operator {
         (0..KEYS).for_each(|key| self.datasets.with_key(id, key, |it| it.roll_back(since..now)));
     }
 
-    /// Restarts the nodes that report a rollback, until tombstones are reaped again.
-    async fn await_recovery_from_rollback(&self) {
-        let restart_nodes = async {
-            loop {
-                for machine in self.members() {
-                    let serving =
-                        self.cluster.session(machine).map(|it| it.node.cluster().readiness());
-                    if serving.is_some_and(|serving| serving.reason.contains("rolled back")) {
-                        self.stop(machine);
-                        self.start(machine).await;
-                    }
-                }
-                self.cluster.scheduler.sleep(Duration::from_secs(1)).await;
-            }
-        };
+    /// Stops a node, and replaces its disks.
+    fn restore_image(&self, machine: usize, images: &Images) {
+        self.stop(machine);
+        self.cluster.log(format_args!("operator: rolls back {machine}"));
+        self.cluster.restore_disks(machine, &images.disks[&machine]);
+        self.cluster.steps.suspend_checks();
+    }
+
+    /// Starts a node without declaring its rollback. Returns whether it detects the rollback before
+    /// the cluster is stable and reaps tombstones again.
+    async fn is_rollback_detected(&self, machine: usize) -> bool {
+        self.start(machine).await;
         let recover = async {
-            self.await_stability().await;
             self.await_reaping().await;
+            self.await_stability().await;
         };
         tokio::select! {
             biased;
-            () = recover => {}
-            () = restart_nodes => {}
+            true = wait_until(&self.cluster, HEAL_TIMEOUT, || {
+                self.cluster.has_detected_rollback(machine)
+            }) => true,
+            () = recover => false,
         }
+    }
+
+    async fn restart_as_rolled_back(&self, machines: &[usize]) {
+        for machine in machines {
+            self.stop(*machine);
+            self.cluster.declare_rollback(*machine);
+        }
+        for machine in machines {
+            self.start(*machine).await;
+        }
+    }
+
+    /// Forces the recovery of the Raft groups that have no majority. This waits for the end of the
+    /// faults, because it may lose writes unless all nodes are reachable.
+    async fn recover_lost_majorities(&self) {
+        self.await_period_without_faults(HEAL_TIMEOUT).await;
+        self.until(async || {
+            self.cluster.recover_lost_majorities().await;
+            self.check_stability().await
+        })
+        .await;
     }
 }

@@ -1,5 +1,6 @@
 //! Generates the cluster, the faults and the operator's actions for a run.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use coterie_core::system::replication::Replication;
@@ -41,6 +42,8 @@ pub(crate) enum Action {
     Remove,
     /// Drains and restarts every node in turn.
     RollingRestart,
+    /// Stops a node as soon as the cluster reports that this is safe, and checks that it was.
+    StopIfPermitted,
     /// Starts one node from an earlier copy of its disks.
     RollBackNode,
     /// Starts all nodes from copies of their disks that were taken up to seconds apart.
@@ -48,7 +51,7 @@ pub(crate) enum Action {
 }
 
 impl Action {
-    const ALL: [Action; 13] = [
+    const ALL: [Action; 14] = [
         Action::BackUp,
         Action::Restore,
         Action::Drop,
@@ -60,6 +63,7 @@ impl Action {
         Action::Replace,
         Action::Remove,
         Action::RollingRestart,
+        Action::StopIfPermitted,
         Action::RollBackNode,
         Action::RollBackCluster,
     ];
@@ -85,8 +89,8 @@ pub(crate) struct OperatorScenario {
     /// The bandwidth of each link in bytes per second, if it is limited.
     pub(super) bandwidth: Option<u64>,
     pub(super) anti_entropy_interval: Duration,
-    /// The time from the start of the faults until the last one has ended.
-    pub(super) fault_period: Duration,
+    /// When each fault is active, relative to the start of the plan, and sorted by start.
+    pub(super) fault_periods: Vec<Range<Duration>>,
 }
 
 /// Generates a scenario with operator actions.
@@ -116,7 +120,6 @@ pub(crate) fn generate(rng: &SimRng) -> Scenario {
     let strong = optional_strong_scenario(&rng, phase_ms / 50, phase_ms, false);
     let strong = strong.filter(|_| has_other_clients && !removes).map(with_one_small_keyspace);
 
-    let last_fault_end = plan.iter().map(|planned| planned.ends).max().unwrap_or_default();
     let operator = OperatorScenario {
         actions,
         downtime_per_mille: rng.pick(&[0, 400, 800]),
@@ -126,7 +129,7 @@ pub(crate) fn generate(rng: &SimRng) -> Scenario {
         value_bytes: rng.pick(&[16, 16, 1000]),
         bandwidth: rng.pick(&[None, Some(64 << 10), Some(512 << 10)]),
         anti_entropy_interval: Duration::from_secs(rng.pick(&[3, 10])),
-        fault_period: last_fault_end.since(Moment::default()),
+        fault_periods: fault_periods(&plan),
     };
     let regional = RegionalSetup::default();
     Scenario { shape, workload, plan, strong, regional, operator: Some(operator) }
@@ -172,6 +175,17 @@ fn random_faults(rng: &mut SimRng, shape: &ClusterSpec, phase_ms: u64) -> Vec<Pl
         }
     }
     plan
+}
+
+fn fault_periods(plan: &[PlannedFault]) -> Vec<Range<Duration>> {
+    let last_end = plan.iter().map(|planned| planned.ends).max().unwrap_or_default();
+    let period = |planned: &PlannedFault| {
+        // A clock that is set back in a crash stays wrong until the plan ends.
+        let sets_clock_back = matches!(planned.fault, Fault::Crash { behind_ms: 1.., .. });
+        let ends = if sets_clock_back { last_end } else { planned.ends };
+        planned.starts.since(Moment::default())..ends.since(Moment::default())
+    };
+    plan.iter().map(period).collect()
 }
 
 /// Reduces the strong keyspaces of the other clients, to keep the run cheap.
