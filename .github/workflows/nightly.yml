@@ -37,6 +37,7 @@ jobs:
           - nightly --only advisories,install
           - nightly --only fuzz
           - nightly --only large-cluster
+          - nightly --only sim-operations
           - nightly --only sim-scale
     steps:
       - uses: actions/checkout@v4

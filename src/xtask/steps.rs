@@ -192,6 +192,9 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("nightly", "idle", "Measure the cost of 500 idle strong keyspaces", || {
         cargo_test("--release --test cluster idle:: -- --ignored --nocapture").run_tests()
     }),
+    Step::new("nightly", "sim-operations", "Simulate operator actions", || {
+        simulate("operations", &env_or("COTERIE_SIM_OPERATIONS_SEEDS", "2000"))
+    }),
     Step::new("nightly", "sim-scale", "Simulate 300 nodes that lose a zone", || {
         cargo_test("--release --test simulation scale:: -- --ignored --nocapture").run_tests()
     }),

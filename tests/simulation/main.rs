@@ -174,7 +174,8 @@ fn every_planted_bug_is_caught() {
 }
 
 /// Returns the run configuration for a seed. The `COTERIE_SIM_*` environment variables can override
-/// the kind of run, and whether it uses security features, leases and multiple Raft drivers.
+/// the kind of run, and whether it uses security features, leases and multiple Raft drivers. They
+/// can also plant a bug.
 fn config_for_seed(seed: u64) -> RunConfig {
     let security =
         SecurityFeatures::for_seed(seed, number_from_env_var("COTERIE_SIM_SECURE") != Some(0));
@@ -185,7 +186,12 @@ fn config_for_seed(seed: u64) -> RunConfig {
     let default_threads = || SimRng::new(seed).fork("threads").chance(500);
     let multiple_raft_drivers =
         number_from_env_var("COTERIE_SIM_THREADS").map_or_else(default_threads, |value| value != 0);
-    RunConfig { kind, security, leases, multiple_raft_drivers, ..strong_keyspace_run_config(seed) }
+    let node_bug = std::env::var("COTERIE_SIM_BUG").ok().map(|name| {
+        let mut bugs = planted::OPERATOR_BUGS.iter().map(|(bug, ..)| *bug);
+        bugs.find(|bug| format!("{bug:?}") == name).expect("COTERIE_SIM_BUG is in OPERATOR_BUGS")
+    });
+    let base = strong_keyspace_run_config(seed);
+    RunConfig { kind, node_bug, security, leases, multiple_raft_drivers, ..base }
 }
 
 #[test]
@@ -234,6 +240,18 @@ fn planted_region_bugs_are_caught() {
         assert_bug_is_caught_from_seed(first_seed, bug, expected, |seed| RunConfig {
             kind: RunKind::Regions,
             node_bug: Some(bug),
+            ..strong_keyspace_run_config(seed)
+        });
+    }
+}
+
+#[test]
+#[ignore = "slow; run by cargo xtask sim"]
+fn planted_operator_bugs_are_caught() {
+    for (bug, expected, first_seed) in planted::OPERATOR_BUGS {
+        assert_bug_is_caught_from_seed(*first_seed, bug, expected, |seed| RunConfig {
+            kind: RunKind::Operations,
+            node_bug: Some(*bug),
             ..strong_keyspace_run_config(seed)
         });
     }

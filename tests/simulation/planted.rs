@@ -257,6 +257,23 @@ const WRONG_REGION_INVARIANTS: &[&str] = &[invariants::levels_count_the_right_re
 const STALE_LOCAL_READ_INVARIANTS: &[&str] =
     &[invariants::local_quorum_reads_see_local_writes::NAME];
 
+/// Bugs that only a sequence of operator actions reveals, each with the invariants that should
+/// detect it, and the seed that last caught it.
+pub(crate) const OPERATOR_BUGS: &[(NodePlanted, &[&str], u64)] = &[
+    (NodePlanted::AbsenceProvesDeletion, KEY_SURVIVAL_INVARIANTS, 0),
+    (NodePlanted::LeftoversKept, KEY_SURVIVAL_INVARIANTS, 0),
+    (NodePlanted::RolledBackRowsServed, KEY_SURVIVAL_INVARIANTS, 0),
+    (NodePlanted::RolledBackRowsKept, KEY_SURVIVAL_INVARIANTS, 0),
+    (NodePlanted::RollbackErasesRows, KEY_SURVIVAL_INVARIANTS, 0),
+    (NodePlanted::RolledBackVoterVotes, KEY_SURVIVAL_INVARIANTS, 0),
+    (NodePlanted::LaggingReplicaCounted, PERMITTED_STOP_INVARIANTS, 0),
+];
+
+const KEY_SURVIVAL_INVARIANTS: &[&str] = &[invariants::keys_survive_operations::NAME];
+
+const PERMITTED_STOP_INVARIANTS: &[&str] =
+    &[invariants::permitted_stop_keeps_keyspaces_writable::NAME];
+
 /// Planted bugs that let clock skew decide which write wins. Each bug is paired with the invariants
 /// that should detect it.
 pub(crate) const CLOCK_SKEW_BUGS: [(NodePlanted, &[&str]); 2] = [
