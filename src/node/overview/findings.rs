@@ -92,6 +92,7 @@ fn can_cause_outage(finding: &Finding) -> bool {
                 | Condition::LinkCut
                 | Condition::DiskFull
                 | Condition::DiskStalled
+                | Condition::CatchingUp
         )
     )
 }
