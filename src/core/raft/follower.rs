@@ -15,6 +15,7 @@
 use std::collections::BTreeMap;
 
 use crate::plant;
+use crate::raft::lag::Lag;
 use crate::raft::membership::VoteResult;
 use crate::raft::message::{Append, AppendOutcome, AppendReply, Body, Heartbeat, Vote};
 use crate::raft::reads::Freshness;
@@ -87,6 +88,25 @@ impl Raft {
         self.update_staleness_bound(&heartbeat);
         let body = Body::HeartbeatReply { round: heartbeat.round, last: self.log.last_index() };
         self.send_when_durable(from, body, LogIndex(0));
+    }
+
+    /// Returns how far this replica is behind the latest commit index that a leader has sent to it.
+    /// Returns `None` if it knows no leader.
+    ///
+    /// On a congested link that commit index is itself outdated, so [`Raft::follower_lags`] on the
+    /// leader is more accurate.
+    pub fn own_lag(&self, now: u64) -> Option<Lag> {
+        self.leader?;
+        Some(match self.state {
+            RoleState::Leader(_) => Lag::NONE,
+            _ => self.lag.lag(self.applied, self.leader_commit, now),
+        })
+    }
+
+    /// Records the commit index in a message from the leader.
+    fn observe_leader_commit(&mut self, commit: LogIndex) {
+        self.leader_commit = self.leader_commit.max(commit);
+        self.lag.observe(self.applied, self.leader_commit, self.now);
     }
 
     /// Becomes a follower of `leader` and resets the election timer.

@@ -7,9 +7,7 @@
 //! mark, it has everything that was committed by that time, and the tracker sets the next mark. This
 //! takes constant memory, and overestimates a steady lag by at most a factor of two.
 
-use crate::raft::progress::ProgressState;
-use crate::raft::replica::{Raft, RoleState};
-use crate::types::{LogIndex, ReplicaId};
+use crate::types::LogIndex;
 
 /// How far a replica is behind the commit index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +21,7 @@ pub struct Lag {
 }
 
 impl Lag {
-    const NONE: Lag = Lag { ticks: 0, is_following: true };
+    pub(super) const NONE: Lag = Lag { ticks: 0, is_following: true };
 
     /// Returns whether the replica follows the log and is at most `max_ticks` behind.
     pub fn is_within(self, max_ticks: u64) -> bool {
@@ -63,44 +61,12 @@ impl LagTracker {
         self.next_mark = (reached < commit).then_some(Mark { commit, tick: now });
     }
 
-    fn lag(&self, reached: LogIndex, commit: LogIndex, now: u64) -> Lag {
+    pub(super) fn lag(&self, reached: LogIndex, commit: LogIndex, now: u64) -> Lag {
         if reached >= commit {
             return Lag::NONE;
         }
         let ticks = self.next_mark.map_or(0, |_| now.saturating_sub(self.current_tick));
         Lag { ticks, is_following: self.has_reached_a_mark }
-    }
-}
-
-impl Raft {
-    /// Returns the lag of each follower's durable log at tick `now`. Empty unless this replica is
-    /// the leader.
-    pub fn follower_lags(&self, now: u64) -> impl Iterator<Item = (ReplicaId, Lag)> {
-        let commit = self.log.commit_index();
-        self.follower_progress().map(move |(replica, peer)| {
-            let mut lag = peer.lag.lag(peer.matched, commit, now);
-            lag.is_following &= peer.matched >= commit || peer.state == ProgressState::Replicate;
-            (replica, lag)
-        })
-    }
-
-    /// Returns how far this replica is behind the latest commit index that a leader has sent to it.
-    /// Returns `None` if it knows no leader.
-    ///
-    /// On a congested link that commit index is itself outdated, so [`Raft::follower_lags`] on the
-    /// leader is more accurate.
-    pub fn own_lag(&self, now: u64) -> Option<Lag> {
-        self.leader?;
-        Some(match self.state {
-            RoleState::Leader(_) => Lag::NONE,
-            _ => self.lag.lag(self.applied, self.leader_commit, now),
-        })
-    }
-
-    /// Records the commit index in a message from the leader.
-    pub(super) fn observe_leader_commit(&mut self, commit: LogIndex) {
-        self.leader_commit = self.leader_commit.max(commit);
-        self.lag.observe(self.applied, self.leader_commit, self.now);
     }
 }
 

@@ -22,6 +22,7 @@ use crate::plant;
 use crate::raft::archive::{ArchiveRead, MIN_ARCHIVED_INDEX};
 use crate::raft::change::LeaderRequestError;
 use crate::raft::entry::{Entry, LogPosition, Payload};
+use crate::raft::lag::Lag;
 use crate::raft::log::RaftLog;
 use crate::raft::message::{Append, AppendOutcome, AppendReply, Body, Heartbeat, Message};
 use crate::raft::progress::{FollowerProgress, LeaderState, ProgressState};
@@ -53,6 +54,17 @@ impl Raft {
             return Err(LeaderRequestError::TooMuchUncommitted { bytes, max_bytes });
         }
         Ok(self.append_as_leader(Payload::Command(command)))
+    }
+
+    /// Returns the lag of each follower's durable log at tick `now`. Empty unless this replica is
+    /// the leader.
+    pub fn follower_lags(&self, now: u64) -> impl Iterator<Item = (ReplicaId, Lag)> {
+        let commit = self.log.commit_index();
+        self.follower_progress().map(move |(replica, peer)| {
+            let mut lag = peer.lag.lag(peer.matched, commit, now);
+            lag.is_following &= peer.matched >= commit || peer.state == ProgressState::Replicate;
+            (replica, lag)
+        })
     }
 
     /// Reports that the connection to a replica failed, so in-flight appends may have been lost.
