@@ -33,6 +33,8 @@ pub(crate) struct Failure {
     /// Whether the node rejected the token, or the client rejected the node during the TLS
     /// handshake.
     is_credential_mismatch: bool,
+    /// The error code, if a request failed. Otherwise empty.
+    pub(crate) code: String,
 }
 
 impl Failure {
@@ -41,7 +43,7 @@ impl Failure {
         // grep.
         let message: String = message.into();
         let lines: Vec<&str> = message.lines().map(str::trim).filter(|l| !l.is_empty()).collect();
-        Failure { exit, message: lines.join("; "), hint: "", is_credential_mismatch: false }
+        Failure { exit, message: lines.join("; "), hint: "", is_credential_mismatch: false, code: String::new() }
     }
 
     /// Wraps an error that occurred while the command was waiting for the partition transfers of a
@@ -96,7 +98,7 @@ impl Failure {
             code => code == "unauthenticated",
         };
         let failure = Failure::new(exit, without_hint.unwrap_or(&message));
-        Failure { hint, is_credential_mismatch, ..failure }
+        Failure { hint, is_credential_mismatch, code: error.code().to_owned(), ..failure }
     }
 
     /// Explains how to remove the saved login that the command used, if it may be the cause.

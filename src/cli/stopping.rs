@@ -33,13 +33,25 @@ pub(crate) struct StopArgs {
     allow_unavoidable: bool,
 }
 
+impl StopArgs {
+    /// Returns whether a command that began at `started` may keep waiting.
+    fn may_wait(&self, started: Instant) -> bool {
+        self.wait && self.max_wait.is_none_or(|max| started.elapsed() < max)
+    }
+}
+
 /// Checks whether a node can be stopped safely, and fails with [`CliExitCode::Unavailable`] if not.
 pub(crate) async fn check_stop(
     cluster: &ClusterEndpoints,
     args: &StopArgs,
     out: OutputFormat,
 ) -> Result<()> {
-    let check = run_check(cluster, args).await?;
+    // Without a name, failing over to the next listed node would check the wrong node.
+    let cluster = match args.node {
+        Some(_) => cluster.clone(),
+        None => cluster.with_only_node(cluster.first_node()),
+    };
+    let check = run_check(&cluster, args, Instant::now()).await?;
     if check.safe || out == OutputFormat::Json {
         out.print_result(|| json!(check), || check.to_string())?;
     }
@@ -59,16 +71,19 @@ pub(crate) async fn drain(
     out: OutputFormat,
 ) -> Result<()> {
     let (member, address) = select_node(cluster, args.node.as_deref()).await?;
-    if args.wait {
-        require_safe(&run_check(cluster, args).await?)?;
-    }
-    let request = v1::DrainNodeRequest {
-        resume: false,
-        allow_unavoidable: args.allow_unavoidable,
-        // After `--wait`, the check has just passed.
-        force: force || args.wait,
+    let allow_unavoidable = args.allow_unavoidable;
+    let request = v1::DrainNodeRequest { resume: false, allow_unavoidable, force };
+    let started = Instant::now();
+    let drained = loop {
+        if args.wait {
+            require_safe(&run_check(&member, args, started).await?)?;
+        }
+        match member.call(request).await {
+            // The node repeats the check, and the cluster may have changed in the meantime.
+            Err(failure) if failure.code == "rejected" && args.may_wait(started) => {}
+            result => break result?,
+        }
     };
-    let drained = member.call(request).await?;
     let v1::DrainNodeResponse { leaders_left, requests_left } = drained;
     if leaders_left > 0 || requests_left > 0 {
         return Err(Failure::from_message(format!(
@@ -91,30 +106,34 @@ pub(crate) async fn resume(
 }
 
 /// Runs the check. With `--wait`, repeats it for as long as the result can improve.
-async fn run_check(cluster: &ClusterEndpoints, args: &StopArgs) -> Result<v1::StopCheck> {
-    // Without a name, failing over to the next listed node would check the wrong node.
-    let cluster = match args.node {
-        Some(_) => cluster.clone(),
-        None => cluster.with_only_node(cluster.first_node()),
-    };
+async fn run_check(
+    cluster: &ClusterEndpoints,
+    args: &StopArgs,
+    started: Instant,
+) -> Result<v1::StopCheck> {
     let request = v1::CheckStopRequest {
         node: args.node.clone().unwrap_or_default(),
         allow_unavoidable: args.allow_unavoidable,
     };
-    let started = Instant::now();
     let mut last_reason = String::new();
     loop {
-        let check = cluster.call(request.clone()).await?;
-        let has_time = args.max_wait.is_none_or(|max| started.elapsed() < max);
-        if !(check.retry && args.wait && has_time) {
-            return Ok(check);
-        }
-        if check.reason != last_reason {
-            output::write_best_effort(stderr(), format!("waiting: {}\n", check.reason).as_bytes());
-            last_reason = check.reason;
+        let reason = match cluster.call(request.clone()).await {
+            Ok(check) if check.retry && args.may_wait(started) => check.reason,
+            Err(failure) if is_transient(&failure) && args.may_wait(started) => failure.message,
+            result => return result,
+        };
+        if reason != last_reason {
+            output::write_best_effort(stderr(), format!("waiting: {reason}\n").as_bytes());
+            last_reason = reason;
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Returns whether the contacted node is a running member that was too busy to run the check.
+fn is_transient(failure: &Failure) -> bool {
+    failure.exit == CliExitCode::Unavailable
+        && !matches!(failure.code.as_str(), "unreachable" | "not_serving")
 }
 
 fn require_safe(check: &v1::StopCheck) -> Result<()> {

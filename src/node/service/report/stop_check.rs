@@ -2,7 +2,7 @@
 
 use coterie_core::system::SystemState;
 use coterie_core::types::{GroupId, NodeId};
-use coterie_proto::v1::{KeyspaceOutage, Member, StopCheck};
+use coterie_proto::v1::{KeyspaceOutage, Member, NodeReport, StopCheck};
 
 use crate::overview::join_names;
 use crate::service::report::collect::Survey;
@@ -56,8 +56,13 @@ fn find_blind_spot(survey: &Survey, query: &StopQuery<'_>) -> Option<String> {
         return Some(format!("{name} does not respond to {local_name}, so its state is unknown"));
     }
     let system = survey.groups.get(&GroupId::SYSTEM)?;
-    system.behind.contains_key(&query.local_id).then(|| {
-        format!("{local_name} may have outdated cluster metadata, so check through another node")
+    let has_other_metadata = |report: &NodeReport| {
+        report.ring.as_ref().is_some_and(|ring| ring.epoch > query.topology.epoch.0)
+            || report.keyspaces.iter().any(|it| query.state.keyspace_named(&it.name).is_none())
+    };
+    let mut reports = survey.members.values().filter_map(|member| member.report.as_ref());
+    (system.behind.contains_key(&query.local_id) && reports.any(has_other_metadata)).then(|| {
+        format!("{local_name} has outdated cluster metadata, so check through another node")
     })
 }
 
