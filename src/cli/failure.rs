@@ -43,7 +43,13 @@ impl Failure {
         // grep.
         let message: String = message.into();
         let lines: Vec<&str> = message.lines().map(str::trim).filter(|l| !l.is_empty()).collect();
-        Failure { exit, message: lines.join("; "), hint: "", is_credential_mismatch: false, code: String::new() }
+        Failure {
+            exit,
+            message: lines.join("; "),
+            hint: "",
+            is_credential_mismatch: false,
+            code: String::new(),
+        }
     }
 
     /// Wraps an error that occurred while the command was waiting for the partition transfers of a

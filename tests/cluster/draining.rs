@@ -77,12 +77,6 @@ fn check_drain_and_resume(cluster: &Cluster, workload: &WriterState) {
     wait_until_node_leads_a_group(cluster, 0);
     let (code, out, error) = run_coterie_cli(other, &["node", "drain", "n1", "--wait"]);
     assert!(code == 0 && out.ends_with("is drained\n"), "{code}: {out}{error}");
-    // The drained node is about to stop, so no other node may.
-    let (code, _, error) = run_coterie_cli(other, &["node", "drain"]);
-    assert!(code == 1 && error.contains("n1 is drained"), "{code}: {error}");
-    assert_eq!(run_coterie_cli(other, &["node", "check-stop", "--wait", "--max-wait=1ms"]).0, 4);
-    let check = other.get("/stop-check?node=n3").expect_status(409).json();
-    assert_eq!(check["outages"][1], json!({ "keyspace": "firm", "unavoidable": false }));
     drained.get("/readyz").expect_status(503);
     let rejected = drained.put("/kv/k", "v").expect_status(503);
     assert_eq!(rejected.json()["code"], "not_serving", "{}", rejected.text());
@@ -91,6 +85,12 @@ fn check_drain_and_resume(cluster: &Cluster, workload: &WriterState) {
         let member = other.member_status("n1")?;
         if member["ring_state"] == "drained" { Ok(()) } else { Err(member.to_string()) }
     });
+    // The drained node is about to stop, so no other node may.
+    let (code, _, error) = run_coterie_cli(other, &["node", "drain"]);
+    assert!(code == 1 && error.contains("n1 is drained"), "{code}: {error}");
+    assert_eq!(run_coterie_cli(other, &["node", "check-stop", "--wait", "--max-wait=1ms"]).0, 4);
+    let check = other.get("/stop-check?node=n3").expect_status(409).json();
+    assert_eq!(check["outages"][1], json!({ "keyspace": "firm", "unavoidable": false }));
     assert!(drained.get("/metrics").text().contains("coterie_drained 1"));
     wait_for_more_writes(workload);
     let (code, _, error) = run_coterie_cli(drained, &["node", "resume"]);

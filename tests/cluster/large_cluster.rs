@@ -186,7 +186,7 @@ fn wait_for_views(cluster: &Cluster, description: &str, condition: impl Fn(&Valu
 /// Drains a node, and waits until gossip has informed all others.
 fn check_drain_spreads(cluster: &Cluster) {
     let drained = cluster.nodes.last().expect("a node");
-    run_cli(drained, &["node", "drain"]);
+    run_cli(drained, &["node", "drain", "--wait"]);
     let started = Instant::now();
     wait_for_views(cluster, "all nodes know of the drain", |status| {
         let mut members = status["members"].as_array().into_iter().flatten();

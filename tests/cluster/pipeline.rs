@@ -218,7 +218,7 @@ fn drained_node_signals_clients_to_close_streams() {
     let mut calls = PipelineStream::open(&grpc);
     calls.send(vec![RequestKind::Put(put_text_request("k", "v"))], 0);
     assert!(matches!(calls.next_results(1)[0].outcome, Some(Outcome::Response(_))));
-    let (code, out, error) = run_coterie_cli(&cluster.nodes[1], &["node", "drain", "n1"]);
+    let (code, out, error) = run_coterie_cli(&cluster.nodes[1], &["node", "drain", "n1", "--wait"]);
     assert_eq!(code, 0, "{out}{error}");
     while !calls.is_closing {
         assert!(calls.receive_next_message(), "the stream ended without a closing notice");

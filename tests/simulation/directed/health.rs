@@ -10,6 +10,7 @@ use coterie_core::quorum::level::Level;
 use coterie_core::system::fixtures::alter_regions_command;
 use coterie_core::system::regions::RegionOptions;
 use coterie_core::types::Key;
+use coterie_node::config::GroupOptions;
 use coterie_node::service::Node;
 use coterie_proto::v1::{CheckStopRequest, Overview, StopCheck};
 use coterie_test_support::rng::SimRng;
@@ -29,7 +30,12 @@ use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
 use crate::strong::KEYSPACE;
 use crate::strong::keyspaces::{KeyspaceSpec, create_keyspaces};
 
-const SPEC: ClusterSpec = ClusterSpec { machines: 3, ..crate::directed::SPEC };
+/// Snapshot chunks are small, so that a slow link stands in for a large shard.
+const SPEC: ClusterSpec = ClusterSpec {
+    machines: 3,
+    groups: GroupOptions { snapshot_chunk_bytes: 4 << 10, ..crate::directed::SPEC.groups },
+    ..crate::directed::SPEC
+};
 
 /// Machines 0, 2 and 4 are in `eu`, and the others in `us`.
 const TWO_REGIONS: ClusterSpec = ClusterSpec {
@@ -58,7 +64,9 @@ async fn start_cluster(spec: ClusterSpec, keyspaces: &[KeyspaceSpec]) -> Arc<Clu
     let mut rng = SimRng::new(1);
     let cluster = Cluster::new(Arc::new(Trace::new(false)), spec, &rng);
     start_initial_nodes(&cluster).await;
-    create_keyspaces(&cluster, keyspaces, &mut rng).await;
+    if !keyspaces.is_empty() {
+        create_keyspaces(&cluster, keyspaces, &mut rng).await;
+    }
     wait_for_status(&cluster, |status| status.health == "ok").await;
     cluster
 }
@@ -98,14 +106,17 @@ async fn stop_when_permitted(cluster: &Cluster, machine: usize) {
             return;
         }
         let is_overdue = cluster.scheduler.now() >= deadline;
-        assert!(!is_overdue, "{}", check_through(cluster, machine, machine).await);
-        cluster.scheduler.sleep(Duration::from_millis(100)).await;
+        if is_overdue {
+            let check = check_through(cluster, machine, machine).await;
+            panic!("{check}; {:?}", status(cluster).await.findings);
+        }
+        cluster.scheduler.sleep(Duration::from_millis(250)).await;
     }
 }
 
 async fn write_values(cluster: &Cluster, count: usize) {
     let node = node_on(cluster, 0);
-    let value = Bytes::from(vec![7; 8 << 10]);
+    let value = Bytes::from(vec![7; 2 << 10]);
     for number in 0..count {
         let put = || node.put(Key::from(format!("k{number}")), value.clone(), strong_options());
         retry(cluster, put).await.expect("a majority is up");
@@ -116,7 +127,7 @@ async fn write_values(cluster: &Cluster, count: usize) {
 async fn restart_far_behind(cluster: &Cluster) {
     crash(cluster, 2);
     write_values(cluster, 400).await;
-    (0..2).for_each(|from| cluster.network.set_link_bandwidth(from, 2, 100 << 10));
+    (0..2).for_each(|from| cluster.network.set_link_bandwidth(from, 2, 25 << 10));
     cluster.start_node(2);
 }
 
@@ -201,7 +212,7 @@ fn node_that_connects_two_others_may_not_stop() {
 #[test]
 fn rolling_restart_names_the_keyspaces_that_never_tolerate_a_stop() {
     run_in_virtual_time(async {
-        let single = KeyspaceSpec { name: "single", shards: Some(3), factor: Some(1) };
+        let single = KeyspaceSpec { name: "single", shards: Some(8), factor: Some(1) };
         let cluster = start_cluster(SPEC, &[ONE_SHARD, single]).await;
         let all = RegionOptions { write_level: Some(Level::All), ..RegionOptions::default() };
         let alter = alter_regions_command("default", all);
