@@ -65,8 +65,8 @@ pub enum PlantedBug {
     HintsIgnoreReapFloor,
     /// Bug: tombstones are purged (reaped) before all owners have confirmed storing them.
     ReapedBeforeSync,
-    /// Bug: a partition moves back to a former owner that has not dropped the rows left over from
-    /// its previous ownership.
+    /// Bug: a node keeps the rows of a partition that it has given up, and still has them when it
+    /// regains the partition.
     LeftoversKept,
     /// Bug: a node that copies a partition deletes its last-write-wins rows at or below the reap
     /// floor if one source lacks them.

@@ -79,7 +79,6 @@ fn moves_ready_to_start(
         let has_capacity =
             |node: &NodeId| copies.get(node).is_none_or(|n| *n < MAX_COPIES_PER_NODE);
         let has_applied_floor = |node: &NodeId| {
-            plant!(LeftoversKept, return true);
             let applied = reports.get(node).copied().unwrap_or_default().floor_epoch;
             applied >= state.reap_state().partition_reap_floor(partition).epoch
         };

@@ -74,6 +74,7 @@ async fn drop_unowned_partitions(
     gate: &OwnershipCheckedReplica,
     topology: &Topology,
 ) -> Result<(), ReplicaRejection> {
+    plant!(LeftoversKept, return Ok(()));
     // The scans must see the rows that were accepted under earlier rings.
     gate.replica.wait_for_queued_commits().await?;
     let unowned = topology.keyspace_partitions().filter(|(partition_key, placement)| {
