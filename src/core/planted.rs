@@ -73,6 +73,8 @@ pub enum PlantedBug {
     AbsenceProvesDeletion,
     /// Bug: a node ignores that a reap floor shows its disk to be rolled back.
     OutdatedRowsKept,
+    /// Bug: a node passes its rollback check if its disk image was taken during a refill.
+    RefillHidesRollback,
     /// Bug: a node that detects a rollback of its disk drops all of its rows.
     RollbackErasesRows,
     /// Bug: the Raft replicas of a node that is declared as rolled back keep voting.

@@ -121,10 +121,6 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
 /// other replicas after data loss. The node then counts toward quorums again.
 fn on_rebuild_finished(node: &Node) {
     let Some(attached) = node.dispatcher.attached.get() else { return };
-    // The refilled data lacks the tombstones that other replicas have already purged. Raise the
-    // reap fence (the timestamp at or below which this node rejects writes), so that a delayed
-    // write cannot restore a deleted key.
-    attached.reaper.raise_fence_to_highest_floor();
     if let Err(error) = node.local.identity.update(|identity| identity.rebuilding = false) {
         tracing::error!(
             %error,

@@ -32,7 +32,6 @@ use coterie_core::message::{ReplicaRejection, TrafficClass};
 use coterie_core::plant;
 use coterie_core::reaping::{FENCE_STEPS, ReapFloor, SyncMark, partition_sync_marks};
 use coterie_core::system::SystemCommand;
-use coterie_core::system::partition_map::partition_ids;
 use coterie_core::throttle::Throttle;
 use coterie_core::types::{Key, KeyspacePartition, Moment, NodeId, PartitionId, Timestamp};
 use coterie_proto::v1::Activity;
@@ -203,24 +202,6 @@ impl TombstoneGc {
         Activity::new("reaping", state, detail)
     }
 
-    /// Raises this node's reap fence (the timestamp at or below which it rejects writes) to the
-    /// highest reap floor of any partition, and persists the fence. Blocks on disk I/O.
-    ///
-    /// Afterward, the node rejects any write that is older than an already purged tombstone, even
-    /// in partitions that the node copied from other owners.
-    pub(crate) fn raise_fence_to_highest_floor(&self) {
-        let topology = self.gate.topology.load();
-        let floors = partition_ids(topology.ring.partition_count())
-            .map(|partition| topology.reap_floor(partition).at);
-        let highest = floors.max().unwrap_or_default();
-        self.gate.fence.reject_writes_up_to(highest);
-        if let Err(error) = self.gate.replica.identity.raise_reap_fence(highest) {
-            tracing::error!(%error,
-                "cannot persist the progress of tombstone removal; check the disk that holds \
-                 the data directory");
-        }
-    }
-
     /// Passes the reap floors of the owned partitions to the store, which then hides the tombstones
     /// at or below those floors.
     fn apply_reap_floors(&self, topology: &Topology) {
@@ -245,6 +226,9 @@ impl TombstoneGc {
     /// partition moves to it. A floor above this node's fence therefore proves a rollback, and the
     /// node stops serving. If there is none once the node has caught up with the system group,
     /// `fence.allow_raising()` marks the data as verified.
+    ///
+    /// A refilling node is no exception. It has lost its rows but not its fence, and an image may
+    /// have been taken during a refill.
     async fn check_for_rollback(&self, topology: &Topology) {
         let fence = &self.gate.fence;
         if fence.may_be_raised() || self.gate.replica.health.is_rolled_back() {
@@ -253,9 +237,9 @@ impl TombstoneGc {
         let is_above_fence = |(location, _)| {
             topology.floor_agreed_by(self.gate.local_id, location) > fence.fence_timestamp()
         };
-        let is_rolled_back = self.gate.must_have_agreed_to_floors(topology)
-            && topology.keyspace_partitions().any(is_above_fence);
+        let is_rolled_back = topology.keyspace_partitions().any(is_above_fence);
         plant!(OutdatedRowsKept, let is_rolled_back = false);
+        plant!(RefillHidesRollback if !self.gate.replica.has_all_data(), let is_rolled_back = false);
         if is_rolled_back {
             plant!(RollbackErasesRows, {
                 use coterie_storage::wal::WalRecord::DropPartition;
@@ -267,7 +251,7 @@ impl TombstoneGc {
             });
             let evidence = "it predates a removal of tombstones that this node agreed to";
             self.gate.replica.on_rollback_detected(&self.gate.tasks, evidence.to_owned());
-        } else if topology.is_registered && self.is_caught_up_with_system_group(topology) {
+        } else if self.is_caught_up_with_system_group(topology) {
             fence.allow_raising();
         }
     }

@@ -94,19 +94,13 @@ impl ReapFence {
         Ok(target)
     }
 
-    /// Starts rejecting new writes at or below `timestamp`. The fence is only raised in memory, not
-    /// persisted.
-    pub(crate) fn reject_writes_up_to(&self, timestamp: Timestamp) {
-        self.enforced.fetch_max(timestamp.0, Ordering::AcqRel);
-    }
-
     /// Starts rejecting new writes at or below `timestamp`, and persists that timestamp so that it
     /// survives a restart.
     pub(crate) async fn durably_reject_writes_up_to(
         &self,
         timestamp: Timestamp,
     ) -> Result<(), ReplicaRejection> {
-        self.reject_writes_up_to(timestamp);
+        self.enforced.fetch_max(timestamp.0, Ordering::AcqRel);
         let identity = Arc::clone(&self.replica.identity);
         let result =
             run_blocking(&*self.replica.env, move || identity.raise_reap_fence(timestamp)).await;

@@ -204,17 +204,12 @@ impl OwnershipCheckedReplica {
         if floor <= self.fence.fence_timestamp() {
             return Ok(());
         }
-        if self.must_have_agreed_to_floors(topology) {
+        // A rollback that the operator has declared must not stop the node again.
+        if !self.replica.health.is_rolled_back() {
             let evidence = "it predates a removal of tombstones that another node knows about";
             self.replica.on_rollback_detected(&self.tasks, evidence.to_owned());
         }
         Err(RejectReason::Rejected(ReplicaRejection::RolledBack))
-    }
-
-    /// Returns whether a floor above this node's fence proves a rollback. It does not if the node has
-    /// lost its data, which may have included the fence.
-    pub(crate) fn must_have_agreed_to_floors(&self, topology: &Topology) -> bool {
-        topology.is_registered && self.replica.has_all_data()
     }
 
     /// Rejects a request whose sender may combine it with rows of a partition that were deleted.

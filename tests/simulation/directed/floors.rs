@@ -87,6 +87,17 @@ impl Fixture {
         fixture
     }
 
+    /// Starts five nodes that all own every key. They are also voters in the system group, which
+    /// therefore outlasts the stale node and the refill of another one.
+    async fn with_five_owners() -> Fixture {
+        let replication = Replication { factor: 5, read_quorum: 3, write_quorum: 3 };
+        let fixture = Fixture::start(ClusterSpec { machines: 5, replication, ..SPEC }).await;
+        while system_group_voter_machines(&fixture.cluster).await.len() < 5 {
+            fixture.cluster.scheduler.sleep(Duration::from_secs(1)).await;
+        }
+        fixture
+    }
+
     fn node(&self, machine: usize) -> Arc<Node> {
         self.cluster.session(machine).expect("the node is running").node
     }
@@ -237,13 +248,8 @@ fn replica_that_missed_a_restore_is_repaired_when_it_returns() {
 /// its peers have restarted since. Then runs `action`, which returns whether a client saw a deleted
 /// value. Returns whether no client did, and no other node has stored one.
 async fn deleted_keys_stay_deleted(action: impl AsyncFn(&Fixture) -> bool) -> bool {
-    let replication = Replication { factor: 5, read_quorum: 3, write_quorum: 3 };
-    let fixture = Fixture::start(ClusterSpec { machines: 5, replication, ..SPEC }).await;
+    let fixture = Fixture::with_five_owners().await;
     let cluster = &fixture.cluster;
-    // With five voters, the system group outlasts the stale node and the refill of another one.
-    while system_group_voter_machines(cluster).await.len() < 5 {
-        cluster.scheduler.sleep(Duration::from_secs(1)).await;
-    }
     cluster.scheduler.sleep(Duration::from_secs(1)).await;
     let image = cluster.copy_disks(STALE);
     for keyspace in KEYSPACES {
@@ -325,6 +331,57 @@ fn crdt_update_does_not_spread_values_from_an_old_image() {
     };
     let scenario = async || deleted_keys_stay_deleted(update).await;
     assert_detects_planted_bug(PlantedBug::RolledBackSenderTrusted, scenario);
+}
+
+/// Starts the stale node with links to only two of the other four, one of which leads the system
+/// group. It can register and copy rows, but cannot finish a refill. Returns the other two.
+async fn start_with_too_few_sources(fixture: &Fixture) -> Vec<usize> {
+    let cluster = &fixture.cluster;
+    cluster.scheduler.sleep(Duration::from_secs(10)).await;
+    let leader = fixture.node(0).reports().status().raft.unwrap_or_default().system_leader;
+    let ids = cluster.node_ids();
+    let followers =
+        (0..5).filter(|machine| *machine != STALE && ids[machine].to_string() != leader);
+    let blocked: Vec<usize> = followers.take(2).collect();
+    set_links_blocked(cluster, &blocked, true);
+    cluster.start_node(STALE);
+    cluster.scheduler.sleep(Duration::from_secs(10)).await;
+    blocked
+}
+
+fn set_links_blocked(cluster: &Cluster, machines: &[usize], is_blocked: bool) {
+    for machine in machines {
+        cluster.network.set_link_blocked(STALE, *machine, is_blocked);
+        cluster.network.set_link_blocked(*machine, STALE, is_blocked);
+    }
+}
+
+/// Starts a node from an image that was taken during its refill, after the keys in that image have
+/// been deleted and reaped. Returns whether the node detects the rollback.
+async fn image_of_a_refill_is_detected() -> bool {
+    let fixture = Fixture::with_five_owners().await;
+    let cluster = &fixture.cluster;
+    cluster.crash(STALE, UnsyncedDataSurvival::Everything);
+    cluster.wipe_storage_engine(STALE);
+    let blocked = start_with_too_few_sources(&fixture).await;
+    let image = cluster.copy_disks(STALE);
+    set_links_blocked(cluster, &blocked, false);
+    assert!(wait_until(cluster, TIMEOUT, || cluster.is_settled()).await, "no refill");
+    fixture.write_all_keys(KEYSPACES[0], Operation::Delete).await;
+    fixture.wait_for_floors().await;
+
+    cluster.shut_down();
+    cluster.restore_disks(STALE, &image);
+    (0..5).filter(|machine| *machine != STALE).for_each(|machine| cluster.start_node(machine));
+    start_with_too_few_sources(&fixture).await;
+    let status = fixture.node(STALE).reports().status();
+    cluster.shut_down();
+    status.serving_reason().contains("rolled back")
+}
+
+#[test]
+fn image_that_was_taken_during_a_refill_is_detected() {
+    assert_detects_planted_bug(PlantedBug::RefillHidesRollback, image_of_a_refill_is_detected);
 }
 
 #[test]
