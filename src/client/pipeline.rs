@@ -29,6 +29,7 @@ use tonic::client::Grpc;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
+use crate::cluster_pin::ClusterPin;
 use crate::error::{AttemptError, ErrorSource, Outcome, Result};
 use crate::messages::{PassthroughCodec, RawResponse, strip_field_header};
 
@@ -212,9 +213,14 @@ impl Pipeline {
 
     /// Opens the stream and receives results until the stream ends. `request` has no body and
     /// carries only the client's credentials.
-    pub(crate) async fn run(self: Arc<Self>, channel: Channel, request: Request<()>) {
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        channel: Channel,
+        request: Request<()>,
+        cluster: ClusterPin,
+    ) {
         let receiver = FailPendingCallsOnDrop(Arc::clone(&self));
-        let error = self.receive_results(channel, request).await;
+        let error = self.receive_results(channel, request, &cluster).await;
         receiver.0.close_and_fail_pending_calls(&error);
     }
 
@@ -224,6 +230,7 @@ impl Pipeline {
         self: &Arc<Self>,
         channel: Channel,
         request: Request<()>,
+        cluster: &ClusterPin,
     ) -> AttemptError {
         let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
         if let Err(error) = grpc.ready().await {
@@ -232,10 +239,14 @@ impl Pipeline {
         let request = request.map(|()| Arc::clone(self).outgoing_messages());
         let opened =
             grpc.streaming(request, PathAndQuery::from_static(PATH), PassthroughCodec).await;
-        let mut results = match opened {
-            Ok(response) => response.into_inner(),
+        let response = match opened {
+            Ok(response) => response,
             Err(status) => return AttemptError::from_status(&status),
         };
+        if let Err(status) = cluster.check_response(response.metadata()) {
+            return AttemptError::no_response(status.message());
+        }
+        let mut results = response.into_inner();
         loop {
             let dispatched = match results.message().await {
                 Ok(Some(message)) => self.dispatch_results(message),

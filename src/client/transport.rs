@@ -158,8 +158,8 @@ impl Connection {
         }
         while streams.receivers.try_join_next().is_some() {}
         let stream = Arc::new(Pipeline::default());
-        // The cluster ID is known by now, because a unary call has looked up the keyspace.
-        let running = stream.clone().run(self.channel.clone(), self.request_with_metadata(()));
+        let request = self.request_with_metadata(());
+        let running = stream.clone().run(self.channel.clone(), request, self.cluster.clone());
         streams.receivers.spawn(running);
         streams.current = Some(stream.clone());
         Some(stream)
