@@ -22,9 +22,9 @@ fn assert_values(cluster: &Cluster, expected: &str) {
     for path in PATHS {
         let value = wait_for("a read", WAIT_TIMEOUT, || {
             let reply = cluster.nodes[2].get(path);
-            if reply.status == 200 { Ok(reply.text()) } else { Err(reply.text()) }
+            if reply.status == 200 { Ok(reply.json()) } else { Err(reply.text()) }
         });
-        assert_eq!(value, expected, "{path}");
+        assert_eq!(value["value"], expected, "{path}");
     }
 }
 

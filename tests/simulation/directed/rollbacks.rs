@@ -182,9 +182,14 @@ fn declared_voter_does_not_elect_a_leader_that_lacks_acknowledged_writes() {
         // The replicas stay frozen across a restart.
         fixture.restart(2);
         fixture.cluster.start_node(0);
+        // A term starts only if a majority takes part in the pre-vote.
+        let terms = async || {
+            let statuses = fixture.node(0).raft().group_statuses().await;
+            Vec::from_iter(statuses.iter().map(|status| status.term))
+        };
+        let terms_at_start = terms().await;
         fixture.sleep(ELECTION_TIME).await;
-        let statuses = fixture.node(0).raft().group_statuses().await;
-        let mut is_safe = statuses.iter().all(|status| status.leader.is_none());
+        let mut is_safe = terms().await == terms_at_start;
         is_safe &= !fixture.serves_old_value(0).await && !fixture.serves_old_value(2).await;
         if is_safe {
             fixture.cluster.start_node(1);
