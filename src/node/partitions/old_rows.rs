@@ -60,7 +60,8 @@ async fn try_review(copier: &PartitionCopier) -> Result<(), ReplicaRejection> {
             continue;
         }
         let owners = placement.ring_for_reads(partition).primaries(partition).iter().copied();
-        let others = owners.filter(|owner| *owner != gate.local_id).collect();
+        let removed = topology.state.removed_nodes();
+        let others = owners.filter(|it| *it != gate.local_id && !removed.contains(it)).collect();
         if has_intact_owner(copier, &topology, (keyspace, partition), others).await? {
             drops.push(WalRecord::DropPartition(keyspace, partition));
         }

@@ -93,7 +93,8 @@ type RefillPlan = BTreeMap<KeyspacePartition, CopySources>;
 /// Plans the refill of every partition that the local node is a primary of.
 fn plan_refill(topology: &Topology, local_id: NodeId) -> RefillPlan {
     let sources = topology.keyspace_partitions().filter_map(|(partition_key, placement)| {
-        Some((partition_key, sources_for_refill(placement, partition_key.1, local_id)?))
+        let removed = topology.state.removed_nodes();
+        Some((partition_key, sources_for_refill(placement, partition_key.1, local_id, removed)?))
     });
     sources.collect()
 }
@@ -114,14 +115,17 @@ fn sources_for_refill(
     placement: &Placement,
     partition: PartitionId,
     local_id: NodeId,
+    removed: &BTreeSet<NodeId>,
 ) -> Option<CopySources> {
     let ring = placement.ring_for_reads(partition);
     let primaries = ring.primaries(partition);
     if !primaries.contains(&local_id) {
         return None;
     }
-    let sources: BTreeSet<NodeId> =
-        primaries.iter().copied().filter(|node| *node != local_id).collect();
+    // A removed node remains a primary until the partition has moved, and the move may be waiting
+    // for this refill.
+    let is_source = |node: &NodeId| *node != local_id && !removed.contains(node);
+    let sources: BTreeSet<NodeId> = primaries.iter().copied().filter(is_source).collect();
     let overlap = |quorum: OwnerThreshold| {
         let holders = &quorum.owners & &sources;
         QuorumOverlap { required: quorum.intersection_size().min(holders.len()), holders }

@@ -11,6 +11,7 @@ use coterie_core::quorum::level::Level;
 use coterie_core::system::replication::Replication;
 use coterie_core::types::Key;
 use coterie_node::service::Node;
+use coterie_node::service::ring_admin::RingChange;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
@@ -378,6 +379,35 @@ fn cluster_is_restored_from_images_taken_seconds_apart() {
     run_in_virtual_time(restore_cluster(reaping_spec(1, 1), 1, false));
     run_in_virtual_time(restore_cluster(reaping_spec(3, 1), 2, false));
     run_in_virtual_time(restore_cluster(reaping_spec(5, 3), 3, true));
+}
+
+#[test]
+fn cluster_is_restored_although_one_node_has_no_image() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::start(reaping_spec(3, 3), 7).await;
+        fixture.write(0, "kept").await;
+        let first = fixture.take_image(0);
+        // The second image has reap floors above the fence of the first.
+        fixture.sleep(REAP_AFTER * 2).await;
+        let second = fixture.take_image(1);
+        fixture.cluster.destroy_machine(2);
+        fixture.roll_back(0, &first);
+        fixture.roll_back(1, &second);
+        for machine in 0..2 {
+            fixture.cluster.declare_rollback(machine);
+            fixture.cluster.start_node(machine);
+        }
+        fixture.sleep(ELECTION_TIME).await;
+        assert!(fixture.cluster.recover_lost_majorities().await);
+        let node = fixture.node(0);
+        let remove = vec!["n2".to_owned()];
+        let change = RingChange { remove, force: true, ..RingChange::default() };
+        retry(&fixture.cluster, || node.ring().change_ring(&change)).await.expect("n2 is down");
+        let is_ready = || (0..2).all(|machine| fixture.node(machine).cluster().readiness().ready);
+        assert!(wait_until(&fixture.cluster, TIMEOUT, is_ready).await);
+        assert!(fixture.has_values(0, "kept").await);
+        fixture.cluster.shut_down();
+    });
 }
 
 #[test]
