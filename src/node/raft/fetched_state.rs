@@ -37,6 +37,9 @@ impl RaftDriver {
     /// with its current incarnation.
     pub(super) fn adopt_fetched_state(&mut self, state: Arc<SystemState>) {
         let group = GroupId::SYSTEM;
+        if self.has_system_state_diverged() {
+            return;
+        }
         let latest = self.latest_system_state();
         let is_newer = latest.is_some_and(|latest| latest.revision() < state.revision());
         let replica = state.local_replica(group, self.deps.local_id, self.deps.incarnation);

@@ -60,6 +60,12 @@ impl RaftDriver {
         })
     }
 
+    /// Returns whether the rest of the cluster has another history of the system state than this
+    /// node. Its states then lack changes that this node has, even if their revisions are higher.
+    pub(super) fn has_system_state_diverged(&self) -> bool {
+        self.is_frozen(GroupId::SYSTEM) && self.diverged_groups().contains(&GroupId::SYSTEM)
+    }
+
     /// Handles evidence of a rollback that the local replica of a group has found.
     pub(super) fn on_rollback_evidence(&self, group: GroupId, evidence: RollbackEvidence) {
         let local = &self.deps.local;

@@ -60,8 +60,10 @@ impl RaftDriver {
     /// Returns the state with which the system group continues after a forced recovery.
     fn recovered_system_state(&self, latest: &SystemState) -> Option<SystemState> {
         let local_id = self.deps.local_id;
-        // A state that was fetched from another member may be newer than the replica's.
+        // A state that was fetched from another member may be newer than the replica's. If it is
+        // from another history, the gaps in the recovered state supersede its revision and its IDs.
         let newest = match self.host.system_state() {
+            Some(applied) if self.has_system_state_diverged() => &**applied,
             Some(applied) if applied.revision() >= latest.revision() => &**applied,
             _ => latest,
         };

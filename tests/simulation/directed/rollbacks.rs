@@ -34,6 +34,9 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 /// Long enough for several elections.
 const ELECTION_TIME: Duration = Duration::from_secs(8);
 
+/// A keyspace that is created after an image was taken.
+const LATE_KEYSPACE: &str = "late";
+
 /// A cluster with a strong keyspace. Each key is written to that keyspace and to the default one.
 struct Fixture {
     cluster: Arc<Cluster>,
@@ -140,17 +143,35 @@ impl Fixture {
         self.wait_until_settled().await;
     }
 
-    /// Writes "new" while machine 0 is down, then stops machine 1 and rolls machine 2 back.
-    /// Machine 1 is left with the only copy.
+    /// Writes "new" and creates a keyspace while machine 0 is down, then stops machine 1 and rolls
+    /// machine 2 back. Machine 1 is left with the only copy.
     async fn roll_back_one_of_two_holders(&self) {
         self.write(0, "old").await;
         let image = self.take_image(2);
         self.stop(0);
         self.sleep(ELECTION_TIME).await;
         self.write(1, "new").await;
+        let create = KeyspaceSpec { name: LATE_KEYSPACE, shards: Some(1), factor: Some(3) };
+        self.node(1).cluster().propose(create.create_command()).await.expect("a majority is up");
         self.sleep(Duration::from_secs(1)).await;
         self.stop(1);
         self.roll_back(2, &image);
+    }
+
+    /// Lets machines 0 and 2 continue after an undeclared rollback, and then starts machine 1.
+    async fn diverge(&self) {
+        self.roll_back_one_of_two_holders().await;
+        // Each start is a change of the system state, whose revision overtakes that of machine 1.
+        for _ in 0..2 {
+            self.restart(2);
+            self.restart(0);
+            self.sleep(ELECTION_TIME).await;
+        }
+        assert!(self.serves_old_value(0).await);
+        self.write(0, "diverged").await;
+        self.cluster.start_node(1);
+        assert!(wait_until(&self.cluster, TIMEOUT, || self.warns_of_only_copy(1)).await);
+        self.sleep(ELECTION_TIME).await;
     }
 
     /// Returns whether a read through `machine` returns the value that "new" has overwritten.
@@ -262,16 +283,7 @@ fn image_of_a_running_node_is_detected_and_a_restart_is_not() {
 fn replica_with_the_only_copy_keeps_it_and_can_recover_the_group() {
     run_in_virtual_time(async {
         let fixture = Fixture::start(SPEC, 4).await;
-        fixture.roll_back_one_of_two_holders().await;
-        fixture.cluster.start_node(2);
-        fixture.cluster.start_node(0);
-        fixture.sleep(ELECTION_TIME).await;
-        assert!(fixture.serves_old_value(0).await);
-        fixture.write(0, "diverged").await;
-        fixture.cluster.start_node(1);
-        assert!(wait_until(&fixture.cluster, TIMEOUT, || fixture.warns_of_only_copy(1)).await);
-        fixture.sleep(ELECTION_TIME).await;
-
+        fixture.diverge().await;
         fixture.stop(0);
         fixture.stop(2);
         fixture.restart(1);
@@ -287,6 +299,25 @@ fn replica_with_the_only_copy_keeps_it_and_can_recover_the_group() {
             assert_eq!(read.value, Some(Bytes::from("new")));
         }
         assert!(!fixture.warns_of_only_copy(1));
+        let state = fixture.node(0).cluster().system_state().expect("the node has joined");
+        assert!(state.keyspace_named(LATE_KEYSPACE).is_some());
+        fixture.cluster.shut_down();
+    });
+}
+
+#[test]
+fn groups_continue_without_a_diverged_replica() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::start(SPEC, 8).await;
+        fixture.diverge().await;
+        fixture.stop(1);
+        fixture.cluster.declare_rollback(2);
+        fixture.restart(2);
+        fixture.sleep(ELECTION_TIME).await;
+        assert!(fixture.cluster.recover_lost_majorities().await);
+        let node = fixture.node(2);
+        let read = retry(&fixture.cluster, || node.get(Key::from("k0"), strong_options())).await;
+        assert_eq!(read.expect("the read succeeds").value, Some(Bytes::from("diverged")));
         fixture.cluster.shut_down();
     });
 }
