@@ -65,8 +65,8 @@ pub struct RollbackState {
     pub runs: RunHistory,
     /// How a rollback was detected. While this is set, the node does not serve.
     pub evidence: Option<String>,
-    /// The label of the last rollback that the operator declared.
-    pub label: Option<String>,
+    /// The labels of the rollbacks that the operator has declared.
+    pub labels: BTreeSet<String>,
     /// Whether the node may still have rows that were deleted after its image was taken. Set from
     /// a declaration until the node has dropped or accepted the rows of each partition.
     pub has_old_rows: bool,

@@ -44,11 +44,17 @@ pub(super) fn apply_declaration(
     let state = &mut identity.rollback;
     let replicas = || logs.groups().filter_map(|group| Some(logs.get(group)?.replica));
     state.frozen_replicas = replicas().filter(|id| state.frozen_replicas.contains(id)).collect();
-    let label = config.rolled_back.as_deref().and_then(|value| label_for_node(value, &config.name));
-    let Some(label) = label.filter(|label| state.label.as_deref() != Some(label)) else {
+    let Some(value) = config.rolled_back.as_deref().filter(|value| !value.is_empty()) else {
         return false;
     };
-    state.label = Some(label.to_owned());
+    let Some(label) = label_for_node(value, &config.name) else {
+        let name = &config.name;
+        tracing::warn!("--rolled-back {value} does not list this node ({name}) and is ignored");
+        return false;
+    };
+    if !state.labels.insert(label.to_owned()) {
+        return false;
+    }
     if identity.cluster.is_none() {
         return false;
     }
@@ -68,7 +74,7 @@ pub(super) fn apply_declaration(
 /// Returns the label in a value of `--rolled-back`, if the value applies to the node `name`.
 fn label_for_node<'v>(value: &'v str, name: &str) -> Option<&'v str> {
     let (label, names) = value.split_once('@').unwrap_or((value, name));
-    (!value.is_empty() && names.split(',').any(|listed| listed.trim() == name)).then_some(label)
+    names.split(',').any(|listed| listed.trim() == name).then_some(label)
 }
 
 /// Stops serving until the operator declares the rollback that `evidence` describes.
@@ -203,6 +209,5 @@ mod tests {
         assert_eq!(label_for_node("monday", "n2"), Some("monday"));
         assert_eq!(label_for_node("monday@n1,n2", "n2"), Some("monday"));
         assert_eq!(label_for_node("monday@n1,n22", "n2"), None);
-        assert_eq!(label_for_node("", "n2"), None);
     }
 }
