@@ -38,6 +38,7 @@ jobs:
           - nightly --only fuzz
           - nightly --only large-cluster
           - nightly --only sim-operations
+          - nightly --only sim-rollbacks
           - nightly --only sim-scale
     steps:
       - uses: actions/checkout@v4

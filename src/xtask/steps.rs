@@ -195,6 +195,9 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("nightly", "sim-operations", "Simulate operator actions", || {
         simulate("operations", &env_or("COTERIE_SIM_OPERATIONS_SEEDS", "2000"))
     }),
+    Step::new("nightly", "sim-rollbacks", "Simulate restores from volume snapshots", || {
+        cargo_test("--test simulation rollbacks:: -- --ignored").run_tests()
+    }),
     Step::new("nightly", "sim-scale", "Simulate 300 nodes that lose a zone", || {
         cargo_test("--release --test simulation scale:: -- --ignored --nocapture").run_tests()
     }),

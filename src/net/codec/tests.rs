@@ -429,6 +429,15 @@ fn clock_reading_round_trips() {
 }
 
 #[test]
+fn run_report_round_trips() {
+    let position = |generation, lsn| RunPosition { generation, lsn: coterie_core::types::Lsn(lsn) };
+    for receiver in [None, Some(position(3, 4))] {
+        let message = Message::RunReport(RunReport { sender: position(1, 2), receiver });
+        assert_eq!(encode_then_decode(vec![message.clone()]), [message]);
+    }
+}
+
+#[test]
 fn write_acknowledgment_takes_nine_bytes() {
     let acknowledgement = |request| {
         let outcome = Ok(WriteAck::default());
