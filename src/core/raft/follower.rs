@@ -19,8 +19,8 @@ use crate::raft::lag::Lag;
 use crate::raft::membership::VoteResult;
 use crate::raft::message::{Append, AppendOutcome, AppendReply, Body, Heartbeat, Vote};
 use crate::raft::reads::Freshness;
+use crate::raft::ready::RollbackEvidence;
 use crate::raft::replica::{Raft, RoleState};
-use crate::raft::rollback::RollbackEvidence;
 use crate::types::{GroupId, LogIndex, ReplicaId, Term};
 
 /// The delay between the early elections of two followers, in ticks, in addition to the network

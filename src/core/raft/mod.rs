@@ -89,6 +89,5 @@ pub use change::LeaderRequestError;
 pub use lag::Lag;
 pub use message::IdleReport;
 pub use reads::Freshness;
-pub use ready::{RaftWrite, Ready};
+pub use ready::{RaftWrite, Ready, RollbackEvidence};
 pub use replica::{ElectionHints, Raft, RaftOptions, Role};
-pub use rollback::RollbackEvidence;

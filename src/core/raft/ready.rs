@@ -75,6 +75,16 @@ pub struct RaftWrite {
     pub entries: Vec<Entry>,
 }
 
+/// Evidence that a disk was rolled back, from a message of the current leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RollbackEvidence {
+    /// The local log no longer has an entry that this replica acknowledged.
+    LostEntry(LogIndex),
+    /// The leader's log lacks an entry that this replica has committed, so a replica that elected
+    /// the leader has lost it. This replica is now frozen.
+    LeaderDiverged,
+}
+
 /// The write that the driver is currently persisting.
 #[derive(Clone, Debug)]
 pub(super) struct InFlightWrite {

@@ -11,8 +11,9 @@ use crate::raft::log::RaftLog;
 use crate::raft::message::{Append, Body, IdleReport, Message};
 use crate::raft::progress::{FollowerProgress, LeaderState};
 use crate::raft::reads::{Freshness, HeartbeatRoundHistory};
-use crate::raft::ready::{InFlightWrite, Outbox, RaftWrite, Ready, defer_message};
-use crate::raft::rollback::RollbackEvidence;
+use crate::raft::ready::{
+    InFlightWrite, Outbox, RaftWrite, Ready, RollbackEvidence, defer_message,
+};
 use crate::rng::SplitMix64;
 use crate::types::{LogIndex, ReplicaId, Term};
 

@@ -12,18 +12,8 @@
 
 use crate::raft::entry::{Entry, LogPosition};
 use crate::raft::message::Append;
+use crate::raft::ready::RollbackEvidence;
 use crate::raft::replica::Raft;
-use crate::types::LogIndex;
-
-/// Evidence that a disk was rolled back, from a message of the current leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RollbackEvidence {
-    /// The local log no longer has an entry that this replica acknowledged.
-    LostEntry(LogIndex),
-    /// The leader's log lacks an entry that this replica has committed, so a replica that elected
-    /// the leader has lost it. This replica is now frozen.
-    LeaderDiverged,
-}
 
 impl Raft {
     /// Permanently stops this replica from voting, campaigning and accepting entries.

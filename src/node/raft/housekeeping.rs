@@ -156,8 +156,8 @@ impl RaftDriver {
             //
             // Skip a group that is undergoing a forced recovery with this node's replica as the
             // survivor. `advance_forced_recoveries` starts the group's new replica once the
-            // previous local replica has applied its whole log. A frozen replica is kept too, because
-            // its group may yet be recovered from it.
+            // previous local replica has applied its whole log. A frozen replica is kept too,
+            // because its group may yet be recovered from it.
             if let Some(assigned) = state.local_replica(*group, local_id, incarnation)
                 && placement.survivor != Some(assigned)
                 && self.owns_group(*group)

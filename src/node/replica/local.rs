@@ -152,8 +152,8 @@ impl LocalNode {
 /// The generation must increase at every start. The new generation is the later of two values: the
 /// wall-clock time, and the stored generation plus a random increase. The random increase therefore
 /// matters only if the stored generation is close to or ahead of the clock. It is small, so
-/// that restarts do not push the generation ahead: after a rollback, only the clock ensures that the
-/// generation exceeds those of the forgotten runs.
+/// that restarts do not push the generation ahead: after a rollback, only the clock ensures that
+/// the generation exceeds those of the forgotten runs.
 const MAX_GENERATION_STEP: u64 = 1_000;
 
 /// Loads or creates the node's identity, and increases its generation number, which distinguishes
