@@ -21,8 +21,8 @@
 //! epoch or later ([`ReapFloor::may_resurrect_key`]).
 //!
 //! Every owner's fence is at least as high as the floor, unless its disk was rolled back. Until a
-//! node has ruled that out, each request to it or from it compares its fence with the floor that the
-//! other node knows ([`UnverifiedSender`]).
+//! node has ruled that out, each request to it or from it compares its fence with the floor that
+//! the other node knows ([`UnverifiedSender`]).
 //!
 //! A floor shows that the owners have received the *deletes* up to it. It does not show that a row
 //! which an owner lacks was deleted, because a restore writes rows below the floor.

@@ -27,8 +27,8 @@ use crate::topology::{Placement, Topology};
 /// keeps nodes from all scanning their storage immediately after a transfer.
 const CLEANUP_DELAY: Duration = Duration::from_secs(2);
 
-/// After each ring change, deletes the rows of partitions that this node no longer owns, and applies
-/// the reap floors.
+/// After each ring change, deletes the rows of partitions that this node no longer owns, and
+/// applies the reap floors.
 pub(crate) async fn run(gate: Arc<OwnershipCheckedReplica>, members: Arc<MembershipTracker>) {
     let mut cleaned_epoch = Epoch(0);
     let env = &gate.env;

@@ -185,8 +185,8 @@ impl OwnershipCheckedReplica {
         Ok(())
     }
 
-    /// Rejects a request that uses this node's rows of a partition, if they may include deleted keys.
-    /// `floor` is the partition's reap floor as far as the sender knows.
+    /// Rejects a request that uses this node's rows of a partition, if they may include deleted
+    /// keys. `floor` is the partition's reap floor as far as the sender knows.
     ///
     /// An owner's fence is below the floor only if its disk was rolled back. The node may be unable
     /// to reach the system group, so the request can be its only evidence of that.
@@ -214,8 +214,8 @@ impl OwnershipCheckedReplica {
 
     /// Rejects a request whose sender may combine it with rows of a partition that were deleted.
     ///
-    /// Such a sender may have been rolled back, and does not know the floor with which it could find
-    /// out. It must get the newer ring first.
+    /// Such a sender may have been rolled back, and does not know the floor with which it could
+    /// find out. It must get the newer ring first.
     pub(crate) fn check_sender_is_current(
         &self,
         topology: &Topology,
@@ -229,8 +229,9 @@ impl OwnershipCheckedReplica {
         }
     }
 
-    /// Describes this node as the sender of a request that depends on rows which it gets in `epoch`.
-    /// Returns `None` once the node has verified that its data directory was not rolled back.
+    /// Describes this node as the sender of a request that depends on rows which it gets in
+    /// `epoch`. Returns `None` once the node has verified that its data directory was not rolled
+    /// back.
     pub(crate) fn unverified_sender(&self, epoch: Epoch) -> Option<UnverifiedSender> {
         let fence = self.fence.fence_timestamp();
         (!self.fence.may_be_raised()).then_some(UnverifiedSender { fence, epoch })

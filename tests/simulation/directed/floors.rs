@@ -361,9 +361,12 @@ fn set_links_blocked(cluster: &Cluster, machines: &[usize], is_blocked: bool) {
 async fn image_of_a_refill_is_detected() -> bool {
     let fixture = Fixture::with_five_owners().await;
     let cluster = &fixture.cluster;
+    // By then the WAL is truncated, so it cannot replace the engine.
+    fixture.wait_for_floors().await;
     cluster.crash(STALE, UnsyncedDataSurvival::Everything);
     cluster.wipe_storage_engine(STALE);
     let blocked = start_with_too_few_sources(&fixture).await;
+    assert!(!fixture.node(STALE).reports().status().is_ready(), "the node is not refilling");
     let image = cluster.copy_disks(STALE);
     set_links_blocked(cluster, &blocked, false);
     assert!(wait_until(cluster, TIMEOUT, || cluster.is_settled()).await, "no refill");

@@ -175,7 +175,8 @@ fn partition_moves_only_to_a_node_that_has_applied_its_floor() {
         reports.values_mut().for_each(|report| report.floor_epoch = Epoch(0));
         reports.get_mut(&NodeId(3)).unwrap().floor_epoch = floor_epoch;
         let command = next_advance_moves_command(&cluster.state, &reports);
-        matches!(command, Some(SystemCommand::AdvanceMoves { prepare, .. }) if prepare.contains(&PARTITION))
+        let Some(SystemCommand::AdvanceMoves { prepare, .. }) = command else { return false };
+        prepare.contains(&PARTITION)
     };
     assert!(!starts_moving(&cluster, epoch));
     // The floor must not rise while the move waits, or the new owner might never catch up with it.
