@@ -266,7 +266,9 @@ async fn old_owner_rejects_stale_reads() -> bool {
         fixture.wait_for_phase(fixture.leader, |phase| phase.is_none()).await,
         "move did not finish"
     );
-    fixture.put(fixture.leader, "new").await.expect("new owner is up");
+    // The move can finish before gossip has reported the new owner as up.
+    let put = || fixture.put(fixture.leader, "new");
+    crate::directed::retry(&fixture.cluster, put).await.expect("new owner is up");
     let read = fixture.get(fixture.lagging).await;
     fixture.cluster.shut_down();
     read != Ok(Some(Bytes::from_static(b"old")))
