@@ -131,6 +131,13 @@ groups:
         annotations:
           summary: "A keyspace has fewer nodes than replicas, so its keys lack copies."
           runbook_url: docs/how-to/runbooks.md#a-keyspace-is-under-replicated
+      - alert: CoterieHandoverPending
+        expr: max by (job) (coterie_condition{condition="handover_pending"}) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A region that was bypassed has not handed over its rows, so reads may miss writes."
+          runbook_url: docs/how-to/runbooks.md#a-region-has-not-handed-over-its-rows
       - alert: CoteriePlacementAtRisk
         expr: max by (job, condition) (coterie_condition{condition=~"zones|leader_region_empty"}) == 1
         for: 15m

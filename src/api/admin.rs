@@ -182,6 +182,11 @@ grpc_service! { Admin for AdminService as (node, origin):
         check_keyspace_admin(node, &request.name, &origin)?;
         let command = SystemCommand::AlterKeyspace { name: request.name, replication, limits, regions: regions.clone(), feed };
         let command = command.forced_if(request.force);
+        let bypass = node.ring().bypass_for_keyspace_change(&command, request.force)?;
+        if bypass.is_some() {
+            // Bypassing a region also affects the transfers of other keyspaces.
+            node.access().authorize(origin.caller.as_deref(), RequiredAccess::Cluster(Permission::Operate))?;
+        }
         let is_altered = |keyspace: &&Keyspace| {
             replication_matches_request(keyspace.replication, replication)
                 && regions.apply_to(&keyspace.regions, replication) == keyspace.regions
@@ -189,7 +194,11 @@ grpc_service! { Admin for AdminService as (node, origin):
                 && feed.apply_to(keyspace.feed) == keyspace.feed
         };
         let applied = |reply: &_, state: &_| keyspace_from_reply(reply, state).filter(is_altered).map(|it| to_keyspace_response(it, state));
-        node.cluster().propose_and_wait_until_applied(command, origin.timeout, applied).await?
+        let response = node.cluster().propose_and_wait_until_applied(command, origin.timeout, applied).await?;
+        if let Some(bypass) = bypass {
+            node.ring().commit_bypass(bypass).await?;
+        }
+        response
     }
 
     async fn drop_keyspace(request: v1::DropKeyspaceRequest) -> v1::DropKeyspaceResponse {

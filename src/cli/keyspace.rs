@@ -14,6 +14,7 @@ use crate::cli::bulk::StallBackoff;
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::groups;
+use crate::cli::membership::print_transfer_notes;
 use crate::cli::output::{self, OutputFormat, columns};
 
 /// How long to wait for a node to list a keyspace that another client has just created.
@@ -104,6 +105,7 @@ pub(crate) struct KeyspaceSettingArgs {
     #[arg(value_parser = parse_region_replicas)]
     replicas: Option<RegionReplicas>,
     /// Accept more replicas than there are nodes. Keys lack the extra copies until nodes are added.
+    /// Also change the replicas although one of the keyspace's regions is unreachable.
     #[arg(long)]
     force: bool,
     /// Keep the leaders of a strong keyspace in this region while it is available. An empty name
@@ -240,6 +242,9 @@ pub(crate) async fn run(
                     "note: replicas are added or removed in the background; run `coterie cluster \
                      transfers --watch` to wait for them",
                 );
+            }
+            if settings.force {
+                print_transfer_notes(cluster).await;
             }
             ("altered", response)
         }

@@ -45,6 +45,9 @@ pub(crate) enum MembershipCommand {
         /// The node names or IDs.
         #[arg(required = true)]
         nodes: Vec<String>,
+        /// Proceed even if the transfers depend on a region that is unreachable.
+        #[arg(long)]
+        force: bool,
         /// Wait until all partition transfers complete.
         #[arg(long)]
         wait: bool,
@@ -54,7 +57,8 @@ pub(crate) enum MembershipCommand {
         /// The node names or IDs.
         #[arg(required = true)]
         nodes: Vec<String>,
-        /// Proceed even if a keyspace is left with fewer nodes than replicas, or a member is down.
+        /// Proceed even if a keyspace is left with fewer nodes than replicas, a member is down, or
+        /// the transfers depend on a region that is unreachable.
         #[arg(long)]
         force: bool,
         /// Wait until the members have left.
@@ -68,8 +72,8 @@ pub(crate) enum MembershipCommand {
         old: String,
         /// The new member.
         new: String,
-        /// Replace the member even if acknowledged writes may be lost, or its region is left with
-        /// fewer nodes than replicas.
+        /// Replace the member even if acknowledged writes may be lost, its region is left with
+        /// fewer nodes than replicas, or the transfers depend on a region that is unreachable.
         #[arg(long)]
         force: bool,
         /// Wait until all partition transfers complete.
@@ -80,8 +84,8 @@ pub(crate) enum MembershipCommand {
     Remove {
         /// The node name or ID.
         node: String,
-        /// Remove the member even if it is up, acknowledged writes may be lost, or a keyspace is
-        /// left with fewer nodes than replicas.
+        /// Remove the member even if it is up, acknowledged writes may be lost, a keyspace is
+        /// left with fewer nodes than replicas, or the transfers depend on an unreachable region.
         #[arg(long)]
         force: bool,
         /// Wait until all partition transfers complete.
@@ -97,6 +101,10 @@ pub(crate) enum MembershipCommand {
         /// just started and has no transfers yet.
         #[arg(long = "for", value_name = "NODE", requires = "watch", value_delimiter = ',')]
         awaited_nodes: Vec<String>,
+        /// Let the transfers proceed without regions that are unreachable. Until those regions
+        /// return and hand over their rows, reads may miss writes that they acknowledged.
+        #[arg(long, conflicts_with = "awaited_nodes")]
+        force: bool,
     },
 }
 
@@ -127,14 +135,19 @@ pub(crate) async fn run(
             let planned = cluster.call(change).await?;
             return out.print_result(|| json!(planned), || format_ring_change_plan(&planned));
         }
-        MembershipCommand::Transfers { watch: false, .. } => {
+        MembershipCommand::Transfers { force: false, watch: false, .. } => {
             let snapshot = RingSnapshot::fetch(cluster).await?;
             return out.print_result(|| json!(snapshot.transfers), || format_transfers(&snapshot));
         }
-        MembershipCommand::Transfers { watch: true, awaited_nodes: nodes } => {
+        MembershipCommand::Transfers { force: false, watch: true, awaited_nodes: nodes } => {
             return wait_for_transfers(cluster, WaitConditions { nodes, epoch: 0 }, out).await;
         }
-        MembershipCommand::Join { nodes, wait } => (v1::RingChange { join: nodes, ..empty }, wait),
+        MembershipCommand::Transfers { force: true, watch, .. } => {
+            (v1::RingChange { force: true, ..empty }, watch)
+        }
+        MembershipCommand::Join { nodes, force, wait } => {
+            (v1::RingChange { join: nodes, force, ..empty }, wait)
+        }
         MembershipCommand::Leave { nodes, force, wait } => {
             (v1::RingChange { leave: nodes, force, ..empty }, wait)
         }
@@ -155,6 +168,7 @@ pub(crate) async fn run(
     // Choose the nodes to poll for progress now, before the change is submitted. The change may
     // remove the node that this command is connected to.
     let poll_nodes = if wait { nodes_to_poll(cluster, &change).await? } else { cluster.clone() };
+    let is_forced = change.force;
     let removes_node = !change.remove.is_empty();
     let committed = cluster.call(ChangeRing(change)).await?;
     let epoch = committed.epoch;
@@ -166,8 +180,20 @@ pub(crate) async fn run(
             wait_for_transfers(&poll_nodes, WaitConditions { epoch, nodes: Vec::new() }, out).await;
         return result.map_err(|failure| failure.after_committed_ring_change(epoch));
     }
+    if is_forced {
+        print_transfer_notes(cluster).await;
+    }
     let hint = "monitor the transfers with `coterie cluster transfers --watch`";
     out.print_result(|| json!(committed), || format!("change committed at epoch {epoch}; {hint}"))
+}
+
+/// Prints how unreachable regions affect the transfers, so that the operator learns what `--force`
+/// has given up. The change is already committed, so a failure is ignored.
+pub(crate) async fn print_transfer_notes(cluster: &ClusterEndpoints) {
+    let Ok(transfers) = cluster.call(v1::TransfersRequest {}).await else { return };
+    for note in transfers.notes {
+        output::print_diagnostic(format!("note: {note}"));
+    }
 }
 
 /// Returns the nodes to poll for the progress of `change`.
@@ -272,6 +298,7 @@ async fn wait_for_transfers(
 ) -> Result<()> {
     let bar = output::new_progress_bar("{wide_bar} {elapsed} {msg}");
     let mut reported = Vec::new();
+    let mut notes = Vec::new();
     let deadline = sleep(cluster.timeout.unwrap_or(Duration::MAX));
     tokio::pin!(deadline);
     let snapshot = loop {
@@ -292,6 +319,11 @@ async fn wait_for_transfers(
                 output::print_diagnostic(format!("note: waiting for {}", missing.join("; ")))
             });
             reported = missing;
+        }
+        if transfers.notes != notes {
+            notes.clone_from(&transfers.notes);
+            let print = |note| output::print_diagnostic(format!("note: {note}"));
+            bar.suspend(|| notes.iter().for_each(print));
         }
         tokio::select! { biased;
             () = &mut deadline => {
@@ -368,7 +400,8 @@ impl RingSnapshot {
         names.sort_unstable();
         let are = if names.len() == 1 { "member is" } else { "members are" };
         let moves = format_transfer_progress(&self.transfers);
-        format!("{moves}\n{} {are} on the ring: {}", names.len(), names.join(", "))
+        let notes: String = self.transfers.notes.iter().map(|it| format!("\nnote: {it}")).collect();
+        format!("{moves}\n{} {are} on the ring: {}{notes}", names.len(), names.join(", "))
     }
 }
 

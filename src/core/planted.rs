@@ -50,6 +50,14 @@ pub enum PlantedBug {
     HintForPreviousOwnerDropped,
     /// Bug: a node deletes the rows of a partition that is moving to it.
     DroppedWhileMoving,
+    /// Bug: a ring change moves partitions to, from and within a region that is unreachable.
+    UnreachableRegionRebalanced,
+    /// Bug: a transfer skips the owners in an unreachable region without an operator's consent.
+    UnreachableRegionBypassedUnforced,
+    /// Bug: a node whose region was bypassed deletes its rows before it has handed them over.
+    FormerOwnerDropsRows,
+    /// Bug: tombstones are purged before a bypassed region has handed over its rows.
+    FloorRisesBeforeHandover,
     /// Bug: a node leaves the cluster before it has delivered its hints.
     LeavesWithHints,
     /// Bug: a delete does not mark the Merkle tree as stale.

@@ -2,8 +2,9 @@
 
 pub(crate) mod broadcasts;
 mod forwarding;
+pub(crate) mod leader_contact;
 pub(crate) mod non_members;
-pub(crate) mod state_fetch;
+mod state_fetch;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -23,10 +24,10 @@ use parking_lot::Mutex;
 use crate::backups::BackupWorker;
 use crate::broadcast::SubscriptionRegistry;
 use crate::dispatcher::broadcasts::BroadcastQueue;
+use crate::dispatcher::leader_contact::LeaderContact;
 use crate::dispatcher::non_members::{
     NonMemberAcceptPolicy, RejectionLog, accept_policy_for_message,
 };
-use crate::dispatcher::state_fetch::LeaderContact;
 use crate::hints::HintedHandoff;
 use crate::partitions::anti_entropy::{AntiEntropy, serving};
 use crate::partitions::copying::PartitionCopier;

@@ -500,7 +500,9 @@ impl Cluster {
                 let all_connected = status.members.iter().all(|member| {
                     member.agrees && (member.is_self || (member.connected && member.state == "up"))
                 });
-                let settled = status.ring.as_ref().is_some_and(|ring| ring.moving == 0);
+                let settled = status.ring.as_ref().is_some_and(|ring| ring.moving == 0)
+                    && (node.cluster().system_state())
+                        .is_some_and(|state| state.partition_map().outages().is_empty());
                 status.is_ready() && settled && status.members.len() == machines && all_connected
             })
     }

@@ -14,6 +14,7 @@ mod leader_regions;
 mod levels;
 mod links;
 pub(crate) mod moves;
+mod outages;
 mod outdated_state;
 mod procedures;
 mod quiet;

@@ -40,10 +40,10 @@ pub(super) fn ring_change_from_proto(proto: v1::RingChange) -> RingChange {
         expected_epoch: proto.expected_epoch.map(Epoch))
 }
 
-/// Converts a ring change that is about to be applied, and rejects an empty one.
+/// Converts a ring change that is about to be applied, and rejects one that does nothing.
 pub(super) fn non_empty_ring_change_from_proto(proto: v1::RingChange) -> Result<RingChange> {
-    let v1::RingChange { join, leave, replace, remove, .. } = &proto;
-    if join.is_empty() && leave.is_empty() && replace.is_empty() && remove.is_empty() {
+    let v1::RingChange { join, leave, replace, remove, force, .. } = &proto;
+    if !force && join.is_empty() && leave.is_empty() && replace.is_empty() && remove.is_empty() {
         let problem = "the ring change lists no nodes; specify at least one node name or ID in \
              the join, leave, replace or remove field";
         return Err(codec::invalid("join", problem));

@@ -6,6 +6,7 @@
 //! which leaves its existing ranks unchanged.
 
 mod encoding;
+mod freezing;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,8 +14,8 @@ use std::sync::Arc;
 use crate::ring::balance::{Candidate, PreviousHolder, balance_ranks};
 use crate::ring::factor::ReplicationFactor;
 use crate::ring::spread::FailureDomain;
-use crate::ring::tokens::{Partitioning, RingError};
-use crate::types::NodeId;
+use crate::ring::tokens::{Partitioning, RingError, partition_ids};
+use crate::types::{NodeId, PartitionId};
 
 /// The maximum number of vnodes per node, which is 128 times the default.
 pub const MAX_VNODES: u32 = 1 << 14;
@@ -64,6 +65,26 @@ impl Table {
             lists.extend(ranks.iter().map(|rank| members[rank[partition] as usize].node));
         }
         Table { ranks, lists: lists.into() }
+    }
+
+    /// Creates a table from the lists of all partitions, each with `depth` of the sorted `members`.
+    fn from_lists(
+        lists: impl Iterator<Item = Vec<NodeId>>,
+        depth: usize,
+        members: &[RingMember],
+    ) -> Table {
+        let mut ranks = vec![Vec::new(); depth];
+        for list in lists {
+            for (rank, node) in ranks.iter_mut().zip(list) {
+                let index = members.binary_search_by_key(&node, |member| member.node);
+                rank.push(index.expect("invariant: lists contain only members") as u32);
+            }
+        }
+        Table::new(ranks, members)
+    }
+
+    fn list(&self, partition: PartitionId) -> &[NodeId] {
+        &self.lists[usize::from(partition.0) * self.depth()..][..self.depth()]
     }
 
     /// Returns the length of each list.
@@ -155,12 +176,14 @@ impl Layout {
         let LayoutData { partitioning, members, cluster, regions, .. } = &*self.0;
         let extend = |table: &mut Table, region: Option<&str>, depth: u32| {
             if table.depth() < depth as usize {
-                let extended = self.derive_table(members, region, depth);
-                assert!(
-                    extended.ranks.starts_with(&table.ranks),
-                    "invariant: balancing a balanced table does not change it"
-                );
-                *table = extended;
+                let balanced = self.derive_table(members, region, depth);
+                // Balancing changes the existing ranks only if regions were frozen in this layout.
+                let lists = partition_ids(partitioning.partition_count()).map(|partition| {
+                    let kept = table.list(partition);
+                    let added = balanced.list(partition).iter().filter(|node| !kept.contains(node));
+                    kept.iter().chain(added).copied().collect()
+                });
+                *table = Table::from_lists(lists, balanced.depth(), members);
             }
         };
         let mut cluster = cluster.clone();

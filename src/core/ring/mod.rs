@@ -20,6 +20,7 @@
 //! * For every N, each node owns its fair share of the partitions, rounded up or down, unless the
 //!   spread forbids that. The fair share is proportional to the node's vnodes. If zones differ in
 //!   size, nodes in smaller zones carry more load.
+//! * The previous two invariants are suspended while a region is unreachable (`layout::freezing`).
 //! * A node that replaces another one with the same region, zone and vnodes takes exactly its
 //!   partitions.
 
@@ -43,7 +44,7 @@ use crate::types::{Epoch, Key, NodeId, PartitionId};
 pub use factor::ReplicationFactor;
 pub(crate) use layout::Layout;
 pub use layout::{MAX_VNODES, RingMember};
-pub use tokens::{MAX_PARTITIONS, Partitioning, RingError, token_of};
+pub use tokens::{MAX_PARTITIONS, Partitioning, RingError, partition_ids, token_of};
 
 /// An immutable assignment of all partitions to members, for one replication factor.
 ///
@@ -197,6 +198,36 @@ impl Ring {
             && owners.iter().all(is_unchanged)
     }
 
+    /// Returns whether `next` differs in the partition's owners only in that some of them are
+    /// replaced by the same number of other nodes in the same region.
+    ///
+    /// Every quorum on this ring then becomes a quorum on `next` when the departing owners are
+    /// substituted by their successors. The quorums of both rings therefore overlap if the
+    /// successors copy the departing owners, regardless of what the other owners know.
+    pub fn is_replaced_one_for_one(&self, next: &Ring, partition: PartitionId) -> bool {
+        let counts = |ring: &Ring| -> Vec<(String, usize)> {
+            let regions = ring.owners_by_region(partition).into_iter();
+            regions.map(|(region, owners)| (region.to_owned(), owners.len())).collect()
+        };
+        let keeps_region = |node: &NodeId| {
+            !next.primaries(partition).contains(node)
+                || self.region_of(*node) == next.region_of(*node)
+        };
+        self.factor == next.factor
+            && counts(self) == counts(next)
+            && self.primaries(partition).iter().all(keeps_region)
+    }
+
+    /// Iterates over the partition's owners that do not own it on `next`.
+    pub fn departing_owners<'r>(
+        &'r self,
+        next: &'r Ring,
+        partition: PartitionId,
+    ) -> impl Iterator<Item = NodeId> + 'r {
+        let owners = self.primaries(partition).iter().copied();
+        owners.filter(move |node| !next.primaries(partition).contains(node))
+    }
+
     /// Lazily iterates over the nodes that follow the primaries in the preference list. With
     /// replicas per region, these are only the nodes in those regions.
     ///
@@ -242,11 +273,6 @@ fn join_region_lists(layout: &Layout, counts: &BTreeMap<String, u32>) -> Vec<Nod
         }
     }
     lists
-}
-
-/// Iterates over the IDs of a ring's partitions. There are at most 32,768, so they fit in 16 bits.
-pub fn partition_ids(partitions: u32) -> impl Iterator<Item = PartitionId> + use<> {
-    (0..partitions).map(|partition| PartitionId(partition as u16))
 }
 
 /// The change in a partition's replica nodes (primaries) between two rings.

@@ -12,6 +12,11 @@ use coterie_primitives::placement::{self, PartitionCount, murmur3};
 use crate::listing::KeyRange;
 use crate::types::{Key, NodeId, PartitionId, Token};
 
+/// Iterates over the IDs of a ring's partitions. There are at most 32,768, so they fit in 16 bits.
+pub fn partition_ids(partitions: u32) -> impl Iterator<Item = PartitionId> + use<> {
+    (0..partitions).map(|partition| PartitionId(partition as u16))
+}
+
 /// Returns the ring position of a key: the upper 64 bits (the second output word) of
 /// `murmur3_x64_128` with seed 0. If the key has a hash tag, only the tag is hashed.
 ///

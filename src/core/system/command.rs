@@ -72,6 +72,12 @@ pub enum SystemCommand {
         settle: BTreeSet<PartitionId>,
         expected_epoch: Epoch,
     },
+    /// Records the regions in which no member is up, so that partition moves avoid them. The leader
+    /// of the system group proposes this.
+    SetUnreachableRegions { regions: BTreeSet<String> },
+    /// Lets partition moves proceed without unreachable regions until they return, at the cost of
+    /// the overlap of quorums. See [`outages`](crate::system::outages).
+    BypassRegions { regions: BTreeSet<String> },
     /// Reports that a node has finished copying the rows of some incoming partitions.
     ReportCopied {
         node: NodeId,

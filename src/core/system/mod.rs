@@ -44,6 +44,8 @@ pub mod keyspace;
 pub mod limits;
 pub mod member_report;
 pub mod member_validation;
+pub mod outage_planning;
+pub mod outages;
 pub mod owner_quorums;
 pub mod partition_map;
 pub mod placement;

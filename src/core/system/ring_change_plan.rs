@@ -141,9 +141,11 @@ fn quorum_keyspace_risk(
         let default = OwnerThreshold::of_all_owners(ring, partition, level, count);
         let local_writes_survive = level != Some(Level::LocalQuorum)
             || OwnerThreshold::per_region(ring, partition).values().all(survives);
+        let former_owners = state.partition_map().outages().former_owners(keyspace.id, partition);
+        let can_hand_over = former_owners.is_none_or(|nodes| nodes.is_subset(remaining));
         if default.owners.is_disjoint(remaining) {
             lost += 1;
-        } else if !survives(&default) || !local_writes_survive {
+        } else if !survives(&default) || !local_writes_survive || !can_hand_over {
             degraded += 1;
         }
     }

@@ -43,7 +43,7 @@ pub fn next_advance_moves_command(
     state: &SystemState,
     reports: &BTreeMap<NodeId, MemberReport>,
 ) -> Option<SystemCommand> {
-    if state.partition_map().is_settled() {
+    if state.partition_map().is_idle() {
         return None;
     }
     let rings = state.build_rings();
@@ -54,8 +54,8 @@ pub fn next_advance_moves_command(
     any.then_some(SystemCommand::AdvanceMoves { prepare, settle, expected_epoch })
 }
 
-/// Returns the partitions that can start moving, in partition order, without exceeding
-/// [`MAX_COPIES_PER_NODE`] on any receiving node.
+/// Returns the partitions that can start a move or a handover, in partition order, without
+/// exceeding [`MAX_COPIES_PER_NODE`] on any receiving node.
 ///
 /// A partition waits until the nodes that gain it have applied its reap floor. A former owner has
 /// then dropped its old rows, whose tombstones may have been reaped, before it accepts a new one.
@@ -71,11 +71,23 @@ fn moves_ready_to_start(
             waiting.iter().for_each(|node| *copies.entry(*node).or_default() += 1);
         }
     }
-    let mut ready = BTreeSet::new();
-    for partition in partition_map.partitions_awaiting_move(state.partitions()) {
+    let target = partition_map.target_layout_id();
+    let moves = partition_map.partitions_awaiting_move(state.partitions()).map(|partition| {
         let layout = partition_map.locate_partition(partition).layout;
-        let target = partition_map.target_layout_id();
-        let receivers = rings.nodes_needing_partition_copy(layout, target, partition);
+        (partition, rings.nodes_needing_partition_copy(layout, target, partition))
+    });
+    // A handover needs all of its nodes, and would block other moves while it waited for one.
+    let is_up = |node: &NodeId| reports.get(node).is_some_and(|report| report.up);
+    let handovers = partition_map.outages().due_handovers().filter_map(|(partition, handover)| {
+        let location = partition_map.locate_partition(*partition);
+        let receivers = state.handover_receivers(rings, *partition, handover);
+        let is_in_place = location.next.is_none() && location.layout == target;
+        let can_start = is_in_place && handover.values().flatten().chain(&receivers).all(is_up);
+        can_start.then_some((*partition, receivers))
+    });
+    let mut ready = BTreeSet::new();
+    for (partition, receivers) in moves.chain(handovers) {
+        let layout = partition_map.locate_partition(partition).layout;
         let has_capacity =
             |node: &NodeId| copies.get(node).is_none_or(|n| *n < MAX_COPIES_PER_NODE);
         let has_applied_floor = |node: &NodeId| {
@@ -122,7 +134,11 @@ fn moves_ready_to_complete(
             let count = replication.for_layout(from).read_quorum;
             let default = OwnerThreshold::of_all_owners(old, partition, *level, count);
             let mut quorums = outdated_local_quorums(old, new, partition).chain([default]);
-            quorums.all(|quorum| old_owners_are_fenced(state, reports, &quorum, since))
+            let is_exempt = exempt_from_fence(state, reports, old, new, partition, since);
+            quorums.all(|mut quorum| {
+                quorum.owners.retain(|node| !is_exempt(*node));
+                old_owners_are_fenced(state, reports, &quorum, since)
+            })
         })
     };
     let settles =
@@ -134,6 +150,29 @@ fn moves_ready_to_complete(
             }
         };
     state.partition_map().active_moves().filter_map(settles).collect()
+}
+
+/// Returns a predicate for the old owners in unreachable regions that a move does not wait for.
+///
+/// These are the owners in bypassed regions. The others are exempt if the move preserves the overlap
+/// of quorums and its departing owners have reached the ring epoch `since`, in which reads switched.
+fn exempt_from_fence(
+    state: &SystemState,
+    reports: &BTreeMap<NodeId, MemberReport>,
+    old: &Ring,
+    new: &Ring,
+    partition: PartitionId,
+    since: Epoch,
+) -> impl Fn(NodeId) -> bool {
+    let outages = state.partition_map().outages();
+    let is_fenced = move |node| reports.get(&node).is_some_and(|report| report.epoch >= since);
+    let preserves_overlap = outages.affects(old, partition)
+        && outages.preserves_overlap(old, new, partition, is_fenced);
+    move |node| {
+        let region = old.region_of(node);
+        outages.is_bypassed(region)
+            || (preserves_overlap && outages.unreachable_regions().contains(region))
+    }
 }
 
 /// Returns the local quorums on the ring `old` of the regions whose owners differ on the ring `new`.

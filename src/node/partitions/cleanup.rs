@@ -77,9 +77,9 @@ async fn drop_unowned_partitions(
     plant!(LeftoversKept, return Ok(()));
     // The scans must see the rows that were accepted under earlier rings.
     gate.replica.wait_for_queued_commits().await?;
-    let unowned = topology.keyspace_partitions().filter(|(partition_key, placement)| {
-        !owns_partition(placement, gate.local_id, partition_key.1)
-    });
+    let unowned = topology
+        .keyspace_partitions()
+        .filter(|(partition_key, _)| !must_keep_rows(topology, gate.local_id, *partition_key));
     let unowned: Vec<KeyspacePartition> = unowned.map(|(partition_key, _)| partition_key).collect();
     let mut drops = Vec::new();
     for partition_key in unowned {
@@ -108,8 +108,7 @@ fn queue_partition_drop(
 ) -> Result<Option<oneshot::Receiver<Result<(), ReplicaRejection>>>, ReplicaRejection> {
     let (keyspace, partition) = partition_key;
     gate.topology.with_current(|topology| {
-        let owns = |placement: &Placement| owns_partition(placement, gate.local_id, partition);
-        if topology.placement(keyspace).is_none_or(owns) {
+        if must_keep_rows(topology, gate.local_id, partition_key) {
             return Ok(None);
         }
         let (sender, durable) = oneshot::channel();
@@ -118,6 +117,16 @@ fn queue_partition_drop(
         gate.replica.metrics.partitions_dropped.inc();
         Ok(Some(durable))
     })
+}
+
+/// Returns whether this node owns the partition, or must still hand its rows over to the owners.
+fn must_keep_rows(topology: &Topology, local_id: NodeId, partition_key: KeyspacePartition) -> bool {
+    let (keyspace, partition) = partition_key;
+    let outages = topology.state.partition_map().outages();
+    let is_former_owner = outages.is_former_owner(local_id, keyspace, partition);
+    plant!(FormerOwnerDropsRows, let is_former_owner = false);
+    let owns = |placement: &Placement| owns_partition(placement, local_id, partition);
+    is_former_owner || topology.placement(keyspace).is_none_or(owns)
 }
 
 fn owns_partition(placement: &Placement, local_id: NodeId, partition: PartitionId) -> bool {

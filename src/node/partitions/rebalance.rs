@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::plant;
+use coterie_core::system::outage_planning::next_outage_command;
 use coterie_core::system::state::RingState;
 use coterie_core::system::transfers::next_advance_moves_command;
 use coterie_core::system::upgrade::protocol_version_to_activate;
@@ -80,6 +81,7 @@ impl Rebalancer {
 
     fn has_pending_work(&self, state: &SystemState) -> bool {
         !state.partition_map().is_settled()
+            || !state.partition_map().outages().is_empty()
             || any_member_leaving(state)
             || self.awaits_protocol_upgrade(state)
     }
@@ -129,7 +131,8 @@ impl Rebalancer {
             protocol_version_to_activate(state, &reports)
                 .filter(|_| self.awaits_protocol_upgrade(state))
         };
-        next_advance_moves_command(state, &reports)
+        next_outage_command(state, |node| self.members.downtime_of(node))
+            .or_else(|| next_advance_moves_command(state, &reports))
             .or_else(|| next().map(|version| SystemCommand::Activate { version }))
     }
 

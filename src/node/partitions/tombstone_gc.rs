@@ -151,6 +151,8 @@ impl TombstoneGc {
             let owners = topology.placements().flat_map(|(_, placement)| {
                 placement.rings_for_writes(partition).current.primaries(partition)
             });
+            let handover = topology.state.partition_map().outages().handovers().get(&partition);
+            let owners = owners.chain(handover.into_iter().flat_map(|it| it.values().flatten()));
             let mut unreachable = owners.filter(|owner| !topology.up.contains(owner)).peekable();
             paused.count += usize::from(unreachable.peek().is_some());
             paused.unreachable_owners.extend(unreachable);

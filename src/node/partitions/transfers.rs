@@ -9,12 +9,17 @@
 //! An owner serves the copy only after it has learned about the transfer. From then on it rejects
 //! writes that their coordinator sent only to the old owners. Each write that the owner stores is
 //! therefore either in the copy or also sent to this node.
+//!
+//! Other sources apply while a region is unreachable, and in the handover that may follow
+//! ([`coterie_core::system::outages`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::plant;
 use coterie_core::ring::Ring;
+use coterie_core::system::outages::RegionOutages;
 use coterie_core::system::owner_quorums::OwnerThreshold;
 use coterie_core::system::partition_map::MovePhase;
 use coterie_core::system::{SystemCommand, SystemState};
@@ -167,14 +172,72 @@ impl TransferReceiver {
         topology: &Topology,
         partition: PartitionId,
     ) -> Vec<(KeyspacePartition, CopySources)> {
+        let local_id = self.copier.gate.local_id;
         let is_member = |node: &NodeId| self.members.is_member(*node);
-        let copy_sources = |placement| {
-            sources_for_transfer(placement, partition, self.copier.gate.local_id, is_member)
+        let map = topology.state.partition_map();
+        let is_handover = map.locate_partition(partition).is_in_handover();
+        let copy_sources = |(keyspace, placement)| {
+            let partition_key = (keyspace, partition);
+            let copy = KeyspaceCopy { placement, partition_key, local_id, outages: map.outages() };
+            match is_handover {
+                true => (partition_key, copy.sources_for_handover(is_member)),
+                false => (partition_key, copy.sources_for_move(is_member)),
+            }
         };
-        topology
-            .placements()
-            .map(|(id, placement)| ((id, partition), copy_sources(placement)))
-            .collect()
+        topology.placements().map(copy_sources).collect()
+    }
+}
+
+/// The copy of one keyspace's partition to this node.
+struct KeyspaceCopy<'t> {
+    placement: &'t Placement,
+    partition_key: KeyspacePartition,
+    local_id: NodeId,
+    outages: &'t RegionOutages,
+}
+
+impl KeyspaceCopy<'_> {
+    /// Returns the sources of a move to other owners, allowing for unreachable regions.
+    fn sources_for_move(&self, is_member: impl Fn(&NodeId) -> bool) -> CopySources {
+        let KeyspaceCopy { placement, partition_key: (keyspace, partition), local_id, outages } =
+            *self;
+        let WriteRings { current, next } = placement.rings_for_writes(partition);
+        let Some(next) = next else { return CopySources::default() };
+        // An owner may be skipped only if a handover will copy its rows later.
+        let is_bypassed = |node: &NodeId| {
+            let region = current.region_of(*node);
+            plant!(
+                UnreachableRegionBypassedUnforced if outages.unreachable_regions().contains(region),
+                return true
+            );
+            outages.is_bypassed(region)
+                && outages.former_owners(keyspace, partition).is_some_and(|former_owners| {
+                    former_owners.contains(node) || next.primaries(partition).contains(node)
+                })
+        };
+        let is_source = |node: &NodeId| is_member(node) && !is_bypassed(node);
+        let mut sources = sources_for_transfer(placement, partition, local_id, is_source);
+        if outages.affects(current, partition)
+            && outages.preserves_overlap(current, next, partition, |node| is_member(&node))
+        {
+            let holders = sources.leaving.clone();
+            sources.overlaps = vec![QuorumOverlap { required: holders.len(), holders }];
+        }
+        sources
+    }
+
+    /// Returns the sources of a handover: all other owners and all former owners. None may be
+    /// skipped, because a write may be on fewer owners than a quorum.
+    fn sources_for_handover(&self, is_member: impl Fn(&NodeId) -> bool) -> CopySources {
+        let (keyspace, partition) = self.partition_key;
+        let owners = self.placement.rings_for_writes(partition).current.primaries(partition);
+        let former_owners = self.outages.former_owners(keyspace, partition);
+        let Some(former_owners) = former_owners.filter(|_| owners.contains(&self.local_id)) else {
+            return CopySources::default();
+        };
+        let others = owners.iter().chain(former_owners).filter(|node| **node != self.local_id);
+        let sources: BTreeSet<NodeId> = others.copied().filter(is_member).collect();
+        CopySources { leaving: sources.clone(), sources, ..CopySources::default() }
     }
 }
 

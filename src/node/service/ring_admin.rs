@@ -6,6 +6,7 @@ use std::sync::Arc;
 use coterie_core::kv::RequestError;
 use coterie_core::membership::liveness::Liveness;
 use coterie_core::ring::OwnerChange;
+use coterie_core::system::outage_planning::{MIN_OUTAGE, RegionBypass};
 use coterie_core::system::partition_map::MovePhase;
 use coterie_core::system::ring_change_plan::{
     DataLossRisk, RingChangePlan, partitions_gained_and_lost_per_node, plan_ring_change,
@@ -38,7 +39,8 @@ pub struct RingChange {
     /// Members that are permanently lost, and are removed without transferring their data.
     pub remove: Vec<String>,
     /// Whether to remove members even if they are up, even if acknowledged writes may be lost, and
-    /// even if a keyspace is left with fewer nodes than replicas.
+    /// even if a keyspace is left with fewer nodes than replicas. Also bypasses the unreachable
+    /// regions that the transfers depend on.
     pub force: bool,
     /// The ring epoch that the change was planned against. If set, the change is rejected unless
     /// the ring is still at this epoch.
@@ -74,7 +76,7 @@ impl RingService {
     ) -> Result<RingPlan, RequestError> {
         let attached = self.cluster.require_cluster_components()?;
         let state = system_state(attached)?;
-        let (_, planned) = plan_commands_and_moves(attached, &state, change)?;
+        let (commands, planned) = plan_commands_and_moves(attached, &state, change)?;
         let local_sizes = self.sizes.measure_now(&attached.ownership).await;
         let mut bytes = 0;
         for keyspace in state.keyspaces() {
@@ -88,7 +90,9 @@ impl RingService {
                 report.map(|it| bytes_per_partition(it.data_bytes, it.keys, it.partitions));
             bytes += local.max(remote).unwrap_or(0) * copies as u64;
         }
-        Ok(to_ring_plan(attached, &state, planned, bytes))
+        let mut plan = to_ring_plan(attached, &state, planned, bytes);
+        plan.at_risk.extend(plan_bypass(attached, &state, &commands).map(|it| it.to_string()));
+        Ok(plan)
     }
 
     /// Commits a ring change and returns the resulting ring epoch.
@@ -99,9 +103,13 @@ impl RingService {
     pub async fn change_ring(&self, change: &RingChange) -> Result<Epoch, RequestError> {
         let attached = self.cluster.require_cluster_components()?;
         let state = system_state(attached)?;
-        let (commands, planned) = plan_commands_and_moves(attached, &state, change)?;
-        if !change.force {
-            check_ring_change_is_safe(attached, &commands, &planned)?;
+        let (mut commands, planned) = plan_commands_and_moves(attached, &state, change)?;
+        let bypass = plan_bypass(attached, &state, &commands);
+        if change.force {
+            commands.extend(bypass.map(RegionBypass::into_command));
+        } else {
+            let is_safe = check_ring_change_is_safe(attached, &commands, &planned);
+            reject_unforced_bypass(bypass.as_ref(), is_safe)?;
             // The system group checks each command for this too, but a change must not be applied
             // in part. This check is last, so that its advice to use `force` hides no greater risk.
             reject_shortages(&planned.shortages)
@@ -137,6 +145,53 @@ impl RingService {
         Ok(epoch)
     }
 
+    /// Checks whether a change of a keyspace's replicas depends on a region that is down. If it does
+    /// and `force` is set, returns the bypass to pass to [`Self::commit_bypass`].
+    ///
+    /// # Errors
+    /// [`RequestError::Rejected`] if the change needs `force` or moves replicas into such a region,
+    /// and [`RequestError::NotServing`] before the node has joined.
+    pub fn bypass_for_keyspace_change(
+        &self,
+        command: &SystemCommand,
+        force: bool,
+    ) -> Result<Option<RegionBypass>, RequestError> {
+        let attached = self.cluster.require_cluster_components()?;
+        let state = system_state(attached)?;
+        let bypass = plan_bypass(attached, &state, std::slice::from_ref(command));
+        let Some(bypass) = bypass.filter(|it| it.is_caused_by_change) else { return Ok(None) };
+        if bypass.moves_into_regions {
+            let regions = Vec::from_iter(bypass.regions).join(", ");
+            let reason = format!(
+                "the change would move replicas to a region that is unreachable ({regions}), and \
+                 these transfers would block all others; wait until it returns"
+            );
+            return Err(RequestError::Rejected { reason });
+        }
+        match force {
+            true => Ok(Some(bypass)),
+            false => Err(RequestError::Rejected { reason: bypass.to_string() }),
+        }
+    }
+
+    /// Commits the bypass for a change of a keyspace, after that change.
+    ///
+    /// # Errors
+    /// [`RequestError::OutcomeUnknown`], because any other error could suggest that the keyspace is
+    /// unchanged.
+    pub async fn commit_bypass(&self, bypass: RegionBypass) -> Result<(), RequestError> {
+        let started = self.local.env.now();
+        let is_applied = |reply: &SystemReply, state: &SystemState| {
+            matches!(reply, SystemReply::RingChanged { epoch } if state.epoch() >= *epoch)
+                .then_some(())
+        };
+        let command = bypass.into_command();
+        self.cluster.propose_and_wait_until_applied(command, None, is_applied).await.map_err(|_| {
+            let waited_ms = self.local.env.now().since(started).as_millis() as u64;
+            RequestError::OutcomeUnknown { group: GroupId::SYSTEM.to_string(), waited_ms }
+        })
+    }
+
     /// Returns the progress of partition transfers according to the local system state.
     ///
     /// # Errors
@@ -154,7 +209,7 @@ impl RingService {
         let members = state.members().iter();
         Ok(TransfersResponse {
             epoch: state.epoch().0,
-            settled: state.partition_map().is_settled(),
+            settled: state.partition_map().is_idle(),
             partitions: state.partitions(),
             pending: state.partition_map().partitions_awaiting_move(state.partitions()).count()
                 as u32,
@@ -174,6 +229,7 @@ impl RingService {
                 })
                 .collect(),
             bytes_received: self.local.metrics.transfer_bytes.get(),
+            notes: describe_outages(attached, &state),
         })
     }
 }
@@ -181,6 +237,71 @@ impl RingService {
 /// Returns the mean size of a transfer of one partition, given the totals of `partitions`.
 fn bytes_per_partition(bytes: u64, rows: u64, partitions: u32) -> u64 {
     (bytes + rows * ROW_OVERHEAD_BYTES as u64) / u64::from(partitions.max(1))
+}
+
+/// Returns the regions that must be bypassed to complete all moves after `commands`. Commands that
+/// the system group will reject need no bypass.
+fn plan_bypass(
+    attached: &ClusterComponents,
+    state: &SystemState,
+    commands: &[SystemCommand],
+) -> Option<RegionBypass> {
+    // A node that has just started has not seen the other members yet, even if they are up.
+    let may_be_up = |node: &NodeId| {
+        let downtime = attached.members.downtime_of(*node);
+        attached.members.liveness(*node) != Liveness::Down
+            && downtime.is_none_or(|downtime| downtime < MIN_OUTAGE)
+    };
+    let up: BTreeSet<NodeId> = state.members().keys().copied().filter(may_be_up).collect();
+    RegionBypass::plan(state, commands, &up).ok().flatten()
+}
+
+/// Rejects a change that causes a bypass. The error includes the reason from `other_checks`, because
+/// `--force` would skip those too.
+fn reject_unforced_bypass(
+    bypass: Option<&RegionBypass>,
+    other_checks: Result<(), RequestError>,
+) -> Result<(), RequestError> {
+    let Some(bypass) = bypass.filter(|bypass| bypass.is_caused_by_change) else {
+        return other_checks;
+    };
+    let reason = match other_checks {
+        Ok(()) => bypass.to_string(),
+        Err(RequestError::Rejected { reason }) => format!("{bypass}. In addition, {reason}"),
+        Err(error) => return Err(error),
+    };
+    Err(RequestError::Rejected { reason })
+}
+
+/// Describes how unreachable regions affect the transfers.
+fn describe_outages(attached: &ClusterComponents, state: &SystemState) -> Vec<String> {
+    let outages = state.partition_map().outages();
+    let mut notes = Vec::new();
+    let is_waiting = |it: &RegionBypass| !it.regions.iter().all(|name| outages.is_bypassed(name));
+    if let Some(bypass) = plan_bypass(attached, state, &[]).filter(is_waiting) {
+        notes.push(format!("{bypass}. To proceed, run `coterie cluster transfers --force`"));
+    }
+    for region in outages.unreachable_regions() {
+        notes.push(match outages.is_bypassed(region) {
+            true => {
+                format!(
+                "transfers proceed without region {region} until it is reachable again; until it has \
+                 handed over its rows, reads on either side may miss writes of the other"
+            )
+            }
+            false => format!("region {region} keeps its partitions until it is reachable again"),
+        });
+    }
+    notes.extend(handover_warning(state));
+    notes
+}
+
+/// Returns a warning while a region that was bypassed has not handed over its rows.
+pub(super) fn handover_warning(state: &SystemState) -> Option<String> {
+    let warning = "some partitions await the rows of a region that was bypassed; their reads may miss \
+                   acknowledged writes until all of their owners and former owners are up and have \
+                   copied the rows";
+    (!state.partition_map().outages().handovers().is_empty()).then(|| warning.to_owned())
 }
 
 /// Returns the reason why a leaving member is still in the cluster although it no longer owns any

@@ -29,6 +29,8 @@ conditions! {
     NoSystemLeader = "no_system_leader",
     /// A keyspace has more replicas than there are nodes to store them.
     UnderReplicated = "under_replicated",
+    /// A region that transfers have bypassed has not handed over its rows yet.
+    HandoverPending = "handover_pending",
     /// The leader region of a keyspace has no nodes.
     LeaderRegionEmpty = "leader_region_empty",
     /// The loss of one zone would make keys unavailable.

@@ -62,7 +62,12 @@ pub(super) async fn write(
     assert!(written.is_ok(), "cannot write {key} at {level} through n{machine}: {written:?}");
 }
 
-async fn read(cluster: &Cluster, machine: usize, key: &str, level: Level) -> Option<Bytes> {
+pub(super) async fn read(
+    cluster: &Cluster,
+    machine: usize,
+    key: &str,
+    level: Level,
+) -> Option<Bytes> {
     let node = cluster.session(machine).expect("the node is running").node;
     let options = RequestOptions { level: Some(level), ..RequestOptions::default() };
     let read = node.get(Key::from(key), options).await;

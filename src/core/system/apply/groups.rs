@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::plant;
 use crate::reaping::SyncMark;
 use crate::ring::RingMember;
 use crate::system::command::{ApplyResult, SystemReply};
@@ -209,6 +210,12 @@ impl SystemState {
             let is_settled =
                 location.next.is_none() && location.layout == self.partition_map.target_layout_id();
             if u32::from(partition.0) >= self.partitions() || !is_settled {
+                continue;
+            }
+            // A former owner may still have values that the tombstones supersede.
+            let awaits_handover = self.partition_map.outages.handovers().contains_key(partition);
+            plant!(FloorRisesBeforeHandover, let awaits_handover = false);
+            if awaits_handover {
                 continue;
             }
             let owners = rings.all_owners(location.layout, *partition);

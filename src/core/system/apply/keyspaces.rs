@@ -252,6 +252,7 @@ impl SystemState {
         }
         self.groups.retain(|group, _| group.keyspace != id);
         self.reap_state_mut().remove_keyspace(id);
+        self.partition_map.outages.forget_keyspace(id);
         self.access.suspend_keyspace_grants(name, id);
         self.backups.finish_restore(id);
         self.backups.restored.remove(&id);

@@ -5,6 +5,7 @@
 mod backups;
 mod groups;
 mod keyspaces;
+mod outages;
 mod reshape;
 #[cfg(test)]
 mod tests;
@@ -63,6 +64,10 @@ impl SystemState {
             SystemCommand::AdvanceMoves { prepare, settle, expected_epoch } => {
                 self.advance_partition_moves(prepare, settle, *expected_epoch)
             }
+            SystemCommand::SetUnreachableRegions { regions } => {
+                Ok(self.set_unreachable_regions(regions.clone()))
+            }
+            SystemCommand::BypassRegions { regions } => Ok(self.bypass_regions(regions)),
             SystemCommand::ReportCopied { node, incarnation, partitions } => {
                 self.record_copied_partitions(*node, *incarnation, partitions)
             }
@@ -242,6 +247,7 @@ impl SystemState {
         self.access.remove_node(node);
         self.revoke_join_tokens(false);
         self.partition_map.abort_copies_to(node);
+        self.remove_from_outages(node);
         self.set_target_layout_to_active_members();
         self.finish_ring_change(true);
         self.reassign_replicas_of_removed_node(index, node);

@@ -139,7 +139,9 @@ impl SystemState {
         let next_epoch = Epoch(self.epoch.0 + 1);
         let rings = self.build_rings();
         let settled = self.partition_map.complete_moves(settle);
-        let started = self.partition_map.start_moves(prepare, &rings, next_epoch);
+        let mut started = self.partition_map.start_moves(prepare, &rings, next_epoch);
+        self.bypass_regions_in_new_moves(&rings, next_epoch);
+        started |= self.start_handovers(prepare, &rings, next_epoch);
         // The owners of these partitions have changed, so discard the partitions' anti-entropy sync
         // reports. Tombstones are purged once those reports show that every owner has received the
         // tombstones, but the existing reports say nothing about the new owners.
@@ -192,6 +194,10 @@ impl SystemState {
             return Some(
                 "it still owns partitions, or partitions are moving to or from it".to_owned(),
             );
+        }
+        let handovers = self.partition_map.outages.handover_count_of(node);
+        if handovers > 0 {
+            return Some(format!("it must still hand over its rows of {handovers} partitions"));
         }
         let placed = self.groups.values().filter(|placement| placement.replica_on(node).is_some());
         let placed = placed.count();

@@ -23,6 +23,8 @@ fn sample_of_every_command() -> Vec<SystemCommand> {
             replace: BTreeMap::from([(NodeId(6), NodeId(7))]),
             expected_epoch: Some(Epoch(8)),
         },
+        SystemCommand::SetUnreachableRegions { regions: BTreeSet::from(["us".to_owned()]) },
+        SystemCommand::BypassRegions { regions: BTreeSet::from(["us".to_owned()]) },
         SystemCommand::AdvanceMoves {
             prepare: BTreeSet::from([PartitionId(1)]),
             settle: BTreeSet::from([PartitionId(2)]),

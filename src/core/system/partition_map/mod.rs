@@ -51,6 +51,7 @@ use serde::{Deserialize, Serialize};
 use crate::plant;
 pub use crate::ring::partition_ids;
 use crate::ring::{Layout, OwnerChange, Partitioning, ReplicationFactor, Ring, RingMember};
+use crate::system::outages::RegionOutages;
 use crate::system::replication::{FactorByLayout, LayoutId};
 use crate::types::{Epoch, NodeId, PartitionId};
 
@@ -108,6 +109,8 @@ pub struct PartitionMap {
     oldest_target: LayoutId,
     /// Copied on write, because most commands do not change it.
     overrides: Arc<BTreeMap<PartitionId, PartitionPlacement>>,
+    #[serde(default, skip_serializing_if = "RegionOutages::is_empty")]
+    pub(super) outages: RegionOutages,
 }
 
 /// The routing information of one partition. Its ring layouts determine the owners.
@@ -128,6 +131,12 @@ pub struct PartitionLocation {
 }
 
 impl PartitionLocation {
+    /// Returns whether the partition is in a [handover](crate::system::outages), which is a move
+    /// from a layout to itself.
+    pub fn is_in_handover(&self) -> bool {
+        self.next.is_some_and(|(to, _)| to == self.layout)
+    }
+
     /// Returns the ID of the ring layout whose owners serve the partition's reads.
     pub fn layout_for_reads(&self) -> LayoutId {
         match self.next {
@@ -154,6 +163,7 @@ impl PartitionMap {
             fence: Epoch(0),
             oldest_target: first,
             overrides: Arc::default(),
+            outages: RegionOutages::default(),
         }
     }
 
@@ -185,6 +195,16 @@ impl PartitionMap {
     /// layout.
     pub fn is_settled(&self) -> bool {
         self.default_layout == self.target && self.overrides.is_empty()
+    }
+
+    /// Returns the unreachable regions, and the rows that they must still hand over.
+    pub fn outages(&self) -> &RegionOutages {
+        &self.outages
+    }
+
+    /// Returns whether all partition moves are complete, and no handover is due.
+    pub fn is_idle(&self) -> bool {
+        self.is_settled() && self.outages.due_handovers().next().is_none()
     }
 
     /// Returns the ring layouts that determine a partition's owners, and the minimum epochs for its
@@ -401,6 +421,24 @@ impl PartitionMap {
         started
     }
 
+    /// Starts the handover of a partition to `owners`, unless the partition is moving or must move
+    /// first. Returns whether the handover started.
+    pub(super) fn start_handover(
+        &mut self,
+        partition: PartitionId,
+        owners: BTreeSet<NodeId>,
+        epoch: Epoch,
+    ) -> bool {
+        let to = self.target;
+        let location = self.locate_partition(partition);
+        let can_start = location.next.is_none() && location.layout == to;
+        if can_start {
+            let phase = MovePhase::Copying { waiting: owners };
+            self.placement_mut(partition).moving = Some(ActiveMove { to, since: epoch, phase });
+        }
+        can_start
+    }
+
     /// Records that `node` has copied all rows of the given partitions. Returns whether anything
     /// changed.
     ///
@@ -439,6 +477,9 @@ impl PartitionMap {
             let moving = placement.moving.take();
             match moving {
                 Some(ActiveMove { to, phase: MovePhase::Serving { since }, .. }) => {
+                    if placement.layout == to {
+                        self.outages.finish_handover(*partition);
+                    }
                     placement.layout = to;
                     placement.fence = since;
                     completed = true;
@@ -453,12 +494,19 @@ impl PartitionMap {
     /// and its destination layout contains `node`. The partitions stay with their old owners, which
     /// still serve reads.
     pub(super) fn abort_copies_to(&mut self, node: NodeId) {
-        let layouts = &self.layouts;
-        let includes_node =
-            |to: LayoutId| layouts.get(&to).is_some_and(|layout| layout.member(node).is_some());
+        let includes_node = |(_, layout): &(&LayoutId, &Layout)| layout.member(node).is_some();
+        let layouts: BTreeSet<LayoutId> =
+            self.layouts.iter().filter(includes_node).map(|(id, _)| *id).collect();
+        self.abort_copies(|_, to| layouts.contains(&to));
+    }
+
+    /// Aborts the moves in the copying phase for whose source and destination layouts `condition`
+    /// holds.
+    pub(super) fn abort_copies(&mut self, condition: impl Fn(LayoutId, LayoutId) -> bool) {
         for placement in Arc::make_mut(&mut self.overrides).values_mut() {
+            let from = placement.layout;
             let aborted = placement.moving.take_if(|moving| {
-                matches!(moving.phase, MovePhase::Copying { .. }) && includes_node(moving.to)
+                matches!(moving.phase, MovePhase::Copying { .. }) && condition(from, moving.to)
             });
             if let Some(moving) = aborted {
                 // The aborted move raised the minimum epoch that requests must carry (the fence).
@@ -469,8 +517,9 @@ impl PartitionMap {
     }
 
     /// Makes `node`, which has lost its data, repeat its copy of each partition that is moving to
-    /// it and is still in the copying phase.
+    /// it and is still in the copying phase. Handovers start again from the beginning.
     pub(super) fn restart_copies_to(&mut self, node: NodeId, rings: &RingsByFactor) {
+        self.abort_copies(|from, to| from == to);
         for (partition, placement) in Arc::make_mut(&mut self.overrides) {
             let Some(moving) = &mut placement.moving else { continue };
             let receivers =
@@ -512,6 +561,7 @@ impl PartitionMap {
             let id = self.next_layout_id();
             let layout = self.target_layout().with_members(members, all_factors(factors));
             let layout = layout.expect("invariant: members were validated when they were added");
+            let layout = self.freeze_unreachable_regions(layout);
             self.layouts.insert(id, layout);
             id
         });
@@ -526,6 +576,18 @@ impl PartitionMap {
                 self.placement_mut(partition).layout = id;
             }
         }
+    }
+
+    /// Returns `balanced`, or if regions are unreachable, a variant that moves nothing in them.
+    fn freeze_unreachable_regions(&self, balanced: Layout) -> Layout {
+        plant!(UnreachableRegionRebalanced, return balanced);
+        let frozen = self.outages.unreachable_regions();
+        if frozen.is_empty() {
+            return balanced;
+        }
+        balanced.with_frozen_regions(frozen, |partition| {
+            &self.layouts[&self.locate_partition(partition).layout_for_reads()]
+        })
     }
 
     /// Drops unused layouts and per-partition entries. Must be called after every change.

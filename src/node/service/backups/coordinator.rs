@@ -181,6 +181,10 @@ impl BackupCoordinator<'_> {
             let local_id = self.attached.ownership.local_id;
             let rule = QuorumRule::new(&topology, placement, AccessKind::Read, size, local_id);
             for partition in partition_ids(topology.ring.partition_count()) {
+                let outages = topology.state.partition_map().outages();
+                if outages.former_owners(keyspace.id, partition).is_some_and(|it| !it.is_empty()) {
+                    return Err(BackupError::HandoverPending(keyspace.name.clone()));
+                }
                 let ring = placement.ring_for_reads(partition);
                 let replica = |node: &NodeId| PrimaryReplica {
                     node: *node,

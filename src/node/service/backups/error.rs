@@ -40,6 +40,11 @@ pub(super) enum BackupError {
          back up the other keyspaces with -k"
     )]
     RegionsUnavailable { keyspace: String, regions: String },
+    #[error(
+        "cannot back up keyspace {0:?}: a region that was taken out of it has not handed over its \
+         rows; wait until it returns, remove its nodes, or back up the other keyspaces with -k"
+    )]
+    HandoverPending(String),
     #[error("cannot complete the backup: some partitions of keyspace {0:?} were not written")]
     PartitionsNotWritten(String),
     #[error("{destination} already contains a backup named {name:?}; choose another name")]

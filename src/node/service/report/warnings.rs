@@ -18,6 +18,7 @@ use crate::overview::join_names;
 use crate::service::cluster::stale_permissions_warning;
 use crate::service::report::activities::memory_usage;
 use crate::service::report::{ReportService, groups};
+use crate::service::ring_admin::handover_warning;
 use crate::telemetry::Condition;
 
 /// Returns a warning if the replication flags that this node was started with differ from the
@@ -82,6 +83,7 @@ pub(super) fn general_warnings(
     if let Some(attached) = attached {
         let state = &attached.topology.load().state;
         warnings.extend(warn(Condition::UnderReplicated, shortage_warnings(state)));
+        warnings.extend(warn(Condition::HandoverPending, handover_warning(state)));
         let rejection = service.local.health.registration_warning();
         warnings.extend(warn(Condition::RegistrationRejected, rejection));
         warnings.extend(warn(Condition::LeaderRegionEmpty, leader_region_warnings(state)));
