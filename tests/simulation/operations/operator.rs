@@ -29,6 +29,10 @@ use crate::{keyspaces, strong};
 /// The delay before a request is retried or a condition is checked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How long the operator waits for a response before it cancels the request and retries. A backup
+/// relies on connections to deliver every message while they are open, but the simulated ones do not.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The longest time for which a node stays down during an action, which may need that node.
 const MAX_DOWNTIME: Duration = Duration::from_secs(12);
 
@@ -339,9 +343,14 @@ impl Operator {
     ) {
         self.until(async || {
             let machine = self.pick(&self.members());
-            let result = match self.cluster.call(machine, &request).await {
+            let response = tokio::select! {
+                biased;
+                response = self.cluster.call(machine, &request) => response,
+                () = self.cluster.scheduler.sleep(REQUEST_TIMEOUT) => None,
+            };
+            let result = match response {
                 Some(result) => result.map(drop).map_err(|error| format!("n{machine}: {error}")),
-                None => Err(format!("n{machine} is down")),
+                None => Err(format!("n{machine} did not respond")),
             };
             self.cluster.log(format_args!("operator: request to {machine}: {result:?}"));
             if has_taken_effect() { Ok(()) } else { result }
