@@ -202,7 +202,7 @@ fn node_that_connects_two_others_may_not_stop() {
         wait_for_status(&cluster, |it| it.findings.iter().any(|it| it.kind == "link_cut")).await;
         let is_safe = probe(&cluster, 0).await.violations.is_empty();
         if is_safe {
-            stop_when_permitted(&cluster, 1).await;
+            assert!(check_through(&cluster, 0, 1).await.safe, "n0 and n2 reach each other");
         }
         cluster.shut_down();
         is_safe
