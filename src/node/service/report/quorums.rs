@@ -190,7 +190,9 @@ impl AvailableNodes {
         AvailableNodes {
             readers: responding.iter().copied().filter(|id| !is_refilling(*id)).collect(),
             coordinators: responding,
-            writers,
+            // A node that has lost its data has no votes until it has registered again. After a
+            // rollback, it also rejects writes.
+            writers: &writers - &attached.topology.load().reincarnated,
             sloppy: service.config.sloppy,
             leaderless: attached.groups.gateway.stats().leaderless_long.into_iter().collect(),
             groups: locally_known_group_health(attached),
