@@ -205,7 +205,9 @@ fn check_node_unresponsive(node: &Member) -> Option<Finding> {
 fn find_broken_links(nodes: &[Member]) -> Vec<Finding> {
     let is_running = |node: &Member| node.state == "up" || node.state == "unreachable";
     let mut broken = BTreeSet::new();
-    for (a, from) in nodes.iter().enumerate().filter(|(_, node)| node.report.is_some()) {
+    // A node that has stopped serving reports no members, and therefore no connections.
+    let lists_peers = |node: &Member| node.report.as_ref().is_some_and(|it| !it.members.is_empty());
+    for (a, from) in nodes.iter().enumerate().filter(|(_, node)| lists_peers(node)) {
         for (b, to) in nodes.iter().enumerate().filter(|(b, node)| *b != a && is_running(node)) {
             if !is_connected(from, to) {
                 broken.insert([a.min(b), a.max(b)]);
