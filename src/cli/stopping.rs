@@ -1,4 +1,5 @@
 //! The commands that prepare a node for a stop: `node check-stop`, `node drain` and `node resume`.
+#![allow(clippy::disallowed_methods, reason = "the CLI does not run in simulations")]
 
 use std::io::stderr;
 use std::time::Duration;

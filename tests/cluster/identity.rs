@@ -94,7 +94,7 @@ fn client_does_not_follow_a_reused_address_into_another_cluster() {
             .map(|builder| builder.connect().expect("a client"))
             .to_vec();
     let put = |client: &Client, key: &str| {
-        runtime.block_on(async { client.keyspace("default").put(key.to_owned(), "v").await })
+        runtime.block_on(async { client.keyspace("default").put(key, "v").await })
     };
     for client in &clients {
         put(client, "before").expect("a write");
