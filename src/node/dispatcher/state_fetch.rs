@@ -6,8 +6,9 @@
 //! permissions and members. With authentication, it would even reject the messages of a leader that
 //! joined while it was down.
 //!
-//! A node therefore polls the other members, one at a time, while it has no contact with a leader or
-//! while its ring stays behind one that a member gossips. Only a member with a newer state sends it.
+//! A node therefore polls the other members, one at a time, while it has no contact with a leader
+//! or while its ring stays behind one that a member gossips. Only a member with a newer state sends
+//! it.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,8 +1,9 @@
 //! Adopts a system state that was fetched from another member.
 //!
-//! Every state that a node publishes is committed, so a peer's newer state is as valid as the result
-//! of applying the Raft log. The local replica of the system group does not receive it, and catches
-//! up from a leader as usual. Until it has, the node uses the fetched state instead of the replica's.
+//! Every state that a node publishes is committed, so a peer's newer state is as valid as the
+//! result of applying the Raft log. The local replica of the system group does not receive it, and
+//! catches up from a leader as usual. Until it has, the node uses the fetched state instead of the
+//! replica's.
 //!
 //! Like any other state, a fetched one is published only once it is durable. It is stored next to
 //! the system group's install marker, where snapshots neither send nor replace it.

@@ -145,8 +145,8 @@ impl RingService {
         Ok(epoch)
     }
 
-    /// Checks whether a change of a keyspace's replicas depends on a region that is down. If it does
-    /// and `force` is set, returns the bypass to pass to [`Self::commit_bypass`].
+    /// Checks whether a change of a keyspace's replicas depends on a region that is down. If it
+    /// does and `force` is set, returns the bypass to pass to [`Self::commit_bypass`].
     ///
     /// # Errors
     /// [`RequestError::Rejected`] if the change needs `force` or moves replicas into such a region,
@@ -256,8 +256,8 @@ fn plan_bypass(
     RegionBypass::plan(state, commands, &up).ok().flatten()
 }
 
-/// Rejects a change that causes a bypass. The error includes the reason from `other_checks`, because
-/// `--force` would skip those too.
+/// Rejects a change that causes a bypass. The error includes the reason from `other_checks`,
+/// because `--force` would skip those too.
 fn reject_unforced_bypass(
     bypass: Option<&RegionBypass>,
     other_checks: Result<(), RequestError>,

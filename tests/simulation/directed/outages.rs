@@ -11,6 +11,7 @@ use coterie_core::system::feed::FeedOptions;
 use coterie_core::system::keyspace::{DEFAULT_KEYSPACE_NAME, ReplicationOptions};
 use coterie_core::system::limits::LimitOptions;
 use coterie_core::system::regions::RegionOptions;
+use coterie_core::system::replication::Replication;
 use coterie_core::types::Key;
 use coterie_node::service::Node;
 use coterie_node::service::ring_admin::RingChange;
@@ -103,11 +104,11 @@ async fn start_spare_node(cluster: &Cluster) {
     assert!(wait_until(cluster, TIMEOUT, has_registered).await);
 }
 
-/// Returns whether a node joins without `--force`. A second keyspace spreads five replicas over all
-/// regions, so a balanced layout would also move partitions away from `us`.
+/// Returns whether a node joins without `--force`. A second keyspace spreads four replicas over the
+/// three regions, so a balanced layout would also move partitions from `us` to `eu`.
 async fn run_join_scenario() -> bool {
-    let cluster = &start_with_keys(SPEC).await;
-    let wide = coterie_core::system::replication::Replication::with_majority_quorums(5);
+    let cluster = &start_with_keys(ClusterSpec { partitions: 16, ..SPEC }).await;
+    let wide = Replication::with_majority_quorums(4);
     create_second_keyspace(cluster, wide).await;
     let put_wide = async |machine, number| {
         let key = second_keyspace_key(wide, number);
@@ -135,7 +136,7 @@ async fn run_join_scenario() -> bool {
         heal(cluster).await;
         assert!(has_keys(cluster, US, "in us").await);
         for key in (0..16).map(|number| second_keyspace_key(wide, number).to_string()) {
-            assert_eq!(count_replicas_with(cluster, &key, Some("v")), 5, "{key}");
+            assert_eq!(count_replicas_with(cluster, &key, Some("v")), 4, "{key}");
         }
     }
     cluster.shut_down();
@@ -224,10 +225,18 @@ async fn run_forced_removal_scenario() -> bool {
     }
     cluster.scheduler.sleep(REAP_AFTER * 3).await;
 
-    // One owner returns late, so `us` has its new ring long before it can hand its rows over.
+    // One owner is known to be down when the outage ends, so `us` has its new ring long before the
+    // handover can start.
     cluster.crash(4, UnsyncedDataSurvival::Everything);
+    cluster.scheduler.sleep(Duration::from_secs(15)).await;
     cluster.set_region_cut_off("us", false);
-    cluster.scheduler.sleep(Duration::from_secs(10)).await;
+    let knows_handover = |machine: &usize| {
+        let state = node(cluster, *machine).cluster().system_state();
+        state.is_some_and(|state| !state.partition_map().outages().handovers().is_empty())
+    };
+    let has_new_ring = || cluster.machines_in("us").iter().all(knows_handover);
+    assert!(wait_until(cluster, TIMEOUT, has_new_ring).await);
+    cluster.scheduler.sleep(Duration::from_secs(5)).await;
     cluster.start_node(4);
     heal(cluster).await;
     let mut passed = has_keys(cluster, EU, "in us").await;
@@ -245,13 +254,14 @@ async fn run_forced_removal_scenario() -> bool {
 }
 
 #[test]
-fn bypassed_region_hands_over_the_writes_that_it_acknowledged() {
-    assert_detects_planted_bug(PlantedBug::FormerOwnerDropsRows, run_forced_removal_scenario);
-}
-
-#[test]
-fn rows_that_are_handed_over_do_not_undo_deletes() {
-    assert_detects_planted_bug(PlantedBug::FloorRisesBeforeHandover, run_forced_removal_scenario);
+fn bypassed_region_hands_over_its_writes_without_undoing_deletes() {
+    assert!(run_in_virtual_time(run_forced_removal_scenario()));
+    for bug in [PlantedBug::FormerOwnerDropsRows, PlantedBug::FloorRisesBeforeHandover] {
+        PlantedBug::set(Some(bug));
+        let passed = run_in_virtual_time(run_forced_removal_scenario());
+        PlantedBug::set(None);
+        assert!(!passed, "planted bug {bug:?} was not detected");
+    }
 }
 
 /// Returns whether the writes in `us` survive a change that was committed without the check for
