@@ -8,25 +8,15 @@
 //! Compacted entries are committed, so they are part of the log of every later leader (Ongaro 2014,
 //! section 3.6.3). A read is therefore valid however late it completes.
 
-use crate::raft::entry::{LogPosition, LogSlice};
+use crate::raft::entry::LogSlice;
 use crate::raft::message::{Append, Body, Message};
+use crate::raft::ready::ArchiveRead;
 use crate::raft::replica::{Raft, RoleState};
-use crate::types::{LogIndex, ReplicaId};
+use crate::types::LogIndex;
 
 /// The lowest index that is sent from the archive. A follower that needs the entry before it is
 /// empty, and a snapshot costs it less than the group's entire history.
 pub(super) const MIN_ARCHIVED_INDEX: LogIndex = LogIndex(2);
-
-/// A request for compacted entries, which [`Raft::on_archive_read`] completes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ArchiveRead {
-    /// The follower that needs the entries.
-    pub to: ReplicaId,
-    /// The first entry that the follower needs.
-    pub next: LogIndex,
-    /// The last compacted entry. Later entries may not be committed, and must not be returned.
-    pub through: LogPosition,
-}
 
 impl Raft {
     /// Makes this replica, whenever it leads, request compacted entries in `Ready::archive_reads`

@@ -19,7 +19,7 @@
 use bytes::Bytes;
 
 use crate::plant;
-use crate::raft::archive::{ArchiveRead, MIN_ARCHIVED_INDEX};
+use crate::raft::archive::MIN_ARCHIVED_INDEX;
 use crate::raft::change::LeaderRequestError;
 use crate::raft::entry::{Entry, LogPosition, Payload};
 use crate::raft::lag::Lag;
@@ -27,6 +27,7 @@ use crate::raft::log::RaftLog;
 use crate::raft::message::{Append, AppendOutcome, AppendReply, Body, Heartbeat, Message};
 use crate::raft::progress::{FollowerProgress, LeaderState, ProgressState};
 use crate::raft::reads::{Freshness, HeartbeatRoundHistory};
+use crate::raft::ready::ArchiveRead;
 use crate::raft::replica::{Raft, RoleState};
 use crate::types::{LogIndex, ReplicaId};
 

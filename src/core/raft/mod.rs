@@ -84,10 +84,9 @@ mod rollback;
 mod tests;
 pub mod window;
 
-pub use archive::ArchiveRead;
 pub use change::LeaderRequestError;
 pub use lag::Lag;
 pub use message::IdleReport;
 pub use reads::Freshness;
-pub use ready::{RaftWrite, Ready, RollbackEvidence};
+pub use ready::{ArchiveRead, RaftWrite, Ready, RollbackEvidence};
 pub use replica::{ElectionHints, Raft, RaftOptions, Role};

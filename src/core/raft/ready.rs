@@ -4,7 +4,6 @@
 //! 2014, section 3.8). At most one write is in flight, so a message about a later change waits for
 //! the following write. Messages that depend on no write are released immediately.
 
-use crate::raft::archive::ArchiveRead;
 use crate::raft::entry::{Entry, HardState, LogPosition};
 use crate::raft::message::{AppendOutcome, AppendReply, Body, Message};
 use crate::raft::reads::{ConfirmedRead, MAX_RETAINED_READS};
@@ -63,6 +62,18 @@ impl Ready {
         clear(&mut self.snapshot_requests);
         clear(&mut self.archive_reads);
     }
+}
+
+/// A request for compacted entries, which
+/// [`Raft::on_archive_read`](crate::raft::Raft::on_archive_read) completes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ArchiveRead {
+    /// The follower that needs the entries.
+    pub to: ReplicaId,
+    /// The first entry that the follower needs.
+    pub next: LogIndex,
+    /// The last compacted entry. Later entries may not be committed, and must not be returned.
+    pub through: LogPosition,
 }
 
 /// State to persist atomically, after all earlier writes.

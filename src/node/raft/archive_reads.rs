@@ -1,19 +1,16 @@
-//! Reads compacted entries from the log archive for followers that are behind.
+//! Flow control for the entries that followers receive from the log archive.
 //!
 //! A node that returns may be behind in thousands of groups. Their appends share one connection with
 //! heartbeats and client requests, so a driver has one [`SendWindow`] for each node. The followers on
 //! that node take turns in the order of their requests.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use coterie_core::raft::ArchiveRead;
 use coterie_core::raft::entry::LogSlice;
 use coterie_core::raft::window::SendWindow;
 use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId};
 
-use crate::raft::driver::RaftDriver;
-use crate::raft::gateway::DriverEvent;
 use crate::raft::host::GroupHost;
 
 /// The reads of one driver for the followers on one node.
@@ -39,14 +36,54 @@ struct SentAppend {
 pub(crate) struct ArchiveJob {
     pub(super) group: GroupId,
     /// The local replica whose entries were read.
-    replica: ReplicaId,
+    pub(super) replica: ReplicaId,
     /// The follower's node.
-    node: NodeId,
-    read: ArchiveRead,
-    slice: Option<LogSlice>,
+    pub(super) node: NodeId,
+    pub(super) read: ArchiveRead,
+    pub(super) slice: Option<LogSlice>,
 }
 
 impl ArchiveReads {
+    /// Queues a read that the Raft core of `group` has requested.
+    pub(super) fn push(&mut self, group: GroupId, read: ArchiveRead) {
+        self.waiting.push_back((group, read));
+    }
+
+    /// Adds as many queued reads to `jobs` as the window allows. `node` is the followers' node.
+    pub(super) fn start_jobs(
+        &mut self,
+        host: &GroupHost,
+        node: NodeId,
+        jobs: &mut Vec<ArchiveJob>,
+    ) {
+        self.release_finished_appends(host);
+        while self.in_flight() < self.window.size()
+            && let Some((id, read)) = self.waiting.pop_front()
+        {
+            if let Some(group) = host.group(id).filter(|group| group.raft.is_leader()) {
+                self.reading += 1;
+                jobs.push(ArchiveJob {
+                    group: id,
+                    replica: group.replica,
+                    node,
+                    read,
+                    slice: None,
+                });
+            }
+        }
+    }
+
+    /// Records that a read has completed, and that its entries are sent at tick `now`.
+    pub(super) fn on_job_finished(&mut self, job: &ArchiveJob, now: u64) {
+        self.reading -= 1;
+        self.unacknowledged.extend(job.slice.as_ref().map(|slice| SentAppend {
+            group: job.group,
+            to: job.read.to,
+            last: slice.last_position().index,
+            sent_tick: now,
+        }));
+    }
+
     /// Frees the window of the appends that have been acknowledged or lost.
     fn release_finished_appends(&mut self, host: &GroupHost) {
         let window = &mut self.window;
@@ -67,63 +104,8 @@ impl ArchiveReads {
         });
     }
 
-    fn in_flight(&self) -> usize {
+    /// Returns the number of reads in progress and unacknowledged appends.
+    pub(super) fn in_flight(&self) -> usize {
         self.reading + self.unacknowledged.len()
-    }
-}
-
-impl RaftDriver {
-    /// Queues a read that the Raft core of `group` has requested.
-    pub(super) fn queue_archive_read(&mut self, group: GroupId, read: ArchiveRead) {
-        if let Some(node) = self.host.group(group).and_then(|group| group.node_of(read.to)) {
-            self.archive_reads.entry(node).or_default().waiting.push_back((group, read));
-        }
-    }
-
-    /// Starts as many of the queued reads as the windows allow.
-    pub(super) fn start_archive_reads(&mut self) {
-        let mut started = Vec::new();
-        self.archive_reads.retain(|node, reads| {
-            reads.release_finished_appends(&self.host);
-            while reads.in_flight() < reads.window.size()
-                && let Some((id, read)) = reads.waiting.pop_front()
-            {
-                if let Some(group) = self.host.group(id).filter(|group| group.raft.is_leader()) {
-                    reads.reading += 1;
-                    let replica = group.replica;
-                    let node = *node;
-                    started.push(ArchiveJob { group: id, replica, node, read, slice: None });
-                }
-            }
-            reads.in_flight() > 0
-        });
-        for mut job in started {
-            let committer = Arc::clone(&self.deps.local.committer);
-            let now_ms = self.deps.local.env.wall_ms();
-            self.spawn_disk_read(move |_| {
-                let logs = &committer.group_logs;
-                job.slice = committer.archive.read(logs, job.group, job.replica, job.read, now_ms);
-                DriverEvent::ArchiveRead(Box::new(job))
-            });
-        }
-    }
-
-    /// Passes the result of a read to the Raft core, which sends the entries or requests a snapshot.
-    pub(super) fn on_archive_read(&mut self, finished: ArchiveJob) {
-        let ArchiveJob { group, replica, node, read, slice } = finished;
-        if let Some(reads) = self.archive_reads.get_mut(&node) {
-            reads.reading -= 1;
-            reads.unacknowledged.extend(slice.as_ref().map(|slice| SentAppend {
-                group,
-                to: read.to,
-                last: slice.last_position().index,
-                sent_tick: self.host.now,
-            }));
-        }
-        let entries = slice.as_ref().map_or(0, |slice| slice.entries.len());
-        self.deps.local.metrics.group_archive_entries_read.inc_by(entries as u64);
-        if let Some(group) = self.host.group_mut(group).filter(|group| group.replica == replica) {
-            group.raft.on_archive_read(read, slice);
-        }
     }
 }

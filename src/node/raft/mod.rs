@@ -11,6 +11,7 @@
 //! The groups of a driver share one WAL batch. All groups share one connection per peer and one
 //! tick clock.
 
+mod archive;
 mod archive_reads;
 mod batch;
 mod calls;
