@@ -102,6 +102,11 @@ impl OutgoingSnapshot {
         }
     }
 
+    /// Returns whether the receiver has acknowledged a chunk.
+    pub(crate) fn has_progressed(&self) -> bool {
+        self.next_number as usize > self.unacknowledged.len()
+    }
+
     /// Returns the next step, if any. Call this until it returns `None`.
     pub(crate) fn next_step(&mut self, group: &GroupReplica, now: u64) -> Option<SnapshotStep> {
         if self.source.has_too_many_changes() {

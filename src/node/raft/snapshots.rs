@@ -14,7 +14,6 @@ use coterie_storage::wal::WalRecord;
 
 use crate::raft::driver::RaftDriver;
 use crate::raft::gateway::DriverEvent;
-use crate::raft::group::GroupReplica;
 use crate::raft::incoming::{ChunkAction, wal_records_for_chunk};
 use crate::raft::machine::{GroupStateMachine, is_valid_snapshot_row};
 use crate::raft::open;
@@ -159,13 +158,19 @@ impl RaftDriver {
 
     /// Advances every outgoing snapshot, and cancels those that are no longer needed.
     pub(super) fn advance_outgoing_snapshots(&mut self) {
-        for (group, to) in self.outgoing_snapshots.keys().copied().collect::<Vec<_>>() {
-            let is_needed = |replica: &GroupReplica| {
+        for key in self.outgoing_snapshots.keys().copied().collect::<Vec<_>>() {
+            let (group, to) = key;
+            let is_needed = self.host.group(group).is_some_and(|replica| {
                 replica.raft.is_leader() && replica.raft.log().membership().contains(to)
-            };
-            match self.host.group(group).is_some_and(is_needed) {
-                true => self.send_chunks((group, to)),
-                false => self.end_outgoing_snapshot((group, to), None),
+            });
+            // Only a transfer that has made progress is worth resuming. Otherwise a new one starts
+            // when the replica next contacts this leader.
+            let is_worth_keeping = self.outgoing_snapshots.get(&key).is_some_and(|outgoing| {
+                outgoing.has_progressed() || self.deps.transport.is_connected(outgoing.node)
+            });
+            match is_needed && is_worth_keeping {
+                true => self.send_chunks(key),
+                false => self.end_outgoing_snapshot(key, None),
             }
         }
     }

@@ -51,8 +51,6 @@ const GROUPS: GroupOptions = GroupOptions {
 /// How long a replica may take to catch up, in virtual time.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
-const SNAPSHOTS_SENT: &str = "coterie_group_snapshots_sent_total ";
-
 fn key(number: usize) -> Key {
     Key::from(format!("k{number:05}"))
 }
@@ -121,6 +119,10 @@ impl Fixture {
         text.lines().find_map(|line| line.strip_prefix(name)?.parse().ok()).expect(name)
     }
 
+    fn snapshots_sent(&self) -> u64 {
+        self.metric(LEADER, "coterie_group_snapshots_sent_total ")
+    }
+
     fn applied(&self, machine: usize) -> LogIndex {
         let applied = read_applied_state(&self.node(machine), self.group);
         applied.map_or(LogIndex(0), |applied| applied.position.index)
@@ -147,12 +149,12 @@ impl Fixture {
     }
 
     /// Starts [`LAGGING`], and overwrites 200 keys per second until it is less than a second behind.
-    /// Returns whether that happens, and the replicas then converge.
-    async fn catches_up_under_writes(&self) -> bool {
+    /// Returns whether that happens within `timeout`, and the replicas then converge.
+    async fn catches_up_under_writes(&self, timeout: Duration) -> bool {
         const WRITES_PER_SECOND: u64 = 50;
         const KEYS_PER_WRITE: usize = 4;
         let scheduler = &self.cluster.scheduler;
-        let deadline = scheduler.now() + CATCH_UP_TIMEOUT;
+        let deadline = scheduler.now() + timeout;
         let mut writes = JoinSet::new();
         let mut first = 0;
         self.cluster.start_node(LAGGING);
@@ -212,9 +214,9 @@ fn follower_catches_up_from_the_archive_under_writes_on_a_slow_link() {
         let fixture = Fixture::new(GroupOptions { max_archive_age, ..GROUPS }).await;
         fixture.write(0..2 * KEYS, 4).await;
         fixture.slow_down_links(600_000);
-        let sent = fixture.metric(LEADER, SNAPSHOTS_SENT);
-        assert!(fixture.catches_up_under_writes().await);
-        assert_eq!(fixture.metric(LEADER, SNAPSHOTS_SENT), sent);
+        let sent = fixture.snapshots_sent();
+        assert!(fixture.catches_up_under_writes(CATCH_UP_TIMEOUT).await);
+        assert_eq!(fixture.snapshots_sent(), sent);
         fixture.finish(true);
     });
 }
@@ -223,9 +225,9 @@ fn follower_catches_up_from_the_archive_under_writes_on_a_slow_link() {
 async fn one_snapshot_ends_under_writes(groups: GroupOptions) -> bool {
     let fixture = Fixture::needing_snapshot(groups, KEYS).await;
     fixture.slow_down_links(600_000);
-    let sent = fixture.metric(LEADER, SNAPSHOTS_SENT);
-    let passed = fixture.catches_up_under_writes().await
-        && fixture.metric(LEADER, SNAPSHOTS_SENT) == sent + 1;
+    let sent = fixture.snapshots_sent();
+    let passed = fixture.catches_up_under_writes(Duration::from_secs(20)).await
+        && fixture.snapshots_sent() == sent + 1;
     fixture.finish(passed)
 }
 
@@ -249,9 +251,9 @@ fn snapshot_resumes_after_an_outage_and_lost_chunks() {
         let fixture = Fixture::needing_snapshot(GROUPS, KEYS).await;
         let cluster = &fixture.cluster;
         fixture.slow_down_links(200_000);
-        let sent = fixture.metric(LEADER, SNAPSHOTS_SENT);
+        let sent = fixture.snapshots_sent();
         cluster.start_node(LAGGING);
-        let has_started = || fixture.metric(LEADER, SNAPSHOTS_SENT) > sent;
+        let has_started = || fixture.snapshots_sent() > sent;
         assert!(wait_until(cluster, CATCH_UP_TIMEOUT, has_started).await);
         cluster.scheduler.sleep(Duration::from_secs(1)).await;
         cluster.network.set_partitioned(&[LAGGING].into(), true);
@@ -260,8 +262,7 @@ fn snapshot_resumes_after_an_outage_and_lost_chunks() {
         cluster.network.set_partitioned(&[LAGGING].into(), false);
         let lossy = NetworkConditions { loss_per_mille: 100, ..NetworkConditions::default() };
         cluster.network.set_conditions(lossy);
-        let passed =
-            fixture.converges().await && fixture.metric(LEADER, SNAPSHOTS_SENT) == sent + 1;
+        let passed = fixture.converges().await && fixture.snapshots_sent() == sent + 1;
         fixture.finish(passed)
     });
 }
@@ -281,7 +282,9 @@ fn catching_up_waits_for_a_slow_storage_engine() {
             };
             let fixture = Fixture::new(groups).await;
             fixture.write(0..12_000, 100).await;
-            let sent = fixture.metric(LEADER, SNAPSHOTS_SENT);
+            // The leader cancels the snapshot that it has started for the replica that is down.
+            fixture.cluster.scheduler.sleep(Duration::from_secs(2)).await;
+            let sent = fixture.snapshots_sent();
             fixture.cluster.machine(LAGGING).set_max_disk_job_ms(Some(60));
             fixture.cluster.start_node(LAGGING);
             let mut unflushed = 0;
@@ -294,7 +297,7 @@ fn catching_up_waits_for_a_slow_storage_engine() {
             assert!(fixture.converges().await, "archive of {max_archive_bytes} bytes");
             let expected = MAX_UNFLUSHED_BYTES * 2 / 3..MAX_UNFLUSHED_BYTES;
             assert!(expected.contains(&unflushed), "{unflushed} bytes with {max_archive_bytes}");
-            let snapshots = fixture.metric(LEADER, SNAPSHOTS_SENT) - sent;
+            let snapshots = fixture.snapshots_sent() - sent;
             assert_eq!(snapshots, u64::from(max_archive_bytes == 0));
             fixture.finish(true);
         });
