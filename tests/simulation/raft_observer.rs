@@ -122,6 +122,11 @@ impl RaftObserver {
         self.is_suspended.store(true, SeqCst);
     }
 
+    /// Forgets the failed verifications so far, because the replicas were allowed to diverge.
+    pub(crate) fn forget_mismatches(&self) {
+        self.mismatches.lock().clear();
+    }
+
     fn is_exempt(&self, group: GroupId) -> bool {
         let first = *self.first_droppable.lock();
         let may_be_dropped = first.is_some_and(|first| group.keyspace >= first)

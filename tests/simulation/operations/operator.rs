@@ -9,6 +9,7 @@ use coterie_core::quorum::level::Level;
 use coterie_core::system::keyspace::{Mode, ReplicationOptions};
 use coterie_core::system::regions::{RegionOptions, RegionReplicas};
 use coterie_core::system::replication::Replication;
+use coterie_core::system::state::RingState;
 use coterie_core::system::{SystemCommand, SystemState};
 use coterie_core::types::{KeyspaceId, MergeStrategy, Moment};
 use coterie_node::service::Node;
@@ -298,9 +299,13 @@ impl Operator {
         if !self.cluster.is_settled() {
             return Err(format!("the cluster has not settled: {}", self.cluster.describe_nodes()));
         }
-        let has_groups = self.system_states().iter().any(|state| !state.groups().is_empty());
-        let problems = strong::find_group_health_problems(&self.cluster).await;
-        problems.into_iter().find(|_| has_groups).map_or(Ok(()), Err)
+        let states = self.system_states();
+        let mut members = states.iter().flat_map(|state| state.members().values());
+        if let Some(leaving) = members.find(|entry| entry.ring_state == RingState::Leaving) {
+            return Err(format!("{} has not finished leaving", leaving.member.name));
+        }
+        let mut problems = strong::find_group_health_problems(&self.cluster).await.into_iter();
+        problems.find(|problem| problem != strong::NO_GROUPS).map_or(Ok(()), Err)
     }
 
     /// Waits until the cluster is stable and all replicas are equal. The client must be paused.

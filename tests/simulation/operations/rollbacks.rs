@@ -113,7 +113,8 @@ impl Operator {
         for id in self.datasets.ids() {
             self.allow_values_since(id, images.started);
         }
-        if self.chance(400) {
+        let starts_undeclared = self.chance(400);
+        if starts_undeclared {
             // The operator forgets the flag at first, which must not destroy anything.
             for machine in &members {
                 self.start(*machine).await;
@@ -123,6 +124,9 @@ impl Operator {
         self.restart_as_rolled_back(&members).await;
         drop(paused);
         self.recover_lost_majorities().await;
+        if starts_undeclared {
+            self.cluster.steps.forget_mismatches();
+        }
     }
 
     fn tolerates_loss_of_a_node(&self) -> bool {

@@ -41,6 +41,9 @@ const CHECKER_CLIENT: usize = 1000;
 /// How long to wait for applied entries to reach the store once the workload has stopped.
 const QUIESCE_TIME: Duration = Duration::from_secs(5);
 
+/// The problem that is reported if the cluster has no strong keyspace.
+pub(crate) const NO_GROUPS: &str = "no group has been placed";
+
 /// Waits for all Raft groups to become healthy. Returns a description of each problem that remains
 /// after `SETTLE_TIMEOUT`.
 pub(crate) async fn wait_until_groups_healthy(cluster: &Cluster) -> Vec<String> {
@@ -112,7 +115,7 @@ pub(crate) async fn find_group_health_problems(cluster: &Cluster) -> Vec<String>
         problems.push("nodes disagree on the state of the system group".to_owned());
     }
     if state.groups().is_empty() {
-        problems.push("no group has been placed".to_owned());
+        problems.push(NO_GROUPS.to_owned());
     }
     problems.extend(find_placement_problems(state));
     let statuses = replica_statuses(cluster).await;

@@ -27,7 +27,7 @@ use crate::scenario::StrongScenario;
 pub(crate) use admin_actions::{move_replicas, transfer_leaders};
 use client::{StrongClient, StrongWorkload};
 pub(crate) use final_checks::{
-    collect_final_state, find_group_health_problems, wait_until_groups_healthy,
+    NO_GROUPS, collect_final_state, find_group_health_problems, wait_until_groups_healthy,
 };
 use history::{RecordedCommand, StrongHistory};
 pub(crate) use keyspaces::{create_strong_keyspace, group_of, keyspace};
