@@ -64,7 +64,10 @@ impl Operator {
         let machine = self.pick(&self.members());
         let usable = |images: &Images| {
             let keeps_sole_copies = images.has_current_layout || self.tolerates_loss_of_a_node();
-            keeps_sole_copies && images.disks.contains_key(&machine)
+            // A node accepts a newer system state only from the members that it knows.
+            let is_known = |other: &usize| *other != machine && images.disks.contains_key(other);
+            let knows_a_member = self.members().iter().any(is_known);
+            keeps_sole_copies && knows_a_member && images.disks.contains_key(&machine)
         };
         let images = self.outdated_images(usable).await;
         let is_declared = self.chance(500);
