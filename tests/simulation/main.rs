@@ -246,8 +246,8 @@ fn planted_region_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "slow; run by cargo xtask sim"]
-fn planted_operator_bugs_are_caught() {
+#[ignore = "slow; run by cargo xtask nightly"]
+fn operator_actions_reveal_known_bugs() {
     for (bug, expected, first_seed) in planted::OPERATOR_BUGS {
         assert_bug_is_caught_from_seed(*first_seed, bug, expected, |seed| RunConfig {
             kind: RunKind::Operations,

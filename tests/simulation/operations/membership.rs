@@ -38,6 +38,15 @@ impl Machines {
     }
 }
 
+/// Starts a node that the operator has kept down, as soon as its disk accepts writes.
+pub(super) async fn release_and_start(cluster: &Cluster, machine: usize) {
+    while cluster.disk(machine).fails_writes() {
+        cluster.scheduler.sleep(Duration::from_millis(100)).await;
+    }
+    cluster.set_held_down(machine, false);
+    cluster.start_node(machine);
+}
+
 fn node_name(machine: usize) -> String {
     format!("n{machine}")
 }
@@ -53,13 +62,8 @@ impl Operator {
         self.cluster.crash(machine, UnsyncedDataSurvival::Everything);
     }
 
-    /// Starts a node as soon as its disk accepts writes.
     pub(super) async fn start(&self, machine: usize) {
-        while self.cluster.disk(machine).fails_writes() {
-            self.cluster.scheduler.sleep(Duration::from_millis(100)).await;
-        }
-        self.cluster.set_held_down(machine, false);
-        self.cluster.start_node(machine);
+        release_and_start(&self.cluster, machine).await;
     }
 
     /// Starts a spare machine in `region`, if there is one, and waits until its node is a member.
@@ -111,7 +115,7 @@ impl Operator {
     }
 
     pub(super) async fn replace(&self) {
-        let chosen: BTreeSet<usize> = [(); 2].map(|()| self.pick(&self.members())).into();
+        let chosen: BTreeSet<usize> = [(); 3].map(|()| self.pick(&self.members())).into();
         let mut change = RingChange::default();
         let mut replaced = Vec::new();
         let mut added = Vec::new();

@@ -17,7 +17,7 @@ use coterie_test_support::rng::SimRng;
 
 use super::backing_up::Backups;
 use super::datasets::{Dataset, Datasets, KEYS, KeyRequest};
-use super::membership::Machines;
+use super::membership::{Machines, release_and_start};
 use super::rollbacks::Images;
 use super::scenario::{Action, OperatorScenario};
 use crate::cluster::Cluster;
@@ -221,6 +221,16 @@ impl Operator {
             () = &mut action => true,
             () = self.cluster.scheduler.sleep(MAX_DOWNTIME) => false,
         };
+        if is_done && self.scenario.has_long_downtimes {
+            let delay = Duration::from_secs(self.pick(&[2, 5, 10]));
+            let cluster = self.cluster.clone();
+            // The cluster does not become stable until this task has finished.
+            tokio::spawn(async move {
+                cluster.scheduler.sleep(delay).await;
+                release_and_start(&cluster, machine).await;
+            });
+            return;
+        }
         self.start(machine).await;
         if !is_done {
             action.await;

@@ -36,7 +36,7 @@ pub(crate) enum Action {
     Join,
     /// Lets a node leave.
     Leave,
-    /// Replaces one or two running nodes.
+    /// Replaces up to three nodes at once.
     Replace,
     /// Destroys a machine, and removes or replaces its node.
     Remove,
@@ -79,6 +79,8 @@ pub(crate) struct OperatorScenario {
     pub(super) actions: Vec<Action>,
     /// How often a node is down for the duration of an action, in thousandths.
     pub(super) downtime_per_mille: u64,
+    /// Whether such a node stays down for a while after the action, and so during the next ones.
+    pub(super) has_long_downtimes: bool,
     pub(super) max_pause_ms: u64,
     /// The lowest N of a keyspace.
     pub(super) min_factor: u32,
@@ -123,6 +125,7 @@ pub(crate) fn generate(rng: &SimRng) -> Scenario {
     let operator = OperatorScenario {
         actions,
         downtime_per_mille: rng.pick(&[0, 400, 800]),
+        has_long_downtimes: rng.fork("long downtimes").chance(500),
         max_pause_ms: rng.pick(&[0, 0, 1000, 5000]),
         min_factor: if removes { 3 } else { rng.pick(&[1, 3]) },
         hot_keys: rng.pick(&[0, 8, 32]),
