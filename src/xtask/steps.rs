@@ -194,7 +194,7 @@ pub(crate) const STEPS: &[Step] = &[
     }),
     Step::new("nightly", "sim-operations", "Simulate operator actions", || {
         simulate("operations", &env_or("COTERIE_SIM_OPERATIONS_SEEDS", "2000"))?;
-        cargo_test("--test simulation operator_actions_reveal -- --ignored --nocapture").run_tests()
+        cargo_test("--test simulation operator_actions_ -- --ignored --nocapture").run_tests()
     }),
     Step::new("nightly", "sim-rollbacks", "Simulate restores from volume snapshots", || {
         cargo_test("--test simulation rollbacks:: -- --ignored").run_tests()

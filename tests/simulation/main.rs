@@ -132,7 +132,16 @@ fn replay_seed_from_environment() {
 
 #[test]
 fn same_seed_produces_same_trace() {
-    let kinds = RunKind::ALL.into_iter();
+    assert_deterministic(RunKind::ALL.into_iter().filter(|kind| *kind != RunKind::Operations));
+}
+
+#[test]
+#[ignore = "slow; run by cargo xtask nightly"]
+fn operator_actions_are_deterministic() {
+    assert_deterministic([RunKind::Operations].into_iter());
+}
+
+fn assert_deterministic(kinds: impl Iterator<Item = RunKind>) {
     for (kind, seed) in kinds.flat_map(|kind| (1..=4).map(move |seed| (kind, seed))) {
         let security = SecurityFeatures::for_seed(seed, true);
         let multiple_raft_drivers = seed.is_multiple_of(2);

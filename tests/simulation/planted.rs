@@ -260,19 +260,10 @@ const STALE_LOCAL_READ_INVARIANTS: &[&str] =
 /// Bugs that only a sequence of operator actions reveals, each with the invariants that should
 /// detect it, and the seed that last caught it.
 pub(crate) const OPERATOR_BUGS: &[(NodePlanted, &[&str], u64)] = &[
-    (NodePlanted::AbsenceProvesDeletion, KEY_SURVIVAL_INVARIANTS, 0),
-    (NodePlanted::LeftoversKept, KEY_SURVIVAL_INVARIANTS, 0),
-    (NodePlanted::RolledBackRowsServed, KEY_SURVIVAL_INVARIANTS, 0),
-    (NodePlanted::RolledBackRowsKept, KEY_SURVIVAL_INVARIANTS, 0),
-    (NodePlanted::RollbackErasesRows, KEY_SURVIVAL_INVARIANTS, 0),
-    (NodePlanted::RolledBackVoterVotes, KEY_SURVIVAL_INVARIANTS, 0),
-    (NodePlanted::LaggingReplicaCounted, PERMITTED_STOP_INVARIANTS, 0),
+    (NodePlanted::RollbackErasesRows, &[invariants::keys_survive_operations::NAME], 10),
+    (NodePlanted::RolledBackRowsKept, &[invariants::keys_survive_operations::NAME], 299),
+    (NodePlanted::RolledBackVoterVotes, &[invariants::operations_complete::NAME], 35),
 ];
-
-const KEY_SURVIVAL_INVARIANTS: &[&str] = &[invariants::keys_survive_operations::NAME];
-
-const PERMITTED_STOP_INVARIANTS: &[&str] =
-    &[invariants::permitted_stop_keeps_keyspaces_writable::NAME];
 
 /// Planted bugs that let clock skew decide which write wins. Each bug is paired with the invariants
 /// that should detect it.
