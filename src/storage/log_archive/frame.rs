@@ -33,6 +33,9 @@ const FORMAT_ENCRYPTED: u32 = 2;
 /// The size of one block's entry in the directory.
 const BLOCK_HEADER_BYTES: usize = 56;
 
+/// An estimate of the size of a block without its entries: the record's header, nonce and tag.
+const BLOCK_OVERHEAD_BYTES: usize = 128;
+
 /// The range of entries in a block, and the block's location.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Block {
@@ -74,7 +77,11 @@ impl Frame {
     ) -> (Frame, Vec<u8>) {
         let format = format_of(cipher.is_some());
         let blocks_start = SEGMENT_HEADER_BYTES + contents.len() * BLOCK_HEADER_BYTES;
-        let mut out = vec![0; blocks_start];
+        let entries = contents.iter().flat_map(|block| &block.slice.entries);
+        let entry_bytes: usize = entries.map(Entry::size_bytes).sum();
+        let mut out =
+            Vec::with_capacity(blocks_start + entry_bytes + contents.len() * BLOCK_OVERHEAD_BYTES);
+        out.resize(blocks_start, 0);
         let mut blocks = Vec::new();
         let mut directory = Vec::new();
         for CompactedEntries { group, replica, slice } in contents {
