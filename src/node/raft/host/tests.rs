@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use coterie_core::group::command::{Action, Command, Operation, TxnOp};
-use coterie_core::raft::entry::{Entry, LogPosition, Payload};
+use coterie_core::raft::entry::{Entry, Payload};
 use coterie_core::raft::membership::Membership;
 use coterie_core::raft::message::{Append, Body, Message};
-use coterie_core::types::{KeyspaceId, LogIndex, Term, Timestamp};
+use coterie_core::types::{KeyspaceId, Term, Timestamp};
 use coterie_storage::memory::{MemoryDisk, MemoryEngine};
 use tokio::sync::oneshot;
 
@@ -107,21 +107,9 @@ fn fatal_error_stops_only_the_affected_group() {
     assert!(committed.try_recv().unwrap().is_ok());
     let mut lost = node.propose_empty_write(broken);
 
-    // A bogus leader sends an entry that conflicts with a committed one.
-    let term = Term(node.host.group(broken).unwrap().raft.term().0 + 1);
-    let entries = vec![Entry { term, index: LogIndex(1), payload: Payload::Empty }];
-    let previous = LogPosition::default();
-    let commit = LogIndex(1);
-    let body = Body::Append(Append { previous, entries, commit, round: 1 });
-    let message = Message { from: ReplicaId(2), to: LOCAL_REPLICA, term, body };
-    node.host.on_message(NodeId(2), GroupMessage { group: broken, message });
-    let stopped = node.run_until_idle();
-    let [(group, reason)] = stopped.as_slice() else { panic!("{stopped:?}") };
-    assert!(
-        *group == broken
-            && reason.contains("entry 1 conflicts with the leader's log but is committed"),
-        "{reason}"
-    );
+    let result: Option<()> = node.host.update_group(broken, |_| panic!("invariant: violated"));
+    assert_eq!(result, None);
+    assert_eq!(node.run_until_idle(), [(broken, "invariant: violated".to_owned())]);
 
     assert_eq!(lost.try_recv().unwrap(), Err(ForwardRejection::Unknown));
     assert_eq!(

@@ -562,7 +562,8 @@ mod tests {
 
     use super::*;
     use crate::topology::tests::{
-        build_test_topology, create_keyspace_command, new_replication_options, state_after_commands,
+        build_test_topology, create_keyspace_command, new_replication_options,
+        state_after_commands, topology_of,
     };
 
     /// Returns how many of the 16 partitions are readable and how many are writable, in a cluster
@@ -698,7 +699,11 @@ mod tests {
     fn outage_is_unavoidable_only_if_healthy_nodes_would_not_prevent_it() {
         let replication = Some(new_replication_options(3, 1, 3));
         let create = create_keyspace_command("all", Mode::Quorum, replication);
-        let topology = build_test_topology(state_after_commands(vec![create]), 3);
+        let mut cluster = fixtures::ClusterFixture::with_nodes(3);
+        cluster.complete_all_moves();
+        cluster.apply(create).unwrap();
+        cluster.complete_all_moves();
+        let topology = topology_of(&cluster);
         let outages = |up: &[u64]| -> Vec<String> {
             let outages =
                 available_nodes(up).outages_without(NodeId(1), &topology, &topology.state);
