@@ -83,12 +83,17 @@ fn plan_bypass(cluster: &ClusterFixture, command: &SystemCommand) -> Option<Regi
     RegionBypass::plan(&cluster.state, std::slice::from_ref(command), &up).unwrap()
 }
 
-/// Applies a command that needs a bypass, and checks that its moves complete only with one.
+/// Applies a command that needs a bypass. Its moves start, but cannot copy from `us`, and complete
+/// once the bypass follows.
 fn force(cluster: &mut ClusterFixture, command: SystemCommand) {
     let bypass = plan_bypass(cluster, &command).unwrap();
     assert!(bypass.is_caused_by_change && !bypass.moves_into_regions, "{bypass:?}");
     cluster.apply(command.forced_if(true)).unwrap();
-    advance_during_outage(cluster);
+    cluster
+        .apply(SystemCommand::SetUnreachableRegions { regions: bypass.regions.clone() })
+        .unwrap();
+    let start = next_advance_moves_command(&cluster.state, &cluster.up_to_date_reports());
+    cluster.apply(start.unwrap()).unwrap();
     assert!(!cluster.state.partition_map().is_settled());
     cluster.apply(bypass.into_command()).unwrap();
     advance_during_outage(cluster);
@@ -138,6 +143,9 @@ fn outage_without_moves_is_not_recorded() {
 #[test]
 fn region_can_shrink_and_grow_again_once_the_other_is_bypassed() {
     let mut cluster = cluster_with(&[]);
+    // With five nodes left, five replicas need every node in `us`, which no bypass can arrange.
+    assert!(plan_bypass(&cluster, &remove_node_command(3)).unwrap().moves_into_regions);
+    cluster.apply(drop_keyspace_command("wide")).unwrap();
     force(&mut cluster, remove_node_command(3));
     cluster.apply(join_in_eu(9)).unwrap();
     advance_during_outage(&mut cluster);
