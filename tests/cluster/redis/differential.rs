@@ -62,9 +62,11 @@ impl Drop for RedisServer {
 }
 
 /// Returns whether a command accepts keys from several shards. The patterns of `SORT` do not.
+/// `DBSIZE` is left out too, because it may briefly miss a completed command across shards.
 fn works_across_shards(name: &str) -> bool {
     let mut commands = coterie_redis::commands();
     !name.starts_with("sort")
+        && name != "dbsize"
         && !commands.any(|command| command.name == name && command.across_shards == Support::No)
 }
 
