@@ -58,7 +58,7 @@ impl RunHistory {
     }
 }
 
-/// The state concerning rollbacks that a node keeps across restarts.
+/// The rollback state that a node keeps across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RollbackState {
     /// The runs of the node's current incarnation.

@@ -14,8 +14,8 @@ use crate::raft::ready::ArchiveRead;
 use crate::raft::replica::{Raft, RoleState};
 use crate::types::LogIndex;
 
-/// The lowest index that is sent from the archive. A follower that needs the entry before it is
-/// empty, and a snapshot costs it less than the group's entire history.
+/// The lowest index that is sent from the archive. A follower that needs an earlier entry has an
+/// empty log, and a snapshot is smaller than the group's entire history.
 pub(super) const MIN_ARCHIVED_INDEX: LogIndex = LogIndex(2);
 
 impl Raft {

@@ -8,7 +8,8 @@
 //!   recovery can use it, but takes no part in the group.
 //! * A replica whose committed entries contradict the leader's log freezes itself. It may have the
 //!   only copy of those entries, so it must accept neither the leader's entries nor a snapshot.
-//! * A replica reports it if the leader relies on an acknowledgment that it has forgotten.
+//! * A replica reports a rollback if the leader relies on an acknowledgment that the replica has
+//!   forgotten.
 
 use crate::raft::entry::{Entry, LogPosition};
 use crate::raft::message::Append;

@@ -162,8 +162,8 @@ impl SystemCommand {
         if force { SystemCommand::Forced(Box::new(self)) } else { self }
     }
 
-    /// Returns whether the command must be forced to cause a shortage of nodes. A registration
-    /// need not, because it also records that a node has lost its data, which is already a fact.
+    /// Returns whether the command must be forced to cause a shortage of nodes. A registration is
+    /// exempt, because it also records that a node has lost its data, and so must not be rejected.
     pub(super) fn needs_force_for_shortage(&self) -> bool {
         matches!(
             self,

@@ -18,7 +18,7 @@ use crate::types::{LogIndex, NodeId, PartitionId};
 /// restart then does not disturb the moves, and gossip has time to report the nodes of a new region.
 pub const MIN_OUTAGE: Duration = Duration::from_secs(5);
 
-/// Returns the named regions for all of whose members `is_down` holds.
+/// Returns the named regions in which `is_down` is true for every member.
 fn regions_where_all(state: &SystemState, is_down: impl Fn(NodeId) -> bool) -> BTreeSet<String> {
     let mut regions = state.regions();
     for node in state.members().keys().filter(|node| !is_down(**node)) {
@@ -59,8 +59,8 @@ pub struct RegionBypass {
 }
 
 impl RegionBypass {
-    /// Returns what it takes to complete all moves after `commands` while only the members in `up`
-    /// are reachable, or `None` if no region has to be bypassed.
+    /// Returns the bypass that is needed to complete all moves after `commands` while only the
+    /// members in `up` are reachable, or `None` if no region has to be bypassed.
     ///
     /// # Errors
     /// Returns the [`SystemRejection`] of the first command that would be rejected even if forced.

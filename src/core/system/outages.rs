@@ -99,9 +99,9 @@ impl RegionOutages {
     /// because it replaces owners in other regions one for one. `takes_part` returns whether a
     /// departing owner can pass on its rows and reject outdated requests.
     ///
-    /// A coordinator with the old ring forms its quorums either without the departing owners, and
-    /// they are then quorums on the new ring too, or with them, and they then reject the request or
-    /// have passed the write to their successors.
+    /// A coordinator may still use the old ring. If its quorum has no departing owner, it is a
+    /// quorum on the new ring too. Otherwise the departing owners either reject the request or pass
+    /// the write to their successors.
     pub fn preserves_overlap(
         &self,
         old: &Ring,

@@ -98,9 +98,9 @@ impl SystemState {
 
     /// Returns the shortages that are new or worse than in the earlier state `before`.
     ///
-    /// A cluster may be smaller than its operator has said that it will be. A keyspace that is
-    /// created or altered may therefore have as many replicas as the default keyspace, or as a
-    /// forming cluster expects nodes. This keeps a single node usable with the default settings.
+    /// A cluster may not have reached its intended size yet. A keyspace that is created or altered
+    /// may therefore have as many replicas as the default keyspace, or as a forming cluster expects
+    /// nodes. This keeps a single node usable with the default settings.
     pub(super) fn shortages_added_since(&self, before: &SystemState) -> Vec<ReplicaShortage> {
         let nodes = NodeCounts::new(self);
         let nodes_before = NodeCounts::new(before);

@@ -5,8 +5,8 @@
 //!
 //! The node waits without a limit only for a leader that it knows. It waits [`CONTACT_TIMEOUT`] for
 //! unknown leaders and missing quorums, and never for another node's readiness, so a cold start and
-//! a cut-off region cannot deadlock. The wait ends once: a node that falls behind later stays ready,
-//! because it can still forward requests to the leaders.
+//! a cut-off region cannot deadlock. The wait applies only at startup: a node that falls behind
+//! later stays ready, because it can still forward requests to the leaders.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -143,7 +143,8 @@ pub(super) fn finalize_for_display(load: &mut Load) {
 }
 
 /// Estimates a quantile by linear interpolation within a bucket, like Prometheus's
-/// `histogram_quantile`. Unlike that function, it ends the last used bucket at the maximum.
+/// `histogram_quantile`. Unlike that function, it uses the maximum latency as the upper bound of
+/// the highest non-empty bucket.
 fn quantile_us(load: &Load, quantile: f64) -> u64 {
     let mut rank = quantile * load.buckets_per_second.iter().sum::<f64>();
     if rank <= 0.0 {

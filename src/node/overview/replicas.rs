@@ -1,8 +1,9 @@
 //! Combines the members' replica reports into the health of each Raft group.
 //!
-//! Neither side knows alone whether a replica has caught up. The leader knows how much of the log
-//! the replica has stored. Only the replica's node knows that it still runs, has intact rows, and
-//! receives the leader's messages. A replica therefore counts only if both agree.
+//! Neither the leader nor the replica alone can determine whether the replica has caught up. The
+//! leader knows how much of the log the replica has stored. Only the replica's node knows that it
+//! still runs, has intact rows, and receives the leader's messages. A replica therefore counts only
+//! if both agree.
 
 use std::collections::BTreeMap;
 

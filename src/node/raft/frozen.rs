@@ -60,8 +60,9 @@ impl RaftDriver {
         })
     }
 
-    /// Returns whether the rest of the cluster has another history of the system state than this
-    /// node. Its states then lack changes that this node has, even if their revisions are higher.
+    /// Returns whether this node's history of the system state has diverged from that of the other
+    /// members. Their states then lack changes that this node has, even if their revisions are
+    /// higher.
     pub(super) fn has_system_state_diverged(&self) -> bool {
         self.is_frozen(GroupId::SYSTEM) && self.diverged_groups().contains(&GroupId::SYSTEM)
     }

@@ -140,7 +140,8 @@ impl OutgoingSnapshot {
     /// includes the final chunk, returns the last log index that the snapshot covers.
     pub(crate) fn on_ack(&mut self, next: u32, now: u64) -> Option<LogIndex> {
         self.silent_since = now;
-        // One such reply may only have been delayed, so the transfer ends at the next timeout.
+        // A reply that requests an acknowledged chunk may just be delayed, so the transfer is not
+        // canceled before the next timeout.
         self.has_receiver_regressed =
             self.unacknowledged.front().is_some_and(|sent| next < sent.chunk.number);
         while self.unacknowledged.front().is_some_and(|sent| sent.chunk.number < next) {

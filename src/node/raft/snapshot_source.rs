@@ -3,7 +3,7 @@
 //! A scan reads the shard page by page, and the rows that change in the meantime are sent too.
 //!
 //! Under sustained writes there are always changed rows, so a snapshot does not wait until none is
-//! left. It *holds* their values in memory, up to a limit. Of further rows it keeps only the keys,
+//! left. It *holds* their values in memory, up to a limit. Beyond the limit it keeps only the keys,
 //! and reads them again later. As soon as the scan has ended and no such key remains, it makes a
 //! *cut*: it notes the last applied entry, and stops tracking changes. All chunks together are then
 //! exactly the state at that entry, and the receiver gets the later entries from the log.

@@ -77,7 +77,7 @@ impl RaftDriver {
         SnapshotLimits { chunk_bytes, max_held_bytes }
     }
 
-    /// Makes way for another snapshot, if one is only waiting to be resumed.
+    /// Frees a slot for another snapshot, by canceling one that is only waiting to be resumed.
     fn cancel_one_snapshot_to_a_node_that_is_down(&mut self) {
         let topology = self.deps.topology.load();
         let waiting =

@@ -212,10 +212,10 @@ impl OwnershipCheckedReplica {
         Err(RejectReason::Rejected(ReplicaRejection::RolledBack))
     }
 
-    /// Rejects a request whose sender may combine it with rows of a partition that were deleted.
+    /// Rejects a request if its sender may have used deleted rows of the partition.
     ///
-    /// Such a sender may have been rolled back, and does not know the floor with which it could
-    /// find out. It must get the newer ring first.
+    /// Such a sender may have been rolled back, and does not know the reap floor that would reveal
+    /// the rollback. It must get the newer ring first.
     pub(crate) fn check_sender_is_current(
         &self,
         topology: &Topology,

@@ -97,7 +97,7 @@ impl LocalNode {
     }
 
     /// Like [`LocalNode::on_rollback_detected`], and ensures that the next run has a generation
-    /// above `generation`. The cluster would otherwise take it for an earlier run.
+    /// above `generation`. The cluster would otherwise treat it as an earlier run.
     fn on_forgotten_run(&self, tasks: &NodeTasks, evidence: String, generation: u64) {
         if self.health.disabled_reason().is_some() {
             return;

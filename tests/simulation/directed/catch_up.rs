@@ -221,7 +221,8 @@ fn follower_catches_up_from_the_archive_under_writes_on_a_slow_link() {
     });
 }
 
-/// The writes take two thirds of the link, and four times as much as one chunk per round trip.
+/// The writes use two thirds of the bandwidth, which is four times what one chunk per round trip
+/// could carry.
 async fn one_snapshot_ends_under_writes(groups: GroupOptions) -> bool {
     let fixture = Fixture::needing_snapshot(groups, KEYS).await;
     fixture.slow_down_links(600_000);

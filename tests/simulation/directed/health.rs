@@ -30,7 +30,7 @@ use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
 use crate::strong::KEYSPACE;
 use crate::strong::keyspaces::{KeyspaceSpec, create_keyspaces};
 
-/// Snapshot chunks are small, so that a slow link stands in for a large shard.
+/// Snapshot chunks are small, so that a slow link simulates a large shard.
 const SPEC: ClusterSpec = ClusterSpec {
     machines: 3,
     groups: GroupOptions { snapshot_chunk_bytes: 4 << 10, ..crate::directed::SPEC.groups },

@@ -500,8 +500,8 @@ impl PartitionMap {
         self.abort_copies(|_, to| layouts.contains(&to));
     }
 
-    /// Aborts the moves in the copying phase for whose source and destination layouts `condition`
-    /// holds.
+    /// Aborts each move in the copying phase if `condition` is true for the move's source and
+    /// destination layouts.
     pub(super) fn abort_copies(&mut self, condition: impl Fn(LayoutId, LayoutId) -> bool) {
         for placement in Arc::make_mut(&mut self.overrides).values_mut() {
             let from = placement.layout;

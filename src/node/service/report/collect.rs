@@ -224,7 +224,7 @@ pub(super) fn local_overview(service: &ReportService) -> Overview {
 }
 
 /// Returns the health of the Raft groups without the other members' reports. Each group is assumed
-/// to be as placed, apart from the followers that this node knows to be behind.
+/// to match its placement, apart from the followers that this node knows to be behind.
 fn assume_groups_as_placed(attached: &ClusterComponents) -> BTreeMap<GroupId, GroupHealth> {
     let Some(state) = attached.groups.gateway.durable_system_state() else {
         return BTreeMap::new();

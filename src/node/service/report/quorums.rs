@@ -395,7 +395,7 @@ impl AvailableNodes {
         surplus(AccessKind::Read).min(surplus(AccessKind::Write))
     }
 
-    /// Returns by how many the voters that have caught up exceed a majority, both now and among the
+    /// Returns the number of caught-up voters in excess of a majority, both now and among the
     /// `target` nodes. Returns `None` while it is unknown which replicas vote and have caught up.
     fn surplus_of_group(&self, group: GroupId, target: Option<&Vec<NodeId>>) -> Option<usize> {
         let health = self.groups.get(&group).filter(|health| health.is_stable)?;
@@ -525,13 +525,14 @@ impl AvailableNodes {
     }
 }
 
-/// Returns by how many the `voters` that count exceed a majority, or `None` if they are too few.
+/// Returns the number of counted `voters` in excess of a majority, or `None` if there are too few.
 fn surplus_over_majority(voters: &[NodeId], counts: impl Fn(&NodeId) -> bool) -> Option<usize> {
     let counted = voters.iter().filter(|node| counts(node)).count();
     counted.checked_sub(majority_size(voters.len() as u32) as usize)
 }
 
-/// Returns whether the replicas that count can elect a leader, if the group's voters are as placed.
+/// Returns whether the replicas that count can elect a leader, assuming that the group's voters
+/// match its placement.
 fn can_elect_leader(group: &GroupPlacement, counts: impl Fn(&NodeId) -> bool) -> bool {
     // After a forced recovery, the survivor is the only voter until the others have joined.
     let survivor = group.survivor.and_then(|replica| group.replicas.get(&replica));
