@@ -67,6 +67,13 @@ impl GroupPlacement {
         self.growing_from.unwrap_or(self.replicas.len() as u32)
     }
 
+    /// Returns the sets of nodes of which the group may need a majority: the assigned nodes, and
+    /// until the group converges, the nodes of its earlier placements.
+    pub fn possible_voter_sets(&self) -> Vec<Vec<NodeId>> {
+        let sets = [Vec::from_iter(self.nodes()), self.former_nodes.iter().copied().collect()];
+        sets.into_iter().filter(|nodes| !nodes.is_empty()).collect()
+    }
+
     /// Records that the Raft group has committed the membership change to this placement.
     pub(super) fn mark_converged(&mut self) {
         self.converged_generation = self.generation;

@@ -5,7 +5,7 @@
 //! still runs, has intact rows, and receives the leader's messages. A replica therefore counts only
 //! if both agree.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coterie_core::plant;
 use coterie_core::types::{GroupId, KeyspaceId, NodeId, PartitionId};
@@ -21,6 +21,10 @@ pub(crate) struct GroupHealth {
     pub(crate) behind: BTreeMap<NodeId, u64>,
     /// Whether a leader has committed an entry in its term, and has no membership change pending.
     pub(crate) is_stable: bool,
+    /// If no leader has reported: the nodes whose replica has no vote.
+    pub(crate) non_voters: BTreeSet<NodeId>,
+    /// Whether no replica knows a leader, and one of them has known none for too long.
+    pub(crate) is_leaderless: bool,
 }
 
 /// Returns the group that a report describes.
@@ -44,7 +48,11 @@ fn assess_group(replicas: &BTreeMap<NodeId, &ReplicaReport>) -> GroupHealth {
     let Some(leader) = leaders.max_by_key(|report| report.term) else {
         let incomplete = replicas.iter().filter(|(_, report)| report.needs_snapshot);
         let behind = incomplete.map(|(node, _)| (*node, 0)).collect();
-        return GroupHealth { behind, ..GroupHealth::default() };
+        let non_voters = replicas.iter().filter(|(_, report)| report.non_voter);
+        let non_voters = non_voters.map(|(node, _)| *node).collect();
+        let is_leaderless = replicas.values().all(|report| !report.has_leader)
+            && replicas.values().any(|report| report.election_overdue);
+        return GroupHealth { behind, non_voters, is_leaderless, ..GroupHealth::default() };
     };
     let is_caught_up = |member: &ReplicaProgress| {
         plant!(LaggingReplicaCounted, return true);
@@ -66,6 +74,7 @@ fn assess_group(replicas: &BTreeMap<NodeId, &ReplicaReport>) -> GroupHealth {
         voters: voters.into_iter().filter(|nodes| !nodes.is_empty()).collect(),
         behind: behind.map(|member| (NodeId(member.node), member.lag_ms)).collect(),
         is_stable: leader.stable,
+        ..GroupHealth::default()
     }
 }
 
@@ -120,5 +129,17 @@ mod tests {
         let mut reports = healthy_reports();
         reports[0].members.clear();
         assert_eq!(assess(&reports), GroupHealth::default());
+    }
+
+    #[test]
+    fn replicas_of_a_group_without_a_leader_report_their_votes_and_an_overdue_election() {
+        let mut reports = vec![ReplicaReport::default(); 3];
+        reports[2].non_voter = true;
+        assert_eq!(assess(&reports).non_voters, BTreeSet::from([NodeId(3)]));
+        assert!(!assess(&reports).is_leaderless, "an election may be in progress");
+        reports[1].election_overdue = true;
+        assert!(assess(&reports).is_leaderless);
+        reports[0].has_leader = true;
+        assert!(!assess(&reports).is_leaderless, "only the leader's report may be missing");
     }
 }

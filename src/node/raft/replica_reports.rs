@@ -65,6 +65,8 @@ impl RaftDriver {
             stable: log.term_at(raft.commit_index()) == Some(raft.term())
                 && is_committed(log.membership_index())
                 && !log.membership().is_joint(),
+            non_voter: !log.membership().is_voter(group.replica),
+            election_overdue: lag.is_none() && self.leaderless.is_overdue(self.host.now, group.id),
         }
     }
 

@@ -131,9 +131,13 @@ impl LeaderlessTracker {
     pub(super) fn update(&mut self, now: u64, leaderless: &[GroupId]) -> Vec<GroupId> {
         let since = |group: &GroupId| (*group, self.0.get(group).copied().unwrap_or(now));
         self.0 = leaderless.iter().map(since).collect();
+        self.0.keys().copied().filter(|group| self.is_overdue(now, *group)).collect()
+    }
+
+    /// Returns whether the group has had no leader for at least [`LEADERLESS_WARNING_DELAY`].
+    pub(super) fn is_overdue(&self, now: u64, group: GroupId) -> bool {
         let threshold = duration_to_ticks(LEADERLESS_WARNING_DELAY);
-        let is_overdue = |(_, since): &(&GroupId, &u64)| now.saturating_sub(**since) >= threshold;
-        self.0.iter().filter(is_overdue).map(|(group, _)| *group).collect()
+        self.0.get(&group).is_some_and(|since| now.saturating_sub(*since) >= threshold)
     }
 }
 

@@ -224,17 +224,19 @@ pub(super) fn local_overview(service: &ReportService) -> Overview {
 }
 
 /// Returns the health of the Raft groups without the other members' reports. Each group is assumed
-/// to match its placement, apart from the followers that this node knows to be behind.
+/// to match its placement, apart from the followers that this node knows to be behind. A group that
+/// is moving is assumed to need its former voters too.
 fn assume_groups_as_placed(attached: &ClusterComponents) -> BTreeMap<GroupId, GroupHealth> {
     let Some(state) = attached.groups.gateway.durable_system_state() else {
         return BTreeMap::new();
     };
-    let shards = state.groups().iter().map(|(id, placement)| (*id, placement.nodes()));
-    let system = (GroupId::SYSTEM, state.members().keys().copied().collect());
+    let shards =
+        state.groups().iter().map(|(id, placement)| (*id, placement.possible_voter_sets()));
+    let system = (GroupId::SYSTEM, vec![state.members().keys().copied().collect()]);
     let mut groups = quorums::locally_known_group_health(attached);
-    for (id, nodes) in shards.chain([system]) {
+    for (id, voters) in shards.chain([system]) {
         let health = groups.entry(id).or_default();
-        health.voters = vec![Vec::from_iter(nodes)];
+        health.voters = voters;
         health.is_stable = true;
     }
     groups

@@ -506,7 +506,9 @@ impl AvailableNodes {
         for (id, group) in state.groups() {
             let health = self.groups.get(id);
             let counts = |node: &NodeId| {
-                self.writers.contains(node) && health.is_none_or(|it| !it.behind.contains_key(node))
+                let is_excluded =
+                    |it: &GroupHealth| it.behind.contains_key(node) || it.non_voters.contains(node);
+                self.writers.contains(node) && !health.is_some_and(is_excluded)
             };
             let missing: BTreeSet<NodeId> =
                 group.replicas.values().copied().filter(|node| !counts(node)).collect();
@@ -516,7 +518,9 @@ impl AvailableNodes {
                 }
                 None => can_elect_leader(group, counts),
             };
-            let available = has_majority && !self.leaderless.contains(id);
+            let is_leaderless =
+                self.leaderless.contains(id) || health.is_some_and(|it| it.is_leaderless);
+            let available = has_majority && !is_leaderless;
             if !(available && missing.is_empty()) {
                 degraded.entry(ShardDegradation { available, missing }).or_default().push(*id);
             }
@@ -531,13 +535,13 @@ fn surplus_over_majority(voters: &[NodeId], counts: impl Fn(&NodeId) -> bool) ->
     counted.checked_sub(majority_size(voters.len() as u32) as usize)
 }
 
-/// Returns whether the replicas that count can elect a leader, assuming that the group's voters
-/// match its placement.
+/// Returns whether the replicas that count can elect a leader, if the group's voters are unknown.
 fn can_elect_leader(group: &GroupPlacement, counts: impl Fn(&NodeId) -> bool) -> bool {
     // After a forced recovery, the survivor is the only voter until the others have joined.
     let survivor = group.survivor.and_then(|replica| group.replicas.get(&replica));
+    let has_majority = |voters: &Vec<NodeId>| surplus_over_majority(voters, &counts).is_some();
     group.guaranteed_voters() == 1 && survivor.is_some_and(&counts)
-        || surplus_over_majority(&Vec::from_iter(group.nodes()), counts).is_some()
+        || group.possible_voter_sets().iter().all(has_majority)
 }
 
 /// Returns one placement for each combination of ring, R, W and default levels, with the keyspaces
@@ -775,6 +779,45 @@ mod tests {
         };
         assert_eq!(count_unavailable(1), 0);
         assert_eq!(count_unavailable(2), cluster.state.groups().len());
+    }
+
+    /// Returns a cluster of three nodes, and a keyspace with one shard on all of them.
+    fn cluster_with_one_shard() -> fixtures::ClusterFixture {
+        let mut cluster = fixtures::ClusterFixture::with_nodes(3);
+        cluster.complete_all_moves();
+        cluster.apply(fixtures::create_sharded_keyspace_command("strong", 1, 3)).unwrap();
+        cluster
+    }
+
+    #[test]
+    fn replacement_does_not_count_until_the_shard_has_converged() {
+        let mut cluster = cluster_with_one_shard();
+        cluster.apply(fixtures::register_node_command(4, 1, |_| {})).unwrap();
+        cluster.apply(fixtures::remove_node_command(3)).unwrap();
+        let placement = cluster.state.groups().values().next().unwrap();
+        assert_eq!(placement.nodes(), fixtures::node_id_set([1, 2, 4]));
+        let is_available = |up: &[u64], state: &SystemState| {
+            count_unavailable_shards(&available_nodes(up).find_degraded_shards(state)) == 0
+        };
+        assert!(!is_available(&[1, 4], &cluster.state));
+        assert!(is_available(&[1, 2, 4], &cluster.state));
+        cluster.converge_groups();
+        assert!(is_available(&[1, 4], &cluster.state));
+    }
+
+    #[test]
+    fn reports_of_a_shard_without_a_leader_override_its_placement() {
+        let cluster = cluster_with_one_shard();
+        let group = *cluster.state.groups().keys().next().unwrap();
+        let is_available = |health: GroupHealth| {
+            let groups = BTreeMap::from([(group, health)]);
+            let nodes = AvailableNodes { groups, ..available_nodes(&[1, 2]) };
+            count_unavailable_shards(&nodes.find_degraded_shards(&cluster.state)) == 0
+        };
+        assert!(is_available(GroupHealth::default()));
+        let non_voters = fixtures::node_id_set([2]);
+        assert!(!is_available(GroupHealth { non_voters, ..GroupHealth::default() }));
+        assert!(!is_available(GroupHealth { is_leaderless: true, ..GroupHealth::default() }));
     }
 
     #[test]
