@@ -619,6 +619,7 @@ mod tests {
             regions: RegionSettings::default(),
             shards: None,
             previous: None,
+            former_write_defaults: Vec::new(),
             created: SystemLogEntryRef { index: LogIndex(1), request_id: 2 },
             dropped: None,
             altered_by: Vec::new(),

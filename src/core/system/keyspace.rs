@@ -4,6 +4,7 @@ pub use coterie_primitives::DEFAULT_KEYSPACE_NAME;
 use serde::{Deserialize, Serialize};
 
 use crate::plant;
+use crate::quorum::level::Level;
 use crate::ring::{Partitioning, ReplicationFactor, partition_ids};
 use crate::system::feed::FeedSettings;
 use crate::system::limits::KeyspaceLimits;
@@ -11,7 +12,7 @@ use crate::system::regions::{RegionReplicas, RegionSettings};
 use crate::system::rejection::{SystemRejection, ensure};
 pub use crate::system::replication::ReplicationOptions;
 use crate::system::replication::{FactorByLayout, LayoutId, Replication, ReplicationByLayout};
-use crate::types::{GroupId, Key, KeyspaceId, LogIndex, MAX_SHARDS};
+use crate::types::{Epoch, GroupId, Key, KeyspaceId, LogIndex, MAX_SHARDS};
 
 /// The maximum number of keyspaces, not counting dropped ones. The number is limited because each
 /// keyspace needs a Merkle tree per partition.
@@ -88,6 +89,9 @@ pub struct Keyspace {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "before")]
     pub previous: Option<PreviousReplication>,
+    /// The distinct earlier write defaults that may be weaker than the current one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_write_defaults: Vec<FormerWriteDefault>,
     /// The system log entry that created the keyspace.
     pub created: SystemLogEntryRef,
     /// The system log entry that dropped the keyspace, if any.
@@ -120,6 +124,7 @@ impl Keyspace {
             replication,
             regions: RegionSettings::default(),
             previous: None,
+            former_write_defaults: Vec::new(),
             created,
             dropped: None,
             altered_by: Vec::new(),
@@ -175,6 +180,28 @@ impl Keyspace {
         FactorByLayout { current: self.factor(), previous }
     }
 
+    /// Returns whether writes that were acknowledged with the default of `before` may stay on fewer
+    /// replicas than the current default requires.
+    ///
+    /// A W that changes together with N is no such case. It applies to a partition only after all
+    /// of the new owners have copied the rows. A level applies to all partitions immediately.
+    pub(super) fn may_require_more_writes_than(&self, before: &Keyspace) -> bool {
+        let raises_quorum = self.replication.write_quorum > before.replication.write_quorum;
+        self.regions.write_level != before.regions.write_level
+            || (raises_quorum && self.factor() == before.factor())
+    }
+
+    /// Records that the write defaults of `before` were replaced in the ring epoch `until`.
+    pub(super) fn record_former_write_defaults(&mut self, before: &Keyspace, until: Epoch) {
+        let level = before.regions.write_level;
+        let previous = before.previous.as_ref().map(|previous| previous.replication);
+        for replication in previous.into_iter().chain([before.replication]) {
+            let quorum = replication.write_quorum;
+            self.former_write_defaults.retain(|it| it.level != level || it.quorum != quorum);
+            self.former_write_defaults.push(FormerWriteDefault { level, quorum, until });
+        }
+    }
+
     /// Returns whether a read may miss the latest acknowledged write. Always false for a strong
     /// keyspace.
     pub fn allows_stale_reads(&self) -> bool {
@@ -193,6 +220,21 @@ pub struct PreviousReplication {
     /// The replicas per region for those partitions.
     #[serde(default, skip_serializing_if = "RegionReplicas::is_empty")]
     pub replicas: RegionReplicas,
+}
+
+/// A default for writes that a quorum keyspace had before it was altered.
+///
+/// The writes that it acknowledged may be on fewer replicas than the current default requires, until
+/// anti-entropy has compared all owners of their partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormerWriteDefault {
+    /// The default level, which took precedence over `quorum`.
+    pub level: Option<Level>,
+    /// The default write quorum (W).
+    pub quorum: u32,
+    /// The ring epoch in which the default was replaced. A reap floor from a later epoch is based
+    /// only on anti-entropy exchanges that started after the change.
+    pub until: Epoch,
 }
 
 /// Validates the replication factor (N) and the read and write quorums (R and W).

@@ -139,13 +139,21 @@ fn quorum_keyspace_risk(
         let ring = rings.ring(&factors, layout)?;
         let count = replication.for_layout(layout).write_quorum;
         let default = OwnerThreshold::of_all_owners(ring, partition, level, count);
-        let local_writes_survive = level != Some(Level::LocalQuorum)
-            || OwnerThreshold::per_region(ring, partition).values().all(survives);
+        let survives_with = |level: Option<Level>, count: u32| {
+            survives(&OwnerThreshold::of_all_owners(ring, partition, level, count))
+                && (level != Some(Level::LocalQuorum)
+                    || OwnerThreshold::per_region(ring, partition).values().all(survives))
+        };
+        // A former default counts until anti-entropy has copied its writes to all owners.
+        let synced_in = state.reap_state().partition_reap_floor(partition).epoch;
+        let mut former = keyspace.former_write_defaults.iter().filter(|it| it.until >= synced_in);
+        let writes_survive =
+            survives_with(level, count) && former.all(|it| survives_with(it.level, it.quorum));
         let former_owners = state.partition_map().outages().former_owners(keyspace.id, partition);
         let can_hand_over = former_owners.is_none_or(|nodes| nodes.is_subset(remaining));
         if default.owners.is_disjoint(remaining) {
             lost += 1;
-        } else if !survives(&default) || !local_writes_survive || !can_hand_over {
+        } else if !writes_survive || !can_hand_over {
             degraded += 1;
         }
     }
@@ -188,9 +196,13 @@ pub fn partitions_gained_and_lost_per_node(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::reaping::SyncMark;
     use crate::system::fixtures::{
-        ClusterFixture, create_strong_keyspace_command, register_node_command, remove_node_command,
+        ClusterFixture, alter_regions_command, create_strong_keyspace_command,
+        register_node_command, remove_node_command, replication_options,
     };
+    use crate::system::regions::RegionOptions;
+    use crate::types::{Epoch, Timestamp};
 
     fn leave_ring_command(node: u64) -> SystemCommand {
         SystemCommand::ChangeRing {
@@ -234,6 +246,80 @@ mod tests {
             plan_ring_change(&cluster.state, &[leave_ring_command(4)], &nodes_up_to(4)).unwrap(),
             RingChangePlan::default()
         );
+    }
+
+    fn set_write_quorum_command(factor: Option<u32>, quorum: u32) -> SystemCommand {
+        SystemCommand::AlterKeyspace {
+            name: "default".to_owned(),
+            replication: replication_options(factor, None, Some(quorum)),
+            regions: RegionOptions::default(),
+            limits: Default::default(),
+            feed: Default::default(),
+        }
+    }
+
+    fn set_write_level_command(level: Level) -> SystemCommand {
+        let regions = RegionOptions { write_level: Some(level), ..RegionOptions::default() };
+        alter_regions_command("default", regions)
+    }
+
+    /// Reports for each of three nodes that it compared all partitions in `epoch`.
+    fn report_all_synced(cluster: &mut ClusterFixture, at: u64, epoch: Epoch) {
+        let mark = SyncMark { at: Timestamp(at), epoch };
+        for node in nodes_up_to(3) {
+            let incarnation = cluster.state.members()[&node].member.incarnation;
+            let partitions = partition_ids(8).map(|partition| (partition, mark)).collect();
+            let report = SystemCommand::ReportSyncMarks { node, incarnation, partitions };
+            cluster.apply(report).unwrap();
+        }
+    }
+
+    /// Counts the partitions that may lose writes if node 3 is removed and nodes 1 and 2 are up.
+    fn count_degraded(cluster: &ClusterFixture) -> usize {
+        let plan = plan_ring_change(&cluster.state, &[remove_node_command(3)], &nodes_up_to(2));
+        plan.unwrap().at_risk.iter().map(|risk| risk.degraded).sum()
+    }
+
+    #[test]
+    fn weaker_write_default_counts_until_all_owners_are_compared_after_the_change() {
+        let changes = [
+            [set_write_quorum_command(None, 1), set_write_quorum_command(None, 2)],
+            [set_write_quorum_command(None, 1), set_write_level_command(Level::Quorum)],
+            [set_write_level_command(Level::One), set_write_quorum_command(None, 2)],
+            [set_write_level_command(Level::One), set_write_level_command(Level::All)],
+        ];
+        for [weaken, strengthen] in changes {
+            let mut cluster = ClusterFixture::with_nodes(3);
+            cluster.complete_all_moves();
+            cluster.apply(weaken).unwrap();
+            let earlier = cluster.state.epoch();
+            report_all_synced(&mut cluster, 10, earlier);
+            assert_eq!(count_degraded(&cluster), 8);
+
+            let before = cluster.state.epoch();
+            cluster.apply(strengthen).unwrap();
+            assert_eq!(count_degraded(&cluster), 8);
+            cluster.apply(set_write_quorum_command(None, 3)).unwrap();
+            assert_eq!(count_degraded(&cluster), 8, "a second change must not hide the first");
+            report_all_synced(&mut cluster, 20, before);
+            assert_eq!(count_degraded(&cluster), 8, "the exchanges started before the change");
+
+            let after = cluster.state.epoch();
+            report_all_synced(&mut cluster, 30, after);
+            assert_eq!(count_degraded(&cluster), 0);
+        }
+    }
+
+    #[test]
+    fn write_quorum_that_rises_with_the_factor_counts_once_the_partitions_have_moved() {
+        let mut cluster = ClusterFixture::with_nodes(3);
+        cluster.complete_all_moves();
+        cluster.apply(set_write_quorum_command(Some(2), 1)).unwrap();
+        cluster.complete_all_moves();
+        cluster.apply(set_write_quorum_command(Some(3), 2)).unwrap();
+        assert!(count_degraded(&cluster) > 0);
+        cluster.complete_all_moves();
+        assert_eq!(count_degraded(&cluster), 0);
     }
 
     #[test]

@@ -230,8 +230,8 @@ impl SystemState {
     }
 
     /// Starts a new ring epoch and discards all earlier sync reports, so that they cannot cause
-    /// tombstones to be purged. Called when a node has lost its rows, or when the owners of a
-    /// keyspace change.
+    /// tombstones to be purged. Called when a node has lost its rows, or when the owners or the
+    /// write default of a keyspace change.
     pub(super) fn invalidate_sync_marks(&mut self) {
         self.increment_epoch();
         let epoch = self.epoch;

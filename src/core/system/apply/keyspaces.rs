@@ -187,6 +187,11 @@ impl SystemState {
         let excess = keyspace.altered_by.len().saturating_sub(MAX_RECENT_ALTERS);
         keyspace.altered_by.drain(..excess);
         let factor_changes = keyspace.factor() != before.factor();
+        if mode == Mode::Quorum && keyspace.may_require_more_writes_than(&before) {
+            // Each partition's next reap floor then shows that all owners have the earlier writes.
+            self.invalidate_sync_marks();
+            keyspace.record_former_write_defaults(&before, self.epoch);
+        }
         if mode == Mode::Quorum && factor_changes {
             self.start_factor_change(keyspace, before)?;
             return Ok(SystemReply::Altered { keyspace: id });
