@@ -589,7 +589,7 @@ impl Cluster {
     }
 
     /// Returns a machine's disk.
-    pub(crate) fn disk(&self, machine: usize) -> &SimDisk {
+    pub(crate) fn disk(&self, machine: usize) -> &Arc<SimDisk> {
         &self.hosts[machine].disk
     }
 

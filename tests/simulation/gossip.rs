@@ -41,6 +41,8 @@ struct GossipState {
     round_interval: Duration,
     /// The range of delays for updates about a live node, in milliseconds.
     propagation_ms: (u64, u64),
+    /// Whether a third node passes on the updates between two nodes that cannot communicate.
+    is_relaying: bool,
     slots: Vec<MachineGossipState>,
     /// The delivery time of each pending gossip update. The key is a pair: the machine that
     /// receives the update, and the machine that the update is about.
@@ -83,6 +85,7 @@ impl SimGossip {
             rng,
             round_interval: ROUND_INTERVAL,
             propagation_ms: PROPAGATION_MS,
+            is_relaying: false,
             slots,
             deadlines,
         });
@@ -94,6 +97,11 @@ impl SimGossip {
     /// Sets the longest delay of updates about a live node.
     pub(crate) fn set_max_propagation_ms(&self, max_ms: u64) {
         self.state.lock().propagation_ms.1 = max_ms;
+    }
+
+    /// Makes nodes see each other as up if they can both communicate with a third node.
+    pub(crate) fn enable_relaying(&self) {
+        self.state.lock().is_relaying = true;
     }
 
     /// Sets how often the nodes' views are updated.
@@ -136,7 +144,12 @@ impl SimGossip {
         for observer in 0..machines {
             let mut updates = Vec::new();
             for subject in (0..machines).filter(|subject| *subject != observer) {
-                let reachable = self.network.can_communicate(observer, subject);
+                let is_relay = |relay| {
+                    self.network.can_communicate(observer, relay)
+                        && self.network.can_communicate(relay, subject)
+                };
+                let reachable = self.network.can_communicate(observer, subject)
+                    || (state.is_relaying && (0..machines).any(is_relay));
                 if let Some(update) =
                     state.update_due_for_delivery(observer, subject, reachable, now)
                 {

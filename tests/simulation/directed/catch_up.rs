@@ -11,6 +11,7 @@ use coterie_core::planted::PlantedBug;
 use coterie_core::types::{GroupId, Key, LogIndex};
 use coterie_node::config::GroupOptions;
 use coterie_node::service::Node;
+use coterie_storage::log_archive::ARCHIVE_DIR;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 use tokio::task::JoinSet;
@@ -207,6 +208,25 @@ fn short_absence_costs_no_snapshot_even_if_the_other_replicas_restart() {
 }
 
 /// The writes take two thirds of the link.
+#[test]
+fn archive_is_deleted_before_a_node_writes_to_a_full_disk_at_startup() {
+    run_in_virtual_time(async {
+        let max_archive_age = Duration::from_secs(3600);
+        let fixture = Fixture::new(GroupOptions { max_archive_age, ..GROUPS }).await;
+        let cluster = &fixture.cluster;
+        fixture.write(0..KEYS, 4).await;
+        cluster.crash(LEADER, UnsyncedDataSurvival::Everything);
+        let disk = cluster.disk(LEADER);
+        let files = disk.mount();
+        let archived = || files.list(ARCHIVE_DIR).expect("the disk is readable");
+        assert!(!archived().is_empty());
+        disk.set_faults(|faults| faults.full = true);
+        cluster.start_node(LEADER);
+        assert_eq!(archived(), [""; 0]);
+        cluster.shut_down();
+    });
+}
+
 #[test]
 fn follower_catches_up_from_the_archive_under_writes_on_a_slow_link() {
     run_in_virtual_time(async {

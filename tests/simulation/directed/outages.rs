@@ -1,5 +1,7 @@
 //! Ring changes in `eu` while `us` is cut off and continues to serve requests with its old ring.
 
+mod second_faults;
+
 use std::sync::Arc;
 use std::time::Duration;
 

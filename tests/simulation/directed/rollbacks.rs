@@ -8,8 +8,9 @@ use bytes::Bytes;
 use coterie_core::group::command::Action;
 use coterie_core::planted::PlantedBug;
 use coterie_core::quorum::level::Level;
+use coterie_core::raft::Role;
 use coterie_core::system::replication::Replication;
-use coterie_core::types::Key;
+use coterie_core::types::{GroupId, Key};
 use coterie_node::service::Node;
 use coterie_node::service::ring_admin::RingChange;
 use coterie_test_support::rng::SimRng;
@@ -187,6 +188,11 @@ impl Fixture {
             }
         }
         false
+    }
+
+    fn is_refilling(&self, machine: usize) -> bool {
+        let members = self.node(machine).reports().status().members;
+        members.iter().any(|member| member.is_self && !member.complete)
     }
 
     fn warns_of_only_copy(&self, machine: usize) -> bool {
@@ -438,6 +444,56 @@ fn cluster_is_restored_although_one_node_has_no_image() {
         assert!(wait_until(&fixture.cluster, TIMEOUT, is_ready).await);
         assert!(fixture.has_values(0, "kept").await);
         fixture.cluster.shut_down();
+    });
+}
+
+/// After the restore of a whole cluster, every source is refilling too.
+#[test]
+fn refill_ends_although_a_peer_keeps_reconnecting() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::start(ClusterSpec { partitions: 128, ..SPEC }, 9).await;
+        let cluster = &fixture.cluster;
+        (0..3).for_each(|machine| fixture.stop(machine));
+        for machine in 0..3 {
+            // A refill then takes about half a minute.
+            cluster.network.set_link_delay(machine, (machine + 1) % 3, Duration::from_millis(100));
+            cluster.declare_rollback(machine);
+            cluster.start_node(machine);
+        }
+        assert!(cluster.recover_lost_majorities().await);
+        assert!(fixture.is_refilling(0));
+        for _ in 0..20 {
+            fixture.restart(2);
+            fixture.sleep(Duration::from_secs(6)).await;
+        }
+        assert!(!fixture.is_refilling(0));
+        cluster.shut_down();
+    });
+}
+
+/// With five replicas, a refill needs three complete sources.
+#[test]
+fn refill_copies_a_source_again_once_that_source_has_refilled() {
+    run_in_virtual_time(async {
+        let replication = Replication::with_majority_quorums(5);
+        let fixture = Fixture::start(ClusterSpec { machines: 5, replication, ..SPEC }, 9).await;
+        let cluster = &fixture.cluster;
+        (0..2).for_each(|machine| fixture.stop(machine));
+        fixture.sleep(ELECTION_TIME).await;
+        let statuses = fixture.node(2).raft().group_statuses().await;
+        let leads =
+            statuses.iter().any(|it| it.group == GroupId::SYSTEM && it.role == Role::Leader);
+        let unreachable = if leads { 3 } else { 2 };
+        cluster.network.set_link_blocked(0, unreachable, true);
+        cluster.network.set_link_blocked(unreachable, 0, true);
+        cluster.network.set_link_delay(unreachable, 1, Duration::from_millis(800));
+        for machine in 0..2 {
+            cluster.declare_rollback(machine);
+            cluster.start_node(machine);
+        }
+        assert!(wait_until(cluster, TIMEOUT, || !fixture.is_refilling(1)).await);
+        assert!(wait_until(cluster, TIMEOUT, || !fixture.is_refilling(0)).await);
+        cluster.shut_down();
     });
 }
 
