@@ -58,6 +58,8 @@ pub enum PlantedBug {
     FormerOwnerDropsRows,
     /// Bug: tombstones are purged before a bypassed region has handed over its rows.
     FloorRisesBeforeHandover,
+    /// Bug: a former owner whose disk was rolled back hands over its rows without a check.
+    FormerOwnerIgnoresFloor,
     /// Bug: a node leaves the cluster before it has delivered its hints.
     LeavesWithHints,
     /// Bug: a delete does not mark the Merkle tree as stale.

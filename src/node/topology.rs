@@ -435,8 +435,8 @@ impl Topology {
         self.floors.get(&partition).copied().unwrap_or_default()
     }
 
-    /// Returns the reap floor to which every current and next owner of a keyspace's partition has
-    /// raised its fence. It is zero if the floor is older than the keyspace.
+    /// Returns the reap floor to which every current, next and former owner of a keyspace's
+    /// partition has raised its fence. It is zero if the floor is older than the keyspace.
     pub(crate) fn agreed_floor(&self, (keyspace, partition): KeyspacePartition) -> ReapFloor {
         let floor = self.reap_floor(partition);
         match self.state.reap_state().floor_predates_keyspace(floor, keyspace) {
@@ -446,8 +446,17 @@ impl Topology {
     }
 
     /// Returns the timestamp of [`Topology::agreed_floor`] if `node` is an owner, and otherwise zero.
+    ///
+    /// A former owner that must still hand over its rows counts as an owner, because the floor has
+    /// not risen since it was one.
     pub(crate) fn floor_agreed_by(&self, node: NodeId, location: KeyspacePartition) -> Timestamp {
-        match self.placement(location.0).is_some_and(|it| it.is_partition_owner(node, location.1)) {
+        let (keyspace, partition) = location;
+        let is_owner =
+            self.placement(keyspace).is_some_and(|it| it.is_partition_owner(node, partition));
+        let outages = self.state.partition_map().outages();
+        let is_former_owner = outages.is_former_owner(node, keyspace, partition);
+        plant!(FormerOwnerIgnoresFloor, let is_former_owner = false);
+        match is_owner || is_former_owner {
             true => self.agreed_floor(location).at,
             false => Timestamp::default(),
         }

@@ -10,6 +10,8 @@
 //!   because they may be the only copy.
 //! * Otherwise it waits for the owners that do not respond.
 //!
+//! This includes the partitions that the node must still [hand over](coterie_core::system::outages).
+//!
 //! Until every partition is decided, the node serves no rows and accepts none. It then
 //! [refills](crate::partitions::refill) like any node that has lost data.
 
@@ -51,12 +53,9 @@ async fn try_review(copier: &PartitionCopier) -> Result<(), ReplicaRejection> {
     let mut drops = Vec::new();
     let mut highest_floor = gate.fence.fence_timestamp();
     for ((keyspace, partition), placement) in topology.keyspace_partitions() {
-        let floor = topology.reap_floor(partition);
-        highest_floor = highest_floor.max(floor.at);
-        if floor.at <= gate.fence.fence_timestamp()
-            || topology.state.reap_state().floor_predates_keyspace(floor, keyspace)
-            || !placement.is_partition_owner(gate.local_id, partition)
-        {
+        highest_floor = highest_floor.max(topology.reap_floor(partition).at);
+        let floor = topology.floor_agreed_by(gate.local_id, (keyspace, partition));
+        if floor <= gate.fence.fence_timestamp() {
             continue;
         }
         let owners = placement.ring_for_reads(partition).primaries(partition).iter().copied();

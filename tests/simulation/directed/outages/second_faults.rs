@@ -105,7 +105,9 @@ async fn run_rolled_back_former_owners_scenario(is_declared_at_first: bool) -> b
 
 #[test]
 fn former_owner_that_is_declared_as_rolled_back_hands_over_no_deleted_keys() {
-    assert!(run_in_virtual_time(run_rolled_back_former_owners_scenario(true))); //1
+    assert_detects_planted_bug(PlantedBug::FormerOwnerIgnoresFloor, async || {
+        run_rolled_back_former_owners_scenario(true).await
+    });
 }
 
 #[test]
