@@ -58,6 +58,8 @@ pub enum PlantedBug {
     FormerOwnerDropsRows,
     /// Bug: tombstones are purged before a bypassed region has handed over its rows.
     FloorRisesBeforeHandover,
+    /// Bug: a rolled-back node drops its rows in favor of a new owner that had no source to copy.
+    EmptyOwnerCountsAsIntact,
     /// Bug: a former owner whose disk was rolled back hands over its rows without a check.
     FormerOwnerIgnoresFloor,
     /// Bug: a node leaves the cluster before it has delivered its hints.

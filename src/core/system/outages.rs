@@ -25,12 +25,15 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::plant;
 use crate::ring::Ring;
 use crate::types::{KeyspaceId, NodeId, PartitionId};
 
 /// The keyspaces whose copy of a partition bypassed a region, each with its former owners there.
 /// A keyspace has no former owners if all of the bypassed nodes remained owners.
 pub type Handover = BTreeMap<KeyspaceId, BTreeSet<NodeId>>;
+
+type NodesByKeyspace = BTreeMap<KeyspaceId, BTreeSet<NodeId>>;
 
 /// The regions that partition moves cannot rely on, and the pending handovers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +43,10 @@ pub struct RegionOutages {
     pub(super) bypassed: BTreeSet<String>,
     /// Copied on write, because most commands do not change it.
     handovers: Arc<BTreeMap<PartitionId, Handover>>,
+    /// For the pending handovers whose move had no source to copy from, the bypassed owners. Only
+    /// they have the rows from before the move.
+    #[serde(default)]
+    sole_holders: Arc<BTreeMap<PartitionId, NodesByKeyspace>>,
 }
 
 impl RegionOutages {
@@ -89,6 +96,19 @@ impl RegionOutages {
         self.former_owners(keyspace, partition).is_some_and(|nodes| nodes.contains(&node))
     }
 
+    /// Returns whether an owner may lack all of the older rows of a keyspace's partition until the
+    /// handover, although it has lost no data.
+    pub fn may_lack_old_rows(
+        &self,
+        node: NodeId,
+        keyspace: KeyspaceId,
+        partition: PartitionId,
+    ) -> bool {
+        plant!(EmptyOwnerCountsAsIntact, return false);
+        let holders = self.sole_holders.get(&partition).and_then(|it| it.get(&keyspace));
+        holders.is_some_and(|nodes| !nodes.contains(&node))
+    }
+
     /// Returns the number of partitions that `node` must still hand over.
     pub(super) fn handover_count_of(&self, node: NodeId) -> usize {
         let lists_node = |handover: &&Handover| handover.values().any(|it| it.contains(&node));
@@ -131,7 +151,20 @@ impl RegionOutages {
         handover.entry(keyspace).or_default().extend(former_owners);
     }
 
+    /// Records that only `holders` have the rows of a keyspace's partition, unless an earlier move
+    /// has already left it without a source.
+    pub(super) fn add_sole_holders(
+        &mut self,
+        keyspace: KeyspaceId,
+        partition: PartitionId,
+        holders: BTreeSet<NodeId>,
+    ) {
+        let by_keyspace = Arc::make_mut(&mut self.sole_holders).entry(partition).or_default();
+        by_keyspace.entry(keyspace).or_insert(holders);
+    }
+
     pub(super) fn finish_handover(&mut self, partition: PartitionId) {
+        Arc::make_mut(&mut self.sole_holders).remove(&partition);
         Arc::make_mut(&mut self.handovers).remove(&partition);
     }
 
@@ -144,9 +177,11 @@ impl RegionOutages {
 
     /// Cancels the handovers of a keyspace that was dropped.
     pub(super) fn forget_keyspace(&mut self, keyspace: KeyspaceId) {
-        Arc::make_mut(&mut self.handovers).retain(|_, handover| {
-            handover.remove(&keyspace);
-            !handover.is_empty()
-        });
+        for by_partition in [&mut self.handovers, &mut self.sole_holders] {
+            Arc::make_mut(by_partition).retain(|_, by_keyspace| {
+                by_keyspace.remove(&keyspace);
+                !by_keyspace.is_empty()
+            });
+        }
     }
 }

@@ -6,8 +6,8 @@
 //!
 //! * If another owner is intact, the node drops its rows. Nothing is lost: the floor rose after the
 //!   image was taken, so anti-entropy has copied all of these rows to the other owners since then.
-//! * If every other owner was rolled back or has lost its data too, the node keeps its rows,
-//!   because they may be the only copy.
+//! * If every other owner was rolled back or has lost its data too, or has never received the rows,
+//!   the node keeps them, because they may be the only copy.
 //! * Otherwise it waits for the owners that do not respond.
 //!
 //! This includes the partitions that the node must still [hand over](coterie_core::system::outages).
@@ -60,7 +60,11 @@ async fn try_review(copier: &PartitionCopier) -> Result<(), ReplicaRejection> {
         }
         let owners = placement.ring_for_reads(partition).primaries(partition).iter().copied();
         let removed = topology.state.removed_nodes();
-        let others = owners.filter(|it| *it != gate.local_id && !removed.contains(it)).collect();
+        let outages = topology.state.partition_map().outages();
+        let others = owners
+            .filter(|it| *it != gate.local_id && !removed.contains(it))
+            .filter(|it| !outages.may_lack_old_rows(*it, keyspace, partition))
+            .collect();
         if has_intact_owner(copier, &topology, (keyspace, partition), others).await? {
             drops.push(WalRecord::DropPartition(keyspace, partition));
         }

@@ -39,6 +39,10 @@ impl SystemState {
     /// left.
     pub(super) fn remove_from_outages(&mut self, node: NodeId) {
         self.partition_map.outages.forget_node(node);
+        if !self.partition_map.outages.bypassed.is_empty() {
+            // The node may have been the last source of a copy, which its handover must record.
+            self.partition_map.abort_copies(|_, _| true);
+        }
         let remaining: BTreeSet<String> = self.regions().into_iter().map(str::to_owned).collect();
         let outages = &self.partition_map.outages;
         self.set_outages(&outages.unreachable & &remaining, &outages.bypassed & &remaining);
@@ -97,12 +101,17 @@ impl SystemState {
     fn record_handover(&mut self, keyspace: &ChangedKeyspace<'_>, partition: PartitionId) {
         let ChangedKeyspace { id, old, new } = *keyspace;
         let outages = &self.partition_map.outages;
-        let is_bypassed = |node: &NodeId| {
-            self.members.contains_key(node) && outages.is_bypassed(old.region_of(*node))
-        };
-        if old.primaries(partition).iter().any(is_bypassed) {
-            let former_owners = old.departing_owners(new, partition).filter(is_bypassed).collect();
-            self.partition_map.outages.add_handover(id, partition, former_owners);
+        let owners = old.primaries(partition).iter().copied();
+        let (bypassed, sources): (BTreeSet<NodeId>, BTreeSet<NodeId>) = owners
+            .filter(|node| self.members.contains_key(node))
+            .partition(|node| outages.is_bypassed(old.region_of(*node)));
+        if bypassed.is_empty() {
+            return;
+        }
+        let former_owners = old.departing_owners(new, partition).filter(|it| bypassed.contains(it));
+        self.partition_map.outages.add_handover(id, partition, former_owners.collect());
+        if sources.is_empty() {
+            self.partition_map.outages.add_sole_holders(id, partition, bypassed);
         }
     }
 

@@ -135,7 +135,8 @@ async fn run_rolled_back_only_copy_scenario() -> bool {
 
 #[test]
 fn rolled_back_region_keeps_its_rows_if_the_new_owner_had_no_source() {
-    assert!(run_in_virtual_time(run_rolled_back_only_copy_scenario())); //2
+    let bug = PlantedBug::EmptyOwnerCountsAsIntact;
+    assert_detects_planted_bug(bug, run_rolled_back_only_copy_scenario);
 }
 
 /// Returns whether it takes `force` to remove a bypassed owner that did not return with its region.
