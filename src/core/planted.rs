@@ -58,6 +58,8 @@ pub enum PlantedBug {
     FormerOwnerDropsRows,
     /// Bug: tombstones are purged before a bypassed region has handed over its rows.
     FloorRisesBeforeHandover,
+    /// Bug: an owner whose writes await a handover can be removed without force.
+    HandoverIgnoresOwners,
     /// Bug: a rolled-back node drops its rows in favor of a new owner that had no source to copy.
     EmptyOwnerCountsAsIntact,
     /// Bug: a former owner whose disk was rolled back hands over its rows without a check.

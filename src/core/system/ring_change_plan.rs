@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::plant;
 use crate::quorum::level::{Level, majority_size};
 use crate::ring::OwnerChange;
 use crate::system::command::{SystemCommand, SystemRequest};
@@ -150,7 +151,11 @@ fn quorum_keyspace_risk(
         let writes_survive =
             survives_with(level, count) && former.all(|it| survives_with(it.level, it.quorum));
         let former_owners = state.partition_map().outages().former_owners(keyspace.id, partition);
-        let can_hand_over = former_owners.is_none_or(|nodes| nodes.is_subset(remaining));
+        // Until the handover, a write may be on a single owner or former owner.
+        let owners_remain = ring.primaries(partition).iter().all(|node| remaining.contains(node));
+        plant!(HandoverIgnoresOwners, let owners_remain = true);
+        let can_hand_over =
+            former_owners.is_none_or(|nodes| owners_remain && nodes.is_subset(remaining));
         if default.owners.is_disjoint(remaining) {
             lost += 1;
         } else if !writes_survive || !can_hand_over {

@@ -160,7 +160,8 @@ async fn run_missing_bypassed_owner_scenario() -> bool {
 
 #[test]
 fn owner_with_writes_that_await_a_handover_is_removed_only_with_force() {
-    assert!(run_in_virtual_time(run_missing_bypassed_owner_scenario())); //3
+    let bug = PlantedBug::HandoverIgnoresOwners;
+    assert_detects_planted_bug(bug, run_missing_bypassed_owner_scenario);
 }
 
 #[test]
