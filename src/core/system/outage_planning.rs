@@ -70,18 +70,22 @@ impl RegionBypass {
         up: &BTreeSet<NodeId>,
     ) -> Result<Option<RegionBypass>, SystemRejection> {
         let down_regions = |state: &SystemState| regions_where_all(state, |it| !up.contains(&it));
-        let mut next = state.clone();
         let regions = down_regions(state);
         if regions.is_empty() {
             return Ok(None);
         }
-        next.set_unreachable_regions(regions);
-        let already_waiting = keyspaces_needing_unreachable_regions(&next);
-        let already_moving_in = keyspaces_moving_into_unreachable_regions(&next);
+        let mut before = state.clone();
+        before.set_unreachable_regions(regions);
+        let already_waiting = keyspaces_needing_unreachable_regions(&before);
+        let already_moving_in = keyspaces_moving_into_unreachable_regions(&before);
+        // The system group may record the outage only after the commands. The moves that this causes
+        // must not make a command fail here that it would accept.
+        let mut next = state.clone();
         for command in commands {
             let request = SystemRequest { request_id: 0, command: command.clone().forced_if(true) };
             (next, _) = next.apply(LogIndex(0), &request)?;
         }
+        next.set_unreachable_regions(down_regions(&next));
         let keyspaces = keyspaces_needing_unreachable_regions(&next);
         let moving_in = keyspaces_moving_into_unreachable_regions(&next);
         let bypass = RegionBypass {

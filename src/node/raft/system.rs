@@ -107,15 +107,18 @@ impl SystemClient {
         let GroupResponse::Proposed(reply) = response else { return Err(unknown()) };
         let outcome: Result<SystemReply, SystemRejection> =
             serde_json::from_slice(&reply).map_err(|_| unknown())?;
-        let describe = |rejection: &SystemRejection| {
-            self.client.topology.load().state.replace_node_ids_with_names(&rejection.to_string())
-        };
-        outcome.map_err(|rejection| match rejection {
-            SystemRejection::InvalidArgument { .. } => {
-                RequestError::Invalid { field: "request", problem: describe(&rejection) }
-            }
-            SystemRejection::UnknownKeyspace { name } => RequestError::UnknownKeyspace { name },
-            rejection => RequestError::Rejected { reason: describe(&rejection) },
-        })
+        outcome.map_err(|rejection| to_request_error(rejection, &self.client.topology.load().state))
+    }
+}
+
+/// Converts a rejection to the error that the client gets. `state` provides the names of nodes.
+pub(crate) fn to_request_error(rejection: SystemRejection, state: &SystemState) -> RequestError {
+    let description = state.replace_node_ids_with_names(&rejection.to_string());
+    match rejection {
+        SystemRejection::InvalidArgument { .. } => {
+            RequestError::Invalid { field: "request", problem: description }
+        }
+        SystemRejection::UnknownKeyspace { name } => RequestError::UnknownKeyspace { name },
+        _ => RequestError::Rejected { reason: description },
     }
 }

@@ -22,7 +22,7 @@ use coterie_proto::v1::{
 
 use crate::dispatcher::ClusterComponents;
 use crate::partitions::sizes::SizeEstimator;
-use crate::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
+use crate::raft::system::{SYSTEM_PROPOSAL_TIMEOUT, to_request_error};
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::cluster::{ClusterService, NO_PLACEMENT_REASON};
@@ -91,7 +91,7 @@ impl RingService {
             bytes += local.max(remote).unwrap_or(0) * copies as u64;
         }
         let mut plan = to_ring_plan(attached, &state, planned, bytes);
-        plan.at_risk.extend(plan_bypass(attached, &state, &commands).map(|it| it.to_string()));
+        plan.at_risk.extend(plan_bypass(attached, &state, &commands)?.map(|it| it.to_string()));
         Ok(plan)
     }
 
@@ -104,7 +104,7 @@ impl RingService {
         let attached = self.cluster.require_cluster_components()?;
         let state = system_state(attached)?;
         let (mut commands, planned) = plan_commands_and_moves(attached, &state, change)?;
-        let bypass = plan_bypass(attached, &state, &commands);
+        let bypass = plan_bypass(attached, &state, &commands)?;
         if change.force {
             commands.extend(bypass.map(RegionBypass::into_command));
         } else {
@@ -150,7 +150,8 @@ impl RingService {
     ///
     /// # Errors
     /// [`RequestError::Rejected`] if the change needs `force` or moves replicas into such a region,
-    /// and [`RequestError::NotServing`] before the node has joined.
+    /// and [`RequestError::NotServing`] before the node has joined. While a region is down, also
+    /// fails if the system group would reject the change in its current state.
     pub fn bypass_for_keyspace_change(
         &self,
         command: &SystemCommand,
@@ -158,7 +159,7 @@ impl RingService {
     ) -> Result<Option<RegionBypass>, RequestError> {
         let attached = self.cluster.require_cluster_components()?;
         let state = system_state(attached)?;
-        let bypass = plan_bypass(attached, &state, std::slice::from_ref(command));
+        let bypass = plan_bypass(attached, &state, std::slice::from_ref(command))?;
         let Some(bypass) = bypass.filter(|it| it.is_caused_by_change) else { return Ok(None) };
         if bypass.moves_into_regions {
             let regions = Vec::from_iter(bypass.regions).join(", ");
@@ -239,13 +240,15 @@ fn bytes_per_partition(bytes: u64, rows: u64, partitions: u32) -> u64 {
     (bytes + rows * ROW_OVERHEAD_BYTES as u64) / u64::from(partitions.max(1))
 }
 
-/// Returns the regions that must be bypassed to complete all moves after `commands`. Commands that
-/// the system group will reject need no bypass.
+/// Returns the regions that must be bypassed to complete all moves after `commands`.
+///
+/// Fails if a region is down and a command is not valid in `state`. The system group could still
+/// accept the command in a later state, and it would then have escaped this check.
 fn plan_bypass(
     attached: &ClusterComponents,
     state: &SystemState,
     commands: &[SystemCommand],
-) -> Option<RegionBypass> {
+) -> Result<Option<RegionBypass>, RequestError> {
     // A node that has just started has not seen the other members yet, even if they are up.
     let may_be_up = |node: &NodeId| {
         let downtime = attached.members.downtime_of(*node);
@@ -253,7 +256,7 @@ fn plan_bypass(
             && downtime.is_none_or(|downtime| downtime < MIN_OUTAGE)
     };
     let up: BTreeSet<NodeId> = state.members().keys().copied().filter(may_be_up).collect();
-    RegionBypass::plan(state, commands, &up).ok().flatten()
+    RegionBypass::plan(state, commands, &up).map_err(|rejection| to_request_error(rejection, state))
 }
 
 /// Rejects a change that causes a bypass. The error includes the reason from `other_checks`,
@@ -278,7 +281,8 @@ fn describe_outages(attached: &ClusterComponents, state: &SystemState) -> Vec<St
     let outages = state.partition_map().outages();
     let mut notes = Vec::new();
     let is_waiting = |it: &RegionBypass| !it.regions.iter().all(|name| outages.is_bypassed(name));
-    if let Some(bypass) = plan_bypass(attached, state, &[]).filter(is_waiting) {
+    // A plan without commands cannot fail.
+    if let Some(bypass) = plan_bypass(attached, state, &[]).unwrap_or_default().filter(is_waiting) {
         notes.push(format!("{bypass}. To proceed, run `coterie cluster transfers --force`"));
     }
     for region in outages.unreachable_regions() {
