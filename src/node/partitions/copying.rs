@@ -32,6 +32,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::context::env::run_blocking;
 use crate::context::pacing::PacedRateLimiter;
+use crate::overview::join_names;
 use crate::peers::calls::PeerCalls;
 use crate::replica::committer::{ReplyTo, RowSubmission};
 use crate::replica::ownership_check::OwnershipCheckedReplica;
@@ -166,6 +167,17 @@ impl PartitionCopier {
             }
             self.copied.lock().extend(result.map(|result| ((partition_key, source), result)));
         }
+    }
+
+    /// Returns a phrase that names those of `sources` to which this node has no connection, if any.
+    pub(crate) fn describe_unreachable(&self, sources: BTreeSet<NodeId>) -> Option<String> {
+        let topology = self.gate.topology.load();
+        let mut names: Vec<String> = (sources.into_iter())
+            .filter(|node| *node != self.gate.local_id && !self.calls.transport.is_connected(*node))
+            .map(|node| topology.state.node_name(node))
+            .collect();
+        names.sort();
+        (!names.is_empty()).then(|| format!("cannot reach {}", join_names(&names)))
     }
 
     /// Returns whether `source` has all of its rows of a partition, by reading the first of them.

@@ -75,12 +75,20 @@ impl TransferReceiver {
     }
 
     pub(crate) fn activity_status(&self) -> Activity {
-        let copies = self.incoming.lock().len();
+        let incoming = self.incoming.lock().clone();
+        let copies = incoming.len();
         let metrics = &self.copier.gate.replica.metrics;
         let rows = metrics.transfer_rows.get();
         let bytes = human_size(metrics.transfer_bytes.get());
         let state = if copies > 0 { "busy" } else { "idle" };
-        let detail = format!("{copies} incoming partitions; {rows} rows ({bytes}) received");
+        let mut detail = format!("{copies} incoming partitions; {rows} rows ({bytes}) received");
+        let topology = self.copier.gate.topology.load();
+        let sources = (incoming.into_keys())
+            .flat_map(|partition| self.copy_sources_by_keyspace(&topology, partition))
+            .flat_map(|(_, copy_sources)| copy_sources.sources);
+        if let Some(unreachable) = self.copier.describe_unreachable(sources.collect()) {
+            detail = format!("{detail}; {unreachable}");
+        }
         Activity::new("transfers", state, detail)
     }
 

@@ -230,7 +230,9 @@ impl RingService {
                 })
                 .collect(),
             bytes_received: self.local.metrics.transfer_bytes.get(),
-            notes: describe_outages(attached, &state),
+            notes: (describe_outages(attached, &state).into_iter())
+                .chain(describe_cut_links(attached))
+                .collect(),
         })
     }
 }
@@ -298,6 +300,31 @@ fn describe_outages(attached: &ClusterComponents, state: &SystemState) -> Vec<St
     }
     notes.extend(handover_warning(state));
     notes
+}
+
+/// Names the sources of the copies in progress that are up, but that this node cannot reach. Gossip
+/// passes through other nodes, so a cut link makes no node appear down.
+fn describe_cut_links(attached: &ClusterComponents) -> Option<String> {
+    let topology = attached.topology.load();
+    let map = topology.state.partition_map();
+    let mut sources = BTreeSet::<NodeId>::new();
+    for (partition, _, moving) in map.active_moves() {
+        if !matches!(moving.phase, MovePhase::Copying { .. }) {
+            continue;
+        }
+        for (keyspace, placement) in topology.placements() {
+            sources.extend(placement.ring_for_reads(partition).primaries(partition));
+            sources.extend(map.outages().former_owners(keyspace, partition).into_iter().flatten());
+        }
+    }
+    sources.retain(|node| topology.up.contains(node));
+    let cut_links = attached.transfers.copier.describe_unreachable(sources)?;
+    let name = topology.state.node_name(attached.ownership.local_id);
+    Some(format!(
+        "{name} {cut_links}, although other nodes can. Transfers that must copy across a cut link \
+         wait, even with --force. Repair the link. If it is the link to another region, you can \
+         instead stop or isolate all nodes there, and then run `coterie cluster transfers --force`"
+    ))
 }
 
 /// Returns a warning while a region that was bypassed has not handed over its rows.
