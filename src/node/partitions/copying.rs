@@ -75,9 +75,10 @@ pub(crate) enum CopyReason {
 /// The result of copying all rows from one source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SourceCopyResult {
-    /// The copy may lack some rows, because the source node has corrupt rows or is itself still
-    /// refilling.
+    /// The copy may lack some rows, because the source node has corrupt rows.
     Partial,
+    /// The copy may lack some rows, because the source node was itself still refilling.
+    Refilling,
     /// The source returned every write that it has acknowledged.
     Complete,
 }
@@ -115,12 +116,6 @@ impl PartitionCopier {
 
     /// Wakes the copy task to check for progress.
     pub(crate) fn wake(&self) {
-        if self.reason == CopyReason::Refill {
-            // A copy is partial if, for example, its source was itself refilling. Forget the
-            // partial copies so that they are repeated, because those sources may have all their
-            // rows by now.
-            self.copied.lock().retain(|_, result| *result == SourceCopyResult::Complete);
-        }
         self.wakeup.notify_one();
     }
 
@@ -193,7 +188,7 @@ impl PartitionCopier {
 
     /// Returns the result of copying the partition from `source`, or `None` if that copy has not
     /// finished.
-    fn copy_result_for_source(
+    pub(super) fn copy_result_for_source(
         &self,
         partition_key: KeyspacePartition,
         source: NodeId,
@@ -285,8 +280,9 @@ impl PartitionCopier {
                 (true, 0) => Some(SourceCopyResult::Complete),
                 (false, _) if self.reason == CopyReason::Transfer => None,
                 // When this node is refilling, a copy from a source that is also refilling is
-                // accepted as partial. Otherwise two refilling nodes would wait for each other.
-                _ => Some(SourceCopyResult::Partial),
+                // recorded too. Otherwise two refilling nodes would wait for each other.
+                (false, _) => Some(SourceCopyResult::Refilling),
+                (true, _) => Some(SourceCopyResult::Partial),
             });
         }
     }

@@ -21,7 +21,7 @@ use std::time::Duration;
 use coterie_core::system::owner_quorums::OwnerThreshold;
 use coterie_core::types::{Epoch, KeyspacePartition, NodeId, PartitionId};
 
-use crate::partitions::copying::{CopySources, PartitionCopier, QuorumOverlap};
+use crate::partitions::copying::{CopySources, PartitionCopier, QuorumOverlap, SourceCopyResult};
 use crate::partitions::old_rows::review_old_rows;
 use crate::topology::{Placement, Topology};
 
@@ -42,6 +42,7 @@ impl PartitionCopier {
             if self.is_refill_complete(&plan) {
                 return completed();
             }
+            self.forget_copies_from_refilled_sources(&plan).await;
             let retry = gate.env.now() + RETRY_INTERVAL;
             tokio::select! { biased;
                 () = self.wakeup.notified() => {}
@@ -70,6 +71,30 @@ impl PartitionCopier {
             && plan.iter().all(|(partition_key, copy_sources)| {
                 self.has_copied_enough_sources(*partition_key, copy_sources)
             })
+    }
+
+    /// Makes the incomplete partitions copy a source again if it was refilling and has finished since.
+    /// It can then stand in for a source that is unreachable.
+    ///
+    /// No other copy is repeated, so a refill makes progress however often peers reconnect.
+    async fn forget_copies_from_refilled_sources(&self, plan: &RefillPlan) {
+        let mut has_refilled = BTreeMap::new();
+        for (partition_key, source) in partition_source_pairs(plan) {
+            let result = self.copy_result_for_source(partition_key, source);
+            if result != Some(SourceCopyResult::Refilling)
+                || self.has_copied_enough_sources(partition_key, &plan[&partition_key])
+            {
+                continue;
+            }
+            let is_complete = match has_refilled.get(&source).copied() {
+                Some(is_complete) => is_complete,
+                None => self.is_source_complete(partition_key, source).await == Ok(true),
+            };
+            has_refilled.insert(source, is_complete);
+            if is_complete {
+                self.copied.lock().remove(&(partition_key, source));
+            }
+        }
     }
 
     /// Copies from every reachable source in the plan that has not been copied yet. A source that
