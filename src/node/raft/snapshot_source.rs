@@ -12,12 +12,13 @@
 //! rows faster than they change.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Deref;
 
 use coterie_core::group::applied_state::AppliedState;
 use coterie_core::message::ScanPage;
 use coterie_core::plant;
 use coterie_core::raft::entry::LogStart;
-use coterie_core::types::{GroupId, Key, KeyspaceId, Record, Row, cost_bytes};
+use coterie_core::types::{GroupId, Key, KeyspaceId, ROW_OVERHEAD_BYTES, Record, Row, cost_bytes};
 use coterie_storage::store::{Store, StoreError};
 
 use crate::raft::group::{GroupReplica, log_start_of};
@@ -26,15 +27,49 @@ use crate::replica::group_rows::GroupError;
 /// The maximum number of changed rows that one fetch reads.
 const MAX_FETCHED_KEYS: usize = 2048;
 
-/// Above this many unread keys, every third fetch reads changed rows although the scan has not
-/// ended. The scan keeps the larger share, so that it overtakes a writer that appends keys.
-const MANY_UNREAD_KEYS: usize = 16 * MAX_FETCHED_KEYS;
+/// Above this size of the unread keys, every third fetch reads changed rows although the scan has
+/// not ended. The scan keeps the larger share, so that it overtakes a writer that appends keys.
+const MANY_UNREAD_BYTES: usize = MAX_UNREAD_BYTES / 32;
 
-/// Above this many unread keys, which take about 64 MiB, the snapshot is canceled. That happens only
-/// if the receiver is far slower than the writes.
-const MAX_UNREAD_KEYS: usize = 1 << 20;
+/// Above this size of the unread keys, the snapshot is canceled. That happens only if the receiver is
+/// far slower than the writes.
+const MAX_UNREAD_BYTES: usize = 64 << 20;
 
 type RowKey = (KeyspaceId, Key);
+
+/// A set of keys that tracks its size in memory.
+#[derive(Default)]
+struct KeySet {
+    keys: BTreeSet<RowKey>,
+    bytes: usize,
+}
+
+impl Deref for KeySet {
+    type Target = BTreeSet<RowKey>;
+
+    fn deref(&self) -> &BTreeSet<RowKey> {
+        &self.keys
+    }
+}
+
+impl KeySet {
+    fn insert(&mut self, key: RowKey) {
+        let bytes = KeySet::bytes_of(&key);
+        if self.keys.insert(key) {
+            self.bytes += bytes;
+        }
+    }
+
+    fn remove(&mut self, key: &RowKey) {
+        if self.keys.remove(key) {
+            self.bytes -= KeySet::bytes_of(key);
+        }
+    }
+
+    fn bytes_of((_, key): &RowKey) -> usize {
+        key.0.len() + ROW_OVERHEAD_BYTES
+    }
+}
 
 /// The sizes that bound the memory of one outgoing snapshot.
 #[derive(Clone, Copy, Debug)]
@@ -122,7 +157,7 @@ pub(crate) struct SnapshotSource {
     held: BTreeMap<RowKey, Record>,
     held_bytes: usize,
     /// The keys of the other changed rows.
-    unread: BTreeSet<RowKey>,
+    unread: KeySet,
     /// Whether a chunk of held rows has been selected since the last fetch.
     has_sent_held: bool,
     is_cut: bool,
@@ -146,7 +181,7 @@ impl SnapshotSource {
             next_rows: Vec::new(),
             held: BTreeMap::new(),
             held_bytes: 0,
-            unread: BTreeSet::new(),
+            unread: KeySet::default(),
             has_sent_held: false,
             is_cut: false,
             ending: None,
@@ -194,7 +229,7 @@ impl SnapshotSource {
 
     /// Returns whether the snapshot must be canceled to bound its memory.
     pub(crate) fn has_too_many_changes(&self) -> bool {
-        self.unread.len() > MAX_UNREAD_KEYS
+        self.unread.bytes > MAX_UNREAD_BYTES
     }
 
     /// Makes the cut if that is possible, and otherwise returns the next fetch if one is due.
@@ -223,7 +258,7 @@ impl SnapshotSource {
         self.is_fetching = true;
         self.fetch_count += 1;
         let is_turn_of_changes =
-            self.unread.len() > MANY_UNREAD_KEYS && self.fetch_count.is_multiple_of(3);
+            self.unread.bytes > MANY_UNREAD_BYTES && self.fetch_count.is_multiple_of(3);
         if let Some(&keyspace) = self.keyspaces.front().filter(|_| !is_turn_of_changes) {
             return Some(SnapshotFetch::Page(keyspace, self.after.clone()));
         }
@@ -254,7 +289,9 @@ impl SnapshotSource {
         let rows = match fetched {
             FetchedRows::Page(page) => self.advance_scan(page)?,
             FetchedRows::Changed { rows, rest } => {
-                self.unread.extend(rest.into_iter().filter(|key| !self.held.contains_key(key)));
+                for key in rest.into_iter().filter(|key| !self.held.contains_key(key)) {
+                    self.unread.insert(key);
+                }
                 rows
             }
         };
@@ -332,4 +369,23 @@ pub(super) fn changed_row(
     // earlier value may have been sent, so send an equivalent tombstone.
     let tombstone = || Record::new(applied.tombstone_watermark(keyspace).into(), None);
     Some(Row { keyspace, key, record: record.unwrap_or_else(tombstone) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn size_of_unread_keys_includes_their_length() {
+        let key = |length| (KeyspaceId::DEFAULT, Key::from("k".repeat(length)));
+        let mut unread = KeySet::default();
+        for length in [2048, 2048, 1] {
+            unread.insert(key(length));
+        }
+        assert_eq!(unread.bytes, 2049 + 2 * ROW_OVERHEAD_BYTES);
+        for length in [2048, 2048, 7] {
+            unread.remove(&key(length));
+        }
+        assert_eq!(unread.bytes, 1 + ROW_OVERHEAD_BYTES);
+    }
 }
