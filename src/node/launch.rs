@@ -51,7 +51,7 @@ use crate::context::start_error::StartError;
 use crate::launch::assembly::{ClusterAttachment, attach_to_cluster};
 use crate::launch::open_files::OpenFileBudget;
 use crate::launch::removal_check::{RecentCallers, RemovalCheck};
-use crate::replica::local::NodeResources;
+use crate::replica::local::{NodeResources, trim_log_archive_if_disk_is_full};
 use crate::service::Node;
 use crate::service::backups::schedules;
 use crate::telemetry::Condition;
@@ -167,6 +167,8 @@ fn open_node(
     files: DiskFiles,
     env: Arc<SystemEnv>,
 ) -> Result<Arc<Node>, StartError> {
+    let files: Arc<dyn Files> = Arc::new(files);
+    trim_log_archive_if_disk_is_full(&config, &files, &*env)?;
     let (engine, quarantine) = EngineDir::new(&config.data_dir, config.storage)
         .and_then(|dir| dir.open())
         .map_err(|error| StartError::new("cannot open the storage engine", &error))?;
@@ -175,7 +177,7 @@ fn open_node(
         let reason = quarantine.reason;
         format!("storage engine could not be opened ({reason}) and was moved to {path}")
     });
-    let parts = NodeResources { env, files: Arc::new(files), engine, engine_lost };
+    let parts = NodeResources { env, files, engine, engine_lost };
     let node = Node::assemble(config, parts)?;
     enrollment::check_tls_required_if_auth_enabled(&node)?;
     Ok(node)

@@ -272,7 +272,7 @@ fn replay_wal(
     let segment_bytes = config.storage.wal_segment_bytes;
     let max_timestamp = Timestamp::default();
     let group_logs = Mutex::new(GroupLogs::new_for_recovery());
-    let archive = open_log_archive(config, files)?;
+    let archive = open_log_archive(config, files, env)?;
     let mut replay = WalReplay { store, ring, now: env.now(), max_timestamp, group_logs };
     let applied = store.applied_lsn();
     let now_ms = env.wall_ms();
@@ -364,7 +364,25 @@ fn empty_ring(cluster: &ClusterSettings) -> Result<Ring, StartError> {
         .map_err(|error| StartError::new("cannot build a ring from the cluster settings", &error))
 }
 
-fn open_log_archive(config: &Config, files: &Arc<dyn Files>) -> Result<LogArchive, StartError> {
+/// Deletes files of the Raft log archive if the disk is short of space. Call this before opening the
+/// storage engine, which may have to write.
+pub(crate) fn trim_log_archive_if_disk_is_full(
+    config: &Config,
+    files: &Arc<dyn Files>,
+    env: &dyn Env,
+) -> Result<(), StartError> {
+    if files.free_bytes().is_ok_and(|free| free < config.storage.disk_reserve_bytes) {
+        open_log_archive(config, files, env)?;
+    }
+    Ok(())
+}
+
+/// Opens the Raft log archive and trims it, so that it leaves space for the writes of the startup.
+fn open_log_archive(
+    config: &Config,
+    files: &Arc<dyn Files>,
+    env: &dyn Env,
+) -> Result<LogArchive, StartError> {
     let max_bytes = config.groups.max_archive_bytes;
     let max_age = config.groups.max_archive_age;
     let archive = LogArchive::open(Arc::clone(files), ArchiveLimits { max_bytes, max_age })
@@ -372,6 +390,7 @@ fn open_log_archive(config: &Config, files: &Arc<dyn Files>) -> Result<LogArchiv
     if let Ok(free) = files.free_bytes() {
         archive.set_free_space(free, config.storage.disk_reserve_bytes);
     }
+    archive.trim(env.wall_ms());
     Ok(archive)
 }
 
