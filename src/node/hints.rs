@@ -6,7 +6,7 @@
 //! background task. A request that stores a hint only appends it to an in-memory buffer. The
 //! background task writes and syncs the buffered hints in batches.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +31,7 @@ use crate::context::tasks::StopSignal;
 use crate::peers::pending::{OP_ID_COUNT, RequestKind, first_op_id};
 use crate::replica::committer::{CommitListener, CommittedWrite, ReplyTo};
 use crate::replica::ownership_check::OwnershipCheckedReplica;
+use crate::topology::Topology;
 use crate::topology::members::MembershipTracker;
 
 /// How long hints are buffered in memory before they are written to disk. A crash loses the
@@ -51,6 +52,8 @@ struct HintTargetState {
     delivery: HintDelivery,
     /// The fetched hints that have not been delivered, by ID. They include expired hints.
     fetched: BTreeMap<u64, Hint>,
+    /// The fetched hints that were sent to the current owners instead of the target, by ID.
+    forwarded: BTreeMap<u64, ForwardedHint>,
     /// A lower bound on the creation times of the hints that have not been fetched, in Unix
     /// milliseconds. `None` if none is known.
     unfetched_since_ms: Option<u64>,
@@ -58,11 +61,21 @@ struct HintTargetState {
     last_appended: u64,
 }
 
+/// A hint that is sent from memory to the owners of its key. It cannot be redirected, because the
+/// keyspace no longer allows its rows to be written in this node's region.
+struct ForwardedHint {
+    /// The owners that have not replied yet.
+    awaiting: BTreeSet<NodeId>,
+    /// The owners that do not get the row from this node, and are left to anti-entropy.
+    missed: BTreeSet<NodeId>,
+}
+
 impl HintTargetState {
     /// Marks the hint `id` as done and frees its row, because it was delivered or is no longer
     /// needed.
     fn finish_hint(&mut self, id: u64, now: Moment) {
         self.fetched.remove(&id);
+        self.forwarded.remove(&id);
         self.delivery.on_ack(id, now);
     }
 
@@ -243,18 +256,20 @@ impl HintedHandoff {
         let id = number.wrapping_sub(self.id_offset) & (OP_ID_COUNT - 1);
         let now = self.gate.env.now();
         let mut targets_by_id = self.targets_by_id.lock();
+        for (target, state) in targets_by_id.iter_mut() {
+            let id = id.wrapping_sub(target.0) & (OP_ID_COUNT - 1);
+            if state.forwarded.contains_key(&id) {
+                return self.on_forwarding_reply(state, id, from, outcome);
+            }
+        }
         let Some(state) = targets_by_id.get_mut(&from) else { return };
         match outcome {
             Ok(()) => {
                 state.finish_hint(id, now);
                 self.gate.replica.metrics.hints_delivered.inc();
             }
-            // These rejections are permanent, so leave the row to anti-entropy.
-            Err(
-                ReplicaRejection::KeyspaceDropped
-                | ReplicaRejection::Corrupt
-                | ReplicaRejection::ClockOffset,
-            ) => {
+            // Leave the row to anti-entropy.
+            Err(rejection) if is_permanent(rejection) => {
                 if let Some(hint) = state.fetched.get(&id) {
                     self.record_row_missed_since(from, &hint.row, hint.created_wall_ms);
                 }
@@ -264,6 +279,35 @@ impl HintedHandoff {
             Err(_) => state.delivery.on_send_failed(id, now),
         }
         self.wakeup.notify_one();
+    }
+
+    /// Handles an owner's reply to the forwarded hint `id`, which is done once all have replied.
+    fn on_forwarding_reply(
+        &self,
+        state: &mut HintTargetState,
+        id: u64,
+        from: NodeId,
+        outcome: Result<(), ReplicaRejection>,
+    ) {
+        let now = self.gate.env.now();
+        let Some(forwarded) = state.forwarded.get_mut(&id) else { return };
+        self.wakeup.notify_one();
+        match outcome {
+            Ok(()) => {}
+            Err(rejection) if is_permanent(rejection) => _ = forwarded.missed.insert(from),
+            Err(_) => return state.delivery.on_send_failed(id, now),
+        }
+        forwarded.awaiting.remove(&from);
+        if !forwarded.awaiting.is_empty() {
+            return;
+        }
+        if let Some(hint) = state.fetched.get(&id) {
+            for owner in &forwarded.missed {
+                self.record_row_missed_since(*owner, &hint.row, hint.created_wall_ms);
+            }
+        }
+        state.finish_hint(id, now);
+        self.gate.replica.metrics.hints_redirected.inc();
     }
 
     pub(crate) fn on_peer_reachable(&self, peer: NodeId) {
@@ -399,6 +443,7 @@ impl HintedHandoff {
             HintTargetState {
                 delivery,
                 fetched: BTreeMap::new(),
+                forwarded: BTreeMap::new(),
                 unfetched_since_ms: None,
                 last_appended: 0,
             }
@@ -454,6 +499,7 @@ impl HintedHandoff {
                     }
                     DeliveryEffect::Acknowledge { up_to } => {
                         // Delivered hints have already been removed, so the rest have expired.
+                        state.forwarded = state.forwarded.split_off(&(up_to + 1));
                         let later = state.fetched.split_off(&(up_to + 1));
                         for hint in std::mem::replace(&mut state.fetched, later).into_values() {
                             self.gate.replica.metrics.hints_expired.inc();
@@ -494,6 +540,13 @@ impl HintedHandoff {
         // If the target no longer owns the key, redirect the hint to the current owners.
         if !owners.contains(&target) {
             owners.retain(|owner| !self.members.is_removed(*owner));
+            if !owners.is_empty() && self.is_confined_elsewhere(row) {
+                match self.forward_hint(&topology, target, id, row, owners) {
+                    Some(forwarded) => _ = state.forwarded.insert(id, forwarded),
+                    None => state.delivery.on_send_failed(id, now),
+                }
+                return None;
+            }
             if !owners.is_empty() {
                 return Some(HintDiskOperation::Redirect { id, row: row.clone(), owners });
             }
@@ -507,8 +560,35 @@ impl HintedHandoff {
             state.delivery.on_send_failed(id, now);
             return None;
         }
-        let epoch = topology.epoch;
-        let request = RequestKind::Hint.request_id(self.id_offset.wrapping_add(id));
+        if !self.send_row(target, id, row, topology.epoch) {
+            state.delivery.on_send_failed(id, now);
+        }
+        None
+    }
+
+    /// Sends the hint `id` for `target` to those of `owners` that are reachable and keep the
+    /// partition. Returns `None` if there are none.
+    fn forward_hint(
+        &self,
+        topology: &Topology,
+        target: NodeId,
+        id: u64,
+        row: &Row,
+        owners: Vec<NodeId>,
+    ) -> Option<ForwardedHint> {
+        let placement = topology.placement(row.keyspace)?;
+        let partition = topology.ring.partition_of(&row.key);
+        // Each target numbers its hints separately. Its random ID tells their replies apart.
+        let number = id.wrapping_add(target.0);
+        let (awaiting, missed): (BTreeSet<NodeId>, BTreeSet<NodeId>) = (owners.into_iter())
+            .filter(|owner| !placement.is_moving_away_from(*owner, partition))
+            .partition(|owner| self.send_row(*owner, number, row, topology.epoch));
+        (!awaiting.is_empty()).then_some(ForwardedHint { awaiting, missed })
+    }
+
+    /// Sends a hinted row, and returns whether it was queued. `number` identifies the reply.
+    fn send_row(&self, to: NodeId, number: u64, row: &Row, epoch: Epoch) -> bool {
+        let request = RequestKind::Hint.request_id(self.id_offset.wrapping_add(number));
         let row = row.clone();
         let class = TrafficClass::Hint;
         let time_left = HINT_TIMEOUT;
@@ -516,10 +596,7 @@ impl HintedHandoff {
         let unverified = self.gate.unverified_sender(Epoch::default());
         let write =
             Write { request, row, epoch, hint_for: None, seen: None, class, time_left, unverified };
-        if self.transport.send(target, TrafficClass::Hint, Message::Write(write)).is_err() {
-            state.delivery.on_send_failed(id, now);
-        }
-        None
+        self.transport.send(to, TrafficClass::Hint, Message::Write(write)).is_ok()
     }
 
     async fn run_disk_operation(&self, target: NodeId, item: HintDiskOperation) {
@@ -627,4 +704,14 @@ impl HintedHandoff {
         }
         state.delivery.on_hints_fetched(&fetched, fetched.is_empty(), now);
     }
+}
+
+/// Returns whether a replica would reject a hint again however often it is sent.
+fn is_permanent(rejection: ReplicaRejection) -> bool {
+    matches!(
+        rejection,
+        ReplicaRejection::KeyspaceDropped
+            | ReplicaRejection::Corrupt
+            | ReplicaRejection::ClockOffset
+    )
 }
