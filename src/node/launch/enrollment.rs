@@ -248,9 +248,10 @@ fn plaintext_not_allowed_error(config: &Config) -> StartError {
     StartError::with_message("plaintext connections are not allowed in a secure cluster", remedy)
 }
 
-/// Returns a warning if the node has no certificate and listens on a non-loopback address.
+/// Returns a warning if the node does not require TLS and listens on a non-loopback address.
 pub(super) fn plaintext_exposure_warning(config: &Config) -> Option<String> {
-    let is_exposed = config.tls.cert.is_none() && listens_on_non_loopback_address(config);
+    let accepts_plaintext = config.tls.cert.is_none() || config.tls.mode == Some(TlsMode::Optional);
+    let is_exposed = accepts_plaintext && listens_on_non_loopback_address(config);
     is_exposed.then(|| {
         "node accepts plaintext connections from the network: anyone who can reach its ports can \
          read and change all data (see docs/how-to/secure-a-cluster.md)"
@@ -502,6 +503,16 @@ mod tests {
             assert_eq!(check(tls_mode, true), Ok(()));
         }
         assert_eq!(check(Some(TlsMode::Required), false), Ok(()));
+    }
+
+    #[test]
+    fn optional_tls_on_the_network_is_reported_as_plaintext() {
+        let mut config = Config::default();
+        config.listen.set_ip([10, 0, 0, 1].into());
+        config.tls.cert = Some("node.pem".into());
+        assert_eq!(plaintext_exposure_warning(&config), None);
+        config.tls.mode = Some(TlsMode::Optional);
+        assert!(plaintext_exposure_warning(&config).is_some());
     }
 
     #[test]

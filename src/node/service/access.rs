@@ -200,15 +200,15 @@ impl AccessService {
         attached.permissions_current.store(true, Ordering::Release);
     }
 
-    /// Returns a warning if the node runs with `--secure` but authentication is disabled.
-    pub(crate) fn auth_disabled_warning(&self) -> Option<&'static str> {
-        let is_auth_disabled =
-            self.config.enrollment.secure && !self.cluster.system_state()?.access().is_enforced();
-        is_auth_disabled.then_some(
-            "this node was started with --secure, but authentication is disabled and any client \
-             has full access; enable it with `coterie cluster secure` (see \
-             docs/how-to/secure-a-cluster.md)",
-        )
+    /// Returns a warning if authentication is disabled although the node's settings call for it.
+    pub(crate) fn auth_disabled_warning(&self) -> Option<String> {
+        let reason = reason_to_require_auth(&self.config)?;
+        (!self.cluster.system_state()?.access().is_enforced()).then(|| {
+            format!(
+                "this node {reason}, but authentication is disabled and any client has full access; \
+                 enable it with `coterie cluster secure` (see docs/how-to/manage-users.md)"
+            )
+        })
     }
 
     /// Fetches the committed permissions and waits until they are applied locally. Returns whether
@@ -527,9 +527,32 @@ pub(super) fn node_audit_name(names: &[String]) -> String {
         .map_or("a node".to_owned(), |name| format!("{NODE_PREFIX}{}", name.node))
 }
 
+/// Returns why a node with these settings should authenticate its clients, if it should. A node
+/// without a certificate cannot, and reports that it accepts plaintext instead.
+fn reason_to_require_auth(config: &Config) -> Option<&'static str> {
+    if config.enrollment.secure {
+        return Some("was started with --secure");
+    }
+    let is_open = !config.listen.ip().is_loopback() && !config.tls.client_certs;
+    (is_open && config.tls.cert.is_some()).then_some("accepts clients from the network")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tls_node_on_the_network_needs_authentication_or_client_certificates() {
+        let mut config = Config::default();
+        config.tls.cert = Some("node.pem".into());
+        assert_eq!(reason_to_require_auth(&config), None);
+        config.listen.set_ip([10, 0, 0, 1].into());
+        assert!(reason_to_require_auth(&config).is_some());
+        config.tls.client_certs = true;
+        assert_eq!(reason_to_require_auth(&config), None);
+        config.enrollment.secure = true;
+        assert!(reason_to_require_auth(&config).is_some());
+    }
 
     #[test]
     fn node_audit_name_comes_from_certificate() {

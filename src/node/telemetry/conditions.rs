@@ -105,7 +105,7 @@ conditions! {
     AuditLogFailed = "audit_log_failed",
     /// A node accepts plaintext connections from the network.
     Plaintext = "plaintext",
-    /// A node runs with `--secure`, but authentication is disabled.
+    /// Authentication is disabled on a node that runs with `--secure`, or with TLS on the network.
     AuthDisabled = "auth_disabled",
     /// A node's deny list is not empty.
     DenyList = "deny_list",
