@@ -578,7 +578,7 @@ impl HintedHandoff {
     ) -> Option<ForwardedHint> {
         let placement = topology.placement(row.keyspace)?;
         let partition = topology.ring.partition_of(&row.key);
-        // Each target numbers its hints separately. Its random ID tells their replies apart.
+        // Each target numbers its hints separately. Its random ID keeps the numbers distinct.
         let number = id.wrapping_add(target.0);
         let (awaiting, missed): (BTreeSet<NodeId>, BTreeSet<NodeId>) = (owners.into_iter())
             .filter(|owner| !placement.is_moving_away_from(*owner, partition))

@@ -74,7 +74,7 @@ impl PartitionCopier {
     }
 
     /// Makes the incomplete partitions copy a source again if it was refilling and has finished since.
-    /// It can then stand in for a source that is unreachable.
+    /// It can then substitute for a source that is unreachable.
     ///
     /// No other copy is repeated, so a refill makes progress however often peers reconnect.
     async fn forget_copies_from_refilled_sources(&self, plan: &RefillPlan) {

@@ -321,7 +321,7 @@ fn describe_cut_links(attached: &ClusterComponents) -> Option<String> {
     let cut_links = attached.transfers.copier.describe_unreachable(sources)?;
     let name = topology.state.node_name(attached.ownership.local_id);
     Some(format!(
-        "{name} {cut_links}, although other nodes can. Transfers that must copy across a cut link \
+        "{name} {cut_links}, which gossip reports as up. Transfers that copy across a cut link \
          wait, even with --force. Repair the link. If it is the link to another region, you can \
          instead stop or isolate all nodes there, and then run `coterie cluster transfers --force`"
     ))
