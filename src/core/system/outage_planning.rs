@@ -18,6 +18,10 @@ use crate::types::{LogIndex, NodeId, PartitionId};
 /// restart then does not disturb the moves, and gossip has time to report the nodes of a new region.
 pub const MIN_OUTAGE: Duration = Duration::from_secs(5);
 
+/// Explains the moves that even a bypass cannot complete.
+const BLOCKED_MOVES: &str = "some partitions need new replicas in an unreachable region, and wait \
+                             until it returns or until you add nodes that can take those replicas";
+
 /// Returns the named regions in which `is_down` is true for every member.
 fn regions_where_all(state: &SystemState, is_down: impl Fn(NodeId) -> bool) -> BTreeSet<String> {
     let mut regions = state.regions();
@@ -103,13 +107,15 @@ impl RegionBypass {
     }
 }
 
+/// Formats names after a noun, such as `regions ap, us`.
+fn list(noun: &str, names: &BTreeSet<String>) -> String {
+    let plural = if names.len() == 1 { "" } else { "s" };
+    format!("{noun}{plural} {}", Vec::from_iter(names.iter().cloned()).join(", "))
+}
+
 /// Describes what the operator gives up.
 impl fmt::Display for RegionBypass {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let list = |noun: &str, names: &BTreeSet<String>| {
-            let plural = if names.len() == 1 { "" } else { "s" };
-            format!("{noun}{plural} {}", Vec::from_iter(names.iter().cloned()).join(", "))
-        };
         write!(
             formatter,
             "moving the replicas of {} depends on the unreachable {}. With --force, the transfers \
@@ -119,7 +125,11 @@ impl fmt::Display for RegionBypass {
              still need a majority of their current replicas",
             list("keyspace", &self.keyspaces),
             list("region", &self.regions)
-        )
+        )?;
+        if self.moves_into_regions {
+            write!(formatter, ". Even with --force, {BLOCKED_MOVES}")?;
+        }
+        Ok(())
     }
 }
 
@@ -147,13 +157,20 @@ fn keyspaces_needing_unreachable_regions(state: &SystemState) -> BTreeSet<String
 /// Returns the names of the quorum keyspaces in which a partition gets a new owner in an unreachable
 /// region, or is left with owners only there.
 fn keyspaces_moving_into_unreachable_regions(state: &SystemState) -> BTreeSet<String> {
-    let unreachable = state.partition_map().outages().unreachable_regions();
+    let outages = state.partition_map().outages();
     quorum_keyspaces_with_move(state, |old, new, partition| {
-        let is_unreachable = |node: &NodeId| unreachable.contains(new.region_of(*node));
-        let owners = new.primaries(partition);
-        let mut gained = owners.iter().filter(|node| !old.primaries(partition).contains(node));
-        gained.any(is_unreachable) || owners.iter().all(is_unreachable)
+        outages.blocks_move(old, new, partition)
     })
+}
+
+/// Describes the moves that wait for an unreachable region even if it is bypassed, if there are any.
+pub fn describe_blocked_moves(state: &SystemState) -> Option<String> {
+    if state.partition_map().outages().unreachable_regions().is_empty() {
+        return None;
+    }
+    let keyspaces = keyspaces_moving_into_unreachable_regions(state);
+    (!keyspaces.is_empty())
+        .then(|| format!("because of {}, {BLOCKED_MOVES}", list("keyspace", &keyspaces)))
 }
 
 /// Returns the names of the quorum keyspaces that have a partition whose quorums change, and for

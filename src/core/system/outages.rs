@@ -7,7 +7,8 @@
 //!    nodes where they are, so that most moves replace owners one for one within another region.
 //!    Such a move needs only the departing owners ([`RegionOutages::preserves_overlap`]).
 //! 2. Any other move waits for the region, unless an operator *bypasses* it. Moves then neither copy
-//!    from its nodes nor wait for them, and each such move records a pending *handover*.
+//!    from its nodes nor wait for them, and each such move records a pending *handover*. A move
+//!    that needs a copy in the region does not start ([`RegionOutages::blocks_move`]).
 //! 3. Once no region is unreachable, the layout is balanced again, and each handover runs as a move
 //!    from the partition's layout to itself. All owners copy from each other and from the *former
 //!    owners* that were bypassed.
@@ -133,6 +134,17 @@ impl RegionOutages {
             |node: NodeId| takes_part(node) && !self.unreachable.contains(old.region_of(node));
         old.is_replaced_one_for_one(new, partition)
             && old.departing_owners(new, partition).all(can_be_copied)
+    }
+
+    /// Returns whether a move from `old` to `new` cannot complete even with a bypass, because the
+    /// partition gets a new owner in an unreachable region or is left with owners only there.
+    pub(super) fn blocks_move(&self, old: &Ring, new: &Ring, partition: PartitionId) -> bool {
+        let is_unreachable = |node: &NodeId| self.unreachable.contains(new.region_of(*node));
+        let owners = new.primaries(partition);
+        let mut gained = owners.iter().filter(|node| !old.primaries(partition).contains(node));
+        self.affects(new, partition)
+            && !old.has_same_quorums(new, partition)
+            && (gained.any(is_unreachable) || owners.iter().all(is_unreachable))
     }
 
     /// Returns whether a partition has an owner on `ring` in an unreachable region.

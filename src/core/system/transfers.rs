@@ -59,6 +59,9 @@ pub fn next_advance_moves_command(
 ///
 /// A partition waits until the nodes that gain it have applied its reap floor. A former owner has
 /// then dropped its old rows, whose tombstones may have been reaped, before it accepts a new one.
+///
+/// A partition also waits while its move needs a copy in an unreachable region. Once started, that
+/// move would keep the partition from following a later target layout that needs no such copy.
 fn moves_ready_to_start(
     state: &SystemState,
     rings: &RingsByFactor,
@@ -72,10 +75,15 @@ fn moves_ready_to_start(
         }
     }
     let target = partition_map.target_layout_id();
-    let moves = partition_map.partitions_awaiting_move(state.partitions()).map(|partition| {
-        let layout = partition_map.locate_partition(partition).layout;
-        (partition, rings.nodes_needing_partition_copy(layout, target, partition))
-    });
+    let moves =
+        partition_map.partitions_awaiting_move(state.partitions()).filter_map(|partition| {
+            let layout = partition_map.locate_partition(partition).layout;
+            let mut pairs = rings.ring_pairs(layout, target);
+            let is_blocked =
+                pairs.any(|(old, new)| partition_map.outages().blocks_move(old, new, partition));
+            (!is_blocked)
+                .then(|| (partition, rings.nodes_needing_partition_copy(layout, target, partition)))
+        });
     // A handover needs all of its nodes, and would block other moves while it waited for one.
     let is_up = |node: &NodeId| reports.get(node).is_some_and(|report| report.up);
     let handovers = partition_map.outages().due_handovers().filter_map(|(partition, handover)| {

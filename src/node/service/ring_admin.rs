@@ -6,7 +6,7 @@ use std::sync::Arc;
 use coterie_core::kv::RequestError;
 use coterie_core::membership::liveness::Liveness;
 use coterie_core::ring::OwnerChange;
-use coterie_core::system::outage_planning::{MIN_OUTAGE, RegionBypass};
+use coterie_core::system::outage_planning::{MIN_OUTAGE, RegionBypass, describe_blocked_moves};
 use coterie_core::system::partition_map::MovePhase;
 use coterie_core::system::ring_change_plan::{
     DataLossRisk, RingChangePlan, partitions_gained_and_lost_per_node, plan_ring_change,
@@ -298,6 +298,7 @@ fn describe_outages(attached: &ClusterComponents, state: &SystemState) -> Vec<St
             false => format!("region {region} keeps its partitions until it is reachable again"),
         });
     }
+    notes.extend(describe_blocked_moves(state));
     notes.extend(handover_warning(state));
     notes
 }

@@ -193,6 +193,38 @@ fn dead_node_is_replaced_with_force_and_its_region_survives_a_second_failure() {
     });
 }
 
+/// Without the dead node, a keyspace with six replicas needs every node in `us`.
+#[test]
+fn node_that_joins_after_a_forced_removal_takes_the_replicas_that_waited_for_the_other_region() {
+    const DEAD: usize = 2;
+    run_in_virtual_time(async {
+        let cluster = &start_with_keys(SPEC).await;
+        create_second_keyspace(cluster, Replication::with_majority_quorums(6)).await;
+        cut_off_us(cluster).await;
+        cluster.destroy_machine(DEAD);
+        cluster.scheduler.sleep(Duration::from_secs(15)).await;
+        let admin = node(cluster, EU);
+        let mut change = RingChange { remove: vec![format!("n{DEAD}")], ..RingChange::default() };
+        let error = admin.ring().change_ring(&change).await.unwrap_err().to_string();
+        change.force = true;
+        admin.ring().change_ring(&change).await.expect("the change is forced");
+        assert!(!wait_for_transfers(cluster).await, "no replica moves to us");
+        let notes = admin.ring().transfer_progress().expect("the node has joined").notes;
+
+        cluster.start_node(SPARE);
+        assert!(wait_for_transfers(cluster).await, "{:?}", admin.ring().transfer_progress());
+        for text in [error, notes.join("; ")] {
+            assert!(text.contains("until you add nodes"), "{text}");
+        }
+        write_keys(cluster, US, "in us", Level::LocalQuorum).await;
+        heal(cluster).await;
+        for key in ["before", "in us"].into_iter().flat_map(keys) {
+            assert_eq!(count_replicas_with(cluster, &key, Some("v")), 6, "{key}");
+        }
+        cluster.shut_down();
+    });
+}
+
 fn confine_to_eu() -> SystemCommand {
     let replicas = Some("eu=3".parse().expect("the replicas are valid"));
     SystemCommand::AlterKeyspace {

@@ -143,10 +143,15 @@ fn outage_without_moves_is_not_recorded() {
 #[test]
 fn region_can_shrink_and_grow_again_once_the_other_is_bypassed() {
     let mut cluster = cluster_with(&[]);
-    // With five nodes left, five replicas need every node in `us`, which no bypass can arrange.
-    assert!(plan_bypass(&cluster, &remove_node_command(3)).unwrap().moves_into_regions);
-    cluster.apply(drop_keyspace_command("wide")).unwrap();
-    force(&mut cluster, remove_node_command(3));
+    let removal = remove_node_command(3);
+    let bypass = plan_bypass(&cluster, &removal).unwrap();
+    assert!(bypass.is_caused_by_change && bypass.moves_into_regions, "{bypass:?}");
+    cluster.apply(removal).unwrap();
+    cluster.apply(bypass.into_command()).unwrap();
+    advance_during_outage(&mut cluster);
+    // With five nodes left, five replicas need every node in `us`.
+    assert!(describe_blocked_moves(&cluster.state).unwrap().contains("wide"));
+    assert_eq!(cluster.state.partition_map().active_moves().count(), 0);
     cluster.apply(join_in_eu(9)).unwrap();
     advance_during_outage(&mut cluster);
     assert!(cluster.state.partition_map().is_idle());

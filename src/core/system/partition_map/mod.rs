@@ -342,7 +342,11 @@ impl RingsByFactor {
     }
 
     /// Iterates over the rings of two layouts, with one pair for each replication factor.
-    fn ring_pairs(&self, a: LayoutId, b: LayoutId) -> impl Iterator<Item = (&Ring, &Ring)> {
+    pub(super) fn ring_pairs(
+        &self,
+        a: LayoutId,
+        b: LayoutId,
+    ) -> impl Iterator<Item = (&Ring, &Ring)> {
         self.by_factor
             .values()
             .filter_map(move |rings| Some((&**rings.get(&a)?, &**rings.get(&b)?)))
