@@ -10,7 +10,7 @@
 //! The task uses at most about 1% of a core, and is mostly idle when there are no writes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use coterie_core::types::{
@@ -20,6 +20,7 @@ use coterie_core::version::dvv::Siblings;
 use coterie_proto::v1::Activity;
 use coterie_storage::store::Store;
 use parking_lot::Mutex;
+use tokio::sync::OnceCell;
 
 use crate::context::env::run_blocking;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
@@ -61,10 +62,15 @@ pub(crate) struct DataSize {
     pub(crate) tombstones: u64,
 }
 
+/// For each keyspace, the number of its partitions on this node and their total size.
+pub(crate) type KeyspaceSizes = BTreeMap<KeyspaceId, (u32, DataSize)>;
+
 /// The latest size estimates of the local partitions.
 #[derive(Default)]
 pub(crate) struct SizeEstimator {
     counts: Mutex<PartitionCounts>,
+    /// The result of the scan for which callers of [`Self::measure_now`] are waiting.
+    measurement: Mutex<Weak<OnceCell<KeyspaceSizes>>>,
 }
 
 /// The measured size of each local partition, and the position of the current counting pass.
@@ -120,17 +126,30 @@ impl SizeEstimator {
 
     /// Like [`Self::sizes_by_keyspace`], but first scans for up to [`MAX_MEASURE_TIME`] without
     /// pauses. The background task's figures can be far too low for minutes after a bulk load.
-    pub(crate) async fn measure_now(
-        &self,
-        gate: &OwnershipCheckedReplica,
-    ) -> BTreeMap<KeyspaceId, (u32, DataSize)> {
+    ///
+    /// Concurrent calls share one scan.
+    pub(crate) async fn measure_now(&self, gate: &OwnershipCheckedReplica) -> KeyspaceSizes {
+        let measurement = self.join_measurement();
+        measurement.get_or_init(|| self.measure(gate)).await.clone()
+    }
+
+    /// Returns the measurement that other callers are waiting for, or else a new one.
+    fn join_measurement(&self) -> Arc<OnceCell<KeyspaceSizes>> {
+        let mut current = self.measurement.lock();
+        let unfinished = current.upgrade().filter(|measurement| !measurement.initialized());
+        let measurement = unfinished.unwrap_or_default();
+        *current = Arc::downgrade(&measurement);
+        measurement
+    }
+
+    async fn measure(&self, gate: &OwnershipCheckedReplica) -> KeyspaceSizes {
         let mut counts = PartitionCounts::default();
         for location in local_partitions(&gate.topology.load(), gate.local_id) {
             let known = self.counts.lock().by_partition.get(&location).copied().unwrap_or_default();
             let previous = known.current.unwrap_or(known.previous);
             counts.by_partition.insert(location, PartitionCount { previous, current: None });
         }
-        let measured = Arc::new(SizeEstimator { counts: Mutex::new(counts) });
+        let measured = Arc::new(SizeEstimator { counts: Mutex::new(counts), ..Self::default() });
         let deadline = gate.env.now() + MAX_MEASURE_TIME;
         while !measured.counts.lock().is_pass_complete() && gate.env.now() < deadline {
             let sizes = Arc::clone(&measured);
@@ -143,7 +162,7 @@ impl SizeEstimator {
 
     /// Returns, for each keyspace, the number of its partitions on this node and their estimated
     /// total size.
-    pub(crate) fn sizes_by_keyspace(&self) -> BTreeMap<KeyspaceId, (u32, DataSize)> {
+    pub(crate) fn sizes_by_keyspace(&self) -> KeyspaceSizes {
         // Elements are extrapolated separately, because they grow independently of the keys.
         let mut grouped = BTreeMap::<(KeyspaceId, bool), Vec<PartitionCount>>::new();
         let state = self.counts.lock();
@@ -157,7 +176,7 @@ impl SizeEstimator {
             grouped.entry((location.0, holds_elements(location))).or_default().push(count);
         }
         drop(state);
-        let mut sizes = BTreeMap::<KeyspaceId, (u32, DataSize)>::new();
+        let mut sizes = KeyspaceSizes::new();
         for ((keyspace, are_elements), counts) in grouped {
             let (partitions, size) = sizes.entry(keyspace).or_default();
             if !are_elements {
@@ -325,6 +344,15 @@ mod tests {
             0,
             "the estimate is never negative"
         );
+    }
+
+    #[test]
+    fn measurement_is_shared_only_until_it_finishes() {
+        let sizes = SizeEstimator::default();
+        let first = sizes.join_measurement();
+        assert!(Arc::ptr_eq(&first, &sizes.join_measurement()));
+        first.set(KeyspaceSizes::new()).unwrap();
+        assert!(!sizes.join_measurement().initialized());
     }
 
     #[test]

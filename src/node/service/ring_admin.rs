@@ -77,7 +77,10 @@ impl RingService {
         let attached = self.cluster.require_cluster_components()?;
         let state = system_state(attached)?;
         let (commands, planned) = plan_commands_and_moves(attached, &state, change)?;
-        let local_sizes = self.sizes.measure_now(&attached.ownership).await;
+        let local_sizes = match planned.copies.is_empty() {
+            true => BTreeMap::new(),
+            false => self.sizes.measure_now(&attached.ownership).await,
+        };
         let mut bytes = 0;
         for keyspace in state.keyspaces() {
             let Some(&copies) = planned.copies.get(&keyspace.id) else { continue };

@@ -16,6 +16,7 @@ use coterie_node::service::Node;
 use coterie_node::service::ring_admin::RingChange;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
+use futures_util::FutureExt;
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::directed::system_group_voter_machines;
@@ -457,4 +458,19 @@ fn partition_is_served_only_after_copying_from_enough_owners() {
 #[test]
 fn old_owner_sends_partition_only_after_learning_that_it_is_moving() {
     assert_detects_planted_bug(PlantedBug::UnfencedSource, copy_waits_for_lagging_owner);
+}
+
+#[test]
+fn plan_without_copies_does_not_wait_for_a_scan() {
+    run_in_virtual_time(async {
+        let spec = ClusterSpec { machines: 3, partitions: 4, ..crate::directed::SPEC };
+        let cluster = Cluster::new(Arc::new(Trace::counts_only()), spec, &SimRng::new(1));
+        start_initial_nodes(&cluster).await;
+        let node = cluster.session(0).expect("the node is running").node;
+        let leave = RingChange { leave: vec!["n2".to_owned()], ..RingChange::default() };
+        let plan = node.ring().plan_ring_change(&leave, &[]).now_or_never();
+        let plan = plan.expect("the plan reads no rows").expect("the change is valid");
+        assert_eq!((plan.copies, plan.bytes_estimated), (0, 0));
+        cluster.shut_down();
+    });
 }
