@@ -57,6 +57,10 @@ pub(crate) enum MembershipCommand {
         /// The node names or IDs.
         #[arg(required = true)]
         nodes: Vec<String>,
+        /// Proceed even if a keyspace is left with fewer nodes than replicas. Unlike --force, this
+        /// skips no other check.
+        #[arg(long)]
+        allow_fewer_replicas: bool,
         /// Proceed even if a keyspace is left with fewer nodes than replicas, a member is down, or
         /// the transfers depend on a region that is unreachable.
         #[arg(long)]
@@ -72,6 +76,10 @@ pub(crate) enum MembershipCommand {
         old: String,
         /// The new member.
         new: String,
+        /// Proceed even if a keyspace is left with fewer nodes than replicas. Unlike --force, this
+        /// skips no other check.
+        #[arg(long)]
+        allow_fewer_replicas: bool,
         /// Replace the member even if acknowledged writes may be lost, its region is left with
         /// fewer nodes than replicas, or the transfers depend on a region that is unreachable.
         #[arg(long)]
@@ -84,6 +92,10 @@ pub(crate) enum MembershipCommand {
     Remove {
         /// The node name or ID.
         node: String,
+        /// Proceed even if a keyspace is left with fewer nodes than replicas. Unlike --force, this
+        /// skips no other check.
+        #[arg(long)]
+        allow_fewer_replicas: bool,
         /// Remove the member even if it is up, acknowledged writes may be lost, a keyspace is
         /// left with fewer nodes than replicas, or the transfers depend on an unreachable region.
         #[arg(long)]
@@ -148,10 +160,10 @@ pub(crate) async fn run(
         MembershipCommand::Join { nodes, force, wait } => {
             (v1::RingChange { join: nodes, force, ..empty }, wait)
         }
-        MembershipCommand::Leave { nodes, force, wait } => {
-            (v1::RingChange { leave: nodes, force, ..empty }, wait)
+        MembershipCommand::Leave { nodes, allow_fewer_replicas, force, wait } => {
+            (v1::RingChange { leave: nodes, allow_fewer_replicas, force, ..empty }, wait)
         }
-        MembershipCommand::Replace { old, new, force, wait } => {
+        MembershipCommand::Replace { old, new, allow_fewer_replicas, force, wait } => {
             let members = cluster.fetch_status().await?.members;
             let is_down =
                 |member: &v1::Member| has_name_or_id(member, &old) && member.state != "up";
@@ -159,10 +171,10 @@ pub(crate) async fn run(
             // the same change.
             let remove = if members.iter().any(is_down) { vec![old.clone()] } else { Vec::new() };
             let replace = vec![v1::Replacement { old, new }];
-            (v1::RingChange { replace, remove, force, ..empty }, wait)
+            (v1::RingChange { replace, remove, allow_fewer_replicas, force, ..empty }, wait)
         }
-        MembershipCommand::Remove { node, force, wait } => {
-            (v1::RingChange { remove: vec![node], force, ..empty }, wait)
+        MembershipCommand::Remove { node, allow_fewer_replicas, force, wait } => {
+            (v1::RingChange { remove: vec![node], allow_fewer_replicas, force, ..empty }, wait)
         }
     };
     // Choose the nodes to poll for progress now, before the change is submitted. The change may

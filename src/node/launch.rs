@@ -328,7 +328,7 @@ fn find_conflicting_member(node: &Node, members: &MemberSet) -> Option<String> {
     Some(format!(
         "data directory is empty, but the cluster already has member {} ({id}) {matched_by}; restore \
          that member's data directory, or, if it is lost, run `coterie cluster remove {id}` on \
-         another node, with --force if it reports too few nodes; {next_step}",
+         another node, with --allow-fewer-replicas if it reports too few nodes; {next_step}",
         member.name
     ))
 }

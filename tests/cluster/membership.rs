@@ -63,7 +63,7 @@ fn only_down_member_can_be_removed() {
         assert_ne!(code, 0);
         if stderr.contains("only 2 of its 3 replicas") { Ok(()) } else { Err(stderr) }
     });
-    let remove = ["cluster", "remove", "n3", "--force", "--wait"];
+    let remove = ["cluster", "remove", "n3", "--allow-fewer-replicas", "--wait"];
     wait_until("n3 is removed", WAIT_TIMEOUT, || {
         match run_coterie_cli(&cluster.nodes[0], &remove) {
             (0, ..) => Ok(()),
@@ -85,5 +85,28 @@ fn only_down_member_can_be_removed() {
         let reply = cluster.nodes[2].try_http_request("GET", "/readyz", &[], b"");
         let text = reply.map_err(|error| error.to_string())?.text();
         if text.contains("was removed from the cluster") { Ok(()) } else { Err(text) }
+    });
+}
+
+#[test]
+fn accepting_fewer_replicas_does_not_accept_data_loss() {
+    let mut cluster = Cluster::start_with(3, &["--partitions=8"]);
+    for create in ["keyspace create single -n 1", "keyspace create locks -n 1 --mode strong"] {
+        let created = run_coterie_cli(&cluster.nodes[0], &Vec::from_iter(create.split(' ')));
+        assert_eq!(created.0, 0, "{created:?}");
+    }
+    cluster.nodes[2].kill();
+    cluster.wait_for_member_state(0, 2, "down");
+    let remove = |flags: &[&str]| {
+        run_coterie_cli(&cluster.nodes[0], &[&["cluster", "remove", "n3"], flags].concat())
+    };
+    for flags in [&[][..], &["--allow-fewer-replicas"]] {
+        let (code, _, error) = remove(flags);
+        let consequences = ["holds the only replica", "would lose all replicas", "too few nodes"];
+        assert!(code != 0 && consequences.iter().all(|it| error.contains(it)), "{error}");
+    }
+    wait_until("n3 is removed", WAIT_TIMEOUT, || match remove(&["--force"]) {
+        (0, ..) => Ok(()),
+        failed => Err(failed),
     });
 }

@@ -35,7 +35,7 @@ pub(super) fn retain_routing_fields(status: v1::NodeReport) -> v1::NodeReport {
 /// clients call `PlanRing` with an empty change to list the partition moves that are already in
 /// progress.
 pub(super) fn ring_change_from_proto(proto: v1::RingChange) -> RingChange {
-    same_fields!(RingChange, proto => join leave remove force,
+    same_fields!(RingChange, proto => join leave remove force allow_fewer_replicas,
         replace: proto.replace.into_iter().map(|pair| (pair.old, pair.new)).collect(),
         expected_epoch: proto.expected_epoch.map(Epoch))
 }

@@ -11,7 +11,7 @@ use coterie_core::system::partition_map::MovePhase;
 use coterie_core::system::ring_change_plan::{
     DataLossRisk, RingChangePlan, partitions_gained_and_lost_per_node, plan_ring_change,
 };
-use coterie_core::system::shortage::reject_shortages;
+use coterie_core::system::shortage::ReplicaShortage;
 use coterie_core::system::state::{RingState, SystemState};
 use coterie_core::system::transfers::moves_in_progress;
 use coterie_core::system::{SystemCommand, SystemReply};
@@ -42,6 +42,8 @@ pub struct RingChange {
     /// even if a keyspace is left with fewer nodes than replicas. Also bypasses the unreachable
     /// regions that the transfers depend on.
     pub force: bool,
+    /// Whether a keyspace may be left with fewer nodes than replicas. Skips no other check.
+    pub allow_fewer_replicas: bool,
     /// The ring epoch that the change was planned against. If set, the change is rejected unless
     /// the ring is still at this epoch.
     pub expected_epoch: Option<Epoch>,
@@ -102,26 +104,29 @@ impl RingService {
     ///
     /// # Errors
     /// Same as [`Self::plan_ring_change`]. Without `force`, also fails if a member to remove is up
-    /// or may hold the only copy of acknowledged writes, or if too few nodes would remain.
+    /// or may hold the only copy of acknowledged writes, or if too few nodes would remain and
+    /// `allow_fewer_replicas` is not set.
     pub async fn change_ring(&self, change: &RingChange) -> Result<Epoch, RequestError> {
         let attached = self.cluster.require_cluster_components()?;
         let state = system_state(attached)?;
-        let (mut commands, planned) = plan_commands_and_moves(attached, &state, change)?;
-        let bypass = plan_bypass(attached, &state, &commands)?;
+        let forced = RingChange { force: true, ..change.clone() };
+        let (forced_commands, planned) = plan_commands_and_moves(attached, &state, &forced)?;
+        let bypass = plan_bypass(attached, &state, &forced_commands)?;
+        let mut commands = ring_change_commands(attached, change)?;
         if change.force {
             commands.extend(bypass.map(RegionBypass::into_command));
         } else {
-            let is_safe = check_ring_change_is_safe(attached, &commands, &planned);
-            reject_unforced_bypass(bypass.as_ref(), is_safe)?;
-            // The system group checks each command for this too, but a change must not be applied
-            // in part. This check is last, so that its advice to use `force` hides no greater risk.
-            reject_shortages(&planned.shortages)
-                .map_err(|error| RequestError::Rejected { reason: error.to_string() })?;
+            check_liveness_of_departing_members(attached, &commands)?;
+            let mut risks = describe_removal_risks(attached, &state, &commands, &planned);
+            risks.extend(bypass.filter(|it| it.is_caused_by_change).map(|it| it.to_string()));
+            // The system group checks each command for shortages too, but a change must not be
+            // applied in part.
+            reject_consequences(risks, &planned.shortages, change.allow_fewer_replicas)?;
         }
         let mut epoch = state.epoch();
         let started = self.local.env.now();
         for (committed, command) in commands.into_iter().enumerate() {
-            let command = command.forced_if(change.force);
+            let command = command.forced_if(change.force || change.allow_fewer_replicas);
             epoch = match attached.groups.system.propose(command, SYSTEM_PROPOSAL_TIMEOUT).await {
                 Ok(SystemReply::RingChanged { epoch } | SystemReply::Removed { epoch }) => epoch,
                 Ok(_) => epoch,
@@ -264,21 +269,29 @@ fn plan_bypass(
     RegionBypass::plan(state, commands, &up).map_err(|rejection| to_request_error(rejection, state))
 }
 
-/// Rejects a change that causes a bypass. The error includes the reason from `other_checks`,
-/// because `--force` would skip those too.
-fn reject_unforced_bypass(
-    bypass: Option<&RegionBypass>,
-    other_checks: Result<(), RequestError>,
+/// Rejects a change that has `risks`, which only `--force` accepts, or `shortages` that are not
+/// allowed. The error lists all of them, and advises the narrowest flag that accepts them.
+fn reject_consequences(
+    mut risks: Vec<String>,
+    shortages: &[ReplicaShortage],
+    allows_shortages: bool,
 ) -> Result<(), RequestError> {
-    let Some(bypass) = bypass.filter(|bypass| bypass.is_caused_by_change) else {
-        return other_checks;
+    let advice = match risks.is_empty() {
+        true if shortages.is_empty() || allows_shortages => return Ok(()),
+        true => {
+            "Add nodes first, choose fewer replicas, or use --allow-fewer-replicas to accept the \
+             missing copies. --force accepts them too, but also skips the check for data loss"
+        }
+        false => "Use --force to accept all of these consequences",
     };
-    let reason = match other_checks {
-        Ok(()) => bypass.to_string(),
-        Err(RequestError::Rejected { reason }) => format!("{bypass}. In addition, {reason}"),
-        Err(error) => return Err(error),
-    };
-    Err(RequestError::Rejected { reason })
+    if let Some((first, others)) = shortages.split_first() {
+        let more = match others.len() {
+            0 => String::new(),
+            count => format!(" (and {count} more)"),
+        };
+        risks.push(format!("too few nodes: {first}{more}"));
+    }
+    Err(RequestError::Rejected { reason: format!("{}. {advice}", risks.join(". In addition, ")) })
 }
 
 /// Describes how unreachable regions affect the transfers.
@@ -417,14 +430,11 @@ fn plan_commands_and_moves(
     Ok((commands, planned))
 }
 
-/// Runs the safety checks that `--force` skips.
-///
-/// A member cannot be removed while it is up or if it may hold the only copy of acknowledged
-/// writes. A member cannot leave while it is down, because it must transfer its rows first.
-fn check_ring_change_is_safe(
+/// Checks that no member is removed while it is up, and that none leaves while it is down, because
+/// it must transfer its rows first.
+fn check_liveness_of_departing_members(
     attached: &ClusterComponents,
     commands: &[SystemCommand],
-    planned: &RingChangePlan,
 ) -> Result<(), RequestError> {
     let mut leaving = Vec::new();
     let mut removed = Vec::new();
@@ -444,13 +454,6 @@ fn check_ring_change_is_safe(
         );
         return Err(RequestError::invalid_field("remove", problem));
     }
-    if !removed.is_empty() && !planned.at_risk.is_empty() {
-        let risks: Vec<String> = planned.at_risk.iter().map(describe_data_loss_risk).collect();
-        let risks = risks.join("; ");
-        let reason =
-            format!("acknowledged writes may be lost: {risks}; use --force to proceed anyway");
-        return Err(RequestError::Rejected { reason });
-    }
     match leaving.into_iter().find(|node| state(node) == Liveness::Down) {
         None => Ok(()),
         Some(node) => Err(RequestError::Rejected {
@@ -461,6 +464,29 @@ fn check_ring_change_is_safe(
             ),
         }),
     }
+}
+
+/// Describes the data that the removals among the unforced `commands` may lose. `planned` is the
+/// effect of the same change with `--force`.
+fn describe_removal_risks(
+    attached: &ClusterComponents,
+    state: &SystemState,
+    commands: &[SystemCommand],
+    planned: &RingChangePlan,
+) -> Vec<String> {
+    let mut risks = Vec::new();
+    if !commands.iter().any(|command| matches!(command, SystemCommand::Remove { .. })) {
+        return risks;
+    }
+    // Only a forced removal abandons a shard, so the unforced one is rejected if it would.
+    if let Err(rejection) = plan_ring_change(state, commands, &attached.topology.load().up) {
+        risks.push(state.replace_node_ids_with_names(&rejection.to_string()));
+    }
+    if !planned.at_risk.is_empty() {
+        let keyspaces = Vec::from_iter(planned.at_risk.iter().map(describe_data_loss_risk));
+        risks.push(format!("acknowledged writes may be lost: {}", keyspaces.join("; ")));
+    }
+    risks
 }
 
 fn describe_data_loss_risk(risk: &DataLossRisk) -> String {
