@@ -2,7 +2,9 @@
 
 use std::fs;
 
-use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until};
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
+};
 
 use crate::identity::{copy_directory, wait_until_not_serving};
 
@@ -35,6 +37,40 @@ fn restore_snapshot(cluster: &mut Cluster, node: usize) {
     copy_directory(&node.spec.data_dir.with_extension("snapshot"), &node.spec.data_dir);
 }
 
+fn take_snapshot(cluster: &mut Cluster, node: usize) {
+    let node = &mut cluster.nodes[node];
+    node.kill();
+    copy_directory(&node.spec.data_dir, &node.spec.data_dir.with_extension("snapshot"));
+    node.start();
+}
+
+/// The first node either was alone when the snapshot was taken, or knew only a node that has left
+/// since. It has seeds only in the second case.
+#[test]
+fn node_whose_snapshot_predates_all_other_members_reports_that_it_cannot_rejoin() {
+    for former_members in [0, 1] {
+        let mut cluster = Cluster::prepare(2 + former_members, &["--partitions=2"]);
+        let mut newcomer = cluster.nodes.pop().expect("the cluster has nodes");
+        cluster.nodes.iter_mut().for_each(NodeProcess::start);
+        cluster.wait_until_formed();
+        take_snapshot(&mut cluster, 0);
+        newcomer.start();
+        cluster.nodes.insert(1, newcomer);
+        cluster.wait_until_formed();
+        if former_members > 0 {
+            let leave = ["cluster", "leave", "n2", "--force", "--wait"];
+            let (code, _, stderr) = run_coterie_cli(&cluster.nodes[0], &leave);
+            assert_eq!(code, 0, "{stderr}");
+            cluster.nodes.pop().expect("n2 is last").kill();
+            cluster.nodes[0].spec.seeds = vec![cluster.nodes[1].spec.peer_address];
+        }
+        restore_snapshot(&mut cluster, 0);
+        cluster.nodes[0].spec.arguments = vec!["--rolled-back=old".to_owned()];
+        cluster.nodes[0].start();
+        wait_until_not_serving(&cluster.nodes[0], &["cannot rejoin", "newer snapshot"]);
+    }
+}
+
 #[test]
 fn one_node_and_then_the_whole_cluster_are_restored() {
     let mut cluster = Cluster::start_with(3, &["--partitions=8"]);
@@ -43,10 +79,7 @@ fn one_node_and_then_the_whole_cluster_are_restored() {
     assert_eq!(code, 0, "{stderr}");
     write(&cluster, "old");
     for node in 0..3 {
-        cluster.nodes[node].kill();
-        let data_dir = &cluster.nodes[node].spec.data_dir;
-        copy_directory(data_dir, &data_dir.with_extension("snapshot"));
-        cluster.nodes[node].start();
+        take_snapshot(&mut cluster, node);
         cluster.wait_until_formed();
     }
     write(&cluster, "new");

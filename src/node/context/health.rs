@@ -41,6 +41,7 @@ pub(crate) struct NodeHealth {
     failed: AtomicBool,
     rebuilding: AtomicBool,
     rolled_back: AtomicBool,
+    knows_no_member: AtomicBool,
     disk_stalled: AtomicBool,
     failure: Mutex<Option<String>>,
     disabled_reason: OnceLock<String>,
@@ -157,6 +158,19 @@ impl NodeHealth {
         self.rolled_back.load(Ordering::Acquire)
     }
 
+    /// Records whether the cluster consists only of this node and members that it does not know.
+    /// Returns whether that has changed.
+    pub(crate) fn set_knows_no_member(&self, knows_no_member: bool) -> bool {
+        self.knows_no_member.swap(knows_no_member, Ordering::AcqRel) != knows_no_member
+    }
+
+    /// Returns why the node must not serve clients or operators, if it has been disabled or cannot
+    /// rejoin its cluster.
+    pub(crate) fn out_of_service_reason(&self) -> Option<&str> {
+        let knows_no_member = self.knows_no_member.load(Ordering::Acquire);
+        self.disabled_reason().or(knows_no_member.then_some(KNOWS_NO_MEMBER))
+    }
+
     /// Logs a warning for the operator, for example that a data directory was quarantined, and
     /// keeps the warning for status output.
     pub(crate) fn add_operator_notice(&self, condition: Condition, text: String) {
@@ -225,6 +239,11 @@ impl NodeHealth {
         warnings
     }
 }
+
+/// The reason why a node does not serve if all members that it knew have been replaced.
+pub(crate) const KNOWS_NO_MEMBER: &str = "node cannot rejoin its cluster, because all other members \
+     joined after the state in its data directory; restore a newer snapshot, or move the data \
+     directory aside and replace this node (see docs/how-to/volume-snapshots.md)";
 
 /// The warning for a disk that has stalled or is persistently slow.
 pub(crate) const DISK_STALLED: &str = "disk is stalled: WAL commits hang or are persistently slow; \

@@ -20,12 +20,17 @@
 //! the node fetches the keys from its seeds and the other members in turn. It ignores the member
 //! lists in those responses, because a seed could be a removed node that claims that every member
 //! was removed.
+//!
+//! A node that is connected to no member also checks whether its data directory predates all other
+//! members. It cannot rejoin then, because it accepts the system state only from members that it
+//! knows. A seed's claim is not proof, so the node stops serving only for as long as the claim holds.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use coterie_core::membership::MemberSet;
 use coterie_core::membership::rotation::{MAX_MEMBERS_PER_ROUND, members_in_round};
 use coterie_core::types::{ClusterId, NodeId};
 use coterie_net::gossip::GossipSealer;
@@ -34,6 +39,7 @@ use coterie_net::tls::NodeTls;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
+use crate::context::health::KNOWS_NO_MEMBER;
 use crate::context::tasks::StopSignal;
 use crate::dispatcher::ClusterComponents;
 use crate::service::Node;
@@ -110,8 +116,10 @@ impl RemovalCheck {
                 node.upgrade()?.local.health.add_operator_notice(Condition::ForeignSeed, foreign);
             }
             let mut round = 0;
+            let mut witness = None;
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
+                witness = self.check_for_unknown_members(&node, witness).await;
                 let node = node.upgrade()?;
                 let attached = node.dispatcher.attached.get()?;
                 let (addresses, is_alone) = self.addresses_to_check(attached, round);
@@ -145,6 +153,56 @@ impl RemovalCheck {
                 }
             }
         }
+    }
+
+    /// Takes the node out of service while it knows none of the cluster's other members, and returns
+    /// the address of a node that reports this. `previous` is the result of the previous round.
+    ///
+    /// Two rounds must agree, because a new member may learn of its admission before this node does.
+    async fn check_for_unknown_members(
+        &self,
+        node: &Weak<Node>,
+        previous: Option<String>,
+    ) -> Option<String> {
+        let (known, mut addresses) = {
+            let node = node.upgrade()?;
+            let attached = node.dispatcher.attached.get()?;
+            let others = attached.members.other_members();
+            if others.iter().any(|(peer, _)| attached.transport.is_connected(*peer)) {
+                node.local.health.set_knows_no_member(false);
+                return None;
+            }
+            let mut addresses = BTreeSet::from_iter(self.seeds.iter().cloned());
+            // A bootstrap node has no seeds, but the members query it or gossip with it.
+            if others.is_empty() {
+                let mut contacts = attached.members.non_member_addresses();
+                contacts.extend(self.recent_callers.lock().iter());
+                addresses.extend(contacts.iter().map(SocketAddr::to_string));
+            }
+            (attached.members.member_set(), addresses)
+        };
+        addresses.extend(previous.clone());
+        let responses = join_all(addresses.iter().map(|it| self.request_cluster_info(it))).await;
+        let witness = addresses.into_iter().zip(responses).find_map(|(address, response)| {
+            self.lists_only_unknown_members(&response?, &known).then_some(address)
+        });
+        let is_confirmed = previous.is_some() && witness.is_some();
+        if node.upgrade()?.local.health.set_knows_no_member(is_confirmed) && is_confirmed {
+            tracing::error!(reported_by = witness.as_deref(), "{KNOWS_NO_MEMBER}");
+        }
+        witness
+    }
+
+    /// Returns whether `response` is from another member of this node's cluster, and none of the
+    /// other members that it lists is in `known`.
+    fn lists_only_unknown_members(&self, response: &ClusterInfo, known: &MemberSet) -> bool {
+        let ClusterInfo { responder: (responder, _), cluster, members, .. } = response;
+        cluster.cluster_id == self.cluster
+            && *responder != self.node
+            && !known.is_removed(*responder)
+            && members.get(*responder).is_some()
+            && members.get(self.node).is_some()
+            && members.iter().all(|(member, _)| member == self.node || known.get(member).is_none())
     }
 
     /// Returns the peer addresses that the membership check should query, and whether this node is
@@ -314,7 +372,7 @@ impl RemovalCheck {
 #[cfg(test)]
 mod tests {
     use coterie_core::compatibility::ProtocolVersion;
-    use coterie_core::membership::{Member, MemberSet};
+    use coterie_core::membership::Member;
     use coterie_core::system::replication::Replication;
     use coterie_core::system::settings::ClusterSettings;
     use coterie_core::types::Incarnation;
@@ -391,6 +449,20 @@ mod tests {
         let mut without = cluster_info_response(OTHER, 7, ours, &pair);
         without.members.removed.insert(LOCAL);
         assert_eq!(check_one(without), Some(MembershipProblem::Removed));
+    }
+
+    #[test]
+    fn node_cannot_rejoin_only_if_a_member_lists_no_other_member_that_it_knows() {
+        let new = NodeId(3);
+        let known = cluster_info_response(LOCAL, 5, 0xa, &[(LOCAL, 1), (OTHER, 2)]).members;
+        let is_reported = |cluster, members: &[(NodeId, u16)]| {
+            let response = cluster_info_response(new, 7, cluster, members);
+            new_removal_check().lists_only_unknown_members(&response, &known)
+        };
+        assert!(is_reported(0xa, &[(LOCAL, 1), (new, 3)]));
+        assert!(!is_reported(0xb, &[(LOCAL, 1), (new, 3)]), "another cluster");
+        assert!(!is_reported(0xa, &[(LOCAL, 1), (OTHER, 2), (new, 3)]), "a known member remains");
+        assert!(!is_reported(0xa, &[(LOCAL, 1)]), "the responder is still joining");
     }
 
     #[test]

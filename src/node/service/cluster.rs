@@ -83,7 +83,7 @@ impl ClusterService {
     /// Fails with [`RequestError::NotServing`] if the node has not joined yet or must no longer
     /// serve, for example because it was removed.
     pub fn require_cluster_components(&self) -> Result<&ClusterComponents, RequestError> {
-        let disabled_reason = self.local.health.disabled_reason();
+        let disabled_reason = self.local.health.out_of_service_reason();
         self.attached().filter(|_| disabled_reason.is_none()).ok_or_else(|| {
             let reason = disabled_reason
                 .map_or_else(|| self.not_joined_reason.lock().clone(), str::to_owned);
@@ -109,7 +109,7 @@ impl ClusterService {
     pub(crate) fn check_permissions_synced(&self) -> Result<(), RequestError> {
         let pending = self.attached().and_then(permission_sync_rejection_reason);
         let Some(reason) = pending else { return Ok(()) };
-        Err(RequestError::not_serving(self.local.health.disabled_reason().unwrap_or(reason)))
+        Err(RequestError::not_serving(self.local.health.out_of_service_reason().unwrap_or(reason)))
     }
 
     /// Proposes a change of cluster metadata, such as creating a keyspace, to the system group (the
@@ -238,7 +238,7 @@ impl ClusterService {
     pub fn readiness(&self) -> Serving {
         let health = &self.local.health;
         let fatal_reason =
-            health.disabled_reason().map(str::to_owned).or_else(|| health.failure_cause());
+            health.out_of_service_reason().map(str::to_owned).or_else(|| health.failure_cause());
         let reason = match (fatal_reason, self.attached()) {
             (Some(fatal_reason), _) => fatal_reason,
             (None, None) => self.not_joined_reason.lock().clone(),

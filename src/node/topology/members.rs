@@ -235,6 +235,11 @@ impl MembershipTracker {
         self.inner.lock().other_members()
     }
 
+    /// Returns the addresses of the live nodes that appear in gossip but are not known as members.
+    pub(crate) fn non_member_addresses(&self) -> Vec<SocketAddr> {
+        self.inner.lock().joining_nodes().map(|(_, address)| address).collect()
+    }
+
     pub(crate) fn local_member(&self) -> Member {
         to_member(&self.inner.lock().metadata)
     }
