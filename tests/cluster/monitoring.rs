@@ -127,7 +127,7 @@ fn going_below_n_needs_force_and_is_exported_like_other_conditions() {
     assert!(metrics.contains(r#"coterie_condition{condition="certificate_expiring",member=""} 0"#));
 
     cluster.nodes[2].kill();
-    let expected = [("down", "n3"), ("under_replicated", "n1")];
+    let expected = [("down", "n3"), ("under_replicated", "")];
     let expected = BTreeSet::from(expected.map(|(kind, member)| (kind.into(), member.into())));
     wait_until("both conditions are exported", WAIT_TIMEOUT, || {
         let exported = exported_conditions(&cluster.nodes[0]);

@@ -370,7 +370,8 @@ fn find_critical_zones(overview: &Overview) -> Option<Finding> {
     Some(Condition::Zones.finding(Vec::new(), text, remedy))
 }
 
-/// Collects the warnings that members report about themselves. Identical warnings are merged.
+/// Collects the warnings that members report. Identical warnings are merged, and a warning about
+/// the whole cluster names no member.
 fn collect_warnings(nodes: &[Member]) -> Vec<Finding> {
     let mut merged: Vec<Finding> = Vec::new();
     for node in nodes {
@@ -391,8 +392,12 @@ fn collect_warnings(nodes: &[Member]) -> Vec<Finding> {
         }
     }
     let reporters = reports(nodes).count();
-    for finding in merged.iter_mut().filter(|finding| finding.nodes.len() != reporters) {
-        finding.text = format!("{}: {}", join_names(&finding.nodes), finding.text);
+    for finding in &mut merged {
+        if Condition::named(&finding.kind).is_some_and(Condition::is_cluster_wide) {
+            finding.nodes.clear();
+        } else if finding.nodes.len() != reporters {
+            finding.text = format!("{}: {}", join_names(&finding.nodes), finding.text);
+        }
     }
     merged
 }

@@ -147,6 +147,18 @@ fn two_regions_are_healthy_but_a_third_is_recommended() {
 }
 
 #[test]
+fn warning_about_the_cluster_names_no_member() {
+    let mut overview = healthy_cluster_overview(2);
+    for node in &mut overview.nodes {
+        report_mut(node).warnings =
+            vec![Condition::UnderReplicated.warning("short"), Condition::Plaintext.warning("open")];
+    }
+    let findings = aggregate_overview(overview).findings;
+    let findings = Vec::from_iter(findings.iter().map(|it| (&*it.text, it.nodes.len())));
+    assert_eq!(findings, [("short", 0), ("open", 2)]);
+}
+
+#[test]
 fn broken_links_are_grouped_by_common_node() {
     let mut overview = healthy_cluster_overview(5);
     (1..4).for_each(|other| disconnect_nodes(&mut overview.nodes, 4, other));

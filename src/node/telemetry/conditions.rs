@@ -123,6 +123,20 @@ conditions! {
 }
 
 impl Condition {
+    /// Returns whether nodes derive this warning from the system state, so that it describes the
+    /// cluster and not the node that reports it.
+    pub(crate) fn is_cluster_wide(self) -> bool {
+        matches!(
+            self,
+            Condition::UnderReplicated
+                | Condition::HandoverPending
+                | Condition::LeaderRegionEmpty
+                | Condition::BackupFailed
+                | Condition::RestoreIncomplete
+                | Condition::CaRotation
+        )
+    }
+
     /// Returns a warning that a node reports about itself. `text` includes the remedy.
     pub fn warning(self, text: impl Into<String>) -> Warning {
         Warning { kind: self.name().to_owned(), text: text.into() }
