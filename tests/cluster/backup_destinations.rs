@@ -91,6 +91,23 @@ fn node_accesses_only_allowed_destinations() {
 }
 
 #[test]
+fn list_agrees_with_restore_if_only_one_member_can_read_the_destination() {
+    let storage = tempfile::tempdir().expect("a temporary directory");
+    let path = storage.path().display().to_string();
+    let mut cluster = Cluster::start_with(2, &["--partitions=4"]);
+    run_expecting_success(&cluster.nodes[0], "put k v");
+    run_expecting_success(&cluster.nodes[0], &format!("backup create {path} --name a"));
+    cluster.nodes[1].kill();
+    cluster.nodes[1].spec.arguments.push("--backup-destinations=s3://other".to_owned());
+    cluster.nodes[1].start();
+    cluster.wait_until_formed();
+    let node = &cluster.nodes[0];
+    assert_eq!(list_entry(node, &path, "a")["error"], "");
+    run_expecting_success(node, &format!("restore {path} --into copy"));
+    assert_eq!(run_expecting_success(node, "get k -k copy"), "v");
+}
+
+#[test]
 fn clusters_that_share_a_schedule_and_destination_keep_their_own_backups() {
     let storage = tempfile::tempdir().expect("a temporary directory");
     let path = storage.path().display();

@@ -99,7 +99,8 @@ impl BackupCoordinator<'_> {
         for (name, backup) in catalogs.into_values().flatten() {
             // Members can report different states for the same backup, because they list at
             // different times and may not share the directory. Prefer a complete backup over an
-            // incomplete or unreadable one, and then one without an error.
+            // incomplete or unreadable one, and then one without an error. One member's intact view
+            // is enough, because a restore reads each file through any member that can read it.
             let rank = |it: &Backup| (it.completed_ms, it.error.is_empty());
             if backups.get(&name).is_none_or(|known| rank(&backup) > rank(known)) {
                 backups.insert(name, backup);
@@ -469,7 +470,10 @@ impl BackupCoordinator<'_> {
         &self,
         task: BackupFileJob,
     ) -> Result<BTreeMap<NodeId, T>, BackupError> {
-        let is_read = matches!(task, BackupFileJob::ListBackups | BackupFileJob::List { .. });
+        let is_read = matches!(
+            task,
+            BackupFileJob::ListBackups | BackupFileJob::CheckBackups | BackupFileJob::List { .. }
+        );
         match self.collect_results(&BackupJob::Files(task)).await {
             (found, Some(failure)) if !is_read || found.is_empty() => Err(failure),
             (found, _) => Ok(found),
