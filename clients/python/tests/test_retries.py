@@ -1,9 +1,11 @@
 """Retries, sessions, discovery and failover."""
 
+import asyncio
 import os
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,7 +16,11 @@ from coterie import Client, CoterieError, Keyspace, Outcome, UnavailableError, o
 from coterie._retry import AttemptError, Deadline, Idempotency, RetryState
 from coterie._routing import Shard
 from coterie._session import SESSION_WINDOW, Sessions
+from coterie._sync import _runtime as sync_runtime
+from coterie._transport import CLUSTER_ID_HEADER, TransportSettings
+from coterie.aio import _runtime as aio_runtime
 from coterie.v1.kv_pb2 import IncrementRequest, TransactRequest
+from coterie.v1.watch_pb2 import WatchRequest
 
 SESSION_UNKNOWN = reject(StatusCode.FAILED_PRECONDITION, "session_unknown", "failed")
 NO_LEADER = reject(StatusCode.UNAVAILABLE, "no_leader", "not-attempted")
@@ -215,3 +221,34 @@ def test_configured_cluster_id_is_enforced(cluster: Cluster) -> None:
         with pytest.raises(UnavailableError) as error:
             client.keyspace().put("foreign", "value")
         assert error.value.outcome is Outcome.NOT_ATTEMPTED
+
+
+def test_streams_learn_and_check_the_cluster_id(cluster: Cluster, strong: Keyspace) -> None:
+    address = cluster.addresses[0]
+    request = WatchRequest(keyspace="strong", key="k").SerializeToString()
+
+    def read(settings: TransportSettings, other_id: str | None) -> None:
+        with closing(sync_runtime.Channel(address, settings)) as channel:
+            stream = channel.open_stream("/coterie.v1.Kv/Watch", request)
+            settings.check_cluster(address, other_id)
+            stream.read(TIMEOUT)
+
+    def read_async(settings: TransportSettings, other_id: str | None) -> None:
+        async def run() -> None:
+            channel = aio_runtime.Channel(address, settings)
+            try:
+                stream = channel.open_stream("/coterie.v1.Kv/Watch", request)
+                settings.check_cluster(address, other_id)
+                await stream.read(TIMEOUT)
+            finally:
+                await channel.close()
+
+        asyncio.run(run())
+
+    for read_first_message in (read, read_async):
+        settings = TransportSettings(None, None, None, None)
+        read_first_message(settings, None)
+        assert CLUSTER_ID_HEADER in dict(settings.metadata(address))
+        # Another call learns a different ID while the stream is being opened.
+        with pytest.raises(AttemptError, match="another cluster"):
+            read_first_message(TransportSettings(None, None, None, None), "0" * 16)

@@ -34,8 +34,9 @@ class Task:
 class Stream:
     """The responses of a streaming call."""
 
-    def __init__(self, address: str, call: Any) -> None:
+    def __init__(self, address: str, settings: TransportSettings, call: Any) -> None:
         self._address = address
+        self._settings = settings
         self._call = call
 
     def read(self, timeout: float) -> bytes:
@@ -52,6 +53,8 @@ class Stream:
             timer.cancel()
         if message is None:
             raise AttemptError.no_response(self._address, "the stream ended")
+        headers = dict(self._call.initial_metadata())
+        self._settings.check_cluster(self._address, headers.get(CLUSTER_ID_HEADER))
         return message
 
     def cancel(self) -> None:
@@ -82,7 +85,7 @@ class Channel:
     def open_stream(self, method: str, request: bytes) -> Stream:
         with attempt_errors(self.address):
             send: grpc.UnaryStreamMultiCallable[bytes, bytes] = self._channel.unary_stream(method)
-            return Stream(self.address, send(request, metadata=self._metadata()))
+            return Stream(self.address, self._settings, send(request, metadata=self._metadata()))
 
     def close(self) -> None:
         self._channel.close()

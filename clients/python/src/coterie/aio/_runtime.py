@@ -51,8 +51,14 @@ class Task:
 class Stream:
     """The responses of a streaming call."""
 
-    def __init__(self, address: str, call: "grpc.aio.UnaryStreamCall[bytes, bytes]") -> None:
+    def __init__(
+        self,
+        address: str,
+        settings: TransportSettings,
+        call: "grpc.aio.UnaryStreamCall[bytes, bytes]",
+    ) -> None:
         self._address = address
+        self._settings = settings
         self._call = call
 
     async def read(self, timeout: float) -> bytes:
@@ -60,8 +66,10 @@ class Stream:
         with attempt_errors(self._address):
             async with asyncio.timeout(timeout if timeout < math.inf else None):
                 message = await self._call.read()
+                headers = await self._call.initial_metadata()
         if not isinstance(message, bytes):
             raise AttemptError.no_response(self._address, "the stream ended")
+        self._settings.check_cluster(self._address, headers.get(CLUSTER_ID_HEADER))
         return message
 
     def cancel(self) -> None:
@@ -93,7 +101,7 @@ class Channel:
     def open_stream(self, method: str, request: bytes) -> Stream:
         send: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = self._channel.unary_stream(method)
         with attempt_errors(self.address):
-            return Stream(self.address, send(request, metadata=self._metadata()))
+            return Stream(self.address, self._settings, send(request, metadata=self._metadata()))
 
     async def close(self) -> None:
         await self._channel.close(None)
