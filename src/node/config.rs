@@ -214,7 +214,7 @@ with_defaults! {
         pub max_archive_bytes: u64 = 1 << 30,
         /// How long compacted entries are kept on disk.
         pub max_archive_age: Duration = Duration::from_secs(3 * 3600),
-        /// The target size of a snapshot chunk, in bytes of rows.
+        /// The target size of a snapshot chunk on a fast link, in bytes of rows.
         pub snapshot_chunk_bytes: usize = 256 << 10,
         /// The target maximum size of a WAL record that holds the rows written by a Raft group.
         ///

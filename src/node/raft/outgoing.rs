@@ -139,6 +139,7 @@ impl OutgoingSnapshot {
     /// Handles the receiver's acknowledgment of the chunks before the number `next`. If that
     /// includes the final chunk, returns the last log index that the snapshot covers.
     pub(crate) fn on_ack(&mut self, next: u32, now: u64) -> Option<LogIndex> {
+        let waited = now.saturating_sub(self.silent_since);
         self.silent_since = now;
         // A reply that requests an acknowledged chunk may just be delayed, so the transfer is not
         // canceled before the next timeout.
@@ -148,6 +149,7 @@ impl OutgoingSnapshot {
             let sent = self.unacknowledged.pop_front()?;
             self.in_flight = self.in_flight.saturating_sub(1);
             self.window.on_acknowledged(now.saturating_sub(sent.first_sent_tick));
+            self.source.chunk_size.on_acknowledged(sent.bytes, waited);
             self.loss_tick = now + self.window.timeout_ticks();
             if let Some(start) = sent.chunk.start {
                 return Some(start.position.index);
@@ -159,8 +161,8 @@ impl OutgoingSnapshot {
     /// Handles the receiver's report that it has discarded a chunk because it is overloaded. The
     /// transfer continues for as long as such reports arrive.
     pub(crate) fn on_overloaded(&mut self, now: u64) {
-        self.silent_since = now;
         self.paused_until = now + duration_to_ticks(OVERLOAD_BACKOFF);
+        self.silent_since = self.paused_until;
         self.rewind();
     }
 

@@ -8,8 +8,11 @@
 //! *cut*: it notes the last applied entry, and stops tracking changes. All chunks together are then
 //! exactly the state at that entry, and the receiver gets the later entries from the log.
 //!
+//! Rows of the change feed never change once they are written. They are therefore never held, and
+//! can still be read after the cut.
+//!
 //! The cut is reached if either the frequently written rows fit in the limit, or the network carries
-//! rows faster than they change.
+//! rows faster than they change. The feed does not count toward either.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Deref;
@@ -18,6 +21,7 @@ use coterie_core::group::applied_state::AppliedState;
 use coterie_core::message::ScanPage;
 use coterie_core::plant;
 use coterie_core::raft::entry::LogStart;
+use coterie_core::raft::window::MessageSize;
 use coterie_core::types::{GroupId, Key, KeyspaceId, ROW_OVERHEAD_BYTES, Record, Row, cost_bytes};
 use coterie_storage::store::{Store, StoreError};
 
@@ -36,6 +40,11 @@ const MANY_UNREAD_BYTES: usize = MAX_UNREAD_BYTES / 32;
 const MAX_UNREAD_BYTES: usize = 64 << 20;
 
 type RowKey = (KeyspaceId, Key);
+
+// Unread keys are fetched in order, and those of the feed must not hold up the others.
+const _: () = assert!(
+    KeyspaceId::FEED.0 > KeyspaceId::SESSIONS.0 && KeyspaceId::FEED.0 > KeyspaceId::ELEMENTS.0
+);
 
 /// A set of keys that tracks its size in memory.
 #[derive(Default)]
@@ -74,7 +83,7 @@ impl KeySet {
 /// The sizes that bound the memory of one outgoing snapshot.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SnapshotLimits {
-    /// The target size of a chunk.
+    /// The target size of a chunk on a fast link.
     pub(crate) chunk_bytes: usize,
     /// The maximum size of the held rows. Unacknowledged chunks may take half as much again.
     pub(crate) max_held_bytes: usize,
@@ -145,6 +154,7 @@ pub(crate) struct ChunkContents {
 /// relies on. The rows of a chunk are therefore selected only after those of the previous one.
 pub(crate) struct SnapshotSource {
     pub(crate) limits: SnapshotLimits,
+    pub(crate) chunk_size: MessageSize,
     /// The keyspaces that remain to be scanned.
     keyspaces: VecDeque<KeyspaceId>,
     /// The last key scanned in the current keyspace. The next page starts after this key.
@@ -174,6 +184,7 @@ impl SnapshotSource {
     ) -> SnapshotSource {
         let mut source = SnapshotSource {
             limits,
+            chunk_size: MessageSize::new(limits.chunk_bytes),
             keyspaces,
             after: None,
             is_fetching: false,
@@ -214,7 +225,7 @@ impl SnapshotSource {
             self.held_bytes -= cost_bytes(&key.1, &earlier);
         }
         let bytes = cost_bytes(&key.1, record);
-        if self.held_bytes + bytes <= self.limits.max_held_bytes {
+        if key.0 != KeyspaceId::FEED && self.held_bytes + bytes <= self.limits.max_held_bytes {
             self.held_bytes += bytes;
             self.unread.remove(&key);
             self.held.insert(key, record.clone());
@@ -232,23 +243,23 @@ impl SnapshotSource {
         self.unread.bytes > MAX_UNREAD_BYTES
     }
 
-    /// Makes the cut if that is possible, and otherwise returns the next fetch if one is due.
+    /// Makes the cut if that is possible, and returns the next fetch if one is due.
     pub(crate) fn advance(&mut self, group: &GroupReplica) -> Option<SnapshotFetch> {
-        if self.is_cut || self.is_fetching {
+        if self.is_fetching {
             return None;
         }
-        if self.keyspaces.is_empty() && self.unread.is_empty() {
+        let is_scanning = !self.keyspaces.is_empty();
+        let may_unread_rows_change = self.unread.first().is_some_and(|it| it.0 != KeyspaceId::FEED);
+        if !self.is_cut && !is_scanning && !may_unread_rows_change {
             self.is_cut = true;
             let start = Some(log_start_of(group.machine.applied_state()));
             self.ending = Some(ChunkContents { rows: group.machine.metadata_rows(), start });
+        }
+        if !self.next_rows.is_empty() || (self.is_cut && self.unread.is_empty()) {
             return None;
         }
-        if !self.next_rows.is_empty() {
-            return None;
-        }
-        // The cut needs `unread` to be empty. While memory is short, every other chunk after the
-        // scan frees some, because new changes would otherwise refill `unread`.
-        let is_scanning = !self.keyspaces.is_empty();
+        // While memory is short, every other chunk after the scan frees some, because new changes
+        // would otherwise refill `unread` and prevent the cut.
         let is_short_of_memory = self.held_bytes > self.limits.max_held_bytes / 2;
         self.has_sent_held = !is_scanning && is_short_of_memory && !self.has_sent_held;
         if self.has_sent_held {
@@ -329,7 +340,9 @@ impl SnapshotSource {
         if !self.next_rows.is_empty() {
             return Some(ChunkContents { rows: std::mem::take(&mut self.next_rows), start: None });
         }
-        self.ending.as_ref()?;
+        if self.ending.is_none() || self.is_fetching || !self.unread.is_empty() {
+            return None;
+        }
         let mut rows = self.take_held_rows();
         let Some(ending) = self.ending.take_if(|_| self.held.is_empty()) else {
             return Some(ChunkContents { rows, start: None });
@@ -342,7 +355,7 @@ impl SnapshotSource {
     fn take_held_rows(&mut self) -> Vec<Row> {
         let mut rows = Vec::new();
         let mut bytes = 0;
-        while bytes < self.limits.chunk_bytes
+        while bytes < self.chunk_size.bytes()
             && let Some(((keyspace, key), record)) = self.held.pop_first()
         {
             bytes += cost_bytes(&key, &record);

@@ -332,12 +332,12 @@ impl RaftDriver {
     /// Sends as many chunks as the window allows, and starts to read the next rows.
     fn send_chunks(&mut self, key: OutgoingSnapshotKey) {
         let (group, to) = key;
-        let max_bytes = self.host.limits.snapshot_chunk_bytes;
         while let Some(replica) = self.host.group(group)
             && let Some(outgoing) = self.outgoing_snapshots.get_mut(&key)
         {
             let node = outgoing.node;
             let transfer = outgoing.transfer;
+            let max_bytes = outgoing.source.chunk_size.bytes();
             match outgoing.next_step(replica, self.host.now) {
                 Some(SnapshotStep::Chunk(chunk)) => {
                     self.send(node, TrafficClass::Transfer, Message::Snapshot(chunk));

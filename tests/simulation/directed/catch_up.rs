@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::group::command::Action;
 use coterie_core::planted::PlantedBug;
+use coterie_core::system::feed::FeedOptions;
 use coterie_core::types::{GroupId, Key, LogIndex};
 use coterie_node::config::GroupOptions;
 use coterie_node::service::Node;
@@ -26,7 +27,7 @@ use crate::network::NetworkConditions;
 use crate::requests::NodeClient;
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
 use crate::strong;
-use crate::strong::keyspaces::{KeyspaceSpec, create_keyspaces};
+use crate::strong::keyspaces::{KeyspaceSpec, alter_feed, create_keyspaces};
 
 const MACHINES: usize = 3;
 
@@ -241,6 +242,21 @@ fn follower_catches_up_from_the_archive_under_writes_on_a_slow_link() {
     });
 }
 
+#[test]
+fn follower_catches_up_from_the_archive_on_a_link_that_delays_heartbeats() {
+    run_in_virtual_time(async {
+        let max_archive_age = Duration::from_secs(3600);
+        let fixture = Fixture::new(GroupOptions { max_archive_age, ..GROUPS }).await;
+        fixture.write(0..2 * KEYS, 4).await;
+        fixture.slow_down_links(100 << 10);
+        let sent = fixture.snapshots_sent();
+        fixture.cluster.start_node(LAGGING);
+        assert!(fixture.converges().await);
+        assert_eq!(fixture.snapshots_sent(), sent);
+        fixture.finish(true);
+    });
+}
+
 /// The writes use two thirds of the bandwidth, which is four times what one chunk per round trip
 /// could carry.
 async fn one_snapshot_ends_under_writes(groups: GroupOptions) -> bool {
@@ -263,6 +279,51 @@ fn snapshot_ends_under_writes_and_includes_no_later_entry() {
 fn snapshot_ends_under_writes_if_the_changed_rows_exceed_its_memory() {
     let groups = GroupOptions { snapshot_chunk_bytes: 4 << 10, ..GROUPS };
     assert!(run_in_virtual_time(one_snapshot_ends_under_writes(groups)));
+}
+
+/// The feed stores each value a second time, so rows change faster than the link can carry them.
+#[test]
+fn snapshot_ends_under_writes_with_a_change_feed() {
+    run_in_virtual_time(async {
+        let groups = GroupOptions { max_archive_age: Duration::from_secs(30), ..GROUPS };
+        let fixture = Fixture::needing_snapshot(groups, KEYS).await;
+        let feed = FeedOptions { retention_ms: Some(3_600_000), max_bytes: None };
+        alter_feed(&fixture.cluster, feed).await;
+        fixture.write(0..KEYS, 4).await;
+        fixture.slow_down_links(600_000);
+        let sent = fixture.snapshots_sent();
+        assert!(fixture.catches_up_under_writes(CATCH_UP_TIMEOUT).await);
+        assert_eq!(fixture.snapshots_sent(), sent + 1);
+        let [expected, received] = [LEADER, LAGGING].map(|machine| {
+            let node = fixture.node(machine);
+            let store = node.store().expect("the store is open");
+            store.scan(fixture.group.feed_location(), None, usize::MAX).expect("it is intact").rows
+        });
+        assert!(received == expected, "{} of {} feed rows", received.len(), expected.len());
+        fixture.finish(true);
+    });
+}
+
+/// A chunk of the maximum size would hold up heartbeats for longer than the election timeout.
+#[test]
+fn snapshot_fills_a_link_that_is_too_slow_for_full_chunks() {
+    for bytes_per_second in [100 << 10, 30 << 10] {
+        run_in_virtual_time(async {
+            let groups = GroupOptions { snapshot_chunk_bytes: 256 << 10, ..GROUPS };
+            let fixture = Fixture::needing_snapshot(groups, KEYS).await;
+            fixture.slow_down_links(bytes_per_second);
+            let sent = fixture.snapshots_sent();
+            fixture.cluster.start_node(LAGGING);
+            let transfer_time = (KEYS * VALUE_BYTES) as u64 / bytes_per_second;
+            let timeout = Duration::from_secs(transfer_time * 3 / 2 + 5);
+            let is_caught_up = || fixture.applied(LAGGING) == fixture.applied(LEADER);
+            let has_ended = wait_until(&fixture.cluster, timeout, is_caught_up).await;
+            let attempts = fixture.snapshots_sent() - sent;
+            assert!(has_ended && attempts == 1, "{attempts} attempts at {bytes_per_second} B/s");
+            assert!(fixture.converges().await);
+            fixture.finish(true);
+        });
+    }
 }
 
 /// The outage is long enough for the nodes to report each other as down.
