@@ -388,7 +388,7 @@ async fn try_commit_node_removal(
         {
             let node = session.node.clone();
             let mut request = change(vec![format!("n{machine}")]);
-            request.force |= accepts_shortage;
+            request.allow_fewer_replicas = accepts_shortage;
             let result = tokio::select! {
                 biased;
                 () = session.wait_for_crash() => continue,
@@ -399,7 +399,7 @@ async fn try_commit_node_removal(
                 return true;
             }
             // Going below N is part of the scenario, but the other safety checks must pass.
-            accepts_shortage = result.is_err_and(|it| it.to_string().contains("too few nodes"));
+            accepts_shortage = result.is_err_and(|it| it.to_string().contains("--allow-fewer"));
         }
         cluster.scheduler.sleep(Duration::from_millis(500)).await;
     }
