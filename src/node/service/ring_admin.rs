@@ -11,7 +11,7 @@ use coterie_core::system::partition_map::MovePhase;
 use coterie_core::system::ring_change_plan::{
     DataLossRisk, RingChangePlan, partitions_gained_and_lost_per_node, plan_ring_change,
 };
-use coterie_core::system::shortage::ReplicaShortage;
+use coterie_core::system::shortage::{ReplicaShortage, reject_shortages};
 use coterie_core::system::state::{RingState, SystemState};
 use coterie_core::system::transfers::moves_in_progress;
 use coterie_core::system::{SystemCommand, SystemReply};
@@ -277,7 +277,7 @@ fn reject_consequences(
     allows_shortages: bool,
 ) -> Result<(), RequestError> {
     let advice = match risks.is_empty() {
-        true if shortages.is_empty() || allows_shortages => return Ok(()),
+        true if allows_shortages || reject_shortages(shortages).is_ok() => return Ok(()),
         true => {
             "Add nodes first, choose fewer replicas, or use --allow-fewer-replicas to accept the \
              missing copies. --force accepts them too, but also skips the check for data loss"
