@@ -410,15 +410,42 @@ impl ClusterEndpoints {
         Ok(second.send(message).await)
     }
 
-    /// Returns the status of the first node that responds.
+    /// Returns the status of the first node that responds and is in a cluster, and endpoints that
+    /// try that node first. If no node is in a cluster, returns the first response.
+    ///
+    /// A node that has left or has not joined yet responds too, but only about itself.
+    async fn find_cluster_node(&self) -> Result<(ClusterEndpoints, v1::NodeReport)> {
+        // A user without the `observe` permission sees neither field.
+        let is_outside =
+            |status: &v1::NodeReport| status.serving.is_some() && status.members.is_empty();
+        let first = self.call(v1::StatusRequest {}).await?;
+        if is_outside(&first) && self.member.is_none() {
+            for (index, node) in self.nodes.iter().enumerate().skip(1) {
+                let status = self.with_only_node(node).call(v1::StatusRequest {}).await;
+                if let Some(status) = status.ok().filter(|status| !is_outside(status)) {
+                    let mut endpoints = self.clone();
+                    endpoints.nodes.rotate_left(index);
+                    return Ok((endpoints, status));
+                }
+            }
+        }
+        Ok((self.clone(), first))
+    }
+
+    /// Returns the status of the first node that responds, preferring one that is in a cluster.
+    pub(crate) async fn fetch_status(&self) -> Result<v1::NodeReport> {
+        Ok(self.fetch_status_and_source().await?.1)
+    }
+
+    /// Like [`Self::fetch_status`], but also returns endpoints that try the same node first.
     ///
     /// As a side effect, updates the login that `coterie login` saved. The member addresses in the
     /// response are added to the login, so that it applies to those members too. The update is
     /// skipped if the node is not ready, because the node's member list may then be stale.
-    pub(crate) async fn fetch_status(&self) -> Result<v1::NodeReport> {
-        let status = self.call(v1::StatusRequest {}).await?;
+    pub(crate) async fn fetch_status_and_source(&self) -> Result<(Self, v1::NodeReport)> {
+        let (endpoints, status) = self.find_cluster_node().await?;
         if self.is_proxied.get().is_none() && !status.members.is_empty() {
-            let is_advertised = is_advertised(self.first_node(), &status.members).await;
+            let is_advertised = is_advertised(endpoints.first_node(), &status.members).await;
             self.is_proxied.get_or_init(|| !is_advertised);
         }
         let is_serving = status.serving.as_ref().is_some_and(|serving| serving.ready);
@@ -431,7 +458,7 @@ impl ClusterEndpoints {
             let _best_effort =
                 credentials.add_member_addresses(&self.nodes, &ca, members.collect());
         }
-        Ok(status)
+        Ok((endpoints, status))
     }
 
     /// Refreshes the CA certificates and member list of the saved login, at most once a day.

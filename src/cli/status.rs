@@ -54,7 +54,7 @@ pub(crate) async fn run_status(
     verbose: bool,
     out: OutputFormat,
 ) -> Result<()> {
-    let report = cluster.fetch_status().await?;
+    let (cluster, report) = cluster.fetch_status_and_source().await?;
     // The node omits the `serving` field if the user lacks the `observe` permission. Such users get
     // only a limited status.
     if report.serving.is_none() {

@@ -1,7 +1,8 @@
 //! New clusters: waiting for the expected nodes, and reporting how the data is placed.
 
+use coterie_test_support::binary::coterie_command;
 use coterie_test_support::harness::{
-    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, run_to_completion, wait_for, wait_until,
 };
 use serde_json::Value;
 
@@ -57,6 +58,27 @@ fn new_cluster_serves_no_keys_until_it_has_its_expected_nodes() {
     let left = run_coterie_cli(&cluster.nodes[0], &["cluster", "leave", "n3", "--force", "--wait"]);
     assert_eq!(left.0, 0, "{left:?}");
     wait_for("a write is acknowledged", WAIT_TIMEOUT, || try_write(&cluster.nodes[0], "/kv/k"));
+}
+
+#[test]
+fn commands_skip_a_listed_node_that_has_left() {
+    let cluster = Cluster::start_with(2, &["--partitions=8"]);
+    let [staying, leaving] = &cluster.nodes[..] else { unreachable!() };
+    let left = run_coterie_cli(staying, &["cluster", "leave", "n2", "--force", "--wait"]);
+    assert_eq!(left.0, 0, "{left:?}");
+    wait_until_not_ready(leaving, "has left");
+
+    let nodes = format!("--node={},{}", leaving.spec.client_address, staying.spec.client_address);
+    for (command, expected) in [
+        ("status", "default"),
+        ("cluster members", "n1"),
+        ("cluster transfers --watch", "1 member is on the ring: n1"),
+    ] {
+        let (code, out, error) =
+            run_to_completion(coterie_command().arg(&nodes).args(command.split(' ')), b"");
+        assert!(code == 0 && out.contains(expected), "{command}: {out}{error}");
+    }
+    assert_eq!(run_coterie_cli(leaving, &["status"]).0, 4);
 }
 
 #[test]
