@@ -113,7 +113,8 @@ pub struct MemberKeys {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the peer claims to be node {node}, but its certificate's public key is not registered for \
-     that node; the certificate belongs to another node, or the registration has not replicated yet"
+     that node; the certificate belongs to another node, the registration has not replicated yet, or \
+     this node was restored from a snapshot that predates it (see docs/how-to/volume-snapshots.md)"
 )]
 pub(crate) struct UnregisteredKey {
     node: NodeId,

@@ -360,7 +360,8 @@ fn rolled_back_reason(attached: &ClusterComponents) -> &'static str {
         true => "declared as rolled back, and waiting for other replicas; start all other nodes",
         false => {
             "declared as rolled back, and waiting for the system group; start all other nodes, \
-             and then run `coterie raft recover` if the group has no leader"
+             and then run `coterie raft recover` if the group has no leader; if that does not \
+             help, see docs/how-to/volume-snapshots.md"
         }
     }
 }
