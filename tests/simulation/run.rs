@@ -3,6 +3,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Once};
 use std::time::Duration;
@@ -170,7 +171,11 @@ fn run_on_this_thread(config: RunConfig) -> RunReport {
 
 /// Runs a future on virtual time, which skips ahead whenever all tasks are idle.
 pub(crate) fn run_in_virtual_time<T>(future: impl Future<Output = T>) -> T {
-    virtual_time_runtime().block_on(future)
+    // Tokio compiles `block_on` once for each type of future, so erase the type.
+    let mut output = None;
+    let future: Pin<Box<dyn Future<Output = ()>>> = Box::pin(async { output = Some(future.await) });
+    virtual_time_runtime().block_on(future);
+    output.expect("the future has completed")
 }
 
 /// Creates a runtime that runs on the current thread, with a paused clock.

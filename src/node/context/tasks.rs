@@ -1,5 +1,6 @@
 //! Spawning and graceful shutdown of a node's tasks.
 
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -24,6 +25,11 @@ impl NodeTasks {
 
     /// Spawns a task that is canceled on shutdown. The task must be cancel safe.
     pub(crate) fn spawn_until_stop(&self, task: impl Future<Output = ()> + Send + 'static) {
+        // Tokio compiles its task machinery once for each type of future, so erase the type.
+        self.spawn_boxed_until_stop(Box::pin(task));
+    }
+
+    fn spawn_boxed_until_stop(&self, task: BoxFuture<'static, ()>) {
         let mut stop = self.stop_signal();
         self.spawn(async move {
             stop.run_until_stopped(task).await;
