@@ -346,14 +346,14 @@ impl ClusterEndpoints {
     /// over to them, unless the cluster is reached through a proxy.
     pub(crate) async fn failover_client(&self) -> Result<Client> {
         let token = client_security().token;
-        match timeout(CONNECT_TIMEOUT, self.fetch_status()).await {
-            Ok(Ok(status)) if self.is_proxied() => {
+        match timeout(CONNECT_TIMEOUT, self.fetch_status_and_source()).await {
+            Ok(Ok((mut proxies, status))) if self.is_proxied() => {
                 // A saved login may have added advertised addresses to the list.
-                let mut proxies = self.clone();
                 let members = status.members;
                 proxies.nodes.retain(|node| !members.iter().any(|it| it.client_address == *node));
                 proxies.build_client(Client::builder().without_discovery(), token)
             }
+            Ok(Ok((endpoints, _))) => endpoints.build_client(Client::builder(), token),
             // If the status request failed, the caller's own request reports the problem.
             _ => self.build_client(Client::builder(), token),
         }

@@ -54,7 +54,15 @@ pub(crate) async fn run_status(
     verbose: bool,
     out: OutputFormat,
 ) -> Result<()> {
+    let requested = cluster.first_node();
     let (cluster, report) = cluster.fetch_status_and_source().await?;
+    if cluster.first_node() != requested {
+        output::print_diagnostic(format!(
+            "note: {requested} is not serving, so this is the status that {} reports; \
+             `coterie --node {requested} status` shows why",
+            report.name
+        ));
+    }
     // The node omits the `serving` field if the user lacks the `observe` permission. Such users get
     // only a limited status.
     if report.serving.is_none() {
