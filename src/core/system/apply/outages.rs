@@ -106,6 +106,11 @@ impl SystemState {
             .filter(|node| self.members.contains_key(node))
             .partition(|node| outages.is_bypassed(old.region_of(*node)));
         if bypassed.is_empty() {
+            // If the last owner was lost since an earlier move, only its former owners have the rows.
+            let former_owners = outages.former_owners(id, partition).filter(|_| sources.is_empty());
+            if let Some(holders) = former_owners.cloned() {
+                self.partition_map.outages.add_sole_holders(id, partition, holders);
+            }
             return;
         }
         let former_owners = old.departing_owners(new, partition).filter(|it| bypassed.contains(it));
