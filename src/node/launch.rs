@@ -452,10 +452,10 @@ impl ClusterInfoProvider for NodeIntroducer {
                     recent_callers.insert(caller);
                 }
             }
-            // The calling node wants to join. Return nothing if this node has been disabled. A
-            // disabled node may have bootstrapped its cluster by mistake, and such a cluster must
-            // not gain members.
-            None if node.local.health.disabled_reason().is_some() => return None,
+            // The calling node wants to join. Return nothing if this node is out of service. It may
+            // have bootstrapped its cluster by mistake or know only former members, and such a
+            // cluster must not gain members.
+            None if node.local.health.out_of_service_reason().is_some() => return None,
             None => {}
         }
         let identity = node.local.identity.get();

@@ -183,6 +183,13 @@ impl RemovalCheck {
         };
         addresses.extend(previous.clone());
         let responses = join_all(addresses.iter().map(|it| self.request_cluster_info(it))).await;
+        let is_from_this_cluster = |response: &ClusterInfo| {
+            response.cluster.cluster_id == self.cluster && response.responder.0 != self.node
+        };
+        if !responses.iter().flatten().any(is_from_this_cluster) {
+            // Silence neither confirms nor refutes the previous result.
+            return previous;
+        }
         let witness = addresses.into_iter().zip(responses).find_map(|(address, response)| {
             self.lists_only_unknown_members(&response?, &known).then_some(address)
         });

@@ -445,7 +445,7 @@ impl Watch {
         if self.is_finished {
             return None;
         }
-        let disabled_reason = self.local.health.disabled_reason().map(str::to_owned);
+        let disabled_reason = self.local.health.out_of_service_reason().map(str::to_owned);
         let update = match (self.final_update.take(), disabled_reason) {
             (Some(last), _) => last,
             (None, Some(reason)) => WatchUpdate::Ended(RequestError::NotServing { reason }),
