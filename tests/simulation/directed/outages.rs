@@ -226,7 +226,11 @@ fn node_that_joins_after_a_forced_removal_takes_the_replicas_that_waited_for_the
 }
 
 fn confine_to_eu() -> SystemCommand {
-    let replicas = Some("eu=3".parse().expect("the replicas are valid"));
+    set_replicas("eu=3")
+}
+
+fn set_replicas(replicas: &str) -> SystemCommand {
+    let replicas = Some(replicas.parse().expect("the replicas are valid"));
     SystemCommand::AlterKeyspace {
         name: DEFAULT_KEYSPACE_NAME.to_owned(),
         replication: ReplicationOptions::default(),

@@ -10,8 +10,8 @@ use coterie_core::types::Key;
 use coterie_node::service::ring_admin::RingChange;
 
 use super::{
-    SPARE, SPEC, confine_to_eu, cut_off_us, heal, keys, node, start_spare_node, wait_for_transfers,
-    write_keys,
+    SPARE, SPEC, confine_to_eu, cut_off_us, heal, keys, node, set_replicas, start_spare_node,
+    wait_for_transfers, write_keys,
 };
 use crate::cluster::{Cluster, ClusterSpec, DiskImage, REAP_AFTER, RepairMode};
 use crate::convergence::read_local_record;
@@ -49,6 +49,16 @@ async fn declare_rollback_of_us_and_heal(cluster: &Cluster) {
     heal(cluster).await;
 }
 
+/// Gives the keyspace `replicas` while `us` is cut off.
+async fn take_us_out_with_force(cluster: &Cluster, replicas: &str) {
+    let admin = node(cluster, EU);
+    let bypass = admin.ring().bypass_for_keyspace_change(&set_replicas(replicas), true);
+    let bypass = bypass.expect("it is forced").expect("us must be bypassed");
+    admin.cluster().propose(set_replicas(replicas)).await.expect("eu and ap are a majority");
+    admin.ring().commit_bypass(bypass).await.expect("eu and ap are a majority");
+    assert!(wait_for_transfers(cluster).await);
+}
+
 /// Destroys [`DEAD`] and replaces it while `us` is cut off.
 async fn replace_dead_node_with_force(cluster: &Cluster) {
     cluster.set_manual_join(SPARE);
@@ -79,12 +89,7 @@ async fn run_rolled_back_former_owners_scenario(is_declared_at_first: bool) -> b
     };
     assert!(wait_until(cluster, TIMEOUT, is_reaped).await);
     cut_off_us(cluster).await;
-    let admin = node(cluster, EU);
-    let bypass = admin.ring().bypass_for_keyspace_change(&confine_to_eu(), true);
-    let bypass = bypass.expect("it is forced").expect("us must be bypassed");
-    admin.cluster().propose(confine_to_eu()).await.expect("eu and ap are a majority");
-    admin.ring().commit_bypass(bypass).await.expect("eu and ap are a majority");
-    assert!(wait_for_transfers(cluster).await);
+    take_us_out_with_force(cluster, "eu=3").await;
     roll_back_us(cluster, &images);
     if !is_declared_at_first {
         // Restart the other nodes, so that only the reap floors reveal the rollback.
@@ -116,12 +121,15 @@ fn former_owner_with_an_undeclared_rollback_hands_over_no_deleted_keys() {
 }
 
 /// Replaces the only owner outside `us`, whose successor therefore starts without rows. Returns
-/// whether the keys survive in the images of `us`.
-async fn run_rolled_back_only_copy_scenario() -> bool {
+/// whether the keys survive in the images of `us`, whose nodes may be former owners by then.
+async fn run_rolled_back_only_copy_scenario(is_us_taken_out: bool) -> bool {
     let cluster = &start(REAPING, "eu=1,us=2").await;
     let images = take_images_of_us(cluster);
     cluster.scheduler.sleep(REAP_AFTER * 2).await;
     cut_off_us(cluster).await;
+    if is_us_taken_out {
+        take_us_out_with_force(cluster, "eu=1").await;
+    }
     replace_dead_node_with_force(cluster).await;
     roll_back_us(cluster, &images);
     declare_rollback_of_us_and_heal(cluster).await;
@@ -136,7 +144,13 @@ async fn run_rolled_back_only_copy_scenario() -> bool {
 #[test]
 fn rolled_back_region_keeps_its_rows_if_the_new_owner_had_no_source() {
     let bug = PlantedBug::EmptyOwnerCountsAsIntact;
-    assert_detects_planted_bug(bug, run_rolled_back_only_copy_scenario);
+    assert_detects_planted_bug(bug, async || run_rolled_back_only_copy_scenario(false).await);
+}
+
+#[test]
+fn rolled_back_former_owner_keeps_its_rows_if_the_last_owner_was_lost() {
+    let bug = PlantedBug::EmptyOwnerCountsAsIntact;
+    assert_detects_planted_bug(bug, async || run_rolled_back_only_copy_scenario(true).await);
 }
 
 /// Returns whether it takes `force` to remove a bypassed owner that did not return with its region.
