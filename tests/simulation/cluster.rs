@@ -98,6 +98,9 @@ pub(crate) enum RepairMode {
     /// Like `Reaping`, with a hint window below the age at which tombstones are reaped, as in
     /// production. After a long outage, only anti-entropy can repair the replicas.
     ReapingWithExpiringHints,
+    /// Like `Everything`, with the default `--reap-after`, which no run reaches. Backups of quorum
+    /// keyspaces can then be incremental. Used only by hand-written scenarios.
+    LateReaping,
     /// No hints, and only the anti-entropy exchanges that a dropped hint triggers. Used only by
     /// hand-written scenarios.
     DroppedHints,
@@ -283,6 +286,7 @@ fn accelerate_background_work(cluster: &Cluster, config: &mut Config) {
         | RepairMode::AntiEntropy
         | RepairMode::AntiEntropyReaping
         | RepairMode::Reaping
+        | RepairMode::LateReaping
         | RepairMode::ReapingWithExpiringHints => *cluster.anti_entropy_interval.lock(),
     };
     if spec.repair_mode == RepairMode::ReapingWithExpiringHints {
@@ -291,8 +295,10 @@ fn accelerate_background_work(cluster: &Cluster, config: &mut Config) {
     if spec.repair_mode == RepairMode::DroppedHints {
         config.hints.max_bytes_per_target = 0;
     }
-    config.anti_entropy.reap_after =
-        if spec.repair_mode.reaps_tombstones() { REAP_AFTER } else { Duration::ZERO };
+    if spec.repair_mode != RepairMode::LateReaping {
+        config.anti_entropy.reap_after =
+            if spec.repair_mode.reaps_tombstones() { REAP_AFTER } else { Duration::ZERO };
+    }
     config.anti_entropy.tombstone_retention = TOMBSTONE_RETENTION;
     config.anti_entropy.backup_tombstone_retention = BACKUP_TOMBSTONE_RETENTION;
     config.anti_entropy.scrub_interval = SCRUB_INTERVAL;

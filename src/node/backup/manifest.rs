@@ -18,13 +18,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coterie_core::system::keyspace::{Keyspace, MAX_KEYSPACES};
-use coterie_core::types::{LogIndex, ReplicaId, Sha256};
+use coterie_core::types::{ReplicaId, Sha256};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::backup::Backup;
 use crate::backup::encryption::{BackupFileError, BackupKeys};
+use crate::backup::history::HistoryId;
 
 /// The format version of the backup files that this binary writes. Version 3 added chunks of
 /// elements, which an older binary would mistake for keys.
@@ -109,14 +110,6 @@ pub(crate) struct Manifest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BackupKeyspace {
     pub(crate) keyspace: Keyspace,
-    /// The Raft log index that identifies the most recent restore into this keyspace, or `None` if
-    /// there has been no restore.
-    ///
-    /// Restored rows keep their original timestamps, so an incremental backup would not see them as
-    /// changes. A backup taken before the restore therefore cannot be the base of an incremental
-    /// backup taken after it.
-    #[serde(rename = "restored")]
-    pub(crate) last_restore: Option<LogIndex>,
     /// If a restore into this keyspace was still unfinished when this backup was taken, the name of
     /// the backup that was being restored.
     #[serde(rename = "lacks")]
@@ -149,6 +142,9 @@ pub(crate) struct BackupPart {
     /// or if an older version of Coterie wrote the part.
     #[serde(rename = "life")]
     pub(crate) generation: Option<ReplicaId>,
+    /// The keyspace's history when the copy started. `None` if an older version of Coterie wrote
+    /// the part, which can then be restored but not be built on.
+    pub(crate) history: Option<HistoryId>,
     pub(crate) rows: u64,
     #[serde(rename = "pieces")]
     pub(crate) chunks: Vec<BackupChunk>,
@@ -316,6 +312,7 @@ mod tests {
             since,
             through,
             generation,
+            history: None,
             rows: 2,
             chunks: vec![chunk],
         }

@@ -9,6 +9,7 @@ pub(crate) mod chunk;
 pub mod encryption;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
+pub(crate) mod history;
 pub(crate) mod manifest;
 
 // Requests, progress and summaries reuse the protobuf messages of the client API, which are plain

@@ -43,6 +43,11 @@ pub(crate) enum BackupJobError {
          while it was running; take a full backup instead"
     )]
     TombstonesReaped,
+    #[error(
+        "the cluster's members changed or a restore started during this incremental backup; retry \
+         the backup"
+    )]
+    HistoryChanged,
     /// Another node leads the shard. `leader` has the form `node NAME`.
     #[error("the shard must be backed up by its leader, {leader}")]
     NotLeader { leader: String },

@@ -46,6 +46,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::catalog::BackupRepository;
 use crate::backup::chunk::{ChunkWriter, TARGET_CHUNK_BYTES, object_name};
+use crate::backup::history::HistoryId;
 use crate::backup::manifest::BackupPart;
 use crate::backups::{BackupFileJob, BackupJobError, BackupWorker};
 use crate::config::Limits;
@@ -153,6 +154,9 @@ impl BackupWorker {
         let unknown = || BackupJobError::UnknownKeyspace(request.keyspace.clone());
         let (id, PartitionId(partition)) = request.partition;
         let keyspace = state.keyspace(id).ok_or_else(unknown)?;
+        // The history may have changed since the coordinator chose the base.
+        let history = Some(HistoryId::of(&state, id));
+        let base = request.base.as_ref().filter(|base| base.history == history);
         let attempt = self.ownership.env.random();
         let mut writer = PartitionBackupWriter {
             backups: self,
@@ -164,10 +168,11 @@ impl BackupWorker {
             part: BackupPart {
                 keyspace: request.keyspace.clone(),
                 partition,
+                history,
                 ..BackupPart::default()
             },
         };
-        match self.copy_partition(keyspace, request.base.as_ref(), &mut writer).await {
+        match self.copy_partition(keyspace, base, &mut writer).await {
             Ok(()) => {
                 if keyspace.mode == Mode::Strong {
                     let group = GroupId::new(id, PartitionId(partition));
@@ -209,8 +214,14 @@ impl BackupWorker {
         }
         // Check that the keyspace still exists. If it was dropped during the copy, the scan ended
         // early without an error, and the copy is incomplete.
-        if self.fetch_system_state().await?.keyspace(keyspace.id).is_none() {
+        let state = self.fetch_system_state().await?;
+        if state.keyspace(keyspace.id).is_none() {
             return Err(BackupJobError::KeyspaceDropped(keyspace.name.clone()));
+        }
+        // Rows may have been lost during the copy. The next attempt then takes a full copy.
+        let history = Some(HistoryId::of(&state, keyspace.id));
+        if writer.part.since.is_some() && writer.part.history != history {
+            return Err(BackupJobError::HistoryChanged);
         }
         writer.flush_chunk(Table::Keys).await?;
         writer.flush_chunk(Table::Elements).await

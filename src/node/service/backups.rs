@@ -37,6 +37,7 @@ use crate::backup::catalog::{
     latest_complete_backup,
 };
 use crate::backup::chunk::object_name;
+use crate::backup::history::HistoryId;
 use crate::backup::manifest::{
     BackupKeyspace, BackupPart, MANIFEST_FILE, MAX_BACKUP_NAME_BYTES, Manifest, START_FILE,
     USERS_FILE, is_backup_file, is_valid_name, part_metadata_file_name,
@@ -250,7 +251,7 @@ impl BackupCoordinator<'_> {
         self.progress.lock().parts = part_requests.len() as u64;
         let jobs = part_requests
             .into_iter()
-            .map(|part_request| self.back_up_partition(files, part_request));
+            .map(|part_request| self.back_up_partition(state, files, part_request));
         let parts = self.run_concurrently(jobs.collect()).await?;
         let mut parts: Vec<BackupPart> = parts.into_iter().flatten().collect();
         for BackupKeyspace { keyspace, .. } in &started.keyspaces {
@@ -441,7 +442,6 @@ impl BackupCoordinator<'_> {
         }
         let copy = |keyspace: &Keyspace| BackupKeyspace {
             keyspace: keyspace.clone(),
-            last_restore: state.backups().restored.get(&keyspace.id).copied(),
             restoring_from: state.backups().restoring.get(&keyspace.id).cloned(),
         };
         let is_requested = |name: &String| {
@@ -476,16 +476,15 @@ impl BackupCoordinator<'_> {
         let base = lineage.into_iter().next().unwrap_or_default();
         let mut part_requests = Vec::new();
         let keys = self.attached.backups.read_encryption_keys().await?.fingerprint();
-        for BackupKeyspace { keyspace, last_restore, restoring_from } in &started.keyspaces {
-            // Back up a keyspace in full, not incrementally, if it was recreated under the same
-            // name or restored since the base backup. Restored rows keep their old timestamps, so
-            // an incremental backup would miss them.
-            let is_same = |entry: &BackupKeyspace| {
-                (entry.keyspace.id, entry.last_restore) == (keyspace.id, *last_restore)
-            };
-            let is_incremental = restoring_from.is_none() && base.keyspaces.iter().any(is_same);
-            let bases =
-                base.parts.iter().filter(|part| is_incremental && part.keyspace == keyspace.name);
+        for BackupKeyspace { keyspace, restoring_from } in &started.keyspaces {
+            // A restore in progress keeps adding rows with old timestamps, which an incremental
+            // backup would miss even within one history.
+            let history = Some(HistoryId::of(state, keyspace.id));
+            let bases = base.parts.iter().filter(|part| {
+                part.keyspace == keyspace.name
+                    && part.history == history
+                    && restoring_from.is_none()
+            });
             let mut bases: BTreeMap<u16, &BackupPart> =
                 bases.map(|part| (part.partition, part)).collect();
             for partition in partition_ids(state.partitioning_of(keyspace).partition_count()) {
@@ -506,6 +505,7 @@ impl BackupCoordinator<'_> {
     /// if the keyspace was dropped.
     async fn back_up_partition(
         &self,
+        state: &SystemState,
         files: &FileLocations,
         part_request: PartitionBackupRequest,
     ) -> Result<Option<BackupPart>, BackupError> {
@@ -524,11 +524,12 @@ impl BackupCoordinator<'_> {
             &part_metadata_file_name(&part_request.keyspace, partition),
         );
         // If an interrupted attempt already backed up this partition, reuse its files, provided
-        // that all of them are still available.
+        // that all of them are still available and that they belong to the current history.
         let existing = self.read_document::<BackupPart>(files, file).await.ok();
         let base_end = part_request.base.as_ref().map(|base| base.through);
         let existing = existing.filter(|part| {
             let is_available = (&part.keyspace, part.partition) == (&keyspace, partition)
+                && part.history == Some(HistoryId::of(state, id))
                 && part.is_consistent()
                 && check_part_files(files, &part_request.backup, part).is_ok();
             // Another coordinator may have written this partition as an incremental backup on top

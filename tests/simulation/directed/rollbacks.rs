@@ -13,9 +13,11 @@ use coterie_core::system::replication::Replication;
 use coterie_core::types::{GroupId, Key};
 use coterie_node::service::Node;
 use coterie_node::service::ring_admin::RingChange;
+use coterie_proto::v1::BackupRequest;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
+use crate::backups::{BackupDestination, run_backup_request};
 use crate::cluster::{Cluster, ClusterSpec, DiskImage, REAP_AFTER, RepairMode};
 use crate::convergence::read_local_record;
 use crate::directed::corruption::strong_options;
@@ -51,6 +53,10 @@ fn reaping_spec(machines: usize, factor: u32) -> ClusterSpec {
     let quorum = factor / 2 + 1;
     let replication = Replication { factor, read_quorum: quorum, write_quorum: quorum };
     ClusterSpec { machines, replication, repair_mode: RepairMode::Reaping, ..SPEC }
+}
+
+fn backup_spec(factor: u32) -> ClusterSpec {
+    ClusterSpec { repair_mode: RepairMode::LateReaping, ..reaping_spec(3, factor) }
 }
 
 impl Fixture {
@@ -193,6 +199,40 @@ impl Fixture {
     fn is_refilling(&self, machine: usize) -> bool {
         let members = self.node(machine).reports().status().members;
         members.iter().any(|member| member.is_self && !member.complete)
+    }
+
+    async fn run_backup_request(&self, request: BackupRequest) {
+        let result = run_backup_request(&self.cluster, 0, &request).await;
+        result.expect("the node is running").expect("the backup request succeeds");
+    }
+
+    /// Creates or resumes a backup of `keyspaces` with `--incremental`. Returns whether all of its
+    /// parts are incremental.
+    async fn back_up(&self, to: &BackupDestination, name: &str, keyspaces: &[&str]) -> bool {
+        let keyspaces = keyspaces.iter().map(ToString::to_string).collect();
+        let create = to.request("create", name, "");
+        self.run_backup_request(BackupRequest { keyspaces, incremental: true, ..create }).await;
+        let manifest = std::fs::read(to.path().join(name).join("manifest.json")).expect("stored");
+        let manifest: serde_json::Value = serde_json::from_slice(&manifest).expect("it is JSON");
+        let parts = manifest["document"]["parts"].as_array().expect("the manifest has parts");
+        parts.iter().all(|part| part["since"].is_u64())
+    }
+
+    /// Asserts that restoring the backup `name` yields the values that `keyspace` has now.
+    async fn assert_backup_is_current(&self, from: &BackupDestination, name: &str, keyspace: &str) {
+        let copy = format!("{keyspace}-{name}");
+        let restore = from.request("restore", name, keyspace);
+        self.run_backup_request(BackupRequest { into: copy.clone(), ..restore }).await;
+        let node = self.node(0);
+        let read = async |keyspace: &str, key: &Key| {
+            let options =
+                RequestOptions { keyspace: Some(keyspace.into()), ..RequestOptions::default() };
+            let read = retry(&self.cluster, || node.get(key.clone(), options.clone())).await;
+            read.expect("the read succeeds").value
+        };
+        for key in keys() {
+            assert_eq!(read(&copy, &key).await, read(keyspace, &key).await, "{key:?} in {copy}");
+        }
     }
 
     fn warns_of_only_copy(&self, machine: usize) -> bool {
@@ -377,6 +417,74 @@ fn deleted_keys_stay_deleted_if_one_owner_is_intact() {
         let deleted = node.get(key, all).await.expect("all replicas are up");
         fixture.cluster.shut_down();
         deleted.value.is_none()
+    });
+}
+
+/// The second rollback to the same images repeats the counters of the system state, including the
+/// generations of the shards.
+#[test]
+fn backup_does_not_build_on_a_history_that_a_rollback_discarded() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::start(backup_spec(3), 9).await;
+        let destination = BackupDestination::new();
+        let keyspaces = ["default", strong::KEYSPACE];
+        fixture.write(0, "kept").await;
+        let images = [0, 1, 2].map(|machine| (machine, fixture.take_image(machine)));
+        for [base, interrupted, next] in [["a", "b", "c"], ["d", "e", "f"]] {
+            fixture.write(0, "lost").await;
+            fixture.back_up(&destination, base, &keyspaces).await;
+            assert!(fixture.back_up(&destination, interrupted, &keyspaces).await);
+            let manifest = destination.path().join(interrupted).join("manifest.json");
+            std::fs::remove_file(manifest).expect("the manifest exists");
+
+            images.iter().for_each(|(machine, image)| fixture.roll_back(*machine, image));
+            fixture.declare_all_and_recover().await;
+            assert!(fixture.has_values(0, "kept").await);
+            for name in [next, interrupted] {
+                fixture.back_up(&destination, name, &keyspaces).await;
+                for keyspace in keyspaces {
+                    fixture.assert_backup_is_current(&destination, name, keyspace).await;
+                }
+            }
+        }
+        fixture.cluster.shut_down();
+    });
+}
+
+#[test]
+fn backup_does_not_build_on_rows_that_their_only_owner_lost() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::start(backup_spec(1), 10).await;
+        let destination = BackupDestination::new();
+        // Machine 0 coordinates the backups.
+        let mut owners = keys().flat_map(|key| fixture.cluster.primary_machines_of(&key));
+        let owner = owners.find(|machine| *machine != 0).expect("another machine has a key");
+        fixture.write(0, "old").await;
+        let image = fixture.take_image(owner);
+        fixture.write(0, "new").await;
+        fixture.back_up(&destination, "full", &["default"]).await;
+        fixture.restart(owner);
+        fixture.wait_until_settled().await;
+        assert!(fixture.back_up(&destination, "restarted", &["default"]).await);
+
+        fixture.roll_back(owner, &image);
+        fixture.cluster.declare_rollback(owner);
+        fixture.cluster.start_node(owner);
+        fixture.sleep(ELECTION_TIME).await;
+        assert!(fixture.cluster.recover_lost_majorities().await);
+        fixture.wait_until_settled().await;
+        fixture.back_up(&destination, "reverted", &["default"]).await;
+        fixture.assert_backup_is_current(&destination, "reverted", "default").await;
+
+        fixture.cluster.destroy_machine(owner);
+        let node = fixture.node(0);
+        let remove = vec![format!("n{owner}")];
+        let change = RingChange { remove, force: true, ..RingChange::default() };
+        retry(&fixture.cluster, || node.ring().change_ring(&change)).await.expect("it is down");
+        fixture.sleep(ELECTION_TIME).await;
+        fixture.back_up(&destination, "removed", &["default"]).await;
+        fixture.assert_backup_is_current(&destination, "removed", "default").await;
+        fixture.cluster.shut_down();
     });
 }
 

@@ -671,6 +671,7 @@ mod tests {
             since: None,
             through: 9,
             generation: None,
+            history: None,
             rows: 1,
             chunks,
         };

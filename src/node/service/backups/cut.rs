@@ -169,7 +169,8 @@ impl ConsistentCut<'_> {
         let job = BackupJob::Extend { request, keep_open };
         let mut tail: BackupPart =
             self.coordinator.run_task_on_any_candidate(&owners, &job).await?;
-        // The shard is copied in full if it no longer has the tombstones since the earlier part.
+        // The shard is copied in full if it cannot build on the earlier part, for example because
+        // it no longer has the tombstones since then.
         if tail.since.is_none() {
             *part = tail;
         } else {
