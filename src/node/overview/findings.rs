@@ -56,6 +56,8 @@ pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
     findings.extend(find_version_mismatch(nodes));
     findings.extend(find_critical_zones(overview));
     findings.extend(collect_warnings(nodes));
+    // The remedies of other findings, such as replacing a node, could destroy the only copy.
+    findings.sort_by_key(|finding| finding.kind != Condition::ReplicaDiverged.name());
     if findings.is_empty() {
         findings.extend(find_temporary_lack_of_redundancy(overview));
     }
@@ -93,6 +95,7 @@ fn can_cause_outage(finding: &Finding) -> bool {
                 | Condition::DiskFull
                 | Condition::DiskStalled
                 | Condition::CatchingUp
+                | Condition::ReplicaDiverged
         )
     )
 }

@@ -21,6 +21,7 @@ use prost::Message;
 
 pub(crate) use self::findings::describe_unavailable_keyspaces;
 pub use self::findings::join_names;
+use crate::telemetry::Condition;
 
 /// Encodes the report for sending to a peer.
 pub(crate) fn encode_report(report: &NodeReport) -> bytes::Bytes {
@@ -86,6 +87,12 @@ pub(crate) fn finalize_report(report: &mut NodeReport) {
     report.history.clear();
     let keyspace_loads = report.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.load);
     keyspace_loads.chain(&mut report.load).for_each(load::finalize_for_display);
+}
+
+/// Returns whether a member has frozen Raft replicas because their leaders lack committed entries.
+pub(crate) fn has_diverged_replicas(member: &Member) -> bool {
+    let mut warnings = member.report.iter().flat_map(|report| &report.warnings);
+    warnings.any(|warning| warning.kind == Condition::ReplicaDiverged.name())
 }
 
 /// Returns the reports of the members that responded.

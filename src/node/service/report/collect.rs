@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 
 use crate::dispatcher::ClusterComponents;
 use crate::overview::replicas::{GroupHealth, assess_groups};
-use crate::overview::{decode_report, describe_unavailable_keyspaces};
+use crate::overview::{decode_report, describe_unavailable_keyspaces, has_diverged_replicas};
 use crate::service::report::quorums::{AvailableNodes, MAX_SHARD_EXAMPLES};
 use crate::service::report::{ReportService, members, quorums};
 
@@ -106,12 +106,14 @@ impl Survey {
         ends
     }
 
-    /// Lists the members that accept writes and have replicas that are behind.
+    /// Lists the members that accept writes and have replicas that are behind. A member with
+    /// diverged replicas is omitted, because those never catch up.
     fn lagging_nodes(&self, state: &SystemState) -> Vec<LaggingNode> {
+        let can_catch_up = |it: &&Member| accepts_writes(it) && !has_diverged_replicas(it);
         let mut nodes = BTreeMap::<&str, LaggingNode>::new();
         for (group, health) in &self.groups {
             for (node, lag_ms) in &health.behind {
-                let Some(member) = self.members.get(node).filter(|it| accepts_writes(it)) else {
+                let Some(member) = self.members.get(node).filter(can_catch_up) else {
                     continue;
                 };
                 let new = || LaggingNode { node: member.name.clone(), ..LaggingNode::default() };

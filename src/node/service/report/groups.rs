@@ -102,10 +102,9 @@ pub(super) fn leaderless_group_warnings(
 pub(super) fn diverged_warning(stats: &GroupStats, state: &SystemState) -> Option<String> {
     (!stats.diverged.is_empty()).then(|| {
         format!(
-            "this node may have the only copy of acknowledged writes, which the leaders of {} Raft \
-             groups lack because another node was rolled back; keep its data directory, and see \
+            "this node may have the only copy of acknowledged writes, which Raft leaders \
+             lack because another node was rolled back; keep its data directory, and see \
              \"Replicas have diverged\" in the guide to volume snapshots; affected groups: {}",
-            stats.diverged.len(),
             format_group_names(&stats.diverged, state)
         )
     })

@@ -4,7 +4,7 @@ use coterie_core::system::SystemState;
 use coterie_core::types::{GroupId, NodeId};
 use coterie_proto::v1::{KeyspaceOutage, Member, NodeReport, StopCheck};
 
-use crate::overview::join_names;
+use crate::overview::{has_diverged_replicas, join_names};
 use crate::service::report::collect::Survey;
 use crate::topology::Topology;
 
@@ -81,6 +81,7 @@ fn describe_causes(survey: &Survey, stopping: NodeId) -> String {
             Some(_) if member.ring_state == "drained" => "is drained",
             Some(report) if report.disk_full => "has a full disk",
             _ if disconnected.contains(id) => "is not connected to all nodes",
+            _ if has_diverged_replicas(member) => "has diverged replicas",
             _ if survey.groups.values().any(|it| it.behind.contains_key(id)) => "is catching up",
             Some(report) if !report.is_ready() => "is not ready",
             Some(_) => return None,
