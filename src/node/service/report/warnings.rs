@@ -150,9 +150,13 @@ fn shortage_warnings(state: &SystemState) -> Vec<String> {
             [name] => format!("keyspace {name} has only {nodes} of its"),
             names => format!("keyspaces {} have only {nodes} of their", join_names(names)),
         };
-        let scope = region.map_or_else(|| "the ring".to_owned(), |name| format!("region {name}"));
+        let cause = match region {
+            Some(region) => format!(" in region {region}, which"),
+            None => ", because the ring".to_owned(),
+        };
+        let noun = if replicas == 1 { "replica" } else { "replicas" };
         warnings.push(format!(
-            "{subject} {replicas} replicas, because {scope} has too few nodes; add nodes, or lower \
+            "{subject} {replicas} {noun}{cause} has too few nodes; add nodes, or lower \
              the replicas with `coterie keyspace alter`"
         ));
     }
