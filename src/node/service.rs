@@ -16,6 +16,7 @@ pub mod drain;
 pub mod elements;
 pub mod enrollment;
 pub mod inspection;
+mod intact_replicas;
 pub mod kv;
 pub mod listing;
 pub mod procedures;
@@ -189,6 +190,7 @@ impl Node {
             backup_schedules: Arc::clone(&backup_schedules),
         };
         let reports = Arc::new(ReportService::new(&shared, sources));
+        reports.serve_replica_surveys();
         let draining = Arc::new(DrainService::new(&shared, &watches, &reports));
         let SharedComponents { config, local, tasks, tls, clients, dispatcher, cluster, .. } =
             shared;

@@ -51,6 +51,7 @@ use crate::service::backups::BackupService;
 use crate::service::backups::schedules::BackupScheduler;
 use crate::service::cluster::ClusterService;
 use crate::service::enrollment::EnrollmentService;
+use crate::service::intact_replicas::IntactReplicas;
 use crate::service::requests::find_keyspace;
 use crate::service::ring_admin::RingService;
 use crate::service::upgrade::UpgradeService;
@@ -122,6 +123,23 @@ impl ReportService {
                 )
             })
         });
+    }
+
+    /// Lets the ring service find out which replicas are intact.
+    pub(crate) fn serve_replica_surveys(self: &Arc<Self>) {
+        let service = Arc::downgrade(self);
+        self.sources.ring.surveyor.get_or_init(|| {
+            Box::new(move || {
+                let service = service.upgrade();
+                async move { service?.survey_intact_replicas().await }.boxed()
+            })
+        });
+    }
+
+    async fn survey_intact_replicas(&self) -> Option<IntactReplicas> {
+        let attached = self.cluster.attached()?;
+        let survey = collect::survey_members(self, attached, ReportScope::Summary).await;
+        Some(IntactReplicas::new(&survey.members, survey.groups))
     }
 
     /// Starts the background tasks that sample the node's counters and count its keys.

@@ -1,7 +1,7 @@
 //! Ring administration: plans and applies membership changes, and reports their progress.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use coterie_core::kv::RequestError;
 use coterie_core::membership::liveness::Liveness;
@@ -19,6 +19,7 @@ use coterie_core::types::{Epoch, GroupId, NodeId, ROW_OVERHEAD_BYTES};
 use coterie_proto::v1::{
     KeyspaceReport, MemberRingState, PartitionMove, RingPlan, RingShare, TransfersResponse,
 };
+use futures_util::future::BoxFuture;
 
 use crate::dispatcher::ClusterComponents;
 use crate::partitions::sizes::SizeEstimator;
@@ -26,6 +27,7 @@ use crate::raft::system::{SYSTEM_PROPOSAL_TIMEOUT, to_request_error};
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::cluster::{ClusterService, NO_PLACEMENT_REASON};
+use crate::service::intact_replicas::IntactReplicas;
 
 /// A ring change requested by an operator. Nodes are given by ID or name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,11 +51,16 @@ pub struct RingChange {
     pub expected_epoch: Option<Epoch>,
 }
 
+/// Collects the members' reports. Returns `None` if this node cannot, because it is stopping.
+type Surveyor = Box<dyn Fn() -> BoxFuture<'static, Option<IntactReplicas>> + Send + Sync>;
+
 /// Plans and applies changes of the ring, and reports their progress.
 pub struct RingService {
     local: Arc<LocalNode>,
     sizes: Arc<SizeEstimator>,
     cluster: Arc<ClusterService>,
+    /// Set by the report service, which is created later because it depends on this one.
+    pub(super) surveyor: OnceLock<Surveyor>,
 }
 
 impl RingService {
@@ -62,7 +69,14 @@ impl RingService {
             local: Arc::clone(&shared.local),
             sizes: Arc::clone(&shared.sizes),
             cluster: Arc::clone(&shared.cluster),
+            surveyor: OnceLock::new(),
         }
+    }
+
+    /// Returns the replicas that are known to have their data.
+    async fn survey_intact_replicas(&self) -> IntactReplicas {
+        let Some(survey) = self.surveyor.get() else { return IntactReplicas::default() };
+        survey().await.unwrap_or_default()
     }
 
     /// Computes which partitions a ring change would move, without applying it. `reported` has the
@@ -77,8 +91,9 @@ impl RingService {
         reported: &[KeyspaceReport],
     ) -> Result<RingPlan, RequestError> {
         let attached = self.cluster.require_cluster_components()?;
+        let intact = self.survey_intact_replicas().await;
         let state = system_state(attached)?;
-        let (commands, planned) = plan_commands_and_moves(attached, &state, change)?;
+        let (commands, planned) = plan_commands_and_moves(attached, &state, change, Some(&intact))?;
         let local_sizes = match planned.copies.is_empty() {
             true => BTreeMap::new(),
             false => self.sizes.measure_now(&attached.ownership).await,
@@ -95,7 +110,9 @@ impl RingService {
                 report.map(|it| bytes_per_partition(it.data_bytes, it.keys, it.partitions));
             bytes += local.max(remote).unwrap_or(0) * copies as u64;
         }
+        let uncounted = describe_uncounted_nodes(attached, &planned, Some(&intact));
         let mut plan = to_ring_plan(attached, &state, planned, bytes);
+        plan.at_risk.extend(uncounted);
         plan.at_risk.extend(plan_bypass(attached, &state, &commands)?.map(|it| it.to_string()));
         Ok(plan)
     }
@@ -108,9 +125,16 @@ impl RingService {
     /// `allow_fewer_replicas` is not set.
     pub async fn change_ring(&self, change: &RingChange) -> Result<Epoch, RequestError> {
         let attached = self.cluster.require_cluster_components()?;
+        // Only a removal gives up data. Any other change waits until the data has been copied.
+        let intact = match change.force || change.remove.is_empty() {
+            true => None,
+            false => Some(self.survey_intact_replicas().await),
+        };
+        let intact = intact.as_ref();
         let state = system_state(attached)?;
         let forced = RingChange { force: true, ..change.clone() };
-        let (forced_commands, planned) = plan_commands_and_moves(attached, &state, &forced)?;
+        let (forced_commands, planned) =
+            plan_commands_and_moves(attached, &state, &forced, intact)?;
         let bypass = plan_bypass(attached, &state, &forced_commands)?;
         let mut commands = ring_change_commands(attached, change)?;
         if change.force {
@@ -118,6 +142,7 @@ impl RingService {
         } else {
             check_liveness_of_departing_members(attached, &commands)?;
             let mut risks = describe_removal_risks(attached, &state, &commands, &planned);
+            risks.extend(describe_uncounted_nodes(attached, &planned, intact));
             risks.extend(bypass.filter(|it| it.is_caused_by_change).map(|it| it.to_string()));
             // The system group checks each command for shortages too, but a change must not be
             // applied in part.
@@ -416,18 +441,40 @@ fn ring_change_commands(
     Ok(commands)
 }
 
-/// Returns the commands for a change, and the partition moves that they would cause.
+/// Returns the commands for a change, and the partition moves that they would cause. Without
+/// `intact`, the risks assume that every node that is up has its data.
 fn plan_commands_and_moves(
     attached: &ClusterComponents,
     state: &SystemState,
     change: &RingChange,
+    intact: Option<&IntactReplicas>,
 ) -> Result<(Vec<SystemCommand>, RingChangePlan), RequestError> {
     let commands = ring_change_commands(attached, change)?;
-    let planned = plan_ring_change(state, &commands, &attached.topology.load().up);
-    let planned = planned.map_err(|error| RequestError::Rejected {
-        reason: attached.topology.load().state.replace_node_ids_with_names(&error.to_string()),
+    let topology = attached.topology.load();
+    let planned = plan_ring_change(state, &commands, intact.map_or(&topology.up, |it| &it.nodes));
+    let mut planned = planned.map_err(|error| RequestError::Rejected {
+        reason: topology.state.replace_node_ids_with_names(&error.to_string()),
     })?;
+    if let Some(intact) = intact {
+        let removed = commands.iter().filter_map(|command| match command {
+            SystemCommand::Remove { node, .. } => Some(node),
+            _ => None,
+        });
+        let lost = topology.members.difference(&topology.up).chain(removed).copied().collect();
+        intact.add_shard_risks(state, &lost, &mut planned.at_risk);
+    }
     Ok((commands, planned))
+}
+
+/// Explains the risks of a plan, if they may be due to nodes that are up but lack their data.
+fn describe_uncounted_nodes(
+    attached: &ClusterComponents,
+    planned: &RingChangePlan,
+    intact: Option<&IntactReplicas>,
+) -> Option<String> {
+    let topology = attached.topology.load();
+    let intact = intact.filter(|_| !planned.at_risk.is_empty())?;
+    intact.describe_uncounted_nodes(&topology.state, &topology.up)
 }
 
 /// Checks that no member is removed while it is up, and that none leaves while it is down, because
@@ -492,13 +539,15 @@ fn describe_removal_risks(
 fn describe_data_loss_risk(risk: &DataLossRisk) -> String {
     let DataLossRisk { keyspace, degraded, lost, leaderless } = risk;
     if *leaderless > 0 {
+        let shards = if *leaderless == 1 { "shard" } else { "shards" };
         return format!(
-            "keyspace {keyspace}: {leaderless} shards would lose a majority of their \
+            "keyspace {keyspace}: {leaderless} {shards} would lose a majority of \
              replicas and may be unavailable until `coterie raft recover` is run"
         );
     }
+    let partitions = if *lost == 1 { "partition" } else { "partitions" };
     format!(
-        "keyspace {keyspace}: {lost} partitions would lose all replicas, and {degraded} would \
+        "keyspace {keyspace}: {lost} {partitions} would lose all replicas, and {degraded} would \
          keep too few to guarantee a copy of every acknowledged write"
     )
 }

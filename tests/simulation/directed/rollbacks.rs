@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::group::command::Action;
+use coterie_core::kv::RequestError;
 use coterie_core::planted::PlantedBug;
 use coterie_core::quorum::level::Level;
 use coterie_core::raft::Role;
@@ -13,7 +14,7 @@ use coterie_core::system::replication::Replication;
 use coterie_core::types::{GroupId, Key};
 use coterie_node::service::Node;
 use coterie_node::service::ring_admin::RingChange;
-use coterie_proto::v1::BackupRequest;
+use coterie_proto::v1::{BackupRequest, OverviewRequest};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
@@ -235,6 +236,33 @@ impl Fixture {
         }
     }
 
+    /// Requests the removal of a stopped node through `machine`, without force.
+    async fn remove(&self, machine: usize, removed: usize) -> Result<(), RequestError> {
+        let change = RingChange { remove: vec![format!("n{removed}")], ..RingChange::default() };
+        self.node(machine).ring().change_ring(&change).await.map(drop)
+    }
+
+    /// Asserts that both the plan and the removal report a risk for the default keyspace, and name
+    /// the node that lacks its data.
+    async fn assert_removal_is_rejected(&self, machine: usize, removed: usize, lacking: usize) {
+        let change = RingChange { remove: vec![format!("n{removed}")], ..RingChange::default() };
+        let plan = self.node(machine).ring().plan_ring_change(&change, &[]).await;
+        let planned = plan.expect("the change is valid").at_risk.join("; ");
+        let error = self.remove(machine, removed).await.expect_err("writes may be lost");
+        for text in [planned, error.to_string()] {
+            assert!(text.contains("keyspace default: 0 partitions would lose all"), "{text}");
+            assert!(text.contains(&format!("the replicas on n{lacking} do not count")), "{text}");
+        }
+    }
+
+    async fn assert_quorum_values(&self, machine: usize, value: &'static str) {
+        let node = self.node(machine);
+        for key in keys() {
+            let read = retry(&self.cluster, || node.get(key.clone(), RequestOptions::default()));
+            assert_eq!(read.await.expect("the read succeeds").value, Some(Bytes::from(value)));
+        }
+    }
+
     fn warns_of_only_copy(&self, machine: usize) -> bool {
         format!("{:?}", self.node(machine).reports().status().warnings).contains("the only copy")
     }
@@ -364,6 +392,88 @@ fn groups_continue_without_a_diverged_replica() {
         let node = fixture.node(2);
         let read = retry(&fixture.cluster, || node.get(Key::from("k0"), strong_options())).await;
         assert_eq!(read.expect("the read succeeds").value, Some(Bytes::from("diverged")));
+        fixture.cluster.shut_down();
+    });
+}
+
+#[test]
+fn diverged_replica_is_the_first_finding_and_is_not_catching_up() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::start(SPEC, 8).await;
+        fixture.diverge().await;
+        let node = fixture.node(0);
+        for has_outage in [false, true] {
+            let overview = node.reports().cluster_overview(&OverviewRequest::default()).await;
+            assert_eq!(overview.health == "outage", has_outage, "{:?}", overview.findings);
+            assert_eq!(overview.findings[0].kind, "replica_diverged", "{:?}", overview.findings);
+            assert_eq!(overview.lagging, []);
+            fixture.stop(2);
+            fixture.sleep(ELECTION_TIME * 2).await;
+        }
+        fixture.cluster.shut_down();
+    });
+}
+
+/// Follows the guide to keep the writes since the rollback.
+#[test]
+fn rolled_back_node_refills_from_a_diverged_node() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::start(SPEC, 8).await;
+        fixture.diverge().await;
+        fixture.stop(1);
+        fixture.cluster.declare_rollback(2);
+        fixture.restart(2);
+        fixture.sleep(ELECTION_TIME).await;
+        assert!(fixture.cluster.recover_lost_majorities().await);
+        fixture.sleep(ELECTION_TIME).await;
+        fixture.assert_removal_is_rejected(0, 1, 2).await;
+        fixture.cluster.start_node(1);
+        let readiness = || fixture.node(2).cluster().readiness();
+        let is_ready = wait_until(&fixture.cluster, TIMEOUT, || readiness().ready).await;
+        assert!(is_ready, "{:?}", readiness());
+        fixture.stop(1);
+        fixture.sleep(ELECTION_TIME).await;
+        let change = RingChange { remove: vec!["n1".to_owned()], ..RingChange::default() };
+        let plan = fixture.node(0).ring().plan_ring_change(&change, &[]).await;
+        assert_eq!(plan.expect("the change is valid").at_risk, [""; 0]);
+        assert!(fixture.has_values(0, "diverged").await);
+        fixture.cluster.shut_down();
+    });
+}
+
+#[test]
+fn node_is_not_removed_while_another_owner_lacks_its_data() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::start(ClusterSpec { machines: 5, ..SPEC }, 9).await;
+        let owners = fixture.cluster.primary_machines_of(&Key::from("k0"));
+        let [lagging, holder, rolled_back] = owners[..] else { panic!("N is 3: {owners:?}") };
+        let coordinator = (0..5).find(|it| !owners.contains(it)).expect("two nodes are no owners");
+        fixture.write(holder, "old").await;
+        let image = fixture.take_image(rolled_back);
+        fixture.stop(lagging);
+        fixture.sleep(ELECTION_TIME).await;
+        fixture.write(holder, "new").await;
+        fixture.sleep(Duration::from_secs(2)).await;
+        fixture.stop(holder);
+        fixture.roll_back(rolled_back, &image);
+        fixture.cluster.start_node(lagging);
+        // First the node detects the rollback, and then it waits for `holder` to refill.
+        for is_declared in [false, true] {
+            if is_declared {
+                fixture.cluster.declare_rollback(rolled_back);
+            }
+            fixture.restart(rolled_back);
+            fixture.sleep(ELECTION_TIME).await;
+            assert_eq!(fixture.cluster.has_detected_rollback(rolled_back), !is_declared);
+            fixture.assert_removal_is_rejected(coordinator, holder, rolled_back).await;
+        }
+        fixture.cluster.start_node(holder);
+        fixture.wait_until_settled().await;
+        fixture.stop(holder);
+        fixture.sleep(ELECTION_TIME).await;
+        fixture.remove(coordinator, holder).await.expect("the other owners are intact");
+        fixture.sleep(ELECTION_TIME).await;
+        fixture.assert_quorum_values(coordinator, "new").await;
         fixture.cluster.shut_down();
     });
 }

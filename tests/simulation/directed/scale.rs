@@ -137,13 +137,10 @@ async fn remove_nodes(cluster: &Cluster, machines: &[usize]) {
         members.iter().filter(|member| member.state == "down").count() == machines.len()
     };
     assert!(wait_until(cluster, TIMEOUT, are_down).await, "the lost nodes are not reported down");
-    // Concurrent removals are committed in batches, which are much cheaper to simulate.
-    let remove = async |machine: &usize| {
-        let change = RingChange { remove: vec![format!("n{machine}")], ..RingChange::default() };
-        let removed = node.ring().change_ring(&change).await;
-        assert!(removed.is_ok(), "cannot remove n{machine}: {removed:?}");
-    };
-    futures_util::future::join_all(machines.iter().map(remove)).await;
+    // Each change surveys all members, so remove the nodes in one change.
+    let remove = machines.iter().map(|machine| format!("n{machine}")).collect();
+    let removed = node.ring().change_ring(&RingChange { remove, ..RingChange::default() }).await;
+    assert!(removed.is_ok(), "cannot remove the lost nodes: {removed:?}");
 }
 
 /// Waits until the running nodes are the members and no partition moves. Then checks that each

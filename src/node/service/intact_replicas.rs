@@ -1,0 +1,118 @@
+//! Determines which replicas can be relied on to have their data when a member is removed.
+//!
+//! A node that is up may still lack writes that it acknowledged, because it was rolled back or has
+//! lost its storage. Gossip reveals that only after a delay, so a replica counts only if a current
+//! report from its node shows it to be intact. A node that does not respond counts as lost.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coterie_core::quorum::level::majority_size;
+use coterie_core::system::SystemState;
+use coterie_core::system::placement::GroupPlacement;
+use coterie_core::system::ring_change_plan::DataLossRisk;
+use coterie_core::types::{GroupId, NodeId};
+use coterie_proto::v1::{Member, NodeReport};
+
+use crate::overview::replicas::{GroupHealth, group_of};
+use crate::overview::{has_diverged_replicas, join_names};
+
+/// The nodes and Raft replicas that have their data, according to the members' reports.
+#[derive(Debug, Default)]
+pub(crate) struct IntactReplicas {
+    /// The nodes that have not lost any rows.
+    pub(super) nodes: BTreeSet<NodeId>,
+    /// For each Raft group, those of `nodes` that run a replica which is not known to be behind.
+    holders: BTreeMap<GroupId, BTreeSet<NodeId>>,
+    groups: BTreeMap<GroupId, GroupHealth>,
+}
+
+impl IntactReplicas {
+    pub(super) fn new(
+        members: &BTreeMap<NodeId, Member>,
+        groups: BTreeMap<GroupId, GroupHealth>,
+    ) -> IntactReplicas {
+        let mut intact = IntactReplicas { groups, ..IntactReplicas::default() };
+        for (node, member) in members.iter().filter(|(_, it)| !has_diverged_replicas(it)) {
+            let Some(report) = member.report.as_ref().filter(|it| has_its_data(it)) else {
+                continue;
+            };
+            intact.nodes.insert(*node);
+            for group in report.replicas.iter().map(group_of) {
+                if intact.groups.get(&group).is_some_and(|it| !it.behind.contains_key(node)) {
+                    intact.holders.entry(group).or_default().insert(*node);
+                }
+            }
+        }
+        intact
+    }
+
+    /// Adds to `risks` the shards that have a replica on one of the `lost` nodes, and no majority of
+    /// intact voters without them. The placement alone does not show this, because it also lists
+    /// replicas that are empty, corrupt or not voters yet.
+    pub(super) fn add_shard_risks(
+        &self,
+        state: &SystemState,
+        lost: &BTreeSet<NodeId>,
+        risks: &mut Vec<DataLossRisk>,
+    ) {
+        let is_at_risk = |group: &GroupId| {
+            let placement = state.groups().get(group);
+            placement.is_some_and(|placement| self.loses_majority(*group, placement, lost))
+        };
+        for keyspace in state.keyspaces() {
+            let leaderless = keyspace.groups().filter(is_at_risk).count();
+            if let Some(risk) = risks.iter_mut().find(|risk| risk.keyspace == keyspace.name) {
+                risk.leaderless = risk.leaderless.max(leaderless);
+            } else if leaderless > 0 {
+                let keyspace = keyspace.name.clone();
+                risks.push(DataLossRisk { keyspace, degraded: 0, lost: 0, leaderless });
+            }
+        }
+    }
+
+    fn loses_majority(
+        &self,
+        group: GroupId,
+        placement: &GroupPlacement,
+        lost: &BTreeSet<NodeId>,
+    ) -> bool {
+        let placed = Vec::from_iter(placement.nodes());
+        let voters = self.groups.get(&group).map_or(&[][..], |health| health.voters.as_slice());
+        if !placed.iter().chain(voters.iter().flatten()).any(|node| lost.contains(node)) {
+            return false;
+        }
+        let remaining = self.holders.get(&group).map(|nodes| nodes - lost).unwrap_or_default();
+        let has_majority = |nodes: &[NodeId]| {
+            let count = nodes.iter().filter(|node| remaining.contains(node)).count();
+            count >= majority_size(nodes.len() as u32) as usize
+        };
+        match voters {
+            // Without a leader, the voters are known only if the group has converged.
+            [] => !placement.is_converged() || !has_majority(&placed),
+            voters => !voters.iter().all(|nodes| has_majority(nodes)),
+        }
+    }
+
+    /// Names the nodes in `up` that count as lost, because an operator would not expect that.
+    pub(super) fn describe_uncounted_nodes(
+        &self,
+        state: &SystemState,
+        up: &BTreeSet<NodeId>,
+    ) -> Option<String> {
+        let names = Vec::from_iter(up.difference(&self.nodes).map(|node| state.node_name(*node)));
+        (!names.is_empty()).then(|| {
+            format!(
+                "the replicas on {} do not count, because they may lack data (see `coterie \
+                 status`); if possible, start the nodes that are down and wait until all nodes \
+                 are ready",
+                join_names(&names)
+            )
+        })
+    }
+}
+
+/// Returns whether a node has neither failed nor a refill to finish. A node that has detected a
+/// rollback is disabled, and lists no members.
+fn has_its_data(report: &NodeReport) -> bool {
+    !report.failed && report.members.iter().any(|member| member.is_self && member.complete)
+}
