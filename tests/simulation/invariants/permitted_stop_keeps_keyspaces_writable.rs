@@ -58,6 +58,16 @@ pub(crate) async fn check_stop(cluster: &Cluster, machine: usize) -> Option<Stop
 /// Crashes a machine's node if `status` or the stop check permits it, and then checks that the
 /// keyspaces are writable.
 pub(crate) async fn probe(cluster: &Cluster, machine: usize) -> StopProbe {
+    probe_despite_fault(cluster, machine, &[]).await
+}
+
+/// Like [`probe`], while a fault keeps the `impaired` machines from reaching some replicas. They
+/// coordinate writes only if no other node is left.
+pub(crate) async fn probe_despite_fault(
+    cluster: &Cluster,
+    machine: usize,
+    impaired: &[usize],
+) -> StopProbe {
     let (check, status) =
         tokio::join!(check_stop(cluster, machine), exemptions_in_status(cluster, machine));
     let check = check.filter(|check| check.safe).map(|check| keyspace_names(&check.outages));
@@ -67,12 +77,32 @@ pub(crate) async fn probe(cluster: &Cluster, machine: usize) -> StopProbe {
     };
     cluster.log(format_args!("{machine} may stop, except for {exempt:?}"));
     cluster.crash(machine, UnsyncedDataSurvival::Everything);
+    let violations = check_after_stop(cluster, machine, &exempt, impaired).await;
+    StopProbe { stopped: true, violations }
+}
+
+/// Checks that all keyspaces that are not `exempt` are writable after the permitted stop of a node.
+pub(crate) async fn check_after_stop(
+    cluster: &Cluster,
+    machine: usize,
+    exempt: &BTreeSet<String>,
+    impaired: &[usize],
+) -> Vec<Violation> {
     let describe = |failure| Violation {
         invariant: NAME,
         detail: format!("n{machine} was permitted to stop, but {failure}"),
     };
-    let failures = find_unwritable_keyspaces(cluster, &exempt).await;
-    StopProbe { stopped: true, violations: failures.into_iter().map(describe).collect() }
+    let mut nodes = ready_nodes(cluster, impaired);
+    if nodes.is_empty() {
+        nodes = ready_nodes(cluster, &[]);
+    }
+    write_through(cluster, &nodes, exempt).await.into_iter().map(describe).collect()
+}
+
+fn ready_nodes(cluster: &Cluster, excluded: &[usize]) -> Vec<Arc<Node>> {
+    let machines = cluster.running_machines().into_iter().filter(|it| !excluded.contains(it));
+    let nodes = machines.filter_map(|machine| Some(cluster.session(machine)?.node));
+    nodes.filter(|node| node.cluster().readiness().ready).collect()
 }
 
 /// Returns the keyspaces that `status` excludes from its claim, or `None` if it permits no stop.
@@ -88,7 +118,7 @@ async fn exemptions_in_status(cluster: &Cluster, machine: usize) -> Option<BTree
     (overview.health == "ok" || tolerance.nodes > 0).then(|| keyspace_names(&tolerance.outages))
 }
 
-fn keyspace_names(outages: &[KeyspaceOutage]) -> BTreeSet<String> {
+pub(crate) fn keyspace_names(outages: &[KeyspaceOutage]) -> BTreeSet<String> {
     outages.iter().map(|outage| outage.keyspace.clone()).collect()
 }
 
@@ -98,8 +128,14 @@ pub(crate) async fn find_unwritable_keyspaces(
     cluster: &Cluster,
     exempt: &BTreeSet<String>,
 ) -> Vec<String> {
-    let mut nodes = cluster.running_nodes();
-    nodes.retain(|node| node.cluster().readiness().ready);
+    write_through(cluster, &ready_nodes(cluster, &[]), exempt).await
+}
+
+async fn write_through(
+    cluster: &Cluster,
+    nodes: &[Arc<Node>],
+    exempt: &BTreeSet<String>,
+) -> Vec<String> {
     let Some(first) = nodes.first() else { return Vec::new() };
     let state = first.cluster().system_state().expect("a ready node has the system state");
     let keyspaces = state.keyspaces().filter(|keyspace| !exempt.contains(&keyspace.name));

@@ -1,4 +1,4 @@
-//! The operator's changes of the membership, and its restarts.
+//! The operator's changes of the membership, and the machines that it uses.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,10 +9,7 @@ use coterie_node::service::ring_admin::RingChange;
 use super::Operator;
 use crate::cluster::Cluster;
 use crate::disk::UnsyncedDataSurvival;
-use crate::invariants::permitted_stop_keeps_keyspaces_writable::{check_stop, probe};
-
-/// The longest time that it takes to stop a node and to check the keyspaces.
-const STOP_PROBE_DURATION: Duration = Duration::from_secs(20);
+use crate::invariants::shortage_requires_force;
 
 /// The number of nodes that a cluster without regions keeps at least.
 const MIN_NODES: usize = 3;
@@ -94,22 +91,29 @@ impl Operator {
         self.machines.borrow_mut().members.extend(added);
     }
 
-    /// Picks a node that the cluster can do without. Adds another node first if that is necessary.
-    async fn pick_dispensable_node(&self) -> Option<usize> {
+    /// Adds a node if the cluster cannot do without `machine`. Returns `None` if no spare is left.
+    async fn make_dispensable(&self, machine: usize) -> Option<()> {
         self.forget_layout_of_images();
-        let machine = self.pick(&self.members());
         let region = self.cluster.region_of(machine);
         let nodes = (&self.machines.borrow().members & &self.cluster.machines_in(region)).len();
         if nodes <= if region.is_empty() { MIN_NODES } else { MIN_NODES_PER_REGION } {
             let added = self.add_node(region, false).await?;
             self.machines.borrow_mut().members.insert(added);
         }
-        Some(machine)
+        Some(())
     }
 
     pub(super) async fn leave(&self) {
-        let Some(machine) = self.pick_dispensable_node().await else { return };
+        let machine = self.pick(&self.members());
         let change = RingChange { leave: vec![node_name(machine)], ..RingChange::default() };
+        // The default keyspace needs all of these nodes.
+        if self.members().len() == MIN_NODES {
+            let leave = async |node: &Node| node.ring().change_ring(&change).await;
+            if let Some(Ok(_)) = self.cluster.call(self.pick(&self.members()), leave).await {
+                return self.report([shortage_requires_force::violation(machine)]);
+            }
+        }
+        let Some(()) = self.make_dispensable(machine).await else { return };
         self.take_off_ring(&[machine], change).await;
         self.cluster.mark_as_leaving(machine);
     }
@@ -127,17 +131,17 @@ impl Operator {
             replaced.push(old);
             added.push(new);
         }
+        self.machines.borrow_mut().members.extend(added);
         if !replaced.is_empty() {
             self.take_off_ring(&replaced, change).await;
         }
         replaced.into_iter().for_each(|machine| self.cluster.mark_as_leaving(machine));
-        self.machines.borrow_mut().members.extend(added);
     }
 
     /// Destroys a machine when every keyspace can tolerate that, and removes or replaces its node.
     pub(super) async fn remove(&self) {
         let mut change = RingChange::default();
-        let mut old = self.pick(&self.members());
+        let old = self.pick(&self.members());
         let new = match self.chance(500) {
             true => self.add_node(self.cluster.region_of(old), true).await,
             false => None,
@@ -145,14 +149,13 @@ impl Operator {
         if let Some(new) = new {
             change.replace.push((node_name(old), node_name(new)));
         } else {
-            let Some(machine) = self.pick_dispensable_node().await else { return };
-            old = machine;
+            let Some(()) = self.make_dispensable(old).await else { return };
         }
         self.await_stability().await;
         self.cluster.destroy_machine(old);
         change.remove.push(node_name(old));
-        self.take_off_ring(&[old], change).await;
         self.machines.borrow_mut().members.extend(new);
+        self.take_off_ring(&[old], change).await;
     }
 
     /// Commits a change that takes the `old` machines off the ring.
@@ -161,40 +164,5 @@ impl Operator {
         self.machines.borrow_mut().members.retain(|machine| !old.contains(machine));
         let is_removed = || old.iter().any(|machine| self.cluster.is_removed(*machine));
         self.request(async |node| node.ring().change_ring(&change).await, is_removed).await;
-    }
-
-    /// Makes a node miss some writes, and then stops a node as soon as that is permitted.
-    pub(super) async fn stop_if_permitted(&self) {
-        self.with_downtime(self.rewrite()).await;
-        let machine = self.pick(&self.members());
-        let violations = self.until(async || {
-            self.await_period_without_faults(STOP_PROBE_DURATION).await;
-            let probe = probe(&self.cluster, machine).await;
-            probe.stopped.then_some(probe.violations).ok_or(format!("n{machine} may not stop"))
-        });
-        let violations = violations.await;
-        self.datasets.violations.borrow_mut().extend(violations);
-        self.start(machine).await;
-    }
-
-    /// Restarts every node as the guide describes.
-    pub(super) async fn restart_all_nodes(&self) {
-        for machine in self.members() {
-            self.until(async || {
-                let check = check_stop(&self.cluster, machine).await.ok_or("the node is down")?;
-                check.safe.then_some(()).ok_or(format!("n{machine}: {}", check.reason))
-            })
-            .await;
-            self.cluster.call(machine, async |node: &Node| node.draining().drain().await).await;
-            self.stop(machine);
-            self.cluster.scheduler.sleep(Duration::from_millis(self.pick(&[100, 3000]))).await;
-            self.start(machine).await;
-            self.until(async || {
-                let session = self.cluster.session(machine).ok_or("the node is down")?;
-                let serving = session.node.cluster().readiness();
-                serving.ready.then_some(()).ok_or(format!("n{machine}: {}", serving.reason))
-            })
-            .await;
-        }
     }
 }

@@ -8,6 +8,7 @@ mod backing_up;
 mod datasets;
 mod membership;
 mod operator;
+mod restarts;
 mod rollbacks;
 pub(crate) mod scenario;
 

@@ -160,23 +160,25 @@ impl Operator {
         }
         self.cluster.log(format_args!("operator: {name}"));
         self.obstacle.replace("no response".to_owned());
-        let faults_end = self.scenario.fault_periods.iter().map(|period| period.end).max();
-        let faults_end = self.started.get() + faults_end.unwrap_or_default();
-        let deadline = self.cluster.scheduler.now().max(faults_end) + HEAL_TIMEOUT;
+        let deadline = self.cluster.scheduler.now().max(self.end_of_faults()) + HEAL_TIMEOUT;
         tokio::select! {
             biased;
             () = Box::pin(step) => {}
             () = self.cluster.scheduler.sleep_until(deadline) => {
                 let violation = operations_complete::violation(name, &self.obstacle.borrow());
-                self.datasets.violations.borrow_mut().push(violation);
+                self.report([violation]);
             }
         }
+    }
+
+    pub(super) fn report(&self, violations: impl IntoIterator<Item = Violation>) {
+        self.datasets.violations.borrow_mut().extend(violations);
     }
 
     /// Creates the backup and the disk images that the remaining actions need. They are created as
     /// early as possible, so that they are old when they are used.
     async fn prepare_for(&self, remaining: &[Action]) {
-        if remaining.contains(&Action::Restore) && self.backups.is_empty() {
+        if remaining.iter().any(|action| action.is_restore()) && self.backups.is_empty() {
             self.back_up().await;
         }
         if remaining.iter().any(|action| action.is_rollback()) && self.images.borrow().is_none() {
@@ -193,6 +195,18 @@ impl Operator {
                 }
                 self.with_downtime(self.restore()).await;
             }
+            Action::RestoreAndChangeRing => {
+                self.await_reaping().await;
+                let actions = async {
+                    self.restore().await;
+                    match self.pick(&[Action::Join, Action::Leave, Action::Replace]) {
+                        Action::Join => self.join().await,
+                        Action::Leave => self.leave().await,
+                        _ => self.replace().await,
+                    }
+                };
+                self.while_a_node_is_down(actions, true).await;
+            }
             Action::Drop => self.with_downtime(self.drop_any_keyspace()).await,
             Action::Rewrite => self.with_downtime(self.rewrite()).await,
             Action::AwaitReaping => self.await_reaping().await,
@@ -203,6 +217,7 @@ impl Operator {
             Action::Remove => self.remove().await,
             Action::RollingRestart => self.restart_all_nodes().await,
             Action::StopIfPermitted => self.stop_if_permitted().await,
+            Action::RestartBehind => self.restart_behind().await,
             Action::RollBackNode => self.roll_back_node().await,
             Action::RollBackCluster => self.roll_back_cluster().await,
         }
@@ -210,10 +225,17 @@ impl Operator {
 
     /// Runs an action, sometimes while a random node is down.
     pub(super) async fn with_downtime(&self, action: impl Future<Output = ()>) {
-        let mut action = Box::pin(action);
-        if !self.chance(self.scenario.downtime_per_mille) {
-            return action.await;
+        let action = Box::pin(action);
+        match self.chance(self.scenario.downtime_per_mille) {
+            true => self.while_a_node_is_down(action, self.scenario.has_long_downtimes).await,
+            false => action.await,
         }
+    }
+
+    /// Runs an action while a random node is down. If `stays_down`, the node starts only some
+    /// seconds after the action, and so during the next ones.
+    async fn while_a_node_is_down(&self, action: impl Future<Output = ()>, stays_down: bool) {
+        let mut action = Box::pin(action);
         let machine = self.pick(&self.members());
         self.stop(machine);
         let is_done = tokio::select! {
@@ -221,13 +243,15 @@ impl Operator {
             () = &mut action => true,
             () = self.cluster.scheduler.sleep(MAX_DOWNTIME) => false,
         };
-        if is_done && self.scenario.has_long_downtimes {
+        if is_done && stays_down {
             let delay = Duration::from_secs(self.pick(&[2, 5, 10]));
             let cluster = self.cluster.clone();
             // The cluster does not become stable until this task has finished.
+            let pending = cluster.pending_change_guard();
             tokio::spawn(async move {
                 cluster.scheduler.sleep(delay).await;
                 release_and_start(&cluster, machine).await;
+                drop(pending);
             });
             return;
         }
@@ -325,6 +349,17 @@ impl Operator {
             self.datasets.check_replicas()
         })
         .await;
+    }
+
+    fn end_of_faults(&self) -> Moment {
+        let last_end = self.scenario.fault_periods.iter().map(|period| period.end).max();
+        self.started.get() + last_end.unwrap_or_default()
+    }
+
+    /// Returns whether the last fault ended at least `duration` ago.
+    pub(super) fn have_faults_ended(&self, duration: Duration) -> bool {
+        self.scenario.fault_periods.is_empty()
+            || self.end_of_faults() + duration <= self.cluster.scheduler.now()
     }
 
     /// Waits until no fault is active, and none starts within `duration`.

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use coterie_core::quorum::level::Level;
 use coterie_core::types::KeyspaceId;
 
 use super::Operator;
-use super::datasets::{Dataset, KEYS};
+use super::datasets::{Dataset, KEYS, KeyRequest};
 use crate::cluster::DiskImage;
 use crate::invariants::keys_survive_operations::Tick;
 use crate::run::{HEAL_TIMEOUT, wait_until};
@@ -95,6 +96,9 @@ impl Operator {
             }
         }
         self.restore_image(machine, &images);
+        if !is_declared && self.chance(600) {
+            self.start_with_little_evidence(machine).await;
+        }
         drop(paused);
         if is_declared || self.is_rollback_detected(machine).await {
             self.restart_as_rolled_back(&[machine]).await;
@@ -147,6 +151,24 @@ impl Operator {
         self.cluster.log(format_args!("operator: rolls back {machine}"));
         self.cluster.restore_disks(machine, &images.disks[&machine]);
         self.cluster.steps.suspend_checks();
+    }
+
+    /// Starts a node whose rollback only the reap floors can reveal, and reads all keys. Its peers
+    /// restart, and so forget how far it had advanced, and it does not reach the system group yet.
+    async fn start_with_little_evidence(&self, machine: usize) {
+        let members = self.members();
+        members.iter().for_each(|member| self.stop(*member));
+        self.cluster.network.set_raft_blocked(machine, true);
+        for member in members {
+            self.start(member).await;
+        }
+        self.cluster.scheduler.sleep(Duration::from_secs(3)).await;
+        for id in self.datasets.ids() {
+            let read = || KeyRequest::Get(self.pick(&[Level::Quorum, Level::All]));
+            // The reads may fail, but those that succeed are checked.
+            let _result = self.datasets.send_for_all_keys(id, read).await;
+        }
+        self.cluster.network.set_raft_blocked(machine, false);
     }
 
     /// Starts a node without declaring its rollback. Returns whether it detects the rollback before

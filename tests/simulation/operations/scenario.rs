@@ -24,6 +24,9 @@ pub(crate) enum Action {
     BackUp,
     /// Restores a keyspace from any backup: under a new name, under its own, or over its rows.
     Restore,
+    /// Restores a backup that is older than the reap floors and changes the ring, while one node
+    /// is down.
+    RestoreAndChangeRing,
     /// Drops a keyspace.
     Drop,
     /// Puts or deletes every key of a keyspace.
@@ -44,6 +47,8 @@ pub(crate) enum Action {
     RollingRestart,
     /// Stops a node as soon as the cluster reports that this is safe, and checks that it was.
     StopIfPermitted,
+    /// Restarts a node that has missed writes, and checks when it becomes ready.
+    RestartBehind,
     /// Starts one node from an earlier copy of its disks.
     RollBackNode,
     /// Starts all nodes from copies of their disks that were taken up to seconds apart.
@@ -51,9 +56,10 @@ pub(crate) enum Action {
 }
 
 impl Action {
-    const ALL: [Action; 14] = [
+    const ALL: [Action; 16] = [
         Action::BackUp,
         Action::Restore,
+        Action::RestoreAndChangeRing,
         Action::Drop,
         Action::Rewrite,
         Action::AwaitReaping,
@@ -64,9 +70,14 @@ impl Action {
         Action::Remove,
         Action::RollingRestart,
         Action::StopIfPermitted,
+        Action::RestartBehind,
         Action::RollBackNode,
         Action::RollBackCluster,
     ];
+
+    pub(super) fn is_restore(self) -> bool {
+        matches!(self, Action::Restore | Action::RestoreAndChangeRing)
+    }
 
     pub(super) fn is_rollback(self) -> bool {
         matches!(self, Action::RollBackNode | Action::RollBackCluster)
@@ -136,6 +147,11 @@ pub(crate) fn generate(rng: &SimRng) -> Scenario {
     };
     let regional = RegionalSetup::default();
     Scenario { shape, workload, plan, strong, regional, operator: Some(operator) }
+}
+
+/// Returns whether the operator performs `action` in the run of `seed`.
+pub(crate) fn has_action(seed: u64, action: Action) -> bool {
+    generate(&SimRng::new(seed)).operator.is_some_and(|it| it.actions.contains(&action))
 }
 
 /// Draws the actions from a random subset of their kinds. A small subset makes it likely that a few
