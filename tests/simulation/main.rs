@@ -47,13 +47,15 @@ mod workload;
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::hash::{BuildHasher, RandomState};
+use std::panic::catch_unwind;
 
 use coterie_test_support::parallel::map_in_parallel;
 use coterie_test_support::rng::SimRng;
-use coterie_test_support::trace::TraceCounts;
+use coterie_test_support::trace::{Trace, TraceCounts};
 
+use invariants::Violation;
 use planted::InfrastructureBug;
-use run::{RunConfig, RunKind, RunReport, run_simulation};
+use run::{RunConfig, RunKind, RunReport, run_simulation, run_simulation_with_trace};
 use scenario::SecurityFeatures;
 
 /// The number of new random seeds that `fresh_seeds_pass` runs, unless `COTERIE_SIM_SEEDS` is set.
@@ -62,6 +64,9 @@ const FRESH_SEEDS: u64 = 20;
 /// The number of seeds within which [`assert_bug_is_caught`] must detect a planted bug. A planted
 /// bug is a deliberate bug that is enabled to verify that the invariant checks find it.
 const MAX_SEEDS_PER_NODE_BUG: u64 = 200;
+
+/// The number of runs with the relevant operator action within which a planted bug must be detected.
+const MAX_RUNS_PER_OPERATOR_BUG: u64 = 500;
 
 /// The maximum number of seeds that `every_planted_bug_is_caught` tries for each bug injected into
 /// the simulated network or disk.
@@ -152,8 +157,8 @@ fn assert_deterministic(kinds: impl Iterator<Item = RunKind>) {
             multiple_raft_drivers,
             ..strong_keyspace_run_config(seed)
         };
-        let first = run_simulation(setup);
-        let second = run_simulation(setup);
+        let first = run_simulation_with_trace(setup, Trace::new(false));
+        let second = run_simulation_with_trace(setup, Trace::new(false));
         assert_eq!(first, second, "{kind:?} seed {seed}: the run is not deterministic");
         assert_ne!(first.counts.messages, 0, "{kind:?} seed {seed}: no messages were sent");
     }
@@ -257,13 +262,28 @@ fn planted_region_bugs_are_caught() {
 #[test]
 #[ignore = "slow; run by cargo xtask nightly"]
 fn operator_actions_reveal_known_bugs() {
-    for (bug, expected, first_seed) in planted::OPERATOR_BUGS {
-        assert_bug_is_caught_from_seed(*first_seed, bug, expected, |seed| RunConfig {
-            kind: RunKind::Operations,
-            node_bug: Some(*bug),
-            ..strong_keyspace_run_config(seed)
-        });
-    }
+    let mut bugs = planted::OPERATOR_BUGS.to_vec();
+    bugs.retain(|(bug, ..)| config_for_seed(0).node_bug.is_none_or(|selected| selected == *bug));
+    let are_caught = map_in_parallel(&bugs, |(bug, invariant, action)| {
+        let seeds = (0..).filter(|seed| operations::scenario::has_action(*seed, *action));
+        seeds.zip(1..=MAX_RUNS_PER_OPERATOR_BUG).any(|(seed, runs)| {
+            let config =
+                RunConfig { kind: RunKind::Operations, ..strong_keyspace_run_config(seed) };
+            let violates = |node_bug| {
+                let violations = run_simulation(RunConfig { node_bug, ..config }).violations;
+                violations.iter().any(|violation| violation.invariant == *invariant)
+            };
+            let is_caught = violates(Some(*bug));
+            if is_caught {
+                assert!(!violates(None), "seed {seed} also fails without {bug:?}");
+                println!("{bug:?} was caught by seed {seed}, in run {runs} with {action:?}");
+            }
+            is_caught
+        })
+    });
+    let missed = bugs.iter().zip(are_caught).filter(|(_, is_caught)| !is_caught);
+    let missed: Vec<_> = missed.map(|((bug, ..), _)| bug).collect();
+    assert!(missed.is_empty(), "not caught in {MAX_RUNS_PER_OPERATOR_BUG} runs: {missed:?}");
 }
 
 #[test]
@@ -419,7 +439,7 @@ fn assert_bug_is_caught_from_seed(
 /// Runs the seeds and fails with all violations and the commands to replay them.
 fn assert_seeds_pass(label: &str, seeds: &[RunConfig]) {
     let print_trace = std::env::var_os("COTERIE_SIM_TRACE").is_some_and(|value| value == "1");
-    let run_one = |setup: &RunConfig| run_simulation(RunConfig { print_trace, ..*setup });
+    let run_one = |setup: &RunConfig| run_and_report(RunConfig { print_trace, ..*setup });
     // Concurrent runs would interleave their traces.
     let reports: Vec<RunReport> = match print_trace {
         true => seeds.iter().map(run_one).collect(),
@@ -428,6 +448,20 @@ fn assert_seeds_pass(label: &str, seeds: &[RunConfig]) {
     println!("{}", format_summary(label, &reports));
     let failures: Vec<String> = reports.iter().filter_map(failure_message).collect();
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));
+}
+
+/// Runs one seed of a batch. A panic of the harness fails only this seed, and a failure is printed
+/// at once, because the batch may take an hour.
+fn run_and_report(config: RunConfig) -> RunReport {
+    let report = catch_unwind(|| run_simulation(config)).unwrap_or_else(|_| {
+        let detail = "the test harness panicked; see its message above".to_owned();
+        let violations = vec![Violation { invariant: "harness", detail }];
+        RunReport { config, hash: 0, counts: TraceCounts::default(), violations }
+    });
+    if let Some(first) = report.violations.first() {
+        println!("seed {} failed: {}", config.seed, first.invariant);
+    }
+    report
 }
 
 fn format_summary(label: &str, reports: &[RunReport]) -> String {

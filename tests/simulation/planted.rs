@@ -16,6 +16,7 @@ use coterie_core::planted::PlantedBug as NodePlanted;
 use coterie_test_support::rng::SimRng;
 
 use crate::invariants;
+use crate::operations::scenario::Action;
 
 /// A bug injected into the network or the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -257,13 +258,31 @@ const WRONG_REGION_INVARIANTS: &[&str] = &[invariants::levels_count_the_right_re
 const STALE_LOCAL_READ_INVARIANTS: &[&str] =
     &[invariants::local_quorum_reads_see_local_writes::NAME];
 
-/// Bugs that only a sequence of operator actions reveals, each with the invariants that should
-/// detect it, and the seed that last caught it.
-pub(crate) const OPERATOR_BUGS: &[(NodePlanted, &[&str], u64)] = &[
-    (NodePlanted::RollbackErasesRows, &[invariants::keys_survive_operations::NAME], 10),
-    (NodePlanted::RolledBackRowsKept, &[invariants::keys_survive_operations::NAME], 299),
-    (NodePlanted::RolledBackVoterVotes, &[invariants::operations_complete::NAME], 35),
+/// Bugs that operator actions reveal, each with the invariant that should detect it, and an action
+/// that it needs. The search skips the seeds without that action.
+pub(crate) const OPERATOR_BUGS: &[(NodePlanted, &str, Action)] = &[
+    (NodePlanted::AbsenceProvesDeletion, KEYS_SURVIVE, Action::RestoreAndChangeRing),
+    (NodePlanted::RolledBackRowsServed, KEYS_SURVIVE, Action::RollBackNode),
+    (NodePlanted::RollbackErasesRows, KEYS_SURVIVE, Action::RollBackCluster),
+    (NodePlanted::RolledBackRowsKept, KEYS_SURVIVE, Action::RollBackNode),
+    (
+        NodePlanted::RolledBackVoterVotes,
+        invariants::operations_complete::NAME,
+        Action::RollBackCluster,
+    ),
+    (NodePlanted::LaggingReplicaCounted, STOP_IS_SAFE, Action::StopIfPermitted),
+    (NodePlanted::ReadyBeforeCatchingUp, READINESS, Action::RestartBehind),
+    (NodePlanted::ReadinessWaitsForMajority, READINESS, Action::RestartBehind),
+    (
+        NodePlanted::ReplicaShortageAccepted,
+        invariants::shortage_requires_force::NAME,
+        Action::Leave,
+    ),
 ];
+
+const KEYS_SURVIVE: &str = invariants::keys_survive_operations::NAME;
+const STOP_IS_SAFE: &str = invariants::permitted_stop_keeps_keyspaces_writable::NAME;
+const READINESS: &str = invariants::readiness_is_accurate::NAME;
 
 /// Planted bugs that let clock skew decide which write wins. Each bug is paired with the invariants
 /// that should detect it.

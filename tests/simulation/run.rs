@@ -122,8 +122,8 @@ pub(crate) struct RunConfig {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RunReport {
     pub(crate) config: RunConfig,
-    /// The hash of the run's event trace. Two runs with the same configuration must have the same
-    /// hash.
+    /// The hash of the run's event trace, if that hashes its events. Two runs with the same
+    /// configuration must have the same hash.
     pub(crate) hash: u64,
     pub(crate) counts: TraceCounts,
     pub(crate) violations: Vec<Violation>,
@@ -137,9 +137,16 @@ thread_local! {
 
 /// Runs one simulation on a new thread, so that no thread-local state carries over between runs.
 pub(crate) fn run_simulation(config: RunConfig) -> RunReport {
+    // Formatting the events for the hash takes a large part of a run's time.
+    let trace = if config.print_trace { Trace::new(true) } else { Trace::counts_only() };
+    run_simulation_with_trace(config, trace)
+}
+
+/// Like [`run_simulation`], but records the events in `trace`.
+pub(crate) fn run_simulation_with_trace(config: RunConfig, trace: Trace) -> RunReport {
     install_panic_recorder();
     std::thread::scope(|scope| {
-        let run = scope.spawn(|| run_on_this_thread(config));
+        let run = scope.spawn(|| run_on_this_thread(config, Arc::new(trace)));
         run.join().unwrap_or_else(|_| panic!("seed {}: the test harness panicked", config.seed))
     })
 }
@@ -161,8 +168,7 @@ fn install_panic_recorder() {
     });
 }
 
-fn run_on_this_thread(config: RunConfig) -> RunReport {
-    let trace = Arc::new(Trace::new(config.print_trace));
+fn run_on_this_thread(config: RunConfig, trace: Arc<Trace>) -> RunReport {
     let mut evidence = run_in_virtual_time(simulate(config, trace.clone()));
     evidence.panics = PANICS.take();
     let violations = invariants::check_all_invariants(&evidence);
@@ -488,7 +494,9 @@ impl FinalReader<'_> {
         for key in keys {
             self.read_at_quorum_then_all(key, &mut evidence).await;
         }
-        self.cluster.scheduler.sleep(REPAIR_TIME).await;
+        if !keys.is_empty() {
+            self.cluster.scheduler.sleep(REPAIR_TIME).await;
+        }
         for key in keys {
             let records = self.primary_records(key, &mut evidence.failed_starts);
             evidence.replicas.push((key.clone(), records));
