@@ -37,7 +37,7 @@ jobs:
           - nightly --only advisories,install
           - nightly --only fuzz
           - nightly --only large-cluster
-          - nightly --only sim-operations
+          - nightly --only sim-operations-long
           - nightly --only sim-rollbacks
           - nightly --only sim-scale
     steps:

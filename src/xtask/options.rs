@@ -44,6 +44,8 @@ Environment:
   COTERIE_SIM_STRONG_SEEDS   Number of seeds for strong keyspaces [default: 200]
   COTERIE_SIM_RING_SEEDS     Number of seeds for ring changes [default: 100]
   COTERIE_SIM_REGIONS_SEEDS  Number of seeds for several regions [default: 40]
+  COTERIE_SIM_OPERATIONS_SEEDS
+                             Number of seeds with operator actions [default: 20, nightly 2000]
   COTERIE_CHAOS_SKIP         Container tests to skip, separated by spaces
   COTERIE_SIM_NODES          Number of nodes in the step sim-scale [default: 300]
   COTERIE_RAFT_SEEDS         Number of seeds for the Raft core [default: 200]

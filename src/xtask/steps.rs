@@ -94,6 +94,9 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("sim", "sim-regions", "Simulate several regions", || {
         simulate("regions", &env_or("COTERIE_SIM_REGIONS_SEEDS", "40"))
     }),
+    Step::new("sim", "sim-operations", "Simulate operator actions", || {
+        simulate("operations", &env_or("COTERIE_SIM_OPERATIONS_SEEDS", "20"))
+    }),
     Step::new("sim", "sim-raft", "Simulate the Raft core", || {
         cargo_test("--test raft fresh -- --nocapture")
             .env("COTERIE_RAFT_SEEDS", &env_or("COTERIE_RAFT_SEEDS", "200"))
@@ -192,7 +195,7 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("nightly", "idle", "Measure the cost of 500 idle strong keyspaces", || {
         cargo_test("--release --test cluster idle:: -- --ignored --nocapture").run_tests()
     }),
-    Step::new("nightly", "sim-operations", "Simulate operator actions", || {
+    Step::new("nightly", "sim-operations-long", "Simulate many more operator actions", || {
         simulate("operations", &env_or("COTERIE_SIM_OPERATIONS_SEEDS", "2000"))?;
         cargo_test("--test simulation operator_actions_ -- --ignored --nocapture").run_tests()
     }),
