@@ -378,9 +378,6 @@ pub enum Precondition {
     /// The key's value is an integer that has this relation to the number. A missing value is
     /// treated as 0.
     Compare(Comparison, i64),
-    /// The key has no value, and is unmodified since this revision. Unlike `Absent`, this condition
-    /// fails if a value was written and deleted again after that revision.
-    AbsentSince(Revision),
     /// The key has not been written or deleted after this revision. Restores use this condition so
     /// that a delayed transaction cannot overwrite a later write (decision 0047).
     ///
@@ -425,7 +422,6 @@ const EXPECT_ABSENT: u8 = 1;
 const EXPECT_PRESENT: u8 = 2;
 const EXPECT_REVISION: u8 = 3;
 const EXPECT_VALUE: u8 = 4;
-const EXPECT_ABSENT_SINCE: u8 = 5;
 const EXPECT_UNMODIFIED_SINCE: u8 = 6;
 const EXPECT_COMPARE: u8 = 7;
 
@@ -592,9 +588,7 @@ fn txn_op_len(op: &TxnOp) -> usize {
         Precondition::Absent | Precondition::Present => 1,
         Precondition::Value(value) => 1 + bytes_len(value),
         Precondition::Compare(..) => 1 + 1 + 8,
-        Precondition::Revision(_)
-        | Precondition::AbsentSince(_)
-        | Precondition::UnmodifiedSince(_) => 1 + 8,
+        Precondition::Revision(_) | Precondition::UnmodifiedSince(_) => 1 + 8,
     };
     let arguments_len = match &op.action {
         Action::Delete | Action::Read | Action::GetAndDelete => 0,
@@ -807,10 +801,6 @@ fn put_precondition(expect: &Precondition, out: &mut Vec<u8>) {
             out.put_u8(EXPECT_UNMODIFIED_SINCE);
             out.put_u64_le(revision.0);
         }
-        Precondition::AbsentSince(revision) => {
-            out.put_u8(EXPECT_ABSENT_SINCE);
-            out.put_u64_le(revision.0);
-        }
     }
 }
 
@@ -826,7 +816,6 @@ fn read_precondition(reader: &mut Reader<'_>) -> Result<Precondition, DecodeErro
             let unknown = DecodeError::UnknownKind { what: "a comparison", kind };
             Ok(Precondition::Compare(comparison.ok_or(unknown)?, reader.read_i64()?))
         }
-        EXPECT_ABSENT_SINCE => Ok(Precondition::AbsentSince(Revision(reader.read_u64()?))),
         EXPECT_UNMODIFIED_SINCE => Ok(Precondition::UnmodifiedSince(Revision(reader.read_u64()?))),
         kind => Err(DecodeError::UnknownKind { what: "a condition", kind }),
     }

@@ -534,24 +534,6 @@ fn find_other_keyspace(operation: &Operation, own: KeyspaceId) -> Option<Keyspac
 /// together with the command format version.
 pub const MAX_TXN_RESULT_BYTES: u64 = 28 << 20;
 
-/// Executes a transaction against `rows` exactly as a replica would, but without a Raft group.
-/// Returns the reply and the rows that the transaction would write, and stores nothing.
-pub fn dry_run_transaction<R: RowSource>(
-    ops: &[TxnOp],
-    rows: &R,
-    revision: Revision,
-    now_ms: u64,
-    max_value_bytes: u64,
-) -> Result<(CommandReply, Vec<Row>), R::Error> {
-    let time = ConfirmedTime { reached_ms: now_ms, ttl_start_ms: now_ms };
-    let watermark = Revision::default();
-    let keys = KeyState::for_ops(ops);
-    let txn = TxnExecution { rows, revision, watermark, time, max_value_bytes, keys };
-    let mut changed = Vec::new();
-    let reply = txn.run(ops, |row, _| changed.push(row))?;
-    Ok((reply, changed))
-}
-
 /// A transaction being executed. Each operation sees the effects of earlier ones, and either all or
 /// none take effect.
 struct TxnExecution<'a, R> {
@@ -721,7 +703,7 @@ impl<'a, R: RowSource> TxnExecution<'a, R> {
 }
 
 /// Builds the result of an action from the key's value before and after it.
-pub fn build_op_result(
+fn build_op_result(
     action: &Action,
     before: Option<StoredValue>,
     after: Option<&StoredValue>,
@@ -769,9 +751,6 @@ fn condition_holds(
 ) -> Result<bool, ValueError> {
     Ok(match (expect, before) {
         (Precondition::Absent, before) => before.is_none(),
-        (Precondition::AbsentSince(revision), before) => {
-            before.is_none() && last_modified <= *revision
-        }
         (Precondition::UnmodifiedSince(revision), _) => last_modified <= *revision,
         (Precondition::Compare(comparison, number), before) => {
             comparison.holds(parse_integer_value(before)?, *number)

@@ -235,7 +235,7 @@ fn condition_on_a_missing_key_fails_after_its_tombstone_is_removed() {
         let watch = async || {
             let read = node.get(watched.clone(), strong_options()).await.expect("nodes are up");
             let revision = read.read_revision.expect("a strong read has a revision");
-            vec![(watched.clone(), Action::Check(Precondition::AbsentSince(revision)))]
+            vec![(watched.clone(), Action::Check(Precondition::UnmodifiedSince(revision)))]
         };
         let old_check = watch().await;
         let put = || node.put(watched.clone(), Bytes::from_static(b"v"), strong_options());
@@ -367,7 +367,7 @@ fn forced_recovery_keeps_the_watermark_of_the_survivor() {
         force_recovery(cluster, LEADER, BTreeSet::from([GroupId::SYSTEM])).await;
         force_recovery(cluster, LEADER, BTreeSet::from([fixture.group])).await;
         fixture.write(LEADER, 0..1, put).await;
-        let check = vec![(key(KEYS), Action::Check(Precondition::AbsentSince(revision)))];
+        let check = vec![(key(KEYS), Action::Check(Precondition::UnmodifiedSince(revision)))];
         let checked = node.transact(check, strong_options()).await;
         fixture.finish(matches!(checked, Err(RequestError::ConditionFailed { .. })))
     });

@@ -18,7 +18,6 @@ fn any_precondition() -> impl Strategy<Value = Precondition> {
         (proptest::sample::select(&Comparison::ALL[..]), any::<i64>())
             .prop_map(|(comparison, number)| Precondition::Compare(comparison, number)),
         any::<u64>().prop_map(|revision| Precondition::UnmodifiedSince(Revision(revision))),
-        any::<u64>().prop_map(|revision| Precondition::AbsentSince(Revision(revision))),
     ]
 }
 

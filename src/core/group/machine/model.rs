@@ -525,7 +525,6 @@ fn condition_holds(
             }
         }
         Precondition::Absent => value.is_none(),
-        Precondition::AbsentSince(revision) => value.is_none() && changed <= *revision,
         Precondition::UnmodifiedSince(revision) => changed <= *revision,
         Precondition::Present => value.is_some(),
         Precondition::Revision(revision) => value.is_some_and(|value| value.modified == *revision),

@@ -37,9 +37,8 @@ fn any_precondition() -> impl Strategy<Value = Precondition> {
         any_value().prop_map(Precondition::Value),
         (select(&Comparison::ALL[..]), -2..3_i64)
             .prop_map(|(comparison, number)| Precondition::Compare(comparison, number)),
-        (0..60_u64).prop_map(|revision| Precondition::UnmodifiedSince(Revision(revision))),
         prop_oneof![Just(0), 0..60_u64]
-            .prop_map(|revision| Precondition::AbsentSince(Revision(revision))),
+            .prop_map(|revision| Precondition::UnmodifiedSince(Revision(revision))),
     ]
 }
 

@@ -115,7 +115,7 @@ fn actions_produce_expected_results() {
     let set = compare_and_set_action;
     let has_value = |text: &str| Precondition::Value(bytes(text));
     let at = |revision| Precondition::Revision(Revision(revision));
-    let since = |revision| Action::Check(Precondition::AbsentSince(Revision(revision)));
+    let since = |revision| Action::Check(Precondition::UnmodifiedSince(Revision(revision)));
     let old = expected_value(10, 20, "old");
     use InitialState::{Missing, Tombstone, Value};
     let cases = [
@@ -209,9 +209,9 @@ fn failed_condition_returns_current_value() {
         (InitialState::Missing, Precondition::Value(bytes("")), None),
         (InitialState::Tombstone, Precondition::Present, None),
         (InitialState::Tombstone, Precondition::Revision(Revision(10)), None),
-        (InitialState::Tombstone, Precondition::AbsentSince(Revision(0)), None),
-        (InitialState::Tombstone, Precondition::AbsentSince(Revision(9)), None),
-        (InitialState::Value, Precondition::AbsentSince(Revision(20)), old),
+        (InitialState::Tombstone, Precondition::UnmodifiedSince(Revision(0)), None),
+        (InitialState::Tombstone, Precondition::UnmodifiedSince(Revision(9)), None),
+        (InitialState::Value, Precondition::UnmodifiedSince(Revision(19)), old),
         (InitialState::Value, Precondition::Absent, old),
         (InitialState::Value, Precondition::Revision(Revision(10)), old),
         (InitialState::Value, Precondition::Value(bytes("older")), old),
@@ -242,13 +242,11 @@ fn conditions_do_not_depend_on_whether_a_tombstone_behind_the_watermark_is_store
     let mut removed = kept.clone();
     removed.table.0.retain(|_, record| !tombstones.is_removed(record));
     for (since, holds) in [(5, false), (15, false), (24, false), (25, true), (26, true)] {
-        for condition in [Precondition::AbsentSince, Precondition::UnmodifiedSince] {
-            let check = txn_op("k", Action::Check(condition(Revision(since))));
-            let command = write_command(30, vec![check]);
-            let reply = kept.apply_command(&command);
-            assert_eq!(reply, removed.apply_command(&command));
-            assert_eq!(matches!(reply, CommandReply::Written { .. }), holds, "since {since}");
-        }
+        let check = txn_op("k", Action::Check(Precondition::UnmodifiedSince(Revision(since))));
+        let command = write_command(30, vec![check]);
+        let reply = kept.apply_command(&command);
+        assert_eq!(reply, removed.apply_command(&command));
+        assert_eq!(matches!(reply, CommandReply::Written { .. }), holds, "since {since}");
     }
 }
 

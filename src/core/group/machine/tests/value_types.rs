@@ -246,7 +246,7 @@ fn value_expires_when_revision_timestamp_reaches_its_expiry_time() {
 }
 
 #[test]
-fn absent_since_condition_detects_intervening_write() {
+fn unmodified_since_condition_detects_intervening_write() {
     let delete = || vec![txn_op("k", Action::Delete)];
     let expiring_put =
         |expiry| vec![put_op("k", "2"), txn_op("k", Action::SetExpiry(Some(Expiry(expiry))))];
@@ -270,19 +270,19 @@ fn absent_since_condition_detects_intervening_write() {
         for ops in meanwhile {
             replica.apply_command(&write_command(timestamp_at_ms(2), ops.clone()));
         }
-        let since = check_op("k", Precondition::AbsentSince(found));
+        let since = check_op("k", Precondition::UnmodifiedSince(found));
         let reply = replica.apply_command(&write_command(timestamp_at_ms(9), vec![since]));
         let succeeded = matches!(reply, CommandReply::Written { .. });
         assert_eq!(succeeded, *holds, "{meanwhile:?}, {had_value}");
     }
     // Expiry alone does not change a key's revision: the tombstone is written only when a command
-    // accesses the key. An `AbsentSince` condition with the revision of the last write therefore
-    // holds once the value has expired.
+    // accesses the key. An `UnmodifiedSince` condition with the revision of the last write
+    // therefore holds once the value has expired.
     let mut replica = replica_with_expiring_value();
     replica.apply_command(&write_command(timestamp_at_ms(7), vec![put_op("other", "v")]));
     let since = check_op(
         "k",
-        Precondition::AbsentSince(read_from_replica(&replica, "k").unwrap().modified),
+        Precondition::UnmodifiedSince(read_from_replica(&replica, "k").unwrap().modified),
     );
     let reply = replica.apply_command(&write_command(timestamp_at_ms(8), vec![since]));
     assert_eq!(reply, written_reply(timestamp_at_ms(8), vec![txn_op_result(false, None, 0)]));
