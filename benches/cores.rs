@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::message::{ReadMode, RecordOrVersion, ReplicaReadResult, VersionRank};
+use coterie_core::quorum::PrimaryReplica;
 use coterie_core::quorum::owners::{OwnerQuorum, OwnerQuorums, OwnerRole};
 use coterie_core::quorum::read::{ReadEffect, ReadParams, ReadQuorum};
 use coterie_core::quorum::write::{WriteEffect, WriteParams, WriteQuorum};
-use coterie_core::quorum::{PrimaryReplica, ReplicaList};
 use coterie_core::ring::{Ring, RingMember};
 use coterie_core::types::{
     Epoch, Incarnation, Key, KeyspaceId, Lsn, MergeStrategy, Moment, NodeId, PartitionId, Record,
-    Row, Timestamp, Version,
+    ReplicaList, Row, Timestamp, Version,
 };
 use coterie_node::context::env::{Env, SystemEnv};
 use coterie_storage::disk::DiskFiles;

@@ -21,12 +21,12 @@ use coterie_core::group::stored::ValueKind;
 use coterie_core::kv::{
     CausalToken, Guarantee, Operation, QuorumSize, Receipt, Request, RequestError, RequestOptions,
 };
-use coterie_core::quorum::level::{Level, ReplicaList};
+use coterie_core::quorum::level::Level;
 use coterie_core::raft::Role;
 use coterie_core::ttl::MAX_TTL;
 use coterie_core::types::{
-    ClientId, Epoch, Expiry, Key, LogIndex, NodeId, PartitionId, ReplicaId, Revision, Term, Token,
-    Version,
+    ClientId, Epoch, Expiry, Key, LogIndex, NodeId, PartitionId, ReplicaId, ReplicaList, Revision,
+    Term, Token, Version,
 };
 use coterie_core::version::dvv::Context;
 use coterie_proto::v1;

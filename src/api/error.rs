@@ -141,10 +141,9 @@ mod tests {
     use coterie_core::access::AccessError;
     use coterie_core::group::stored::StoredValue;
     use coterie_core::group::{SessionError, ValueError};
-    use coterie_core::kv::ErrorKind;
     use coterie_core::kv::error::KeyspaceFeature;
+    use coterie_core::kv::{ErrorKind, Outcome};
     use coterie_core::message::ReplicaRejection;
-    use coterie_core::quorum::Outcome;
     use coterie_core::types::{MergeStrategy, NodeId, Revision};
     use tonic_types::StatusExt;
 

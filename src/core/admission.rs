@@ -6,7 +6,25 @@
 //! node sheds background work such as repair before it rejects client requests. Client requests are
 //! rejected only when a resource reaches its limit, which is checked elsewhere.
 
-use crate::message::TrafficClass;
+/// The priority of a message. Earlier variants are served first. The discriminants are part of
+/// the peer protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum TrafficClass {
+    /// Client requests and Raft messages.
+    Client,
+    /// Read repair, which runs after the client has its response.
+    Repair,
+    /// Hinted handoff.
+    Hint,
+    /// Partition transfers and Raft snapshots.
+    Transfer,
+    /// Anti-entropy between replicas.
+    AntiEntropy,
+}
+
+names!(TrafficClass:
+    Client = "client", Repair = "repair", Hint = "hint", Transfer = "transfer",
+    AntiEntropy = "anti_entropy");
 
 /// The usage and the capacity of a bounded resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

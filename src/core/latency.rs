@@ -20,8 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::distance::{Distances, Proximity};
-use crate::quorum::level::ReplicaList;
-use crate::types::{Moment, NodeId};
+use crate::types::{Moment, NodeId, ReplicaList};
 
 /// A latency estimate that has not been updated for this long is stale, and the replica is probed
 /// again.

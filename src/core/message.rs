@@ -17,7 +17,6 @@ mod replica;
 use bytes::Bytes;
 
 use crate::clock_skew::ClockReading;
-use crate::hints::missed_writes::MissedWrite;
 use crate::raft::liveness::NodeHeartbeat;
 use crate::rollback::RunReport;
 use crate::trace::TraceParent;
@@ -25,18 +24,14 @@ pub use broadcast::{
     Broadcast, BroadcastOperation, BroadcastReply, BroadcastResult, Namespace, TopicMessage,
 };
 pub use group::{
-    ChunkRoute, ForwardRejection, ForwardReply, GroupMessage, GroupResponse, SnapshotChunk,
+    ChunkRoute, Forward, ForwardReply, GroupMessage, GroupRequest, GroupResponse, SnapshotChunk,
     SnapshotRejection, SnapshotReply,
 };
-pub use group::{Forward, GroupRequest};
 pub use replica::{
-    CrdtUpdate, CrdtUpdateReply, List, ListPage, ListRange, ListReply, RangeDigest, Read,
-    ReplicaRejection, Scan, ScanPage, ScanReply, TreeQuery, TreeReply, TreeRequest, TreeResult,
-    VersionPage,
-};
-pub use replica::{
-    FanOutFailure, FanOutWrite, ForwardedWrite, Page, ReadMode, ReadReply, RecordOrVersion,
-    ReplicaReadResult, RequestId, TrafficClass, VersionRank, Write, WriteAck, WriteReply,
+    CrdtUpdate, CrdtUpdateReply, FanOutFailure, FanOutWrite, ForwardedWrite, List, ListPage,
+    ListReply, MissedWrite, RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion,
+    ReplicaReadResult, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, TreeQuery,
+    TreeReply, TreeRequest, TreeResult, VersionPage, VersionRank, Write, WriteAck, WriteReply,
 };
 
 /// A message between two nodes.

@@ -42,8 +42,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::exchange::schedule::ReplicaPair;
-use crate::types::{Epoch, KeyspaceId, NodeId, PartitionId, Record, Timestamp};
+use crate::types::{Epoch, KeyspaceId, NodeId, PartitionId, Record, ReplicaPair, Timestamp};
 
 /// The reap fence (the timestamp at or below which a node rejects new writes) advances in this many
 /// steps per `--reap-after` period. It moves in steps because each new value has to be persisted.

@@ -18,6 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_primitives::version::{self, VersionParts};
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 pub use self::group_id::{GroupId, MAX_SHARDS, ParseGroupIdError};
 pub use self::hash::Sha256;
@@ -524,6 +525,24 @@ impl Sub<Duration> for Moment {
     fn sub(self, duration: Duration) -> Moment {
         Moment(self.0.saturating_sub(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)))
     }
+}
+
+/// A list with up to one item for each replica of a key.
+///
+/// Every request builds several such lists. They allocate only if they have more items than the
+/// default replication factor.
+pub type ReplicaList<T> = SmallVec<[T; 3]>;
+
+/// A pair of replicas that anti-entropy compares: the local replica of a keyspace's partition, and
+/// the replica on `peer`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ReplicaPair {
+    /// The keyspace whose rows are compared.
+    pub keyspace: KeyspaceId,
+    /// The partition to compare, which both nodes replicate.
+    pub partition: PartitionId,
+    /// The remote node that stores the other replica.
+    pub peer: NodeId,
 }
 
 #[cfg(test)]

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use coterie_core::admission::TrafficClass;
 use coterie_core::compatibility::ProtocolVersion;
-use coterie_core::message::{Message, TrafficClass};
+use coterie_core::message::Message;
 use coterie_core::types::{Epoch, Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;

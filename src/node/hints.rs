@@ -10,15 +10,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::exchange::schedule::ReplicaPair;
+use coterie_core::admission::TrafficClass;
 use coterie_core::hints::delivery::FetchedHint;
-use coterie_core::hints::missed_writes::{MissedWrite, MissedWrites};
+use coterie_core::hints::missed_writes::MissedWrites;
 use coterie_core::hints::{
     DeliveryConfig, DeliveryEffect, HintDelivery, HintPolicy, HintRejection,
 };
-use coterie_core::message::{Message, ReplicaRejection, TrafficClass, Write};
+use coterie_core::message::{Message, MissedWrite, ReplicaRejection, Write};
 use coterie_core::plant;
-use coterie_core::types::{Epoch, Moment, NodeId, Row};
+use coterie_core::types::{Epoch, Moment, NodeId, ReplicaPair, Row};
 use coterie_net::transport::Transport;
 use coterie_proto::v1::Activity;
 use coterie_storage::hint_log::{Hint, HintLog, HintLogError};

@@ -16,10 +16,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
+use coterie_core::admission::TrafficClass;
 use coterie_core::merkle::{BRANCHES, BucketSet};
 use coterie_core::message::{
     List, ListPage, ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, Scan, ScanPage,
-    TrafficClass, TreeQuery, TreeResult,
+    TreeQuery, TreeResult,
 };
 use coterie_core::types::{Epoch, Key, KeyspaceId, Moment, PartitionId, Record, Row, Timestamp};
 use coterie_storage::data_keys::KeyRotation;

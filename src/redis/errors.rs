@@ -2,9 +2,8 @@
 
 use coterie_core::access::AccessError;
 use coterie_core::group::ValueError;
-use coterie_core::kv::RequestError;
 use coterie_core::kv::error::KeyspaceFeature;
-use coterie_core::quorum::Outcome;
+use coterie_core::kv::{Outcome, RequestError};
 use coterie_redis_engine::command::CommandError;
 use coterie_redis_engine::reply::RespValue;
 

@@ -14,8 +14,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coterie_core::listing::{Direction, KeyRange};
-use coterie_core::message::Page;
+use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::sealing::{NONCE_BYTES, SecretKey, TAG_BYTES};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, random_bytes};
 use parking_lot::RwLock;

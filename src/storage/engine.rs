@@ -12,8 +12,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use coterie_core::listing::{Direction, KeyRange};
-use coterie_core::message::Page;
+use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 
 use crate::options::EngineKind;

@@ -9,8 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use coterie_core::listing::{Direction, KeyRange};
-use coterie_core::message::Page;
+use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId, Record};
 use parking_lot::{Mutex, RwLock};
 

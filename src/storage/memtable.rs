@@ -17,8 +17,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use coterie_core::listing::{Direction, KeyRange};
-use coterie_core::message::Page;
+use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::{
     Key, KeyspaceId, KeyspacePartition, Lsn, Moment, PartitionId, Record, Row, Timestamp, Version,
     cost_bytes,

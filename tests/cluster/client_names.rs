@@ -1,6 +1,6 @@
 //! The client has its own enums for levels, modes and outcomes. Their names must match the node's.
 
-use coterie_core::quorum::Outcome;
+use coterie_core::kv::Outcome;
 use coterie_core::quorum::level::Level;
 use coterie_core::system::keyspace::Mode;
 

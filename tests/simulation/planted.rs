@@ -7,10 +7,10 @@
 //! violated when the bug is active.
 
 use bytes::Bytes;
+use coterie_core::admission::TrafficClass;
 use coterie_core::group::command::Command;
 use coterie_core::message::{
-    Forward, GroupRequest, Message, RecordOrVersion, ReplicaReadResult, TrafficClass, Write,
-    WriteAck, WriteReply,
+    Forward, GroupRequest, Message, RecordOrVersion, ReplicaReadResult, Write, WriteAck, WriteReply,
 };
 use coterie_core::planted::PlantedBug as NodePlanted;
 use coterie_test_support::rng::SimRng;

@@ -8,8 +8,9 @@ use bytes::Bytes;
 use coterie_core::consistency::Consistency;
 use coterie_core::group::command::{Action, Precondition, SessionTag};
 use coterie_core::kv::{CausalToken, Guarantee, Operation, QuorumSize, Request};
-pub(crate) use coterie_core::kv::{Receipt, Reply as ReadResponse, RequestError, SetUpdate};
-pub(crate) use coterie_core::quorum::Outcome;
+pub(crate) use coterie_core::kv::{
+    Outcome, Receipt, Reply as ReadResponse, RequestError, SetUpdate,
+};
 use coterie_core::quorum::level::Level;
 use coterie_core::types::{Key, Version};
 use coterie_node::service::Node;

@@ -13,22 +13,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::types::{KeyspaceId, Moment, NodeId, PartitionId};
+use crate::types::{Moment, NodeId, ReplicaPair};
 
 /// The delay before a failed exchange is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-
-/// A pair of replicas that anti-entropy compares: the local replica of a keyspace's partition, and
-/// the replica on `peer`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ReplicaPair {
-    /// The keyspace whose rows are compared.
-    pub keyspace: KeyspaceId,
-    /// The partition to compare, which both nodes replicate.
-    pub partition: PartitionId,
-    /// The remote node that stores the other replica.
-    pub peer: NodeId,
-}
 
 /// When a replica pair is due for its next anti-entropy exchange, and whether it is urgent. Urgent
 /// pairs are compared before all others.
@@ -212,6 +200,7 @@ const NEVER: Moment = Moment(u64::MAX);
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::{KeyspaceId, PartitionId};
 
     const INTERVAL: Duration = Duration::from_secs(60);
 

@@ -1,9 +1,9 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::exchange::schedule::{ExchangeSchedule, ReplicaPair};
+use crate::exchange::schedule::ExchangeSchedule;
 use crate::merkle::{BucketSet, MerkleTree, bucket_for_key};
-use crate::types::{Incarnation, KeyspaceId, NodeId, PartitionId, Timestamp};
+use crate::types::{Incarnation, KeyspaceId, NodeId, PartitionId, ReplicaPair, Timestamp};
 
 type RowVersions = BTreeMap<Key, Version>;
 

@@ -50,4 +50,4 @@ pub mod value;
 pub mod verification;
 
 pub use codec::StoredValueError;
-pub use rejection::{SessionError, ValueError, WriteRejection};
+pub use rejection::{ForwardRejection, SessionError, ValueError, WriteRejection};

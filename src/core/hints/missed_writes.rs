@@ -6,20 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::exchange::schedule::ReplicaPair;
-use crate::types::NodeId;
+use crate::message::MissedWrite;
+use crate::types::{NodeId, ReplicaPair};
 
 /// The maximum number of listed pairs. Further pairs are compared on the regular schedule.
 pub const MAX_LISTED_PAIRS: usize = 64 << 10;
-
-/// A replica that has missed writes to a partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MissedWrite {
-    /// The partition. Its `peer` is the replica that missed the writes.
-    pub pair: ReplicaPair,
-    /// The time of the oldest missed write, in Unix milliseconds.
-    pub since_ms: u64,
-}
 
 /// The replica pairs that need an anti-entropy exchange because the peer has missed writes.
 #[derive(Clone, Debug, Default)]

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use serde::Serialize;
+
 pub use coterie_primitives::CONDITIONAL_WRITE;
 pub use coterie_primitives::error_code::{
     CONDITION_FAILED, INVALID_ARGUMENT, NOT_AVAILABLE, NOT_SERVING, OVERLOADED,
@@ -17,10 +19,23 @@ use crate::group::integer::BoundViolation;
 use crate::group::stored::StoredValue;
 use crate::group::{SessionError, ValueError};
 use crate::message::ReplicaRejection;
-use crate::quorum::Outcome;
 use crate::types::{MergeStrategy, NodeId, Version};
 use crate::version::dvv::{MAX_SIBLINGS, MAX_SIBLINGS_BYTES};
 use crate::version::set::{MAX_SET_BYTES, MAX_SET_ELEMENTS};
+
+/// The effect of a failed request, as far as it is known.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Outcome {
+    /// Nothing was sent to any replica: safe to retry.
+    NotAttempted,
+    /// Every contacted replica rejected the request, so it had no effect.
+    Failed,
+    /// The request may have been applied, or may still be applied later.
+    Unknown,
+}
+
+names!(Outcome: NotAttempted = "not-attempted", Failed = "failed", Unknown = "unknown");
 
 /// The reason a key-value request failed.
 ///

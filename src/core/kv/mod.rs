@@ -7,7 +7,7 @@ pub mod error;
 pub mod reply;
 pub mod request;
 
-pub use self::error::{CliExitCode, ErrorKind, RequestError};
+pub use self::error::{CliExitCode, ErrorKind, Outcome, RequestError};
 pub use self::reply::{Receipt, Reply};
 pub use self::request::{CausalToken, Guarantee, Operation, QuorumSize, Request, RequestOptions};
 pub use crate::group::command::SetUpdate;

@@ -7,8 +7,8 @@ use crate::collection::summary::ReportedValue;
 use crate::group::reply::TxnOpResult;
 use crate::group::stored::ValueKind;
 use crate::group::value::decode_set_elements;
-use crate::quorum::level::{Level, ReplicaList};
-use crate::types::{Expiry, NodeId, Revision, Version};
+use crate::quorum::level::Level;
+use crate::types::{Expiry, NodeId, ReplicaList, Revision, Version};
 
 /// The result of a successful request. Each operation sets only the fields that apply to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -11,9 +11,11 @@
 
 pub mod cursor;
 mod key_range;
+mod page;
 pub mod page_builder;
 
 pub use self::key_range::{Direction, KeyRange};
+pub use self::page::{ListRange, Page};
 
 /// The maximum number of rows that a client may request per page.
 pub const MAX_LIST_ROWS: u32 = 1000;

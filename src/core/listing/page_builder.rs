@@ -13,8 +13,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::listing::{Direction, MAX_LIST_ROWS};
-use crate::message::{ListRange, Page};
+use crate::listing::{Direction, ListRange, MAX_LIST_ROWS, Page};
 use crate::types::Key;
 
 /// The factor by which the limits grow with each further read of a source.

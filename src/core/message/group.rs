@@ -11,15 +11,17 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::consistency::Consistency;
+use crate::group::ForwardRejection;
 use crate::group::command::SessionTag;
 use crate::group::stored::ValueKind;
 use crate::group::verification::ReplicaReport;
+use crate::listing::ListRange;
+use crate::message::ListPage;
 use crate::message::replica::{PeerReply, RequestId};
-use crate::message::{ListPage, ListRange};
 use crate::procedure::call::{Call, CallResponse};
 use crate::raft;
 use crate::raft::entry::LogStart;
-use crate::types::{GroupId, Key, KeyspaceId, LogIndex, NodeId, Record, ReplicaId, Revision, Row};
+use crate::types::{GroupId, Key, KeyspaceId, LogIndex, Record, ReplicaId, Revision, Row};
 use crate::watch::{WatchPage, WatchPoll};
 
 /// A Raft message and the group that it belongs to.
@@ -117,56 +119,6 @@ pub enum GroupResponse {
     Digests(ReplicaReport),
     /// The result of a call to a procedure.
     Called(CallResponse),
-}
-
-/// The reason why a forwarded request failed. The request had no effect, unless
-/// [`ForwardRejection::may_have_taken_effect`] returns true.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ForwardRejection {
-    /// The receiver is not the group's leader. The sender can retry on the leader.
-    #[error("the node is not the group's leader")]
-    NotLeader {
-        /// The current leader, if the node knows it.
-        leader: Option<NodeId>,
-    },
-    /// The receiver hosts no replica of the group, so the sender must try another node.
-    #[error("the node has no replica of the group")]
-    NotReplica,
-    /// The receiver has no capacity for the request. It is safe to retry after a backoff.
-    #[error("the node is overloaded")]
-    Overloaded,
-    /// The deadline passed before processing started.
-    #[error("the deadline expired before the request was processed")]
-    Expired,
-    /// The command was appended to the log, but its outcome is unknown. It may still be applied.
-    #[error("the outcome is unknown; the command may still be applied")]
-    Unknown,
-    /// A different entry was committed at the command's log index, so the command will never be
-    /// applied.
-    #[error("the command was replaced in the Raft log and was not applied")]
-    Lost,
-    /// A storage error. The node's server log has the details.
-    #[error("storage error on the node; see its server log for details")]
-    Storage,
-    /// The node is shutting down or has not joined the cluster yet.
-    #[error("the node is not serving requests")]
-    NotServing,
-    /// The command needs the current time, and the leader knows too few clocks to confirm it.
-    #[error(
-        "the leader cannot start a TTL because it has clock readings from fewer than half of the \
-         members; reconnect or remove the members that are down"
-    )]
-    TimeUnconfirmed,
-    /// The command was applied, but its response did not fit in the leader's memory budget.
-    #[error("the response did not fit in the leader's memory budget (--max-pending-bytes)")]
-    ResponseDropped,
-}
-
-impl ForwardRejection {
-    /// Returns whether the request may have taken effect although it failed.
-    pub fn may_have_taken_effect(self) -> bool {
-        matches!(self, ForwardRejection::Unknown | ForwardRejection::ResponseDropped)
-    }
 }
 
 /// The group, sender and receiver of a [`SnapshotChunk`].

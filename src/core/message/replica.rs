@@ -9,15 +9,14 @@
 //! * `floor` and `unverified`: keep the rows of a rolled-back disk from spreading. See
 //!   [`crate::reaping`].
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::Bytes;
-
-use crate::listing::{Direction, KeyRange};
+use crate::admission::TrafficClass;
+use crate::listing::{ListRange, Page};
 use crate::reaping::UnverifiedSender;
 use crate::types::{
-    Epoch, Key, KeyspaceId, NodeId, PartitionId, Record, Row, Timestamp, Version, cost_bytes,
+    Epoch, Key, KeyspaceId, NodeId, PartitionId, Record, ReplicaPair, Row, Timestamp, Version,
+    cost_bytes,
 };
 use crate::version::dvv::Context;
 use crate::version::merging::CrdtChange;
@@ -25,26 +24,6 @@ use crate::version::merging::CrdtChange;
 /// Identifies a request. It is unique only within one run of the sending process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
-
-/// The priority of a message. Earlier variants are served first. The discriminants are part of
-/// the peer protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum TrafficClass {
-    /// Client requests and Raft messages.
-    Client,
-    /// Read repair, which runs after the client has its response.
-    Repair,
-    /// Hinted handoff.
-    Hint,
-    /// Partition transfers and Raft snapshots.
-    Transfer,
-    /// Anti-entropy between replicas.
-    AntiEntropy,
-}
-
-names!(TrafficClass:
-    Client = "client", Repair = "repair", Hint = "hint", Transfer = "transfer",
-    AntiEntropy = "anti_entropy");
 
 /// A request to store one row durably.
 #[derive(Clone, Debug, PartialEq)]
@@ -96,6 +75,15 @@ pub struct FanOutFailure {
     pub request: RequestId,
     /// The targets to which the write was not sent.
     pub targets: Vec<NodeId>,
+}
+
+/// A replica that has missed writes to a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MissedWrite {
+    /// The partition. Its `peer` is the replica that missed the writes.
+    pub pair: ReplicaPair,
+    /// The time of the oldest missed write, in Unix milliseconds.
+    pub since_ms: u64,
 }
 
 /// The reply to a request from a peer.
@@ -397,36 +385,6 @@ impl ReplicaRejection {
     }
 }
 
-/// The key range and page limits of a list request.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ListRange {
-    /// The keys that remain to be listed.
-    pub keys: KeyRange,
-    /// The order of the rows. The page starts at the corresponding end of `keys`.
-    pub direction: Direction,
-    /// The maximum number of rows in the page, including tombstones.
-    pub max_rows: u32,
-    /// The page ends once its rows reach this size, including values that `keys_only` omits.
-    pub max_bytes: u32,
-    /// Whether to replace each value with an empty one.
-    pub keys_only: bool,
-}
-
-impl ListRange {
-    /// Returns whether the key is in the range.
-    pub fn contains(&self, key: &Key) -> bool {
-        self.keys.contains(key)
-    }
-
-    /// Returns the record as it appears in a page: with an empty value if `keys_only` is set.
-    pub fn strip_value_if_keys_only(&self, record: Record) -> Record {
-        match record.value {
-            Some(_) if self.keys_only => Record { value: Some(Bytes::new()), ..record },
-            _ => record,
-        }
-    }
-}
-
 /// A request to one replica for a page of a client's key list.
 #[derive(Clone, Debug, PartialEq)]
 pub struct List {
@@ -447,38 +405,6 @@ pub struct List {
     pub floor: Timestamp,
     /// Set if the sender's data directory may have been rolled back.
     pub unverified: Option<UnverifiedSender>,
-}
-
-/// A page of rows or row metadata, in key order or, for a reverse scan, in descending key order.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Page<T> {
-    /// The rows with their keys.
-    pub rows: Vec<(Key, T)>,
-    /// The last key that the page covers: no row up to this key is omitted. `None` if the page
-    /// extends to the end of the range.
-    pub reached: Option<Key>,
-}
-
-impl<T: Clone> Page<T> {
-    /// Returns the first `max_rows` rows of the range `keys`.
-    pub fn from_map(
-        rows: &BTreeMap<Key, T>,
-        keys: &KeyRange,
-        direction: Direction,
-        max_rows: usize,
-    ) -> Page<T> {
-        let mut remaining = direction.iterate(keys.select(rows));
-        let first = remaining.by_ref().take(max_rows);
-        let rows: Vec<_> = first.map(|(key, row)| (key.clone(), row.clone())).collect();
-        let last = rows.last().map(|(key, _)| key.clone());
-        Page { rows, reached: last.filter(|_| remaining.next().is_some()) }
-    }
-}
-
-impl<T> Default for Page<T> {
-    fn default() -> Self {
-        Page { rows: Vec::new(), reached: None }
-    }
 }
 
 /// The reply to a [`List`]. A replica that may be missing rows rejects the request.

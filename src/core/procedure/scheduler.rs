@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::message::ForwardRejection;
+use crate::group::ForwardRejection;
 use crate::plant;
 use crate::procedure::call::{Call, CallResponse};
 use crate::procedure::turn::{CallOutcome, TurnCall, TurnOutput};

@@ -6,8 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::listing::{Direction, KeyRange};
-use crate::message::Page;
+use crate::listing::{Direction, KeyRange, Page};
 use crate::types::Key;
 
 /// The number of consecutive tombstones from which a run is remembered.

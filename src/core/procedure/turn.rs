@@ -12,8 +12,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::access::Permission;
+use crate::group::ForwardRejection;
 use crate::group::command::{Command, Operation, TxnOps, max_cached_call_reply_bytes};
-use crate::message::ForwardRejection;
 use crate::plant;
 use crate::procedure::call::{Call, CallResponse};
 use crate::procedure::rows::{PendingRows, ShardRows, Table, WriteSet};

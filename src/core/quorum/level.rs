@@ -1,17 +1,8 @@
-//! Consistency levels, and the types that read and write quorums share.
+//! Consistency levels of quorum keyspaces, and the quorum sizes that they stand for.
 
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use smallvec::SmallVec;
-
-use crate::types::NodeId;
-
-/// A list with up to one item for each replica of a key.
-///
-/// Every request builds several such lists. They allocate only if they have more items than the
-/// default replication factor.
-pub type ReplicaList<T> = SmallVec<[T; 3]>;
 
 /// A named quorum size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,30 +80,6 @@ impl FromStr for Level {
 pub fn default_quorum_size(default: u32, factor: u32, replicas: u32) -> u32 {
     if replicas < factor { majority_size(replicas) } else { default }
 }
-
-/// One of the first N nodes of a partition's preference list, as the coordinator sees it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PrimaryReplica {
-    /// The node's ID.
-    pub node: NodeId,
-    /// Whether the coordinator considers the node up and connected. Requests go only to reachable
-    /// nodes.
-    pub reachable: bool,
-}
-
-/// The effect of a failed request, as far as it is known.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Outcome {
-    /// Nothing was sent to any replica: safe to retry.
-    NotAttempted,
-    /// Every contacted replica rejected the request, so it had no effect.
-    Failed,
-    /// The request may have been applied, or may still be applied later.
-    Unknown,
-}
-
-names!(Outcome: NotAttempted = "not-attempted", Failed = "failed", Unknown = "unknown");
 
 #[cfg(test)]
 mod tests {

@@ -22,13 +22,12 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::kv::RequestError;
-use crate::listing::Direction;
-use crate::message::{ListPage, ListRange, ReplicaRejection};
+use crate::kv::{Outcome, RequestError};
+use crate::listing::{Direction, ListRange};
+use crate::message::{ListPage, ReplicaRejection};
 use crate::plant;
-use crate::quorum::level::{Outcome, PrimaryReplica, ReplicaList};
-use crate::quorum::timeout_error;
-use crate::types::{Key, MergeStrategy, Moment, NodeId, PartitionId, Record};
+use crate::quorum::{PrimaryReplica, timeout_error};
+use crate::types::{Key, MergeStrategy, Moment, NodeId, PartitionId, Record, ReplicaList};
 use crate::version::merging::merge_records;
 
 /// Lower bound on a node's share of the page's size limit.

@@ -16,9 +16,19 @@ pub mod read;
 mod script;
 pub mod write;
 
-use crate::kv::RequestError;
+use crate::kv::{Outcome, RequestError};
 use crate::message::ReplicaRejection;
-pub use level::{Outcome, PrimaryReplica, ReplicaList};
+use crate::types::NodeId;
+
+/// One of the first N nodes of a partition's preference list, as the coordinator sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PrimaryReplica {
+    /// The node's ID.
+    pub node: NodeId,
+    /// Whether the coordinator considers the node up and connected. Requests go only to reachable
+    /// nodes.
+    pub reachable: bool,
+}
 
 /// Creates a timeout error with the required and received number of responses. The coordinator
 /// fills in the elapsed time.

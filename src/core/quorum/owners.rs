@@ -17,7 +17,8 @@ use std::ops::{BitAnd, BitOr};
 
 use smallvec::SmallVec;
 
-use crate::quorum::level::{Level, PrimaryReplica, majority_size};
+use crate::quorum::PrimaryReplica;
+use crate::quorum::level::{Level, majority_size};
 use crate::system::replication::Replication;
 use crate::types::NodeId;
 

@@ -64,12 +64,11 @@ mod tests;
 use std::time::Duration;
 
 use self::replica::{ReadReplicaState, RepairState, RequestState, ResponseState};
-use crate::kv::RequestError;
+use crate::kv::{Outcome, RequestError};
 use crate::message::{ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, VersionRank};
-use crate::quorum::level::{Outcome, PrimaryReplica, ReplicaList};
 use crate::quorum::owners::{OwnerQuorum, OwnerQuorums, ReplicaSet};
-use crate::quorum::timeout_error;
-use crate::types::{MergeStrategy, Moment, NodeId, Record, Version};
+use crate::quorum::{PrimaryReplica, timeout_error};
+use crate::types::{MergeStrategy, Moment, NodeId, Record, ReplicaList, Version};
 use crate::version::dvv::Context;
 
 /// The parameters of one read.

@@ -10,9 +10,10 @@ use proptest::prelude::*;
 
 use crate::kv::RequestError;
 use crate::message::ReplicaRejection;
-use crate::quorum::level::{Level, PrimaryReplica, ReplicaList};
+use crate::quorum::PrimaryReplica;
+use crate::quorum::level::Level;
 use crate::quorum::owners::{OwnerQuorum, OwnerQuorums, OwnerRole, ReplicaSet};
-use crate::types::{Moment, NodeId};
+use crate::types::{Moment, NodeId, ReplicaList};
 
 /// The deadline of every scripted request.
 pub(super) const DEADLINE: Moment = Moment(1_000_000);

@@ -69,13 +69,12 @@ mod slot;
 mod tests;
 
 use self::slot::{MissedWriteDestination, PrimaryState, PrimaryWriteProgress};
-use crate::kv::RequestError;
+use crate::kv::{Outcome, RequestError};
 use crate::message::{ReplicaRejection, VersionRank};
 use crate::plant;
-use crate::quorum::level::{Outcome, PrimaryReplica, ReplicaList};
 use crate::quorum::owners::{OwnerQuorum, OwnerQuorums, OwnerRole, ReplicaSet};
-use crate::quorum::timeout_error;
-use crate::types::{Moment, NodeId, Version};
+use crate::quorum::{PrimaryReplica, timeout_error};
+use crate::types::{Moment, NodeId, ReplicaList, Version};
 pub use slot::WriteEffect;
 
 /// The parameters of one write.

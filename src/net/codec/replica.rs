@@ -1,17 +1,15 @@
 //! Encoding of quorum replica messages: reads, writes, scans, lists and Merkle tree exchanges.
 
 use bytes::Bytes;
-use coterie_core::exchange::schedule::ReplicaPair;
-use coterie_core::hints::missed_writes::MissedWrite;
-use coterie_core::listing::{Direction, KeyRange};
+use coterie_core::listing::{Direction, KeyRange, ListRange};
 use coterie_core::message::{
     CrdtUpdate, CrdtUpdateReply, FanOutFailure, FanOutWrite, ForwardedWrite, List, ListPage,
-    ListRange, ListReply, RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion,
+    ListReply, MissedWrite, RangeDigest, Read, ReadMode, ReadReply, RecordOrVersion,
     ReplicaReadResult, Scan, ScanPage, ScanReply, TreeQuery, TreeReply, TreeRequest, TreeResult,
     VersionPage, VersionRank, Write, WriteAck, WriteReply,
 };
 use coterie_core::reaping::UnverifiedSender;
-use coterie_core::types::{Record, Row, Version};
+use coterie_core::types::{Record, ReplicaPair, Row, Version};
 use coterie_core::version::dvv::Context;
 use coterie_core::version::merging::CrdtChange;
 

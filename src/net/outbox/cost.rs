@@ -1,8 +1,9 @@
 //! Estimates the size of a message in memory and on the wire, without encoding it.
 
+use coterie_core::listing::ListRange;
 use coterie_core::message::{
-    BroadcastOperation, GroupRequest, GroupResponse, ListPage, ListRange, Message, RecordOrVersion,
-    TreeQuery, TreeResult,
+    BroadcastOperation, GroupRequest, GroupResponse, ListPage, Message, RecordOrVersion, TreeQuery,
+    TreeResult,
 };
 use coterie_core::procedure::call::CallResponse;
 use coterie_core::raft::entry::Entry;

@@ -21,8 +21,9 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use coterie_core::admission::TrafficClass;
 use coterie_core::compatibility::ProtocolVersion;
-use coterie_core::message::{Message, TrafficClass};
+use coterie_core::message::Message;
 use coterie_core::types::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::watch;

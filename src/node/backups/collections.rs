@@ -19,14 +19,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::access::KeyPermissions;
+use coterie_core::admission::TrafficClass;
 use coterie_core::collection::header::{CollectionHeader, CollectionId};
 use coterie_core::collection::staging::{StagingOutcome, StagingStep};
 use coterie_core::group::stored::{StoredValue, ValueKind};
-use coterie_core::kv::RequestError;
-use coterie_core::message::{ReplicaRejection, TrafficClass};
+use coterie_core::kv::{Outcome, RequestError};
+use coterie_core::message::ReplicaRejection;
 use coterie_core::procedure::ProcedureId;
 use coterie_core::procedure::rows::Value;
-use coterie_core::quorum::Outcome;
 use coterie_core::ring::Partitioning;
 use coterie_core::system::keyspace::Keyspace;
 use coterie_core::types::{GroupId, Key, KeyspaceId, PartitionId};

@@ -1,8 +1,9 @@
 //! Forwards a write from another region to the other replicas in this region, and receives such
 //! forwarded writes. See [`coterie_core::quorum::fan_out`].
 
+use coterie_core::admission::TrafficClass;
 use coterie_core::message::{
-    FanOutFailure, FanOutWrite, ForwardedWrite, Message, ReplicaRejection, TrafficClass,
+    FanOutFailure, FanOutWrite, ForwardedWrite, Message, ReplicaRejection,
 };
 use coterie_core::types::NodeId;
 

@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::group::command::Action;
-use coterie_core::kv::{Operation, Reply, Request, RequestError, RequestOptions};
-use coterie_core::quorum::Outcome;
+use coterie_core::kv::{Operation, Outcome, Reply, Request, RequestError, RequestOptions};
 use coterie_core::types::Key;
 use coterie_net::budget::{ByteBudget, ByteReservation};
 use parking_lot::Mutex;

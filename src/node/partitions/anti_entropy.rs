@@ -21,14 +21,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::exchange::schedule::{ExchangeSchedule, ReplicaPair};
+use coterie_core::admission::TrafficClass;
+use coterie_core::exchange::schedule::ExchangeSchedule;
 use coterie_core::exchange::{CONFIRM_DELAY, Exchange, ExchangeEffect, UnexpectedResponse};
 use coterie_core::message::{
-    Message, Read, ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, TrafficClass,
-    TreeQuery, TreeReply, TreeRequest, TreeResult, Write,
+    Message, Read, ReadMode, RecordOrVersion, ReplicaReadResult, ReplicaRejection, TreeQuery,
+    TreeReply, TreeRequest, TreeResult, Write,
 };
 use coterie_core::reaping::SyncMark;
-use coterie_core::types::{Epoch, Key, Moment, NodeId, Record, Row, Timestamp};
+use coterie_core::types::{Epoch, Key, Moment, NodeId, Record, ReplicaPair, Row, Timestamp};
 use coterie_core::version::merging::is_valid_record;
 use futures_util::future::join_all;
 use parking_lot::Mutex;

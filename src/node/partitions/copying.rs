@@ -17,9 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::admission::TrafficClass;
 use coterie_core::digest::Digest;
 use coterie_core::message::{
-    Message, RangeDigest, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, TrafficClass,
+    Message, RangeDigest, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply,
 };
 use coterie_core::plant;
 use coterie_core::ring::Ring;

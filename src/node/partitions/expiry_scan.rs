@@ -12,10 +12,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::admission::TrafficClass;
 use coterie_core::group::command::Action;
 use coterie_core::group::expiry::{ExpiryEntry, ExpiryScanEvent};
 use coterie_core::kv::{Operation, Request, RequestOptions};
-use coterie_core::message::TrafficClass;
 use coterie_core::types::{GroupId, Key, Record};
 
 use crate::config::Limits;

@@ -28,7 +28,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::message::{ReplicaRejection, TrafficClass};
+use coterie_core::admission::TrafficClass;
+use coterie_core::message::ReplicaRejection;
 use coterie_core::plant;
 use coterie_core::reaping::{FENCE_STEPS, ReapFloor, SyncMark, partition_sync_marks};
 use coterie_core::system::SystemCommand;

@@ -12,15 +12,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use coterie_core::admission::TrafficClass;
 use coterie_core::kv::error::KeyspaceFeature;
-use coterie_core::kv::{Receipt, RequestError};
-use coterie_core::message::{
-    CrdtUpdate, CrdtUpdateReply, Message, ReplicaRejection, RequestId, TrafficClass,
-};
+use coterie_core::kv::{Outcome, Receipt, RequestError};
+use coterie_core::message::{CrdtUpdate, CrdtUpdateReply, Message, ReplicaRejection, RequestId};
 use coterie_core::plant;
 use coterie_core::quorum::write::{WriteEffect, WriteParams, WriteQuorum};
-use coterie_core::quorum::{Outcome, PrimaryReplica, ReplicaList, timeout_error};
-use coterie_core::types::{MergeStrategy, Moment, NodeId, PartitionId, Record};
+use coterie_core::quorum::{PrimaryReplica, timeout_error};
+use coterie_core::types::{MergeStrategy, Moment, NodeId, PartitionId, Record, ReplicaList};
 use coterie_core::version::dvv::{Context, SIBLINGS_WARN_THRESHOLD, Siblings};
 use coterie_core::version::merging::{CrdtChange, is_valid_record};
 use tokio::sync::oneshot;

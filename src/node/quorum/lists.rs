@@ -9,16 +9,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::admission::TrafficClass;
 use coterie_core::kv::{Operation, Request, RequestError, RequestOptions};
-use coterie_core::message::{
-    List, ListPage, ListRange, ListReply, Message, ReplicaRejection, RequestId, TrafficClass,
-};
+use coterie_core::listing::ListRange;
+use coterie_core::message::{List, ListPage, ListReply, Message, ReplicaRejection, RequestId};
+use coterie_core::quorum::has_rejection;
 use coterie_core::quorum::listing::{
     ListEffect, ListParams, ListQuorum, MergedPage, PageRequest, PartitionQuorum,
 };
 use coterie_core::quorum::owners::OwnerRole;
-use coterie_core::quorum::{ReplicaList, has_rejection};
-use coterie_core::types::{Key, KeyspaceId, Moment, NodeId, PartitionId};
+use coterie_core::types::{Key, KeyspaceId, Moment, NodeId, PartitionId, ReplicaList};
 use coterie_net::transport::SendError;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;

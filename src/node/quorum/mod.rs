@@ -29,9 +29,9 @@ use coterie_core::kv::{
 use coterie_core::latency::LatencyTracker;
 use coterie_core::message::{ReplicaRejection, RequestId, WriteAck};
 use coterie_core::quorum::fan_out::SuspectForwarders;
-use coterie_core::quorum::{PrimaryReplica, ReplicaList, has_rejection};
+use coterie_core::quorum::{PrimaryReplica, has_rejection};
 use coterie_core::types::{
-    Epoch, Incarnation, Key, KeyspaceId, MergeStrategy, Moment, NodeId, PartitionId,
+    Epoch, Incarnation, Key, KeyspaceId, MergeStrategy, Moment, NodeId, PartitionId, ReplicaList,
 };
 use coterie_core::version::merging::CrdtChange;
 use coterie_core::version::{counter, set};

@@ -4,18 +4,19 @@
 use std::sync::Weak;
 use std::time::Duration;
 
+use coterie_core::admission::TrafficClass;
 use coterie_core::group::stored::ValueKind;
-use coterie_core::kv::{Receipt, Reply, RequestError};
+use coterie_core::kv::{Outcome, Receipt, Reply, RequestError};
 use coterie_core::message::{
-    Message, Read, ReadMode, ReadReply, ReplicaReadResult, ReplicaRejection, TrafficClass, Write,
-    WriteAck,
+    Message, Read, ReadMode, ReadReply, ReplicaReadResult, ReplicaRejection, Write, WriteAck,
 };
 use coterie_core::plant;
-use coterie_core::quorum::level::{Outcome, PrimaryReplica, ReplicaList};
 use coterie_core::quorum::owners::{OwnerQuorums, OwnerRole, ReplicaSet};
 use coterie_core::quorum::read::{ReadEffect, ReadParams, ReadQuorum, ReadSuccess};
-use coterie_core::quorum::timeout_error;
-use coterie_core::types::{MergeStrategy, Moment, NodeId, PartitionId, Record, Row, Version};
+use coterie_core::quorum::{PrimaryReplica, timeout_error};
+use coterie_core::types::{
+    MergeStrategy, Moment, NodeId, PartitionId, Record, ReplicaList, Row, Version,
+};
 use coterie_core::version::dvv::{Context, Siblings};
 use coterie_core::version::merging::CrdtContent;
 use coterie_net::transport::SendError;

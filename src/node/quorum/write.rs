@@ -7,20 +7,22 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::kv::{Receipt, Reply, RequestError, RequestOptions};
+use coterie_core::admission::TrafficClass;
+use coterie_core::kv::{Outcome, Receipt, Reply, RequestError, RequestOptions};
 use coterie_core::message::{
-    FanOutWrite, Message, ReplicaRejection, RequestId, TrafficClass, VersionRank, Write, WriteAck,
+    FanOutWrite, Message, ReplicaRejection, RequestId, VersionRank, Write, WriteAck,
 };
 use coterie_core::plant;
 use coterie_core::quorum::fan_out::{FanOut, Route, resend_delay};
-use coterie_core::quorum::level::{Outcome, ReplicaList};
 use coterie_core::quorum::owners::{OwnerRole, ReplicaSet};
 use coterie_core::quorum::timeout_error;
 use coterie_core::quorum::write::{
     Fallback, WriteEffect, WriteError, WriteParams, WriteQuorum, WriteSuccess,
 };
 use coterie_core::ttl::expiry_from_ttl;
-use coterie_core::types::{Epoch, Moment, NodeId, PartitionId, Record, Row, Timestamp, Version};
+use coterie_core::types::{
+    Epoch, Moment, NodeId, PartitionId, Record, ReplicaList, Row, Timestamp, Version,
+};
 use coterie_core::version::dvv::Context;
 use coterie_net::transport::SendError;
 use tokio::sync::oneshot;

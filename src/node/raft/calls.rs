@@ -10,9 +10,8 @@
 
 use std::sync::Arc;
 
-use coterie_core::group::WriteRejection;
 use coterie_core::group::reply::CommandReply;
-use coterie_core::message::ForwardRejection;
+use coterie_core::group::{ForwardRejection, WriteRejection};
 use coterie_core::plant;
 use coterie_core::procedure::call::CallResponse;
 use coterie_core::procedure::scheduler::{ExecutedCall, PendingCall};

@@ -7,10 +7,11 @@
 
 use std::collections::BTreeSet;
 
+use coterie_core::group::ForwardRejection;
 use coterie_core::group::command::{Command, Operation, TxnOps};
 use coterie_core::group::digest::StateDigest;
 use coterie_core::group::verification::{DigestPage, DigestSample, ReplicaReport, RowCondition};
-use coterie_core::message::{ForwardRejection, GroupResponse};
+use coterie_core::message::GroupResponse;
 use coterie_core::plant;
 use coterie_core::procedure::rows::Table;
 use coterie_core::types::{GroupId, Key, NodeId, ReplicaId};

@@ -17,12 +17,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::admission::TrafficClass;
 use coterie_core::clock_skew::ConfirmedTime;
+use coterie_core::group::ForwardRejection;
 use coterie_core::group::command::Command;
 use coterie_core::group::tombstones::WatermarkScheduler;
-use coterie_core::message::{
-    ForwardRejection, GroupRequest, Message, ReplicaRejection, TrafficClass,
-};
+use coterie_core::message::{GroupRequest, Message, ReplicaRejection};
 use coterie_core::raft::message::Body;
 use coterie_core::system::SystemState;
 use coterie_core::types::{GroupId, Incarnation, KeyspaceId, Moment, NodeId, ReplicaId};

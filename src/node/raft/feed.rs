@@ -3,9 +3,10 @@
 //!
 //! [`crate::partitions::feed_trim`] deletes the rows that exceed the retention.
 
+use coterie_core::group::ForwardRejection;
 use coterie_core::group::command::{Command, Operation};
 use coterie_core::group::feed::FeedRow;
-use coterie_core::message::{ForwardRejection, GroupResponse};
+use coterie_core::message::GroupResponse;
 use coterie_core::system::SystemState;
 use coterie_core::types::{GroupId, KeyspaceId};
 use coterie_core::watch::WatchPage;

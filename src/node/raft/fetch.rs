@@ -13,7 +13,8 @@
 
 use std::collections::BTreeMap;
 
-use coterie_core::message::{ListPage, ListRange};
+use coterie_core::listing::ListRange;
+use coterie_core::message::ListPage;
 use coterie_core::types::{
     GroupId, Key, KeyspaceId, KeyspacePartition, Record, ReplicaId, Revision,
 };

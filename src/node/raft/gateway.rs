@@ -6,12 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use coterie_core::compatibility::ProtocolVersion;
+use coterie_core::group::ForwardRejection;
 use coterie_core::group::cross_shard::PendingTransaction;
 use coterie_core::group::expiry::ExpiryScanEvent;
 use coterie_core::kv::RequestError;
-use coterie_core::message::{
-    ForwardRejection, GroupMessage, GroupRequest, SnapshotChunk, SnapshotReply,
-};
+use coterie_core::message::{GroupMessage, GroupRequest, SnapshotChunk, SnapshotReply};
 use coterie_core::raft::liveness::NodeHeartbeat;
 use coterie_core::system::SystemState;
 use coterie_core::system::state::FormationProgress;

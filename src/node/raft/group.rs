@@ -10,11 +10,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use coterie_core::consistency::Consistency;
+use coterie_core::group::ForwardRejection;
 use coterie_core::group::applied_state::AppliedState;
 use coterie_core::group::apply_batch::EntryRows;
 use coterie_core::group::cross_shard::TransactionRole;
 use coterie_core::group::expiry::ExpiryIndex;
-use coterie_core::message::{ForwardRejection, GroupMessage, SnapshotChunk, SnapshotRejection};
+use coterie_core::message::{GroupMessage, SnapshotChunk, SnapshotRejection};
 use coterie_core::procedure::call::Call;
 use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogStart, RestoredState};
 use coterie_core::raft::message::{Body, Message as RaftMessage};

@@ -25,7 +25,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::admission::Utilization;
-use coterie_core::message::{ForwardRejection, GroupMessage, GroupRequest, SnapshotChunk};
+use coterie_core::group::ForwardRejection;
+use coterie_core::message::{GroupMessage, GroupRequest, SnapshotChunk};
 use coterie_core::raft::RaftOptions;
 use coterie_core::raft::message::Body;
 use coterie_core::raft::retention::LogRetention;

@@ -9,11 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::admission::TrafficClass;
 use coterie_core::group::command::{Action, Command, Operation, TxnOp};
 use coterie_core::group::expiry::ExpiryEntry;
-use coterie_core::message::{
-    Forward, GroupRequest, Message, SnapshotRejection, SnapshotReply, TrafficClass,
-};
+use coterie_core::message::{Forward, GroupRequest, Message, SnapshotRejection, SnapshotReply};
 use coterie_core::plant;
 use coterie_core::raft::ElectionHints;
 use coterie_core::raft::membership::{Membership, TargetMembership};

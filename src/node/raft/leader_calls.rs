@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::access::KeyPermissions;
+use coterie_core::group::ForwardRejection;
 use coterie_core::group::command::SessionTag;
-use coterie_core::message::{ForwardRejection, GroupResponse};
+use coterie_core::message::GroupResponse;
 use coterie_core::procedure::ProcedureId;
 use coterie_core::procedure::call::{Call, MAX_CALL_WAIT};
 use coterie_core::procedure::rows::Table;

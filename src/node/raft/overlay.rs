@@ -13,8 +13,8 @@ use coterie_core::group::StoredValueError;
 use coterie_core::group::range_delete::RangeBatch;
 use coterie_core::group::row_source::RowSource;
 use coterie_core::group::stored::{StoredValue, ValueKind};
-use coterie_core::listing::KeyRange;
-use coterie_core::message::{GroupResponse, ListPage, ListRange};
+use coterie_core::listing::{KeyRange, ListRange};
+use coterie_core::message::{GroupResponse, ListPage};
 use coterie_core::types::{GroupId, Key, KeyspaceId, Record, Revision, Row};
 use coterie_storage::store::{Store, StoreError};
 

@@ -3,10 +3,11 @@
 
 use std::collections::VecDeque;
 
+use coterie_core::admission::TrafficClass;
+use coterie_core::group::ForwardRejection;
 use coterie_core::group::cross_shard::TransactionTable;
-use coterie_core::message::{
-    ForwardRejection, ForwardReply, GroupResponse, ListRange, Message, RequestId, TrafficClass,
-};
+use coterie_core::listing::ListRange;
+use coterie_core::message::{ForwardReply, GroupResponse, Message, RequestId};
 use coterie_core::procedure::call::CallResponse;
 use coterie_core::raft::entry::LogPosition;
 use coterie_core::types::{Key, KeyspaceId, LogIndex, NodeId, Revision, Term};

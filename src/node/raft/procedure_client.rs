@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::access::KeyPermissions;
+use coterie_core::admission::TrafficClass;
 use coterie_core::group::command::SessionTag;
-use coterie_core::kv::RequestError;
-use coterie_core::message::{Forward, GroupRequest, GroupResponse, Message, TrafficClass};
+use coterie_core::kv::{Outcome, RequestError};
+use coterie_core::message::{Forward, GroupRequest, GroupResponse, Message};
 use coterie_core::procedure::ProcedureId;
 use coterie_core::procedure::call::{Call, CallResponse};
 use coterie_core::procedure::transaction::DeniedAccess;
-use coterie_core::quorum::Outcome;
 use coterie_core::types::{ClientId, GroupId, Moment};
 use parking_lot::Mutex;
 

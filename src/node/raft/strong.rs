@@ -18,12 +18,11 @@ use coterie_core::group::reply::{CommandReply as GroupReply, TxnOpResult};
 use coterie_core::group::stored::{StoredValue, ValueKind};
 use coterie_core::group::value::find_bound_violation;
 use coterie_core::kv::{
-    Guarantee, Operation, Receipt, Reply, Request, RequestError, RequestOptions,
+    Guarantee, Operation, Outcome, Receipt, Reply, Request, RequestError, RequestOptions,
 };
-use coterie_core::listing::KeyRange;
-use coterie_core::message::{GroupRequest, GroupResponse, ListPage, ListRange, ReplicaRejection};
+use coterie_core::listing::{KeyRange, ListRange};
+use coterie_core::message::{GroupRequest, GroupResponse, ListPage, ReplicaRejection};
 use coterie_core::plant;
-use coterie_core::quorum::Outcome;
 use coterie_core::system::keyspace::Keyspace;
 use coterie_core::ttl::ttl_to_ms;
 use coterie_core::types::MAX_ROW_BYTES;

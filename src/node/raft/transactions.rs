@@ -15,9 +15,8 @@ use coterie_core::group::cross_shard::{
     TransactionPlan,
 };
 use coterie_core::group::reply::{CommandReply, TxnOpResult};
-use coterie_core::kv::RequestError;
+use coterie_core::kv::{Outcome, RequestError};
 use coterie_core::message::{GroupRequest, GroupResponse};
-use coterie_core::quorum::Outcome;
 use coterie_core::types::{GroupId, Moment, PartitionId, Timestamp};
 use coterie_primitives::backoff::BackoffPolicy;
 use futures_util::future::join_all;

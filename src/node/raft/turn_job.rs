@@ -9,8 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coterie_core::group::stored::StoredValue;
-use coterie_core::listing::{Direction, KeyRange};
-use coterie_core::message::{ListRange, Page};
+use coterie_core::listing::{Direction, KeyRange, ListRange, Page};
 use coterie_core::procedure::ProcedureRegistry;
 use coterie_core::procedure::rows::{Modified, ReadFailed, RowState, ShardRows, Table, Value};
 use coterie_core::procedure::transaction::CallLimits;

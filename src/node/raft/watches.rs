@@ -8,8 +8,9 @@
 
 use std::collections::BTreeMap;
 
+use coterie_core::group::ForwardRejection;
 use coterie_core::group::apply_batch::EntryRows;
-use coterie_core::message::{ForwardRejection, GroupResponse};
+use coterie_core::message::GroupResponse;
 use coterie_core::types::{GroupId, LogIndex};
 use coterie_core::watch::history::HistoryLimits;
 use coterie_core::watch::history::WatchHistory;

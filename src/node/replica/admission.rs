@@ -13,9 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use coterie_core::admission::{NodeLoad, Utilization, is_admitted_at_load};
+use coterie_core::admission::{NodeLoad, TrafficClass, Utilization, is_admitted_at_load};
 use coterie_core::kv::RequestError;
-use coterie_core::message::TrafficClass;
 use coterie_proto::v1::Activity;
 
 use crate::config::live::Live;

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use coterie_core::message::TrafficClass;
+use coterie_core::admission::TrafficClass;
 use coterie_core::system::partition_map::partition_ids;
 use coterie_core::types::KeyspacePartition;
 use coterie_file_watch::wait_for_next_check;

@@ -13,7 +13,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::message::{CrdtUpdate, List, ReplicaReadResult, ReplicaRejection, TrafficClass};
+use coterie_core::admission::TrafficClass;
+use coterie_core::message::{CrdtUpdate, List, ReplicaReadResult, ReplicaRejection};
 use coterie_core::plant;
 use coterie_core::reaping::{ReapFloor, UnverifiedSender};
 use coterie_core::types::{

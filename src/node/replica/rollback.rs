@@ -10,8 +10,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::admission::TrafficClass;
 use coterie_core::membership::rotation::members_in_round;
-use coterie_core::message::{Message, TrafficClass};
+use coterie_core::message::Message;
 use coterie_core::plant;
 use coterie_core::rollback::{RunPosition, RunReport};
 use coterie_core::types::{Lsn, NodeId};

@@ -14,8 +14,9 @@ use coterie_core::access::{
     AccessCommand, Caller, DEFAULT_JOIN_AND_LOGIN_TTL_MS, DenyEntry, Grant, NODE_PREFIX,
     NodeCertificate, Permission, RequiredAccess, Token,
 };
+use coterie_core::admission::TrafficClass;
 use coterie_core::kv::RequestError;
-use coterie_core::message::{Message, OpaqueMessage, TrafficClass};
+use coterie_core::message::{Message, OpaqueMessage};
 use coterie_core::system::{SystemCommand, SystemReply, SystemState};
 use coterie_core::types::{Moment, NodeId, Sha256, hex, random_bytes};
 use coterie_net::tls::NODE_NAME;

@@ -19,10 +19,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use coterie_core::access::{Caller, RequiredAccess};
+use coterie_core::admission::TrafficClass;
 use coterie_core::kv::RequestError;
 use coterie_core::message::{
     Broadcast, BroadcastOperation, BroadcastResult, Message, Namespace, ReplicaRejection,
-    TopicMessage, TrafficClass,
+    TopicMessage,
 };
 use coterie_core::types::{Key, KeyspaceId, NodeId};
 use futures_util::future::join_all;

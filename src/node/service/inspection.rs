@@ -10,14 +10,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::access::RequiredAccess;
+use coterie_core::admission::TrafficClass;
 use coterie_core::consistency::Consistency;
+use coterie_core::group::ForwardRejection;
 use coterie_core::inspection::{
     CopyState, KeyCopyResponse, KeyCopyView, KeyInspector, summarize_copies,
 };
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::message::{
-    ForwardRejection, GroupRequest, GroupResponse, Message, Read, ReadMode, RecordOrVersion,
-    ReplicaReadResult, ReplicaRejection, TrafficClass,
+    GroupRequest, GroupResponse, Message, Read, ReadMode, RecordOrVersion, ReplicaReadResult,
+    ReplicaRejection,
 };
 use coterie_core::ring::token_of;
 use coterie_core::system::keyspace::{Keyspace, Mode};

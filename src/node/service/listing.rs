@@ -15,9 +15,8 @@ use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::listing::cursor::CursorScope;
 use coterie_core::listing::page_builder::PageBuilder;
 use coterie_core::listing::{
-    DEFAULT_LIST_ROWS, Direction, KeyRange, MAX_LIST_PAGE_BYTES, MAX_LIST_ROWS,
+    DEFAULT_LIST_ROWS, Direction, KeyRange, ListRange, MAX_LIST_PAGE_BYTES, MAX_LIST_ROWS, Page,
 };
-use coterie_core::message::{ListRange, Page};
 use coterie_core::types::{
     Epoch, Expiry, Key, KeyspaceId, MergeStrategy, Moment, PartitionId, Record, Version,
 };

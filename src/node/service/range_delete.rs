@@ -9,12 +9,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coterie_core::group::range_delete::{MAX_BATCH_BYTES, MAX_BATCH_KEYS};
-use coterie_core::kv::{CausalToken, Operation, Request, RequestError, RequestOptions};
+use coterie_core::kv::{CausalToken, Operation, Outcome, Request, RequestError, RequestOptions};
 use coterie_core::listing::cursor::CursorScope;
-use coterie_core::listing::{Direction, KeyRange, MAX_LIST_PAGE_BYTES};
-use coterie_core::message::{ListRange, Page};
+use coterie_core::listing::{Direction, KeyRange, ListRange, MAX_LIST_PAGE_BYTES, Page};
 use coterie_core::plant;
-use coterie_core::quorum::Outcome;
 use coterie_core::rate_limit::RequestCost;
 use coterie_core::system::keyspace::Keyspace;
 use coterie_core::types::{Key, Moment};

@@ -6,8 +6,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 
 use bytes::Bytes;
-use coterie_core::listing::{Direction, KeyRange};
-use coterie_core::message::Page;
+use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

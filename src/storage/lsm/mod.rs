@@ -25,8 +25,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
-use coterie_core::listing::{Direction, KeyRange};
-use coterie_core::message::Page;
+use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn};
 use lsm_tree::{AbstractTree, Guard as _, SeqNo};
 use parking_lot::Mutex;

@@ -12,8 +12,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use ::sled::{IVec, Tree};
 use bytes::{Bytes, BytesMut};
-use coterie_core::listing::{Direction, KeyRange};
-use coterie_core::message::Page;
+use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::PartitionId;
 
 use super::layout::{self, CHUNK_BYTES, ChunkManifest, MAX_INLINE_BYTES, StoredValue};

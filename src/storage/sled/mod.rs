@@ -36,8 +36,7 @@ use std::time::{Duration, Instant};
 
 use ::sled::{Db, Tree};
 use bytes::Bytes;
-use coterie_core::listing::{Direction, KeyRange};
-use coterie_core::message::Page;
+use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn};
 use parking_lot::RwLock;
 

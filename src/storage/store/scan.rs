@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::vec::IntoIter;
 
 use coterie_core::listing::page_builder::PageBuilder;
-use coterie_core::listing::{Direction, KeyRange};
-use coterie_core::message::{ListRange, Page, ScanPage};
+use coterie_core::listing::{Direction, KeyRange, ListRange, Page};
+use coterie_core::message::ScanPage;
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, PartitionId, Record, cost_bytes};
 use coterie_core::version::lww::merge_optional_records;
 

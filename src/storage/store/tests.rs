@@ -9,7 +9,8 @@ mod trees;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use coterie_core::message::{ListRange, ScanPage};
+use coterie_core::listing::ListRange;
+use coterie_core::message::ScanPage;
 use coterie_core::types::{Incarnation, Timestamp, Version};
 use coterie_core::version::lww::supersedes;
 use proptest::prelude::*;

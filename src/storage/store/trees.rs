@@ -10,8 +10,8 @@ use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use coterie_core::listing::Page;
 use coterie_core::merkle::{BucketSet, MerkleTree, TreeRefresh, bucket_for_key};
-use coterie_core::message::Page;
 use coterie_core::plant;
 use coterie_core::types::{
     Key, KeyspaceId, KeyspacePartition, PartitionId, Record, Row, Version, cost_bytes,

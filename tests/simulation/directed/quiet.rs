@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::consistency::Consistency;
+use coterie_core::kv::Outcome;
 use coterie_core::planted::PlantedBug;
-use coterie_core::quorum::Outcome;
 use coterie_core::types::{GroupId, Key, Term};
 use coterie_node::config::GroupOptions;
 use coterie_node::raft::report::GroupStatus;

@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::message::{Message, TrafficClass};
+use coterie_core::admission::TrafficClass;
+use coterie_core::message::Message;
 use coterie_core::types::Moment;
 use coterie_net::outbox::QUEUE_LIMITS;
 use coterie_net::outbox::cost::estimated_message_bytes;

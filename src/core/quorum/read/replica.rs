@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::message::{ReadMode, RecordOrVersion, ReplicaReadResult, VersionRank};
-use crate::quorum::level::PrimaryReplica;
+use crate::quorum::PrimaryReplica;
 use crate::types::{Moment, NodeId, Version};
 
 /// The limit on outdated responses from one replica, after which the read stops contacting that

@@ -1,7 +1,7 @@
 //! Tracks one primary replica's part in a quorum write: whether the primary has stored the write,
 //! and whether a fallback node or a hint substitutes for it.
 
-use crate::quorum::level::PrimaryReplica;
+use crate::quorum::PrimaryReplica;
 use crate::quorum::write::{WriteError, WriteSuccess};
 use crate::types::NodeId;
 

@@ -2,14 +2,14 @@
 
 use coterie_core::access::KeyPermissions;
 use coterie_core::consistency::Consistency;
-use coterie_core::group::SessionError;
 use coterie_core::group::command::SessionTag;
 use coterie_core::group::digest::StateDigest;
 use coterie_core::group::stored::ValueKind;
 use coterie_core::group::verification::{DigestSample, ReplicaReport, RowCondition};
+use coterie_core::group::{ForwardRejection, SessionError};
 use coterie_core::message::{
-    Forward, ForwardRejection, ForwardReply, GroupMessage, GroupRequest, GroupResponse,
-    SnapshotChunk, SnapshotRejection, SnapshotReply,
+    Forward, ForwardReply, GroupMessage, GroupRequest, GroupResponse, SnapshotChunk,
+    SnapshotRejection, SnapshotReply,
 };
 use coterie_core::procedure::call::{Call, CallResponse};
 use coterie_core::procedure::transaction::DeniedAccess;

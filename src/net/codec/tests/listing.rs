@@ -1,5 +1,5 @@
-use coterie_core::listing::{Direction, KeyRange};
-use coterie_core::message::{List, ListPage, ListRange, ListReply};
+use coterie_core::listing::{Direction, KeyRange, ListRange};
+use coterie_core::message::{List, ListPage, ListReply};
 
 use super::*;
 

@@ -10,10 +10,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coterie_core::exchange::schedule::ReplicaPair;
-use coterie_core::hints::missed_writes::MissedWrite;
-use coterie_core::message::{Message, TrafficClass};
-use coterie_core::types::NodeId;
+use coterie_core::admission::TrafficClass;
+use coterie_core::message::{Message, MissedWrite};
+use coterie_core::types::{NodeId, ReplicaPair};
 
 use crate::context::env::run_blocking;
 use crate::partitions::anti_entropy::AntiEntropy;

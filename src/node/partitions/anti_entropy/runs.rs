@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coterie_core::exchange::schedule::ReplicaPair;
-use coterie_core::types::{KeyspaceId, PartitionId};
+use coterie_core::types::{KeyspaceId, PartitionId, ReplicaPair};
 
 use crate::partitions::anti_entropy::{ExchangeError, ExchangeStats};
 

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::admission::TrafficClass;
 use coterie_core::message::{
-    Message, ReplicaRejection, RequestId, TrafficClass, TreeQuery, TreeReply, TreeRequest,
-    TreeResult,
+    Message, ReplicaRejection, RequestId, TreeQuery, TreeReply, TreeRequest, TreeResult,
 };
 use coterie_core::types::{KeyspacePartition, Moment, NodeId, Timestamp};
 use coterie_storage::store::RefreshMode;

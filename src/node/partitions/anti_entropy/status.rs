@@ -3,8 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coterie_core::exchange::schedule::ReplicaPair;
-use coterie_core::types::{Moment, PartitionId};
+use coterie_core::types::{Moment, PartitionId, ReplicaPair};
 use coterie_proto::v1::Activity;
 
 use crate::config::units::human_duration;

@@ -3,12 +3,11 @@
 //! [`coterie_core::quorum::fan_out`] chooses the forwarders, and decides when to bypass them.
 //! `src/node/dispatcher/forwarding.rs` is the part that runs in the remote region.
 
-use coterie_core::message::{
-    FanOutFailure, FanOutWrite, Message, ReplicaRejection, TrafficClass, WriteAck,
-};
+use coterie_core::admission::TrafficClass;
+use coterie_core::message::{FanOutFailure, FanOutWrite, Message, ReplicaRejection, WriteAck};
+use coterie_core::quorum::PrimaryReplica;
 use coterie_core::quorum::fan_out::{FanOut, RemoteReplica};
-use coterie_core::quorum::level::{PrimaryReplica, ReplicaList};
-use coterie_core::types::{Moment, NodeId};
+use coterie_core::types::{Moment, NodeId, ReplicaList};
 
 use super::{WriteAction, WriteOperation};
 use crate::quorum::{Coordinator, RequestKind};

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::admission::TrafficClass;
 use coterie_core::message::{
-    ReadMode, ReplicaReadResult, ReplicaRejection, RequestId, Scan, ScanPage, TrafficClass,
+    ReadMode, ReplicaReadResult, ReplicaRejection, RequestId, Scan, ScanPage,
 };
 use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogStart, Payload};
 use coterie_core::raft::membership::Membership;

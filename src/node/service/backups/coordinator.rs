@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::admission::TrafficClass;
 use coterie_core::kv::QuorumSize;
-use coterie_core::message::{Message, OpaqueMessage, TrafficClass};
+use coterie_core::message::{Message, OpaqueMessage};
 use coterie_core::quorum::PrimaryReplica;
 use coterie_core::quorum::owners::{OwnerRole, ReplicaSet};
 use coterie_core::system::partition_map::partition_ids;

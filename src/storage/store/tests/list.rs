@@ -1,7 +1,6 @@
 //! Tests of paginated list requests.
 
-use coterie_core::listing::{Direction, KeyRange};
-use coterie_core::message::Page;
+use coterie_core::listing::{Direction, KeyRange, Page};
 
 use super::*;
 

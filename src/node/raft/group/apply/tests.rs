@@ -10,8 +10,7 @@ use bytes::Bytes;
 use coterie_core::group::command::{Action, Command, Operation, Precondition, TxnOp};
 use coterie_core::group::expiry::ExpiryScanEvent;
 use coterie_core::group::reply::CommandReply;
-use coterie_core::listing::KeyRange;
-use coterie_core::message::ListRange;
+use coterie_core::listing::{KeyRange, ListRange};
 use coterie_core::raft::RaftOptions;
 use coterie_core::raft::membership::Membership;
 use coterie_core::types::{
