@@ -44,6 +44,7 @@ use crate::quorum::Coordinator;
 use crate::quorum::lists::ListService;
 use crate::raft::gateway::DriverEvent;
 use crate::raft::machine::validate_command;
+use crate::raft::procedure_client::ProcedureClient;
 use crate::raft::startup::GroupHandles;
 use crate::replica::KeyLookup;
 use crate::replica::committer::{CommitListener, CommittedWrite, ReplyTo};
@@ -96,6 +97,7 @@ pub struct ClusterComponents {
     pub(crate) subscriptions: Arc<SubscriptionRegistry>,
     pub(crate) broadcasts: BroadcastQueue,
     pub(crate) groups: GroupHandles,
+    pub(crate) procedures: Arc<ProcedureClient>,
 }
 
 /// The node's topology and clock when a batch of peer messages arrived. Reading them once serves

@@ -45,6 +45,13 @@ use crate::telemetry::Metrics;
 /// The maximum size of a scan page, regardless of the requested size.
 const MAX_SCAN_PAGE_BYTES: usize = 1 << 20;
 
+/// The number of rows that a tombstone sweep scans in one blocking task.
+pub(crate) const SWEEP_BATCH_ROWS: usize = 1024;
+
+/// The burst allowance of a tombstone sweep's rate limiter, as a duration. One burst may read
+/// this much time's worth of bytes at the configured rate.
+pub(crate) const SWEEP_BURST: Duration = Duration::from_millis(100);
+
 /// The components of a node that do not depend on the rest of the cluster, such as its store, clock
 /// and metrics. Serves the requests that this node receives as a replica.
 pub struct LocalNode {

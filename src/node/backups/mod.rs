@@ -33,6 +33,7 @@ use crate::context::env::run_blocking;
 use crate::context::pacing::PacedRateLimiter;
 use crate::quorum::Coordinator;
 use crate::quorum::lists::ListService;
+use crate::raft::procedure_client::ProcedureClient;
 use crate::raft::startup::GroupHandles;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 
@@ -51,6 +52,7 @@ pub(crate) struct BackupWorker {
     pub(crate) coordinator: Arc<Coordinator>,
     pub(crate) lists: Arc<ListService>,
     pub(crate) groups: GroupHandles,
+    pub(crate) procedures: Arc<ProcedureClient>,
     /// Limits the rate, in bytes per second, at which backups read rows.
     pub(crate) rate: PacedRateLimiter,
     pub(crate) config: Config,

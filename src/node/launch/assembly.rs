@@ -37,6 +37,7 @@ use crate::peers::pending::PendingOperations;
 use crate::quorum::deadlines::DeadlineTimer;
 use crate::quorum::lists::ListService;
 use crate::quorum::{Coordinator, ReplicaLatencies};
+use crate::raft::procedure_client::ProcedureClient;
 use crate::raft::startup::{GroupHandles, start_groups};
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::replica::rollback::RollbackDetector;
@@ -153,7 +154,9 @@ fn build_cluster_components(
         groups: groups.clone(),
         gc_state: Mutex::default(),
     };
+    let procedures = Arc::new(ProcedureClient::new(&groups.client, &local.clock));
     let backups = BackupWorker {
+        procedures: Arc::clone(&procedures),
         ownership: Arc::clone(&ownership),
         coordinator: build_coordinator(node, &calls, &ownership, &handoff),
         lists: Arc::new(ListService::new(&ownership, &calls)),
@@ -202,6 +205,7 @@ fn build_cluster_components(
         calls,
         handoff,
         groups,
+        procedures,
     }
 }
 

@@ -17,9 +17,8 @@ use coterie_core::types::{GroupId, KeyspaceId, Moment, Timestamp};
 use coterie_storage::store::{Store, StoreError, TombstoneSummary};
 
 use crate::context::env::run_blocking;
-use crate::partitions::tombstone_gc::{SWEEP_BATCH_ROWS, SWEEP_BURST};
-use crate::replica::LocalNode;
 use crate::replica::group_rows::{is_installing_snapshot, read_applied_state};
+use crate::replica::{LocalNode, SWEEP_BATCH_ROWS, SWEEP_BURST};
 
 /// How often to look for tombstones that can be deleted.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);

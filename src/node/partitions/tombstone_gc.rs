@@ -47,19 +47,13 @@ use crate::partitions::anti_entropy::{AntiEntropy, replica_pairs};
 use crate::raft::startup::GroupHandles;
 use crate::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
+use crate::replica::{SWEEP_BATCH_ROWS, SWEEP_BURST};
 use crate::topology::Topology;
 
 /// The minimum and maximum interval at which this node reports its synchronized partitions to the
 /// system group.
 const REPORT_INTERVAL_BOUNDS: (Duration, Duration) =
     (Duration::from_millis(250), Duration::from_secs(30));
-
-/// The number of rows that the tombstone sweep scans in one blocking task.
-pub(super) const SWEEP_BATCH_ROWS: usize = 1024;
-
-/// The burst allowance of the tombstone sweep's rate limiter, as a duration. One burst may read
-/// this much time's worth of bytes at the configured rate.
-pub(super) const SWEEP_BURST: Duration = Duration::from_millis(100);
 
 /// The state that the GC task keeps between iterations.
 #[derive(Default)]

@@ -127,7 +127,7 @@ impl Drop for SessionLease<'_> {
 }
 
 impl ProcedureClient {
-    pub(super) fn new(client: &Arc<GroupClient>, clock: &Arc<Clock>) -> ProcedureClient {
+    pub(crate) fn new(client: &Arc<GroupClient>, clock: &Arc<Clock>) -> ProcedureClient {
         let sessions = Mutex::default();
         ProcedureClient { client: Arc::clone(client), clock: Arc::clone(clock), sessions }
     }

@@ -26,7 +26,6 @@ use crate::raft::gateway::{MAX_DRIVERS, RaftGateway, driver_index_of};
 use crate::raft::group::MAX_UNCOMMITTED_BYTES;
 use crate::raft::host::GroupHost;
 use crate::raft::open;
-use crate::raft::procedure_client::ProcedureClient;
 use crate::raft::system::SystemClient;
 use crate::raft::timers::TICK_US;
 use crate::raft::turn_job::TurnRunner;
@@ -39,7 +38,6 @@ pub(crate) struct GroupHandles {
     pub(crate) gateway: Arc<RaftGateway>,
     pub(crate) client: Arc<GroupClient>,
     pub(crate) system: Arc<SystemClient>,
-    pub(crate) procedures: Arc<ProcedureClient>,
 }
 
 /// Opens the Raft groups that have a log in the WAL and creates their drivers, one for every two
@@ -74,7 +72,6 @@ pub(crate) fn start_groups(
         transaction_fence: AtomicU64::default(),
     });
     let system = Arc::new(SystemClient::new(Arc::clone(&client)));
-    let procedures = Arc::new(ProcedureClient::new(&client, &local.clock));
     let registry = with_built_in_procedures(config.procedures.clone());
     let deps = RaftDriverDependencies {
         local_id,
@@ -98,7 +95,7 @@ pub(crate) fn start_groups(
             driver.delete_orphaned_rows(&state);
         }
     }
-    Ok((drivers, GroupHandles { gateway, client, system, procedures }))
+    Ok((drivers, GroupHandles { gateway, client, system }))
 }
 
 /// Adds the procedures that every node has to those of the binary.

@@ -190,7 +190,7 @@ impl ProcedureService {
             timeout: timeout.min(self.config.limits.max_request_timeout),
         };
         let CallReply { reply, denied } =
-            attached.groups.procedures.call(shard_call).await.map_err(|error| {
+            attached.procedures.call(shard_call).await.map_err(|error| {
                 if error.outcome() != Outcome::Unknown
                     && attached.groups.gateway.is_group_dropped(group)
                 {
