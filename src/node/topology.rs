@@ -36,6 +36,7 @@ use coterie_core::system::replication::Replication;
 use coterie_core::types::{
     Epoch, KeyspaceId, KeyspacePartition, Moment, NodeId, PartitionId, Timestamp,
 };
+use coterie_net::transport::Transport;
 use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
 
@@ -301,6 +302,16 @@ impl Topology {
     /// Returns the region of a member. It is empty if the member has none or the node is unknown.
     pub fn region_of(&self, node: NodeId) -> &str {
         self.state.region_of(node)
+    }
+
+    /// Returns the members that are up and connected, including this node.
+    pub(crate) fn reachable_members(
+        &self,
+        local_id: NodeId,
+        transport: &dyn Transport,
+    ) -> BTreeSet<NodeId> {
+        let is_reachable = |node: &NodeId| *node == local_id || transport.is_connected(*node);
+        self.up.iter().copied().filter(is_reachable).collect()
     }
 
     /// Returns the nodes that should not lead Raft groups or apply CRDT updates if another node

@@ -368,9 +368,7 @@ fn rolled_back_reason(attached: &ClusterComponents) -> &'static str {
 
 /// Returns the members that are up and connected, including this node.
 pub(crate) fn reachable_members(attached: &ClusterComponents) -> BTreeSet<NodeId> {
-    let local_id = attached.ownership.local_id;
-    let is_reachable = |node: &NodeId| *node == local_id || attached.transport.is_connected(*node);
-    attached.topology.load().up.iter().copied().filter(is_reachable).collect()
+    attached.topology.load().reachable_members(attached.ownership.local_id, &*attached.transport)
 }
 
 /// Returns the reason for rejecting requests while the node is still syncing permissions.

@@ -12,9 +12,11 @@ use coterie_core::kv::QuorumSize;
 use coterie_core::message::{Message, OpaqueMessage};
 use coterie_core::quorum::PrimaryReplica;
 use coterie_core::quorum::owners::{OwnerRole, ReplicaSet};
+use coterie_core::system::SystemState;
+use coterie_core::system::keyspace::Keyspace;
 use coterie_core::system::partition_map::partition_ids;
-use coterie_core::types::MAX_ROW_BYTES;
 use coterie_core::types::{GroupId, KeyspaceId, KeyspacePartition, NodeId};
+use coterie_core::types::{MAX_ROW_BYTES, PartitionId};
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
@@ -25,18 +27,25 @@ use serde_json::json;
 use crate::backup::archive::ObjectSizes;
 use crate::backup::catalog::{
     BackupCatalog, PartChain, add_note, backup_lineage, check_base, check_manifest,
-    latest_row_times, resolve_backup_name, resolve_part_chains,
+    is_dated_in_future, latest_complete_backup, latest_row_times, resolve_backup_name,
+    resolve_part_chains,
 };
 use crate::backup::chunk::object_name;
-use crate::backup::manifest::{BackupKeyspace, BackupPart, DocumentFile, MANIFEST_FILE, Manifest};
-use crate::backup::{Backup, BackupProgress};
-use crate::backups::parts::RestoredRows;
-use crate::backups::{BackupFileJob, BackupJob, MAX_CONCURRENT_PARTS};
-use crate::dispatcher::ClusterComponents;
+use crate::backup::history::HistoryId;
+use crate::backup::manifest::{
+    BackupKeyspace, BackupPart, DocumentFile, MANIFEST_FILE, Manifest, START_FILE, USERS_FILE,
+    is_backup_file, part_metadata_file_name,
+};
+use crate::backup::{Backup, BackupProgress, BackupRequest};
+use crate::backups::parts::{PartitionBackupRequest, RestoredRows};
+use crate::backups::{BackupFileJob, BackupJob, BackupWorker, MAX_CONCURRENT_PARTS};
+use crate::peers::calls::PeerCalls;
 use crate::quorum::rule::{QuorumRule, level_for_backups, regions_below_level};
+use crate::service::backups::cut::extend_to_consistent_cut;
 use crate::service::backups::error::{BackupError, TaskError};
-use crate::service::cluster;
+use crate::service::backups::users::snapshot_users_and_roles;
 use crate::topology::AccessKind;
+use crate::topology::members::MembershipTracker;
 
 /// How many times each eligible node is tried for a task that backs up or restores one partition.
 const MAX_ATTEMPTS_PER_NODE: usize = 3;
@@ -70,7 +79,10 @@ pub(super) enum CandidateNodes {
 
 /// Coordinates one backup operation from the local node.
 pub(super) struct BackupCoordinator<'n> {
-    pub(super) attached: &'n ClusterComponents,
+    /// The local node's worker, which also provides its topology and its Raft groups.
+    pub(super) worker: &'n BackupWorker,
+    pub(super) members: &'n MembershipTracker,
+    pub(super) calls: &'n PeerCalls,
     /// The backup destination: a directory or a bucket.
     pub(super) destination: &'n str,
     pub(super) progress: &'n Mutex<BackupProgress>,
@@ -81,7 +93,8 @@ pub(super) struct BackupCoordinator<'n> {
 impl BackupCoordinator<'_> {
     /// Returns the reachable members, including the local node.
     pub(super) fn reachable_members(&self) -> BTreeSet<NodeId> {
-        cluster::reachable_members(self.attached)
+        let ownership = &self.worker.ownership;
+        ownership.topology.load().reachable_members(ownership.local_id, &*self.calls.transport)
     }
 
     /// Returns all backups that are visible to at least one member.
@@ -162,7 +175,7 @@ impl BackupCoordinator<'_> {
     /// Checks that all members have the same backup encryption keys, so that each can read what the
     /// others write.
     pub(super) async fn check_encryption_keys_match(&self) -> Result<(), BackupError> {
-        let keys = self.attached.backups.read_encryption_keys().await?.fingerprint();
+        let keys = self.worker.read_encryption_keys().await?.fingerprint();
         self.run_file_job_on_all_members::<()>(BackupFileJob::CheckKeyFingerprint { keys })
             .await
             .map(drop)
@@ -174,13 +187,13 @@ impl BackupCoordinator<'_> {
         &self,
         keyspaces: &[BackupKeyspace],
     ) -> Result<(), BackupError> {
-        let topology = self.attached.topology.load();
+        let topology = self.worker.ownership.topology.load();
         let members = self.reachable_members();
         for BackupKeyspace { keyspace, .. } in keyspaces {
             let Some(placement) = topology.placement(keyspace.id) else { continue };
             let level = level_for_backups(placement, AccessKind::Read);
             let size = level.map(QuorumSize::Level);
-            let local_id = self.attached.ownership.local_id;
+            let local_id = self.worker.ownership.local_id;
             let rule = QuorumRule::new(&topology, placement, AccessKind::Read, size, local_id);
             for partition in partition_ids(topology.ring.partition_count()) {
                 let outages = topology.state.partition_map().outages();
@@ -230,12 +243,12 @@ impl BackupCoordinator<'_> {
 
     /// Runs a file operation on the local node.
     pub(super) async fn run_local_file_job(&self, job: BackupFileJob) -> Result<(), BackupError> {
-        self.run_task_on_node(self.attached.ownership.local_id, &BackupJob::Files(job)).await
+        self.run_task_on_node(self.worker.ownership.local_id, &BackupJob::Files(job)).await
     }
 
     /// Returns the current Unix time in milliseconds.
     pub(super) fn now_ms(&self) -> u64 {
-        self.attached.ownership.replica.clock.corrected_wall_ms()
+        self.worker.ownership.replica.clock.corrected_wall_ms()
     }
 
     /// Loads the manifests of a backup and of the earlier backups that it builds on, newest first,
@@ -245,7 +258,7 @@ impl BackupCoordinator<'_> {
         name: &str,
     ) -> Result<(Vec<Manifest>, FileLocations), BackupError> {
         let backups = self.list_backups().await?;
-        let state = self.attached.backups.fetch_system_state().await?;
+        let state = self.worker.fetch_system_state().await?;
         let cluster_id = state.settings().cluster_id.to_string();
         let (name, note) = resolve_backup_name(&backups, name, &cluster_id, self.now_ms())?;
         *self.progress.lock() =
@@ -286,7 +299,7 @@ impl BackupCoordinator<'_> {
         into: Option<(&[KeyspaceId], u64)>,
     ) -> Result<(), BackupError> {
         self.note_incomplete_keyspaces(keyspaces);
-        let max_offset_ms = self.attached.backups.config.limits.max_clock_offset.as_millis() as u64;
+        let max_offset_ms = self.worker.config.limits.max_clock_offset.as_millis() as u64;
         let row_times = latest_row_times(manifests, self.now_ms(), max_offset_ms);
         let mut jobs = Vec::new();
         for (index, copy) in keyspaces.iter().enumerate() {
@@ -409,7 +422,7 @@ impl BackupCoordinator<'_> {
         candidates: &CandidateNodes,
         task: &BackupJob,
     ) -> Result<T, BackupError> {
-        let env = &self.attached.ownership.replica.env;
+        let env = &self.worker.ownership.replica.env;
         let mut last_error = BackupError::NoReachableNode;
         let rounds = if matches!(task, BackupJob::Files(_)) { 1 } else { MAX_ATTEMPTS_PER_NODE };
         for round in 0..rounds {
@@ -455,10 +468,10 @@ impl BackupCoordinator<'_> {
         partition_key: KeyspacePartition,
     ) -> (Vec<NodeId>, Option<NodeId>) {
         let (keyspace, partition) = partition_key;
-        if let Some(placement) = self.attached.topology.load().placement(keyspace) {
+        if let Some(placement) = self.worker.ownership.topology.load().placement(keyspace) {
             return (placement.ring_for_reads(partition).primaries(partition).to_vec(), None);
         }
-        let groups = &self.attached.groups;
+        let groups = &self.worker.groups;
         let group = GroupId::new(keyspace, partition);
         (groups.client.candidate_nodes(group), groups.gateway.known_leader_of(group))
     }
@@ -520,10 +533,9 @@ impl BackupCoordinator<'_> {
         node: NodeId,
         task: &BackupJob,
     ) -> Result<T, BackupError> {
-        let attached = self.attached;
         let payload = json!([self.destination, task]).to_string();
-        let result = match node == attached.ownership.local_id {
-            true => Ok(Bytes::from(attached.backups.run_encoded_task(payload.as_bytes()).await)),
+        let result = match node == self.worker.ownership.local_id {
+            true => Ok(Bytes::from(self.worker.run_encoded_task(payload.as_bytes()).await)),
             false => self.send_task(node, Bytes::from(payload)).await,
         };
         // A member reports a failure as the text of its error.
@@ -536,7 +548,7 @@ impl BackupCoordinator<'_> {
     }
 
     fn node_name(&self, node: NodeId) -> String {
-        let name = self.attached.members.member_set().get(node).map(|member| member.name.clone());
+        let name = self.members.member_set().get(node).map(|member| member.name.clone());
         name.unwrap_or_else(|| node.to_string())
     }
 
@@ -544,7 +556,7 @@ impl BackupCoordinator<'_> {
         if body.len() > MAX_ROW_BYTES {
             return Err(TaskError::TooLarge { bytes: body.len() });
         }
-        let calls = &self.attached.calls;
+        let calls = self.calls;
         let message = |request| Message::BackupTask(OpaqueMessage { request, body });
         if let Ok(call) = calls.send(node, TrafficClass::Transfer, message)
             && let Ok(Message::BackupTaskReply(reply)) =
@@ -553,6 +565,385 @@ impl BackupCoordinator<'_> {
             return Ok(reply.body);
         }
         Err(TaskError::NoResponse)
+    }
+
+    /// Writes every partition, then the users and roles, and finally the manifest, which marks the
+    /// backup as complete.
+    pub(super) async fn write_backup(
+        &self,
+        state: &SystemState,
+        files: &FileLocations,
+        started: Manifest,
+        request: &BackupRequest,
+    ) -> Result<(), BackupError> {
+        let name = started.summary.name.clone();
+        if files.contains_key(&object_name(&name, MANIFEST_FILE)) {
+            return self.check_completed_by_earlier_attempt(&started, request).await;
+        }
+        if let Some(file) = files.keys().find(|file| !is_backup_file(file)) {
+            let destination = self.destination.to_owned();
+            return Err(BackupError::DirectoryInUse { destination, file: file.clone() });
+        }
+        self.check_encryption_keys_match().await?;
+        let started =
+            self.start_or_resume_backup(state, files, started, request.incremental).await?;
+        self.note_incomplete_keyspaces(&started.keyspaces);
+        let part_requests = self.build_partition_backup_requests(state, &started).await?;
+        self.progress.lock().parts = part_requests.len() as u64;
+        let jobs = part_requests
+            .into_iter()
+            .map(|part_request| self.back_up_partition(state, files, part_request));
+        let parts = self.run_concurrently(jobs.collect()).await?;
+        let mut parts: Vec<BackupPart> = parts.into_iter().flatten().collect();
+        for BackupKeyspace { keyspace, .. } in &started.keyspaces {
+            let cut = extend_to_consistent_cut(self, &name, keyspace, &mut parts).await;
+            if cut.is_err() && !self.is_keyspace_dropped(keyspace.id).await? {
+                return cut;
+            }
+        }
+        let manifest = self.build_manifest(started, parts).await?;
+        self.store_document(object_name(&name, USERS_FILE), &snapshot_users_and_roles(state))
+            .await?;
+        self.store_final_manifest(manifest).await
+    }
+
+    /// Handles a request for a name that already has a manifest. Succeeds only for a retry that
+    /// finds a restorable backup of this cluster.
+    async fn check_completed_by_earlier_attempt(
+        &self,
+        requested: &Manifest,
+        request: &BackupRequest,
+    ) -> Result<(), BackupError> {
+        let name = &requested.summary.name;
+        if !request.is_retry {
+            return Err(self.name_taken_error(name));
+        }
+        let (lineage, files) = self.load_lineage(&self.list_backups().await?, name).await?;
+        if lineage[0].summary.cluster_id != requested.summary.cluster_id {
+            return Err(BackupError::StartedByOtherCluster(name.clone()));
+        }
+        check_lineage_files(&lineage, &files)
+    }
+
+    /// Returns the manifest of this cluster's most recent complete backup, on which an incremental
+    /// backup builds. Returns `None` if there is none or if it cannot be restored.
+    async fn choose_base(&self, cluster_id: &str) -> Result<Option<Manifest>, BackupError> {
+        let backups = self.list_backups().await?;
+        let now_ms = self.now_ms();
+        let candidates = backups.values().filter(|summary| {
+            summary.cluster_id == cluster_id && !is_dated_in_future(summary, now_ms)
+        });
+        let Some(Backup { name, .. }) = latest_complete_backup(candidates) else {
+            return Ok(None);
+        };
+        let loaded = self
+            .load_lineage(&backups, name)
+            .await
+            .and_then(|(lineage, files)| check_lineage_files(&lineage, &files).map(|()| lineage));
+        let error = match loaded {
+            Ok(lineage) => return Ok(lineage.into_iter().next()),
+            Err(error) => error,
+        };
+        tracing::warn!(base = name, %error, "base backup cannot be restored; taking a full backup");
+        let note = format!("took a full backup, because {name:?} cannot be restored: {error}");
+        add_note(&mut self.progress.lock(), &note);
+        Ok(None)
+    }
+
+    /// Like [`Self::load_lineage`], for the base of a backup. Returns nothing for a full backup.
+    async fn load_base(
+        &self,
+        backup: &Manifest,
+    ) -> Result<(Vec<Manifest>, FileLocations), BackupError> {
+        let base = &backup.summary.base;
+        if base.is_empty() {
+            return Ok((Vec::new(), FileLocations::new()));
+        }
+        let loaded = self.load_lineage(&self.list_backups().await?, base).await;
+        let checked = loaded.and_then(|(lineage, files)| {
+            check_base(backup, &lineage[0])?;
+            Ok((lineage, files))
+        });
+        checked.map_err(|error| BackupError::BaseUnusable {
+            base: base.clone(),
+            cause: Box::new(error),
+        })
+    }
+
+    fn name_taken_error(&self, name: &str) -> BackupError {
+        BackupError::NameTaken { destination: self.destination.to_owned(), name: name.to_owned() }
+    }
+
+    /// Builds the final manifest from the written parts, each of which holds one partition of one
+    /// keyspace. Keyspaces that were dropped during the backup are omitted, and listed in a note
+    /// for the user.
+    async fn build_manifest(
+        &self,
+        mut started: Manifest,
+        mut parts: Vec<BackupPart>,
+    ) -> Result<Manifest, BackupError> {
+        let state = self.worker.fetch_system_state().await?;
+        let is_dropped = |entry: &mut BackupKeyspace| state.keyspace(entry.keyspace.id).is_none();
+        let dropped = started.keyspaces.extract_if(.., is_dropped).map(|entry| entry.keyspace.name);
+        let dropped: Vec<String> = dropped.collect();
+        if !dropped.is_empty() {
+            let note = format!(
+                "skipped keyspaces that were dropped during the backup: {}",
+                dropped.join(", ")
+            );
+            add_note(&mut self.progress.lock(), &note);
+        }
+        let Backup { keyspaces, rows, bytes, .. } = &mut started.summary;
+        keyspaces.retain(|name| !dropped.contains(name));
+        parts.retain(|part| !dropped.contains(&part.keyspace));
+        let written = |name: &str| parts.iter().filter(|part| part.keyspace == name).count();
+        for BackupKeyspace { keyspace, .. } in &started.keyspaces {
+            let partitions = state.partitioning_of(keyspace).partition_count();
+            if written(&keyspace.name) != partitions as usize {
+                return Err(BackupError::PartitionsNotWritten(keyspace.name.clone()));
+            }
+        }
+        *rows = parts.iter().map(|part| part.rows).sum();
+        *bytes = parts.iter().map(BackupPart::stored_bytes).sum();
+        Ok(Manifest { parts, ..started })
+    }
+
+    /// Stores the manifest, unless another node has already completed this backup or started a
+    /// different one under the same name. Fails if a file that a restore needs is missing.
+    ///
+    /// Data files that no manifest refers to are kept until the backup is deleted, because another
+    /// coordinator may still rely on them.
+    async fn store_final_manifest(&self, mut completed: Manifest) -> Result<(), BackupError> {
+        let name = &completed.summary.name;
+        let chunks = completed.parts.iter().flat_map(|part| &part.chunks);
+        let required = chunks.map(|chunk| &*chunk.file).chain([START_FILE, USERS_FILE]);
+        let required: BTreeSet<String> = required.map(|file| object_name(name, file)).collect();
+        let mut files = self.list_shared_files(name, |file| required.contains(file)).await?;
+        let manifest = object_name(name, MANIFEST_FILE);
+        let is_complete = files.contains_key(&manifest);
+        // Each backup has a random ID. If the stored manifest, or the file that was written when
+        // the backup started, has a different ID, then another backup has taken this name.
+        let latest_file =
+            if is_complete { manifest.clone() } else { object_name(name, START_FILE) };
+        if self.read_document::<Manifest>(&files, latest_file).await?.random_id
+            != completed.random_id
+        {
+            return Err(self.name_taken_error(name));
+        }
+        if is_complete {
+            return Ok(());
+        }
+        // The base may have been removed or replaced while the partitions were being written.
+        let (mut lineage, base_files) = self.load_base(&completed).await?;
+        files.extend(base_files);
+        completed.summary.completed_ms = Some(self.now_ms());
+        lineage.insert(0, completed);
+        check_lineage_files(&lineage, &files)?;
+        self.store_document(manifest, &lineage[0]).await
+    }
+
+    /// Starts a new backup or resumes an interrupted one, and returns its initial manifest.
+    ///
+    /// If a backup with this name was already started, its stored manifest is returned. Otherwise,
+    /// the list of keyspaces and the base of an incremental backup are filled into `started`, which
+    /// is then stored and returned.
+    async fn start_or_resume_backup(
+        &self,
+        state: &SystemState,
+        files: &FileLocations,
+        mut started: Manifest,
+        incremental: bool,
+    ) -> Result<Manifest, BackupError> {
+        let name = &started.summary.name;
+        let cluster_id = &started.summary.cluster_id;
+        let file = object_name(name, START_FILE);
+        if files.contains_key(&file) {
+            self.list_shared_files(name, |listed| listed == file).await?;
+            let existing: Manifest = self.read_document(files, file).await?;
+            if existing.summary.cluster_id != *cluster_id {
+                return Err(BackupError::StartedByOtherCluster(name.clone()));
+            }
+            if existing.summary.name != *name {
+                return Err(self.name_taken_error(name));
+            }
+            if existing.requested_keyspaces != started.requested_keyspaces {
+                let [existing, requested] =
+                    [&existing.requested_keyspaces, &started.requested_keyspaces]
+                        .map(describe_keyspaces);
+                return Err(BackupError::DifferentKeyspaces {
+                    name: name.clone(),
+                    existing,
+                    requested,
+                });
+            }
+            return Ok(existing);
+        }
+        let copy = |keyspace: &Keyspace| BackupKeyspace {
+            keyspace: keyspace.clone(),
+            restoring_from: state.backups().restoring.get(&keyspace.id).cloned(),
+        };
+        let is_requested = |name: &String| {
+            started.requested_keyspaces.is_empty() || started.requested_keyspaces.contains(name)
+        };
+        started.keyspaces =
+            state.keyspaces().filter(|keyspace| is_requested(&keyspace.name)).map(copy).collect();
+        started.summary.keyspaces =
+            started.keyspaces.iter().map(|entry| entry.keyspace.name.clone()).collect();
+        self.check_read_quorums_available(&started.keyspaces)?;
+        if incremental && let Some(base) = self.choose_base(cluster_id).await? {
+            started.summary.base = base.summary.name;
+            started.base_id = Some(base.random_id);
+        }
+        self.store_document(file.clone(), &started).await?;
+        // Detect a destination that is not shared before any rows are written to the wrong disk.
+        if let Err(error) = self.list_shared_files(name, |listed| listed == file).await {
+            self.run_local_file_job(BackupFileJob::Remove { names: vec![file] }).await?;
+            return Err(error);
+        }
+        Ok(started)
+    }
+
+    /// Returns the requests to write the backup's data: one for each partition or shard of each
+    /// keyspace in the initial manifest `started`.
+    async fn build_partition_backup_requests(
+        &self,
+        state: &SystemState,
+        started: &Manifest,
+    ) -> Result<Vec<PartitionBackupRequest>, BackupError> {
+        let (lineage, _files) = self.load_base(started).await?;
+        let base = lineage.into_iter().next().unwrap_or_default();
+        let mut part_requests = Vec::new();
+        let keys = self.worker.read_encryption_keys().await?.fingerprint();
+        for BackupKeyspace { keyspace, restoring_from } in &started.keyspaces {
+            // A restore in progress keeps adding rows with old timestamps, which an incremental
+            // backup would miss even within one history.
+            let history = Some(HistoryId::of(state, keyspace.id));
+            let bases = base.parts.iter().filter(|part| {
+                part.keyspace == keyspace.name
+                    && part.history == history
+                    && restoring_from.is_none()
+            });
+            let mut bases: BTreeMap<u16, &BackupPart> =
+                bases.map(|part| (part.partition, part)).collect();
+            for partition in partition_ids(state.partitioning_of(keyspace).partition_count()) {
+                part_requests.push(PartitionBackupRequest {
+                    backup: started.summary.name.clone(),
+                    keyspace: keyspace.name.clone(),
+                    partition: (keyspace.id, partition),
+                    base: bases.remove(&partition.0).cloned(),
+                    key_fingerprint: keys.clone(),
+                });
+            }
+        }
+        Ok(part_requests)
+    }
+
+    /// Backs up one partition by sending the task to one of its owners, and returns the description
+    /// of the written files. Reuses the files of an interrupted attempt if possible. Returns `None`
+    /// if the keyspace was dropped.
+    async fn back_up_partition(
+        &self,
+        state: &SystemState,
+        files: &FileLocations,
+        part_request: PartitionBackupRequest,
+    ) -> Result<Option<BackupPart>, BackupError> {
+        let (id, PartitionId(partition)) = part_request.partition;
+        let local_state = self.worker.groups.gateway.durable_system_state();
+        // A keyspace that is missing from this node's metadata was either dropped, or created so
+        // recently that this node has not learned of it. Check the committed state to find out
+        // which.
+        let is_unknown = local_state.is_some_and(|state| state.keyspace(id).is_none());
+        if is_unknown && self.is_keyspace_dropped(id).await? {
+            return Ok(None);
+        }
+        let keyspace = part_request.keyspace.clone();
+        let file = object_name(
+            &part_request.backup,
+            &part_metadata_file_name(&part_request.keyspace, partition),
+        );
+        // If an interrupted attempt already backed up this partition, reuse its files, provided
+        // that all of them are still available and that they belong to the current history.
+        let existing = self.read_document::<BackupPart>(files, file).await.ok();
+        let base_end = part_request.base.as_ref().map(|base| base.through);
+        let existing = existing.filter(|part| {
+            let is_available = (&part.keyspace, part.partition) == (&keyspace, partition)
+                && part.history == Some(HistoryId::of(state, id))
+                && part.is_consistent()
+                && check_part_files(files, &part_request.backup, part).is_ok();
+            // Another coordinator may have written this partition as an incremental backup on top
+            // of a newer base backup than ours. Reusing that part would omit the changes between
+            // the two bases.
+            is_available && part.since <= base_end
+        });
+        let written = match existing {
+            Some(part) => Ok(part),
+            None => {
+                self.run_task_on_any_candidate(
+                    &CandidateNodes::Owners(part_request.partition),
+                    &BackupJob::Write(part_request),
+                )
+                .await
+            }
+        };
+        if written.is_err() && self.is_keyspace_dropped(id).await? {
+            return Ok(None);
+        }
+        let part = written.map_err(|error| {
+            let cause = Box::new(error);
+            match self.worker.ownership.topology.load().placement(id) {
+                Some(_) => BackupError::Partition { keyspace, partition, cause },
+                None => BackupError::Shard { keyspace, shard: partition, cause },
+            }
+        })?;
+        self.record_part_done(&part);
+        Ok(Some(part))
+    }
+
+    async fn is_keyspace_dropped(&self, keyspace: KeyspaceId) -> Result<bool, BackupError> {
+        Ok(self.worker.fetch_system_state().await?.keyspace(keyspace).is_none())
+    }
+
+    /// Reads and checks the data of every partition in a backup and in the backups that it depends
+    /// on.
+    pub(super) async fn verify_backup(&self, name: &str) -> Result<(), BackupError> {
+        // All members must have the same backup encryption keys. Otherwise the result would depend
+        // on which member reads a file.
+        self.check_encryption_keys_match().await?;
+        let (manifests, files) = self.load_manifests(name).await?;
+        self.verify_or_restore_keyspaces(&manifests, &files, &manifests[0].keyspaces, None).await
+    }
+
+    /// Deletes the files of a backup. Each member checks for itself that the directory is a backup,
+    /// because the same path may hold something else on another machine.
+    pub(super) async fn delete_backup_files(&self, name: &str) -> Result<(), BackupError> {
+        let backups = self.list_backups().await?;
+        if let Some(other) = backups.values().find(|backup| backup.base == name) {
+            return Err(BackupError::HasDependent {
+                name: name.to_owned(),
+                dependent: other.name.clone(),
+            });
+        }
+        let files = self.list_files(name).await?;
+        if files.is_empty() {
+            return Err(BackupError::UnknownBackup {
+                destination: self.destination.to_owned(),
+                name: name.to_owned(),
+            });
+        }
+        let delete = BackupFileJob::DeleteBackup { backup: name.to_owned() };
+        if self.run_file_job_on_all_members::<bool>(delete).await?.into_values().any(|found| found)
+        {
+            return Ok(());
+        }
+        let destination = self.destination.to_owned();
+        Err(BackupError::NotABackup { destination, name: name.to_owned() })
+    }
+}
+
+fn describe_keyspaces(keyspaces: &BTreeSet<String>) -> String {
+    match keyspaces.is_empty() {
+        true => "all keyspaces".to_owned(),
+        false => keyspaces.iter().map(String::as_str).collect::<Vec<_>>().join(", "),
     }
 }
 
@@ -569,7 +960,7 @@ fn merge_listings(listings: BTreeMap<NodeId, ObjectSizes>) -> FileLocations {
 }
 
 /// Checks that every chunk file of a part exists and has the size that the part records.
-pub(super) fn check_part_files(
+fn check_part_files(
     files: &FileLocations,
     backup: &str,
     part: &BackupPart,
@@ -589,10 +980,7 @@ pub(super) fn check_part_files(
 
 /// Checks the files that a restore of the first backup in `lineage` would read, without reading
 /// them. `lineage` continues with the base backups, newest first.
-pub(super) fn check_lineage_files(
-    lineage: &[Manifest],
-    files: &FileLocations,
-) -> Result<(), BackupError> {
+fn check_lineage_files(lineage: &[Manifest], files: &FileLocations) -> Result<(), BackupError> {
     for keyspace in lineage.iter().take(1).flat_map(|newest| &newest.summary.keyspaces) {
         for (backup, part) in resolve_part_chains(lineage, keyspace)?.into_iter().flatten() {
             check_part_files(files, backup, part)?;

@@ -96,7 +96,7 @@ impl ConsistentCut<'_> {
         group: GroupId,
         duration_ms: u32,
     ) -> Result<TransactionActivity, BackupError> {
-        let client = &self.coordinator.attached.groups.client;
+        let client = &self.coordinator.worker.groups.client;
         let mut attempts = 0;
         loop {
             let error = match send_step(client, group, CrossShardCommand::Pause(duration_ms)).await
@@ -116,7 +116,7 @@ impl ConsistentCut<'_> {
     }
 
     async fn pause_and_drain(&self) -> Result<(), BackupError> {
-        let env = &self.coordinator.attached.ownership.env;
+        let env = &self.coordinator.worker.ownership.env;
         let deadline = env.now() + DRAIN_TIMEOUT;
         while self.pause_for(PAUSE_MS).await?.iter().any(|activity| activity.prepared > 0)
             && env.now() < deadline
@@ -128,7 +128,7 @@ impl ConsistentCut<'_> {
 
     /// Renews the pause up to [`MAX_PAUSE_RENEWALS`] times. Never returns.
     async fn renew_pause(&self) {
-        let env = &self.coordinator.attached.ownership.env;
+        let env = &self.coordinator.worker.ownership.env;
         for _ in 0..MAX_PAUSE_RENEWALS {
             env.sleep_until(env.now() + PAUSE_RENEWAL_INTERVAL).await;
             // If the pause ends early, the check after this round detects it.
@@ -143,8 +143,7 @@ impl ConsistentCut<'_> {
         parts: &mut [&mut BackupPart],
         keep_open: bool,
     ) -> Result<(), BackupError> {
-        let fingerprint =
-            self.coordinator.attached.backups.read_encryption_keys().await?.fingerprint();
+        let fingerprint = self.coordinator.worker.read_encryption_keys().await?.fingerprint();
         let mut jobs = Vec::new();
         for (part, group) in parts.iter_mut().zip(&self.groups) {
             let request = PartitionBackupRequest {

@@ -113,13 +113,12 @@ impl BackupRestorer {
             coordinator.run_task_on_all_members::<()>(&marked).await?;
             for (copy, id) in copies.iter().zip(&into) {
                 if let Some(floor) = highest_revision(&manifests[0], copy) {
-                    coordinator.attached.backups.raise_revisions(*id, floor).await?;
+                    coordinator.worker.raise_revisions(*id, floor).await?;
                 }
             }
             coordinator.verify_or_restore_keyspaces(&manifests, &files, &copies, Some(target)).await
         };
-        let restored =
-            coordinator.attached.backups.run_unless_superseded(&into, run, restoring).await;
+        let restored = coordinator.worker.run_unless_superseded(&into, run, restoring).await;
         restored.map_err(|error| {
             let cause = Box::new(error);
             unfinished_backup_error(BackupError::RestoreIncomplete { keyspaces: listed, cause })
@@ -162,7 +161,7 @@ impl BackupRestorer {
         copies: &[BackupKeyspace],
         request: &BackupRequest,
     ) -> Result<Vec<RestoreTarget>, RequestError> {
-        let state = coordinator.attached.backups.fetch_system_state().await;
+        let state = coordinator.worker.fetch_system_state().await;
         let state = state.map_err(unfinished_backup_error)?;
         let is_own_backup =
             manifests[0].summary.cluster_id == state.settings().cluster_id.to_string();
